@@ -32,6 +32,7 @@ RETRY_SECONDS: Final = 0.2
 _OWN: Final = PREFIX.encode()  # who reads all keys would read of each place that it has reached
 
 Place = tuple[int, int]  # revision, and which of its changes
+_NOWHERE: Final[Place] = (0, 0)
 
 
 @final
@@ -59,7 +60,8 @@ class Subscription:
         self._keys = (key, range_end)
         self._prefix = prefix
         self._start = (from_revision, from_time, only_new)
-        self._place: Place = (0, 0)
+        self._place = _NOWHERE
+        self._moving = asyncio.Lock()  # each move of the place begins where the last one has ended
         self.is_caught_up = False  # all that was there when the iteration began has come
 
     async def __aenter__(self) -> Self:
@@ -69,7 +71,7 @@ class Subscription:
             if found is None and self._start[2]:
                 found = (self._lock.header.revision, 1 << 30)
                 await self._store(found, (), ())
-            self._place = found or (0, 0)
+            self._place = found or _NOWHERE
         except BaseException:
             await self._lock.__aexit__(None, None, None)
             raise
@@ -121,23 +123,20 @@ class Subscription:
         """Go on behind this change from now on. The same transaction carries out the operations and makes the tasks.
 
         compares: what else has to hold. Returns False, and has done nothing, if it does not. Raises SessionExpired if
-        another one has the turn.
+        another one has the turn. For a change that is done already it does nothing.
         """
         place = (change.revision, change.sub)
-        while True:
-            try:
-                done = await self._store(place, operations, compares, tasks)
-                break
-            except ClientError as error:
-                if not error.outcome_unknown:
-                    raise
-            await asyncio.sleep(RETRY_SECONDS)
-            if await self._read() == place:  # nobody else can have written it
-                done = True
-                break
-        if done:
-            self._place = place
-        return done
+        async with self._moving:
+            while self._place < place:
+                try:
+                    if not await self._store(place, operations, compares, tasks):
+                        return False
+                except ClientError as error:
+                    if not error.outcome_unknown:
+                        raise
+                    await asyncio.sleep(RETRY_SECONDS)
+                    await self._look()
+        return True
 
     async def _store(
         self,
@@ -146,15 +145,33 @@ class Subscription:
         compares: Sequence[Compare],
         tasks: Sequence[Task] = (),
     ) -> bool:
-        mine = txn.create_revision(self._lock.key).greater(0)
-        put = txn.put(self._place_key, f"{place[0]} {place[1]}")
+        """Move the place, or find that an earlier request has. False: the caller's compares do not hold."""
+        before, key = self._place, self._place_key
+        # A request whose answer never came may still arrive, also after its repetition: then the place is another one.
+        unmoved = txn.version(key).equals(0) if before == _NOWHERE else txn.value(key).equals(_text(before))
+        when = [txn.create_revision(self._lock.key).greater(0), unmoved, *compares]
+        then = [txn.put(key, _text(place)), *operations]
         if tasks:
-            made = await self._tasks.submit(tasks, txn.txn([mine, *compares], [put, *operations]))
-            succeeded = made.repeated or (made.txn is not None and made.txn.succeeded)
+            made = await self._tasks.submit(tasks, txn.txn(when, then))
+            if made.repeated:  # by this very request, or the tasks are older and the rest is left to do
+                await self._look()
+                return self._place != before or await self._store(place, operations, compares)
+            succeeded = made.txn is not None and made.txn.succeeded
         else:
-            succeeded = (await self._client.txn([mine, *compares], [put, *operations])).succeeded
+            succeeded = (await self._client.txn(when, then)).succeeded
         if succeeded:
-            return True
+            self._place = place
+        else:
+            await self._look()
+        return self._place != before
+
+    async def _look(self) -> None:
+        """Learn where the place is. Raises SessionExpired if others may have moved it."""
+        found = await self._read()
         if not (await self._client.get(self._lock.key)).kvs:
             raise SessionExpired("another subscriber has the turn")
-        return False
+        self._place = found or _NOWHERE
+
+
+def _text(place: Place) -> str:
+    return f"{place[0]} {place[1]}"

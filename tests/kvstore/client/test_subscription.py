@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client, txn
-from kvstore.client.errors import SessionExpired
+from kvstore.client.errors import SessionExpired, Unavailable
 from kvstore.client.subscription import Subscription
 from kvstore.pb.tasks_pb2 import Task
 from tests.kvstore.services.member import RunningMember
@@ -44,9 +44,9 @@ async def test_a_change_becomes_a_task_once(client: Client) -> None:
     await client.put("uploads/cat", "...")
     async with client.subscribe("thumbnails", "uploads/", prefix=True) as uploads:
         change = await anext(aiter(uploads))
+        assert not await uploads.done(change, compares=[txn.version("no").greater(0)], tasks=[Task()])
         for _ in range(2):
             assert await uploads.done(change, tasks=[Task(id=f"thumbnail {change.revision}", name="thumbnail")])
-        assert not await uploads.done(change, compares=[txn.version("no").greater(0)], tasks=[Task()])
     tasks, _ = await client.tasks.find()
     assert [task.name for task in tasks] == ["thumbnail"]
 
@@ -78,3 +78,22 @@ async def test_readers_wait_for_their_turn_and_can_begin_with_what_is_new(client
     assert (await anext(aiter(second))).event.kv.value == b"7", "it was not done"
     assert (await client.get("total")).value is None
     await second.__aexit__(None, None, None)
+
+
+async def test_an_end_that_arrives_after_its_repetition_does_nothing(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    late = []
+
+    async def held_up(*arguments: object) -> None:
+        late.append(arguments)
+        monkeypatch.undo()
+        raise Unavailable("no answer", outcome_unknown=True)
+
+    await client.txn(then=[txn.put("orders/1", "5"), txn.put("orders/2", "7")])
+    async with client.subscribe("totals", "orders/", prefix=True) as orders:
+        monkeypatch.setattr(client, "txn", held_up)
+        await add_up(client, orders, 2)
+        await client.txn(*late[0])
+    found = (await client.get("total")).kvs[0]
+    assert (found.value, found.version) == (b"12", 2)
