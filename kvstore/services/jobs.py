@@ -68,9 +68,9 @@ class MemberJobs:
                     self._handed.put_nowait(delivery)
 
     async def _run(self) -> None:
-        queues = self._server.tasks.ledger.queues
         while True:
             await asyncio.sleep(LOOK_SECONDS)
+            queues = self._server.tasks.ledger.queues  # another one after each snapshot
             if any(name in queues and queues[name].row.waiting for name in self._queues):
                 try:
                     await self._work()

@@ -7,7 +7,9 @@ from typing import Any
 
 import pytest
 
+from kvstore.client import Client
 from kvstore.errors import TIMEOUT, KvError
+from kvstore.pb.tasks_pb2 import Task
 from kvstore.server.upkeep import task_hashes
 from kvstore.server.upkeep.task_hashes import TaskHashes
 from kvstore.services import jobs
@@ -49,3 +51,12 @@ async def test_a_newer_mark_takes_the_place_of_an_older_one(tmp_path: Path, monk
                 await old
         go_on.set()
         assert await hashes.own(2) == 7
+
+
+async def test_a_member_takes_jobs_after_a_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(jobs, "LOOK_SECONDS", 0.01)
+    async with RunningMember(tmp_path / "state") as member, Client(member.url, timeout=20) as client:
+        await client.get("started")
+        member.server.tasks.ledger.load()  # as a snapshot does
+        await client.tasks.submit([Task(id="1", name="none", queue=f"{jobs.MEMBER_QUEUE}{member.server.member_id:x}")])
+        assert (await client.tasks.get("1", wait=True)).error == "members know no job 'none'"
