@@ -1,11 +1,13 @@
 """The command `kvstore restore`, which is also `kvctl snapshot restore`."""
 
 import os
+import tempfile
 from pathlib import Path
 from typing import Annotated, NoReturn
 
 import typer
 
+from kvstore.backup import bucket
 from kvstore.settings.config import ServerConfig, resolve
 from kvstore.settings.flags import SETTINGS
 from kvstore.settings.values import SettingsError
@@ -16,11 +18,11 @@ _USAGE_ERROR = 2
 
 def restore(
     path: Annotated[
-        Path,
+        str,
         typer.Option(
             "--from",
             metavar="FILE",
-            help="The snapshot file, made by `kvctl snapshot save` or `etcdctl snapshot save`.",
+            help="The snapshot file, made by `kvctl snapshot save` or `etcdctl snapshot save`, or its s3:// URL.",
         ),
     ],
     name: Annotated[str, typer.Option(help="Name of this member.")] = "default",
@@ -75,7 +77,16 @@ def restore(
         config = resolve({flag: text for flag, text in given.items() if text}, {})
     except SettingsError as error:
         _fail(str(error), _USAGE_ERROR)
-    _run(config, path, skip_hash_check, bump_revision)
+    if "://" not in path:
+        _run(config, Path(path), skip_hash_check, bump_revision)
+        return
+    with tempfile.TemporaryDirectory(prefix="kvstore-") as folder:
+        file = Path(folder) / "snapshot.db"
+        try:
+            bucket.download(path, file)
+        except bucket.BucketError as error:
+            _fail(str(error), _FAILED)
+        _run(config, file, skip_hash_check, bump_revision)
 
 
 def _run(config: ServerConfig, path: Path, skip_hash_check: bool, bump: int) -> None:

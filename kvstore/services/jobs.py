@@ -1,7 +1,8 @@
 """The cluster's own work: each member is a worker for tasks of its own queues.
 
     kvstore/member/ID     hash: what this member's data are, to compare it with the others
-    kvstore/backup        backup: a snapshot file in --backup-dir; any member takes it that has one
+    kvstore/backup        backup: a snapshot file in --backup-dir, and at --backup-url; any member takes it that has
+                          such a folder
 
 They are ordinary tasks, so they are tried again when a member dies, can be scheduled, and are seen as all others are. A
 member is a worker only while something waits for it.
@@ -11,14 +12,19 @@ import asyncio
 import json
 import os
 import secrets
+import sys
+import tempfile
 import time
+from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final, final
 
 import structlog
 
 from kvstore.auth.table import NOBODY, Identity
+from kvstore.backup import bucket
 from kvstore.backup.save import blobs
 from kvstore.errors import KvError
 from kvstore.pb import tasks_pb2 as pb
@@ -141,8 +147,10 @@ class MemberJobs:
         found = HashKVResponse.FromString(answer)
         return {"hash": found.hash, "revision": found.hash_revision, "compact_revision": found.compact_revision}
 
-    async def _backup(self, keep: int = BACKUPS_KEPT) -> dict[str, Any]:
-        """keep: how many backups are left in the folder, this one included; 0: all."""
+    async def _backup(self, keep: int = BACKUPS_KEPT, try_restore: bool = False) -> dict[str, Any]:
+        """keep: how many backups are left, this one included; 0: all. try_restore: it counts once it was restored."""
+        if keep < 0:
+            raise ValueError(f"keep is a number of backups, or 0 for all, not {keep}")
         assert self._folder is not None, "only members with a folder take this"
         at = time.strftime("%Y-%m-%dT%H-%M-%SZ", time.gmtime(self._server.wall_clock() / 1e9))
         path = self._folder / BACKUP_NAME.format(at, self._server.store.current_revision)
@@ -155,6 +163,8 @@ class MemberJobs:
                         await asyncio.to_thread(file.write, blob)
                     file.flush()
                     await asyncio.to_thread(os.fsync, file.fileno())
+                if try_restore:
+                    await _try_restore(part)
                 part.replace(path)
             finally:
                 part.unlink(missing_ok=True)
@@ -162,4 +172,25 @@ class MemberJobs:
         if keep:
             for old in sorted(self._folder.glob(BACKUP_NAME.format("*", "*")))[:-keep]:
                 old.unlink()
-        return {"file": str(path), "bytes": path.stat().st_size}
+        made = {"file": str(path), "bytes": path.stat().st_size}
+        if url := self._server.config.backup_url:
+            await asyncio.to_thread(bucket.upload, path, url)
+            if keep:
+                await asyncio.to_thread(bucket.prune, url, BACKUP_NAME.format("*", "*"), keep)
+            made["url"] = f"{url}/{path.name}"
+        return made
+
+
+async def _try_restore(file: Path) -> None:
+    """With the command that an operator would use, so it takes no time of this process. Raises RuntimeError."""
+    folder = tempfile.TemporaryDirectory(prefix="restore-", dir=file.parent)
+    command = ("-P", "-m", "kvstore", "restore", f"--from={file}", f"--data-dir={folder.name}/data")
+    process = await asyncio.create_subprocess_exec(sys.executable, *command, stdout=DEVNULL, stderr=PIPE)
+    try:
+        _, errors = await process.communicate()
+    finally:
+        with suppress(ProcessLookupError):
+            process.kill()
+        await asyncio.to_thread(folder.cleanup)
+    if process.returncode:
+        raise RuntimeError(f"the backup cannot be restored: {errors.decode(errors='replace').strip()}")

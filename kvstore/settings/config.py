@@ -113,6 +113,7 @@ class ServerConfig:
     auto_compaction_retention: float = 0.0  # seconds (periodic) or revisions; 0: off
     lease_checkpoint: bool = False
     backup_dir: Path | None = None
+    backup_url: str = ""
     initial_corrupt_check: bool = False
     corrupt_check_time: float = 0.0  # seconds; 0: never
     repair_from_peers: bool = False
@@ -238,6 +239,15 @@ def _check_served(setting: Setting, text: str, origin: str) -> str:
         hint = f"; leave it out or set it to {allowed}" if allowed else "; leave it out"
         raise SettingsError(f"{origin}={text}: not supported by this version{hint}")
     return ""
+
+
+def _backup_url(values: Values) -> str:
+    url = values.text("backup-url").rstrip("/")
+    if url and "://" not in url:
+        raise values.error("backup-url", "must be a URL such as s3://BUCKET/FOLDER")
+    if url and values.path("backup-dir") is None:
+        raise values.error("backup-url", "needs backup-dir, where each backup is made first")
+    return url
 
 
 def _retention(values: Values) -> float:
@@ -380,6 +390,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         compact_hash_check_time=max(values.seconds("experimental-compact-hash-check-time"), 0.1),
         auth=_auth(values),
         backup_dir=values.path("backup-dir"),
+        backup_url=_backup_url(values),
         repair_from_peers=values.boolean("repair-from-peers"),
         lease_checkpoint=values.boolean("experimental-enable-lease-checkpoint"),
         auto_compaction_mode=values.text("auto-compaction-mode"),

@@ -26,6 +26,13 @@ _SERVED: Final = [
         "Directory for the backups that the cluster makes (`kvctl job run backup`); without it this member makes none.",
         MEMBER,
     ),
+    Setting(
+        "backup-url",
+        "text",
+        "",
+        "Where backups are copied to from backup-dir: s3://BUCKET/FOLDER. Needs the packages of kvstore-raft[s3].",
+        MEMBER,
+    ),
     Setting("config-file", "path", "", "YAML file with settings. Its keys are the names of these flags.", MEMBER),
     Setting("listen-client-urls", "urls", LOCAL_CLIENT, "Where this member listens for clients.", MEMBER),
     Setting("listen-peer-urls", "urls", LOCAL_PEER, "Where this member listens for the other members.", MEMBER),

@@ -15,7 +15,8 @@ def kvctl(cluster: Cluster, *arguments: str) -> "subprocess.CompletedProcess[byt
 
 
 def test_backups_and_checks(tmp_path: Path) -> None:
-    folder = tmp_path / "backups"
+    folder, copies = tmp_path / "backups", tmp_path / "copies"
+    copies.mkdir()
     with Cluster(3, tmp_path) as cluster:
         cluster.wait_leader()
         cluster.kv().Put(pb.PutRequest(key=b"k", value=b"v"), timeout=5)
@@ -23,14 +24,16 @@ def test_backups_and_checks(tmp_path: Path) -> None:
         assert (refused.returncode, b"any member with a --backup-dir" in refused.stdout) == (1, True), refused
         saver = cluster.members[1]
         assert saver.stop() == 0
-        saver.arguments.append(f"--backup-dir={folder}")
+        saver.arguments += [f"--backup-dir={folder}", f"--backup-url={copies.as_uri()}"]
         saver.start()
         saver.wait_ready()
         for command in ("user add root:secret", "user grant-role root root", "auth enable"):
             assert kvctl(cluster, *command.split()).returncode == 0
         files = set()
         for _ in range(3):
-            done = kvctl(cluster, "--user=root:secret", "job", "run", "backup", "--keep=2", "-w", "json")
+            done = kvctl(
+                cluster, "--user=root:secret", "job", "run", "backup", "--keep=2", "--try-restore", "-w", "json"
+            )
             assert done.returncode == 0, done
             (backup,) = json.loads(done.stdout)
             assert backup["member"] == saver.name
@@ -38,7 +41,8 @@ def test_backups_and_checks(tmp_path: Path) -> None:
             cluster.kv().Put(pb.PutRequest(key=b"k", value=b"v"), timeout=5, metadata=token(cluster))
         kept = sorted(str(file) for file in folder.iterdir())
         assert kept == sorted(files)[1:]
-        restored = [str(BIN / "kvstore"), "restore", "--from", kept[-1], "--data-dir", str(tmp_path / "restored")]
+        assert sorted(str(folder / file.name) for file in copies.iterdir()) == kept
+        restored = [str(BIN / "kvstore"), "restore", "--from", backup["url"], "--data-dir", str(tmp_path / "restored")]
         assert (
             "restored 1 keys" in subprocess.run(restored, capture_output=True, text=True, check=True, timeout=60).stdout
         )

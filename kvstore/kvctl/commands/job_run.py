@@ -30,7 +30,10 @@ class Job(StrEnum):
 async def job_run(
     session: Session,
     job: Annotated[Job, typer.Argument(help="What the members are to do.")],
-    keep: Annotated[int, typer.Option(min=0, help="How many backups to keep in the folder; 0: all.")] = 7,
+    keep: Annotated[int, typer.Option(min=0, help="How many backups to keep; 0: all.")] = 7,
+    try_restore: Annotated[
+        bool, typer.Option("--try-restore", help="Restore the backup once, beside its file, before it counts.")
+    ] = False,
 ) -> None:
     """Have a member store the data in its --backup-dir, and print what came of it.
 
@@ -44,8 +47,9 @@ async def job_run(
     if job is Job.CHECK:
         await check(session)
         return
+    arguments = {"keep": keep} | ({"try_restore": True} if try_restore else {})  # earlier members do not know it
     async with session.client() as client:
-        row = _result(await _run(client, "kvstore/backup", "backup", {"keep": keep}))
+        row = _result(await _run(client, "kvstore/backup", "backup", arguments))
     if session.write_out is WriteOut.JSON:
         write_json([row])
     elif session.write_out is WriteOut.TABLE:

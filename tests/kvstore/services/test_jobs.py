@@ -60,3 +60,11 @@ async def test_a_member_takes_jobs_after_a_snapshot(tmp_path: Path, monkeypatch:
         member.server.tasks.ledger.load()  # as a snapshot does
         await client.tasks.submit([Task(id="1", name="none", queue=f"{jobs.MEMBER_QUEUE}{member.server.member_id:x}")])
         assert (await client.tasks.get("1", wait=True)).error == "members know no job 'none'"
+
+
+async def test_a_backup_that_cannot_be_restored_is_named(tmp_path: Path) -> None:
+    file = tmp_path / "backup.part"
+    file.write_bytes(bytes(4096 + 32))
+    with pytest.raises(RuntimeError, match=r"cannot be restored: kvstore: .*backup.part"):
+        await jobs._try_restore(file)
+    assert list(tmp_path.iterdir()) == [file]
