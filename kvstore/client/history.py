@@ -10,7 +10,7 @@ breaks, another member goes on behind the last item.
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -20,13 +20,14 @@ from kvstore.client.calls import Calls, Stream
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import Unavailable, Unimplemented
 from kvstore.client.kv import KvClient
-from kvstore.client.types import Bytes, Change, KeyValue, key_range
+from kvstore.client.types import Bytes, Change, KeyValue, key_range, to_bytes
 from kvstore.pb import history_pb2 as pb
 
 T = TypeVar("T")
 
 Time: TypeAlias = datetime | int
 ChangeKind: TypeAlias = Literal["PUT", "DELETE"]
+Ages: TypeAlias = dict[bytes, timedelta]
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -74,6 +75,8 @@ class HistoryBudget:
     first_time_ns: int  # when it was made; 0: nobody knows
     disk_bytes: int  # of the whole store on the member that has answered
     disk_full: timedelta | None  # how soon, if all goes on like this; None: not at all
+    prefixes: Ages  # keys with another age
+    whole_revision: int  # the oldest state that is known of all keys
 
 
 @final
@@ -331,19 +334,30 @@ class HistoryClient(KvClient):
         return await self._budget(pb.HistoryBudgetRequest(), timeout)
 
     async def set_history_budget(
-        self, size: int | None = None, age: timedelta | None = None, *, timeout: float | None = None
+        self,
+        size: int | None = None,
+        age: timedelta | None = None,
+        *,
+        prefixes: Mapping[str, timedelta] | Mapping[bytes, timedelta] | None = None,
+        timeout: float | None = None,
     ) -> HistoryBudget:
         """Change how much of the history is kept. What exceeds the budget is forgotten for ever, the oldest first.
 
         size: bytes of changes that compactions have hidden; 0: forget them at once.
         age: forget what is older.
+        prefixes: keys that have another age, shorter or longer. The longest prefix of a key counts.
 
-        With neither, everything is kept. What can still be read by its revision is never forgotten.
+        With none of them, everything is kept. What can still be read by its revision is never forgotten.
         """
         seconds = None if age is None else round(age.total_seconds())
-        return await self._budget(
-            pb.HistoryBudgetRequest(budget=pb.HistoryBudget(bytes=size, age_seconds=seconds)), timeout
-        )
+        budget = pb.HistoryBudget(bytes=size, age_seconds=seconds)
+        if prefixes:
+            known = await self._calls.read(lambda e: e.history.Budget, pb.HistoryBudgetRequest(), timeout)
+            if not known.whole_revision:
+                raise Unimplemented("the member is of an earlier version, which gives all keys the same age")
+            for prefix, own in prefixes.items():
+                budget.prefixes.add(prefix=to_bytes(prefix), age_seconds=round(own.total_seconds()))
+        return await self._budget(pb.HistoryBudgetRequest(budget=budget), timeout)
 
     async def history_digest(
         self, endpoint: str, from_revision: int, to_revision: int, *, timeout: float | None = None
@@ -367,6 +381,8 @@ class HistoryClient(KvClient):
             first_time_ns=found.first_time,
             disk_bytes=found.disk_bytes,
             disk_full=timedelta(seconds=found.full_seconds) if found.full_seconds else None,
+            prefixes={one.prefix: timedelta(seconds=one.age_seconds) for one in budget.prefixes},
+            whole_revision=found.whole_revision or found.first_revision,
         )
 
     async def follow(

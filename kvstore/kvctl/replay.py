@@ -75,7 +75,7 @@ class Replica:
     async def rebuild(self, client: "Client", revision: int) -> None:
         """Make the keys of this revision. Raises Failure if a change does not follow from those before it."""
         try:
-            first = (await client.history_budget()).first_revision
+            first = (await client.history_budget()).whole_revision
         except Unimplemented:  # a member of a version that forgets nothing
             first = 1
         if first == 1:

@@ -3,7 +3,8 @@
 Compact(C) only changes a number, and so does forgetting what is before F, which is at most C. The rows are removed
 here, in slices. What stays is all that a question since F needs: every change since F, and of each key the newest one
 before it, if that is a put. Only keys that have changed since the last time can have rows to remove. The events since
-then name these keys, so the work depends on the number of changes, not of keys.
+then name these keys, so the work depends on the number of changes, not of keys. Where prefixes have ages of their own,
+F differs by key (horizon.py), and those keys are handled together that have the same way to go.
 
 A row says how far this has got. It is written together with the removals, so a crash costs one slice at most. Nothing
 that clients or other members can see depends on it.
@@ -24,9 +25,11 @@ from kvstore.failpoints import fail_async
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, event_kv, is_delete
 from kvstore.mvcc.engine import Engine
+from kvstore.mvcc.horizon import Horizon
 from kvstore.mvcc.live import MARK_BYTES, forget_marks, put_mark
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore
+from kvstore.pb.command_pb2 import HistoryHorizon
 from kvstore.pb.kv_pb2 import KeyValue
 
 _EVENTS: Final = 128  # read at once
@@ -52,12 +55,13 @@ class Compactor:
 
     def reload(self) -> None:
         row = self._store.get(schema.META_FORGOTTEN)
-        self._done = 0 if row is None else schema.unpack_u64(row)
+        by_key = HistoryHorizon.FromString(self._store.get(schema.META_HORIZON) or b"")
+        self._done = Horizon.decode(by_key, 0 if row is None else schema.unpack_u64(row))
 
     @property
     def done_revision(self) -> int:
         """The revision up to which everything is removed that history has forgotten."""
-        return self._done
+        return min(self._done.revisions)
 
     @property
     def pending(self) -> bool:
@@ -65,10 +69,11 @@ class Compactor:
 
     @property
     def _left(self) -> bool:
-        store, first = self._store, self._store.first_revision
+        store = self._store
+        if store.compacted_revision:
+            return True
         # Rows that a large revoke has left behind may name events that are forgotten, so these rows go first.
-        swept = not any(0 < revision <= first for revision in store.ended.values())
-        return store.compacted_revision > 0 or (self._done < first and swept)
+        return self._done != store.horizon and not any(0 < at <= store.horizon.highest() for at in store.ended.values())
 
     async def run(self) -> None:
         """Return when everything is removed, including what is forgotten meanwhile, or if LeaseSweeper has to go on."""
@@ -80,7 +85,7 @@ class Compactor:
                     if self._store.compacted_revision:
                         await self._index()
                     else:
-                        await self._run_to(self._store.first_revision)
+                        await self._advance()
         finally:
             self.running = False
 
@@ -104,28 +109,32 @@ class Compactor:
         await self._write(engine, batch, schema.META_COMPACTED, 0, budget)
         store.load_history()
 
-    async def _run_to(self, target: int) -> None:
-        """Remove what was before `target`: changes of the keys that have events in [done, target]."""
+    async def _advance(self) -> None:
+        """Bring the keys that are furthest behind from `begin` to `target`: those with events in [begin, target]."""
         store, engine, budget = self._store, self._store.engine, self._store.background_budget()
+        steps = self._done.beside(store.horizon)
+        begin, target = min((done, due) for _, done, due in steps if done < due)
+        goal = Horizon.of((key, target if (done, due) == (begin, target) else 0) for key, done, due in steps)
         handled: set[bytes] = set()  # keys that are done, so that later events of them can be skipped
-        scan = store.scan(schema.event_from(self._done), schema.event_from(target + 1))
+        scan = store.scan(schema.event_from(begin), schema.event_from(target + 1))
         while rows := scan.rows(_EVENTS):
-            # The last revision may have more events, so it does not count as done yet.
-            done = max(schema.split_event(rows[-1][0])[0] - 1, self._done)
             batch = engine.batch()
             if len(handled) > _HANDLED_MAX:
                 handled.clear()
             for _, event in rows:
-                if _creates(event) or (key := event_key(event)) in handled:
+                if (key := event_key(event)) in handled or not goal.at(key) or _creates(event):
                     continue
                 batch = await self._remove(engine, key, target, batch, budget)
                 handled.add(key)
-            await self._forgotten(engine, batch, done, budget)
+            # The last revision may have more events, so it does not count as done yet.
+            reached = goal.capped(schema.split_event(rows[-1][0])[0] - 1)
+            await self._forgotten(engine, batch, self._done.raised(reached), budget)
         await fail_async("compactBeforeFinish")
-        batch = engine.batch()
-        batch.delete_range(schema.record_row(0), schema.record_row(target))
-        forget_marks(batch, engine, target)
-        await self._forgotten(engine, batch, target, budget)
+        batch, reached = engine.batch(), self._done.raised(goal)
+        if (first := min(reached.revisions)) > begin:
+            batch.delete_range(schema.record_row(0), schema.record_row(first))
+            forget_marks(batch, engine, first)
+        await self._forgotten(engine, batch, reached, budget)
 
     async def _remove(self, engine: Engine, key: bytes, target: int, batch: WriteBatch, budget: Budget) -> WriteBatch:
         """Add the removals for one key to the batch. Returns the batch to use next."""
@@ -156,9 +165,13 @@ class Compactor:
             batch.delete(schema.event_row(revision, sub))
             self.removed += 1
 
-    async def _forgotten(self, engine: Engine, batch: WriteBatch, done: int, budget: Budget) -> None:
+    async def _forgotten(self, engine: Engine, batch: WriteBatch, done: Horizon, budget: Budget) -> None:
         await fail_async("compactBeforeBatch")
-        await self._write(engine, batch, schema.META_FORGOTTEN, done, budget)
+        if len(done.keys) > 1:
+            batch.put(schema.META_HORIZON, done.encode().SerializeToString())
+        await self._write(engine, batch, schema.META_FORGOTTEN, min(done.revisions), budget)
+        if engine is not self._store.engine:
+            raise _Swapped  # during the pause behind the write
         self._done = done
         await fail_async("compactAfterBatch")
         await budget.pause_if_spent()

@@ -38,9 +38,9 @@ async def events_of(
 ) -> AsyncGenerator[list[StoredEvent], None]:
     """Events on the keys of [low, high) whose rows are in [first, end), in lists of limited size. No list is empty.
 
-    first: `event_from(0)` is where history begins. Raises KvError if some of them are forgotten.
+    first: `event_from(0)` is where all these keys have a history. Raises KvError if some of them are forgotten.
     """
-    first = _known(reader, first)
+    first = _known(reader, low, high, first)
     middle = min(max(first, schema.event_from(reader.indexed_revision)), end)
     places = await _indexed(reader, low, high, middle, end)
     parts = [(first, middle, None), (middle, end, places)] if places is not None else [(first, end, None)]
@@ -48,7 +48,7 @@ async def events_of(
         found = (
             _logged(reader, low, high, part_first, part_end, backwards)
             if rows is None
-            else _read(reader, rows[::-1] if backwards else rows)
+            else _read(reader, low, high, rows[::-1] if backwards else rows)
         )
         async with aclosing(found) as lists:
             async for events in lists:
@@ -80,14 +80,16 @@ async def _indexed(
     return sorted(row for row in found if first <= row < end)
 
 
-async def _read(reader: EngineReader, rows: list[bytes]) -> AsyncGenerator[list[StoredEvent], None]:
+async def _read(
+    reader: EngineReader, low: bytes, high: bytes | None, rows: list[bytes]
+) -> AsyncGenerator[list[StoredEvent], None]:
     budget = reader.budget()
     found: list[StoredEvent] = []
     size = 0
     for row in rows:
         event = reader.get(row)
         if event is None:
-            _known(reader, row)
+            _known(reader, low, high, row)
             raise AssertionError(f"there is a version without its event: {row!r}")
         found.append((row, event))
         size += len(event)
@@ -108,7 +110,7 @@ async def _logged(
     while more:
         found: list[StoredEvent] = []
         size = 0
-        first = _known(reader, first)
+        first = _known(reader, low, high, first)
         scan = reader.scan_back(first, end) if backwards else reader.scan(first, end)
         while size < LIST_BYTES and len(found) < LIST_EVENTS:
             rows = scan.rows(_CHUNK)
@@ -133,13 +135,14 @@ async def _logged(
             yield found
 
 
-def _known(reader: EngineReader, first: bytes) -> bytes:
+def _known(reader: EngineReader, low: bytes, high: bytes | None, first: bytes) -> bytes:
     """Where to begin to read. Raises KvError if events from there on are forgotten."""
-    begin = schema.event_from(reader.first_revision)
+    revision = reader.horizon.highest(low, high)
+    begin = schema.event_from(revision)
     if first in (begin, schema.event_from(0)):
         return begin
     if first < begin:
-        raise forgotten(reader, f"revision {schema.split_event(first + bytes(4))[0]}")
+        raise forgotten(reader, f"revision {schema.split_event(first + bytes(4))[0]}", revision)
     return first
 
 

@@ -92,21 +92,27 @@ def newest_at(store: MvccStore, time: int) -> int:
     return low
 
 
-def check_known(reader: EngineReader, revision: int) -> None:
-    """Raises KvError if the state at this revision cannot be told. Revision 1 always is the empty store."""
+def check_known(reader: EngineReader, revision: int, keys: tuple[bytes, bytes | None] | None = None) -> None:
+    """Raises KvError if the state at this revision cannot be told. Revision 1 always is the empty store.
+
+    keys: [low, high), which must all be known; without it, some key must be.
+    """
     if revision <= 1:
         return
-    if revision < reader.first_revision:
-        raise forgotten(reader, f"revision {revision}")
+    begin = reader.first_revision if keys is None else reader.horizon.highest(*keys)
+    if revision < begin:
+        raise forgotten(reader, f"revision {revision}", begin)
     first = first_known(reader)
     if revision < min(first, reader.compact_revision):
         raise _before_file(first, f"revision {revision} is older")
 
 
-def forgotten(reader: EngineReader, what: str) -> KvError:
-    first = reader.first_revision
+def forgotten(reader: EngineReader, what: str, first: int = 0) -> KvError:
+    """first: where the history of the keys in question begins, if that is later than of others."""
+    first = max(first, reader.first_revision)
+    whose = "the history" if first == reader.first_revision else "the history of some of these keys"
     made = _moment(time_of(reader, first) + 999_999_999)  # so that it is known from the second that is shown
-    return KvError(Code.OUT_OF_RANGE, f"the history begins at revision {first}, made {made}: {what} is forgotten")
+    return KvError(Code.OUT_OF_RANGE, f"{whose} begins at revision {first}, made {made}: {what} is forgotten")
 
 
 def _moment(time: int) -> str:

@@ -5,10 +5,12 @@ The marks of live.py say how much had been written at a revision. So space that 
 counts, and nothing is read to find out.
 """
 
+from functools import cache
 from typing import Final
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.history_records import newest_at, time_of
+from kvstore.mvcc.horizon import Horizon
 from kvstore.mvcc.live import NO_MARK, mark_at
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.history_pb2 import HistoryBudget
@@ -16,6 +18,7 @@ from kvstore.pb.history_pb2 import HistoryBudget
 # Nothing is forgotten until a bound is exceeded by this part of it, so that there are few steps.
 SLACK: Final = 64
 SECOND_NS: Final = 1_000_000_000
+_FOR_EVER: Final = 2**64  # seconds
 
 
 def written_at(store: MvccStore, revision: int) -> int:
@@ -43,11 +46,26 @@ def due_revision(store: MvccStore, budget: HistoryBudget, now: int) -> int:
                 high = middle
             else:
                 due = middle + 1
-    if budget.HasField("age_seconds") and compact > 1:
-        age = budget.age_seconds * SECOND_NS
-        if time_of(store, max(first, 2)) < now - age - age // SLACK:
-            due = max(due, min(newest_at(store, now - age), compact))
+    if budget.HasField("age_seconds"):
+        longest = max([budget.age_seconds, *(one.age_seconds for one in budget.prefixes)])
+        due = max(due, _aged(store, longest, first, now))
     return due if due > max(first, 1) else 0
+
+
+def due_horizon(store: MvccStore, budget: HistoryBudget, now: int) -> Horizon:
+    """The store's horizon, raised where keys have changes that are older than their prefix allows."""
+    ages = {b"": budget.age_seconds if budget.HasField("age_seconds") else _FOR_EVER}
+    by_key = Horizon.of_prefixes(ages | {one.prefix: one.age_seconds for one in budget.prefixes})
+    aged = cache(lambda age, first: _aged(store, age, first, now))  # most steps are like others
+    return Horizon.of((key, aged(age, first)) for key, age, first in by_key.beside(store.horizon))
+
+
+def _aged(store: MvccStore, seconds: int, first: int, now: int) -> int:
+    """Where a history of this age has to begin, which begins at `first` now."""
+    age = seconds * SECOND_NS
+    if store.compact_revision > max(first, 1) and time_of(store, max(first, 2)) < now - age - age // SLACK:
+        return max(first, min(newest_at(store, now - age), store.compact_revision))
+    return first
 
 
 def daily_bytes(store: MvccStore, now: int) -> int:

@@ -26,14 +26,14 @@ _STEP: Final = 16  # keys
 _POLL_SECONDS: Final = 0.05
 
 
-async def _known_view(store: MvccStore, revision: int) -> ReadView:
+async def _known_view(store: MvccStore, low: bytes, high: bytes | None, revision: int) -> ReadView:
     """A view that has the state at this revision. Raises KvError if it is forgotten.
 
     Waits while the rows of `versions` are written that an earlier version of kvstore has removed.
     """
     while store.compacted_revision and revision < store.compact_revision:  # noqa: ASYNC110
         await asyncio.sleep(_POLL_SECONDS)
-    check_known(store, revision)
+    check_known(store, revision, (low, high))
     return store.view()
 
 
@@ -45,7 +45,7 @@ async def state_at(
     while not ended:
         found: list[bytes] = []
         size = 0
-        with await _known_view(store, revision) as view:
+        with await _known_view(store, low, high, revision) as view:
             source, budget = source_of(view, low, high, revision), view.budget()
             while not source.ended and size < LIST_BYTES and len(found) < LIST_EVENTS:
                 kvs = source.kvs(_STEP)
@@ -70,12 +70,12 @@ async def differences(
             yield [(None, kv) for kv in kvs]
         return
     while True:
-        with await _known_view(store, old) as view:
+        with await _known_view(store, low, high, old) as view:
             keys, until = await _changed(view, low, high, old, new)
         while keys:
             pairs: list[Difference] = []
             size = done = 0
-            with await _known_view(store, old) as view:
+            with await _known_view(store, low, high, old) as view:
                 budget = view.budget()
                 for key in keys:
                     before, after = kv_at(view, key, old), kv_at(view, key, new)

@@ -7,15 +7,16 @@ applied index that is ahead of the data.
 from struct import Struct
 from typing import Final
 
-# In format 1 every row of `latest` has its KeyValue, in format 2 large ones have not, format 3 has tasks, and in
-# format 4 events may be missing. A store stays at the lowest format that has what is in it, so that older versions can
-# still open it.
+# In format 1 every row of `latest` has its KeyValue, in format 2 large ones have not, format 3 has tasks, in format 4
+# events may be missing, format 5 has subscriptions, and in format 6 the history of some keys begins later than that of
+# others. A store stays at the lowest format that has what is in it, so that older versions can still open it.
 FORMAT_1: Final = 1
 FORMAT_2: Final = 2
 FORMAT_3: Final = 3
 FORMAT_4: Final = 4
 FORMAT_5: Final = 5
-FORMATS: Final = (FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5)
+FORMAT_6: Final = 6
+FORMATS: Final = (FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, FORMAT_6)
 REVISION_MAX: Final = 2**63 - 1
 _SUB_MAX: Final = 2**32 - 1
 
@@ -38,6 +39,7 @@ TOMBSTONE: Final = b"t"  # the value of a `versions` row for a deletion; for a p
 META_FORMAT: Final = META + b"format"
 META_STATE: Final = META + b"state"
 META_FORGOTTEN: Final = META + b"forgotten"  # the revision up to which compaction.py has removed what history forgets
+META_HORIZON: Final = META + b"horizon"  # the same by key, where it has got further: a HistoryHorizon
 META_COMPACTED: Final = META + b"compacted"  # the same of earlier versions, which removed only rows of `versions`
 META_CONFIGURATION: Final = META + b"configuration"  # the data of the last configuration entry that was applied
 META_ENDED: Final = META + b"ended/"  # + id of a lease that has ended and whose rows are not all removed (leases.py)

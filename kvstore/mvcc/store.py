@@ -34,6 +34,7 @@ from kvstore.mvcc.engine import (
     open_read_only,
     value_in,
 )
+from kvstore.mvcc.horizon import Horizon
 from kvstore.mvcc.latest import Ended, LatestScan, hides, latest_scan, load_ended
 from kvstore.mvcc.live import load_live
 from kvstore.mvcc.slices import (
@@ -162,6 +163,7 @@ class EngineReader(Reader):
     """A Reader that finds all rows in the engine."""
 
     first_revision: int  # the oldest one whose state history knows; 0: nothing is forgotten
+    horizon: Horizon  # the same by key; never below `first_revision`
     indexed_revision: int  # from here on, every change has its row of `versions`
 
     def __init__(self, engine: Engine, options: StoreOptions) -> None:
@@ -217,6 +219,7 @@ class ReadView(EngineReader):
         self.current_revision = store.current_revision
         self.compact_revision = store.compact_revision
         self.first_revision = store.first_revision
+        self.horizon = store.horizon
         self.indexed_revision = store.indexed_revision
         self.ended = store.ended
         self.auth = store.auth
@@ -328,6 +331,7 @@ class MvccStore(EngineReader):
         compacted = self.engine.get(schema.META_COMPACTED)
         self.history = history_state(self.engine.get(schema.HISTORY))
         self.first_revision = self.history.first_revision
+        self.horizon = Horizon.decode(self.history.horizon, self.first_revision)
         # If this is not 0, there are only the states since the compact revision (compaction.py).
         self.compacted_revision = 0 if compacted is None else schema.unpack_u64(compacted)
         self.indexed_revision = max(self.first_revision, self.compacted_revision and self.compacted_revision + 1)

@@ -28,7 +28,7 @@ from kvstore.mvcc.leases import LeaseOverlay, lease_of
 from kvstore.mvcc.live import KEY_BYTES, LEASE_BYTES, mark_at, rows_bytes
 from kvstore.mvcc.overlay import OverlayScan
 from kvstore.mvcc.slices import Budget
-from kvstore.mvcc.store import MvccStore, Reader, StateRow, Totals
+from kvstore.mvcc.store import MvccStore, Reader, StateRow, Totals, history_state
 from kvstore.pb.kv_pb2 import KeyValue
 
 SPILL_BYTES: Final = 64 << 10  # about 700 deletions, for which RocksDB holds the GIL for 1 ms
@@ -419,6 +419,8 @@ class WriteGroup(Reader):
             needed = schema.FORMAT_4
         if self.tasks and self.has_subscriptions:
             needed = schema.FORMAT_5
+        if schema.HISTORY in self._cluster and history_state(self._cluster[schema.HISTORY]).budget.prefixes:
+            needed = schema.FORMAT_6
         if needed > self._store.format:
             batch.put(schema.META_FORMAT, schema.pack_u64(needed))
             self._store.format = needed

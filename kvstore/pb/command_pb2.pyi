@@ -499,21 +499,25 @@ class HistoryCommand(_message.Message):
 
     BUDGET_FIELD_NUMBER: _builtins.int
     FORGET_FIELD_NUMBER: _builtins.int
+    FORGET_BY_KEY_FIELD_NUMBER: _builtins.int
     forget: _builtins.int
     """everything before this revision"""
     @_builtins.property
     def budget(self) -> _history_pb2.HistoryBudget: ...
+    @_builtins.property
+    def forget_by_key(self) -> Global___HistoryHorizon: ...
     def __init__(
         self,
         *,
         budget: _history_pb2.HistoryBudget | None = ...,
         forget: _builtins.int = ...,
+        forget_by_key: Global___HistoryHorizon | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "forget", b"forget", "op", b"op"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "forget", b"forget", "forget_by_key", b"forget_by_key", "op", b"op"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "forget", b"forget", "op", b"op"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "forget", b"forget", "forget_by_key", b"forget_by_key", "op", b"op"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["budget", "forget"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["budget", "forget", "forget_by_key"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -527,22 +531,54 @@ class HistoryState(_message.Message):
 
     FIRST_REVISION_FIELD_NUMBER: _builtins.int
     BUDGET_FIELD_NUMBER: _builtins.int
+    HORIZON_FIELD_NUMBER: _builtins.int
     first_revision: _builtins.int
     """the oldest state that is known; 0: nothing was forgotten"""
     @_builtins.property
     def budget(self) -> _history_pb2.HistoryBudget:
         """missing: nobody has set one"""
 
+    @_builtins.property
+    def horizon(self) -> Global___HistoryHorizon:
+        """missing: the history of all keys begins at first_revision"""
+
     def __init__(
         self,
         *,
         first_revision: _builtins.int = ...,
         budget: _history_pb2.HistoryBudget | None = ...,
+        horizon: Global___HistoryHorizon | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "horizon", b"horizon"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "first_revision", b"first_revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "first_revision", b"first_revision", "horizon", b"horizon"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HistoryState: _TypeAlias = HistoryState  # noqa: Y015
+
+@_typing.final
+class HistoryHorizon(_message.Message):
+    """The history of the keys from keys[i] up to keys[i + 1] begins at revisions[i]."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYS_FIELD_NUMBER: _builtins.int
+    REVISIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def revisions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        revisions: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "revisions", b"revisions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HistoryHorizon: _TypeAlias = HistoryHorizon  # noqa: Y015

@@ -462,18 +462,24 @@ class HistoryBudget(_message.Message):
 
     BYTES_FIELD_NUMBER: _builtins.int
     AGE_SECONDS_FIELD_NUMBER: _builtins.int
+    PREFIXES_FIELD_NUMBER: _builtins.int
     bytes: _builtins.int
     """of changes that a compaction has hidden"""
     age_seconds: _builtins.int
+    @_builtins.property
+    def prefixes(self) -> _containers.RepeatedCompositeFieldContainer[Global___PrefixAge]:
+        """keys with another age; the longest prefix of a key counts"""
+
     def __init__(
         self,
         *,
         bytes: _builtins.int | None = ...,
         age_seconds: _builtins.int | None = ...,
+        prefixes: _abc.Iterable[Global___PrefixAge] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_age_seconds", b"_age_seconds", "_bytes", b"_bytes", "age_seconds", b"age_seconds", "bytes", b"bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_age_seconds", b"_age_seconds", "_bytes", b"_bytes", "age_seconds", b"age_seconds", "bytes", b"bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_age_seconds", b"_age_seconds", "_bytes", b"_bytes", "age_seconds", b"age_seconds", "bytes", b"bytes", "prefixes", b"prefixes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__age_seconds: _TypeAlias = _typing.Literal["age_seconds"]  # noqa: Y015
     _WhichOneofArgType__age_seconds: _TypeAlias = _typing.Literal["_age_seconds", b"_age_seconds"]  # noqa: Y015
@@ -485,6 +491,28 @@ class HistoryBudget(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__bytes) -> _WhichOneofReturnType__bytes | None: ...
 
 Global___HistoryBudget: _TypeAlias = HistoryBudget  # noqa: Y015
+
+@_typing.final
+class PrefixAge(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PREFIX_FIELD_NUMBER: _builtins.int
+    AGE_SECONDS_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.bytes
+    age_seconds: _builtins.int
+    def __init__(
+        self,
+        *,
+        prefix: _builtins.bytes = ...,
+        age_seconds: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "prefix", b"prefix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PrefixAge: _TypeAlias = PrefixAge  # noqa: Y015
 
 @_typing.final
 class HistoryBudgetRequest(_message.Message):
@@ -520,6 +548,7 @@ class HistoryBudgetResponse(_message.Message):
     FIRST_TIME_FIELD_NUMBER: _builtins.int
     DISK_BYTES_FIELD_NUMBER: _builtins.int
     FULL_SECONDS_FIELD_NUMBER: _builtins.int
+    WHOLE_REVISION_FIELD_NUMBER: _builtins.int
     is_default: _builtins.bool
     """nobody has set it: it follows from the quota"""
     bytes: _builtins.int
@@ -532,6 +561,8 @@ class HistoryBudgetResponse(_message.Message):
     """of the whole store on the answering member"""
     full_seconds: _builtins.int
     """until the disk of that member is full, if all goes on like this; 0: it will not be"""
+    whole_revision: _builtins.int
+    """the oldest state that is known of all keys; 0: the member knows no prefixes"""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -547,10 +578,11 @@ class HistoryBudgetResponse(_message.Message):
         first_time: _builtins.int = ...,
         disk_bytes: _builtins.int = ...,
         full_seconds: _builtins.int = ...,
+        whole_revision: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "bytes", b"bytes", "disk_bytes", b"disk_bytes", "first_revision", b"first_revision", "first_time", b"first_time", "full_seconds", b"full_seconds", "header", b"header", "is_default", b"is_default"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "bytes", b"bytes", "disk_bytes", b"disk_bytes", "first_revision", b"first_revision", "first_time", b"first_time", "full_seconds", b"full_seconds", "header", b"header", "is_default", b"is_default", "whole_revision", b"whole_revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -105,7 +105,7 @@ class Feeders:
             await asyncio.sleep(wait)
 
     async def _follow(self, queue: str, source: Subscription) -> None:
-        first = self._server.store.first_revision
+        first = self._server.store.horizon.highest(*schema.range_bounds(source.key, source.range_end))
         if source.place.revision and next_revision(source.place) < first:
             log.warning("history has forgotten what a subscription had not read", subscription=queue, before=first)
             await self._propose(queue, source, Place(revision=first - 1, sub=END_OF_REVISION), missed=first)

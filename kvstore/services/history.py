@@ -73,7 +73,7 @@ class HistoryService(HistoryServicer):
 
     async def StateAt(self, request: pb.StateAtRequest, context: Any) -> AsyncIterator[pb.StateAtResponse]:
         store = await self._store(request, context, serializable=request.serializable)
-        revision = _point(store, request.revision, request.time)
+        revision = _point(store, request, request.revision, request.time)
         answer = partial(
             pb.StateAtResponse,
             header=self._server.header_message(store.current_revision),
@@ -91,8 +91,8 @@ class HistoryService(HistoryServicer):
         if not request.from_revision and not request.from_time:
             raise _bad("a difference needs from_revision or from_time")
         store = await self._store(request, context, serializable=request.serializable)
-        old = _point(store, request.from_revision, request.from_time)
-        new = _point(store, request.to_revision, request.to_time)
+        old = _point(store, request, request.from_revision, request.from_time)
+        new = _point(store, request, request.to_revision, request.to_time)
         answer = partial(
             pb.DiffResponse,
             header=self._server.header_message(store.current_revision),
@@ -136,6 +136,7 @@ class HistoryService(HistoryServicer):
             is_default=not store.history.HasField("budget"),
             bytes=history_bytes(store),
             first_revision=first,
+            whole_revision=max(first, store.horizon.highest()),
             first_time=time_of(store, first),
             disk_bytes=store.engine.size_bytes(),
             full_seconds=server.history.full_seconds(),
@@ -171,7 +172,7 @@ def _bad(message: str) -> KvError:
     return KvError(Code.INVALID_ARGUMENT, message)
 
 
-def _point(store: MvccStore, revision: int, time: int) -> int:
+def _point(store: MvccStore, request: pb.StateAtRequest | pb.DiffRequest, revision: int, time: int) -> int:
     """The revision that a request means. Raises KvError if its state is not known."""
     if revision and time:
         raise _bad("give a revision or a time, not both")
@@ -180,7 +181,7 @@ def _point(store: MvccStore, revision: int, time: int) -> int:
     if revision > store.current_revision:
         raise FUTURE_REVISION.fresh()
     found = revision_at(store, time) if time else revision or store.current_revision
-    check_known(store, found)
+    check_known(store, found, range_bounds(request.key, request.range_end))
     return found
 
 

@@ -112,8 +112,8 @@ class SubscriptionService:
             return 0
         store, count, pattern = self._server.store, 0, pattern_of(source)
         behind = schema.event_row(source.place.revision, source.place.sub) + b"\0"
-        first = max(behind, schema.event_from(store.first_revision))
         bounds = schema.range_bounds(source.key, source.range_end)
+        first = max(behind, schema.event_from(store.horizon.highest(*bounds)))
         end = schema.event_from(store.current_revision + 1)
         async with aclosing(events_of(store, *bounds, first, end)) as lists:
             async for events in lists:

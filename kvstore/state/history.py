@@ -7,6 +7,7 @@ Forgetting only hides. Each member then removes the changes by itself (mvcc/comp
 """
 
 from kvstore.mvcc import schema
+from kvstore.mvcc.horizon import Horizon
 from kvstore.mvcc.store import history_state
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import HistoryCommand
@@ -19,6 +20,11 @@ def apply_history(group: WriteGroup, command: HistoryCommand) -> AppliedResult:
         state.budget.CopyFrom(command.budget)
     else:
         # What clients can read by its revision stays, whatever the leader had thought.
-        state.first_revision = max(state.first_revision, min(command.forget, group.compact_revision))
+        wanted = Horizon.decode(command.forget_by_key, command.forget).capped(group.compact_revision)
+        horizon = Horizon.decode(state.horizon, state.first_revision).raised(wanted)
+        state.first_revision = min(horizon.revisions)
+        state.ClearField("horizon")
+        if len(horizon.keys) > 1:
+            state.horizon.CopyFrom(horizon.encode())
     group.put_cluster_row(schema.HISTORY, state.SerializeToString(deterministic=True))
     return AppliedResult(group.current_revision, b"")

@@ -1,12 +1,14 @@
+import os
 import re
+from base64 import b64encode
 from datetime import timedelta
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
 from kvstore.kvctl.failures import usage
+from kvstore.kvctl.formats import quote, write, write_json
 from kvstore.kvctl.formats import size as shown_size
-from kvstore.kvctl.formats import write, write_json
 from kvstore.kvctl.history import revision_text
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
@@ -15,7 +17,7 @@ if TYPE_CHECKING:
     from kvstore.client.history import HistoryBudget
 
 _SIZE: Final = re.compile(r"(\d+(?:\.\d+)?) ?([kmgt]?)(i?)b?", re.IGNORECASE)
-_AGE: Final = re.compile(r"(\d+) ?([hdw])")
+_AGE: Final = re.compile(r"(\d{1,7}) ?([hdw])")
 _HOURS: Final = {"h": 1, "d": 24, "w": 7 * 24}
 
 
@@ -23,6 +25,10 @@ async def history_budget(
     session: Session,
     size: Annotated[str, typer.Option(metavar="BYTES", help="Forget what exceeds this size: 10GB; 0: all.")] = "",
     age: Annotated[str, typer.Option(metavar="AGE", help="Forget what is older: 12h, 30d or 4w.")] = "",
+    prefix: Annotated[
+        list[str] | None,
+        typer.Option(metavar="PREFIX=AGE", help="Give these keys another age: audit/=52w. May be repeated."),
+    ] = None,
     none: Annotated[bool, typer.Option("--none", help="Keep everything.")] = False,
 ) -> None:
     """Show how much of the history is kept, since when, and what it takes; or change how much is kept.
@@ -34,14 +40,18 @@ async def history_budget(
     kvctl history budget
 
     kvctl history budget --size 10GB --age 30d
+
+    kvctl history budget --age 7d --prefix audit/=52w --prefix locks/=1h
     """
     session.simple_or_json("history budget")
-    if none and (size or age):
+    if none and (size or age or prefix):
         raise usage("history budget: --none keeps everything; give it alone")
     async with session.client() as client:
-        if size or age or none:
+        if size or age or prefix or none:
             found = await client.set_history_budget(
-                None if not size else parse_size(size), None if not age else parse_age(age)
+                None if not size else parse_size(size),
+                None if not age else parse_age(age),
+                prefixes=_parse_prefixes(prefix or []),
             )
         else:
             found = await client.history_budget()
@@ -50,6 +60,11 @@ async def history_budget(
             {
                 "size": found.size,
                 "age_seconds": None if found.age is None else int(found.age.total_seconds()),
+                "prefixes": [
+                    {"prefix": b64encode(key).decode(), "age_seconds": int(own.total_seconds())}
+                    for key, own in found.prefixes.items()
+                ],
+                "whole_revision": found.whole_revision,
                 "is_default": found.is_default,
                 "bytes": found.bytes,
                 "first_revision": found.first_revision,
@@ -60,7 +75,11 @@ async def history_budget(
         )
         return
     write(f"budget: {_budget_text(found)}")
+    for key, own in found.prefixes.items():
+        write(f"  keys that begin with {quote(key)}: {_age_text(own)}")
     write(f"history takes {shown_size(found.bytes)}, and begins at {revision_text(*_begin(found))}")
+    if found.whole_revision > found.first_revision:
+        write(f"  that of some keys begins later, at revision {found.whole_revision} at most")
     write(f"this member's store takes {shown_size(found.disk_bytes)} on disk")
     if found.disk_full is not None:
         write(f"its disk will be full in about {_age_text(found.disk_full)}; set a budget: --size 10GB")
@@ -74,24 +93,35 @@ def parse_size(text: str) -> int:
     return int(float(found[1]) * (1024 if found[3] else 1000) ** " kmgt".index(found[2].lower() or " "))
 
 
-def parse_age(text: str) -> timedelta:
+def parse_age(text: str, what: str = "--age") -> timedelta:
     """Raises Failure."""
     found = _AGE.fullmatch(text.strip().lower())
     if found is None:
-        raise usage(f"--age is a number of hours, days or weeks such as 12h, 30d or 4w, not {text!r}")
+        raise usage(f"{what} is a number of hours, days or weeks such as 12h, 30d or 4w, not {text!r}")
     return timedelta(hours=int(found[1]) * _HOURS[found[2]])
+
+
+def _parse_prefixes(texts: list[str]) -> dict[bytes, timedelta]:
+    found = {}
+    for text in texts:
+        prefix, _, age = text.rpartition("=")
+        if not prefix or os.fsencode(prefix) in found:
+            raise usage(f"--prefix names each prefix once, with its age, such as audit/=52w; not {text!r}")
+        found[os.fsencode(prefix)] = parse_age(age, "the age of a prefix")
+    return found
 
 
 def _budget_text(found: "HistoryBudget") -> str:
     bounds = [shown_size(found.size)] if found.size is not None else []
     if found.age is not None:
         bounds.append(_age_text(found.age))
-    return (" and ".join(bounds) or "none, everything is kept") + (" (the default)" if found.is_default else "")
+    unbounded = "none, except for" if found.prefixes else "none, everything is kept"
+    return (" and ".join(bounds) or unbounded) + (" (the default)" if found.is_default else "")
 
 
 def _age_text(age: timedelta) -> str:
     hours = round(age.total_seconds() / 3600)
-    return f"{hours} hours" if hours < 48 else f"{round(hours / 24)} days"
+    return f"{hours} hour{'s' * (hours != 1)}" if hours < 48 else f"{round(hours / 24)} days"
 
 
 def _begin(found: "HistoryBudget") -> tuple[int, int]:

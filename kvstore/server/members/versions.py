@@ -155,6 +155,10 @@ class ClusterVersions:
             await self._check_all("to forget history", "a budget for it", lambda view: view.has_history)
             self._has_history = True
 
+    async def check_prefix_ages(self) -> None:
+        """The same for prefixes whose history has an age of its own. Raises KvError."""
+        await self._check_all("an age for a prefix", "such ages", lambda view: view.has_prefix_ages)
+
     async def check_subscriptions(self) -> None:
         """The same for subscriptions that are queues. Raises KvError."""
         if not self._has_subscriptions and self._replica.store.format < schema.FORMAT_5:

@@ -11,8 +11,9 @@ from typing import Final, final
 
 import structlog
 
-from kvstore.errors import KvError
-from kvstore.mvcc.history_size import daily_bytes, due_revision, history_bytes
+from kvstore.errors import Code, KvError
+from kvstore.mvcc.history_size import daily_bytes, due_horizon, due_revision, history_bytes
+from kvstore.mvcc.horizon import Horizon
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import HistoryBudget
 from kvstore.server.members.versions import ClusterVersions
@@ -24,6 +25,8 @@ log = structlog.get_logger(__name__)
 
 CHECK_SECONDS: Final = 10.0
 TELL_SECONDS: Final = 86_400.0
+PREFIXES_MAX: Final = 64  # each age costs a walk over the changes that have become old
+PREFIX_BYTES_MAX: Final = 1024
 FULL_DAYS: Final = 30  # a disk that lasts longer is no news
 
 
@@ -52,7 +55,10 @@ class HistoryKeeper:
 
     async def set(self, budget: HistoryBudget, user: str, auth_revision: int) -> None:
         """Raises KvError."""
+        _check_prefixes([one.prefix for one in budget.prefixes])
         await self._versions.check_history()
+        if budget.prefixes:
+            await self._versions.check_prefix_ages()
         command = HistoryCommand(budget=budget)
         await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), user, auth_revision)
 
@@ -77,20 +83,30 @@ class HistoryKeeper:
         store = self._replica.store
         if store.compacted_revision:
             return  # how much it takes is not known yet (mvcc/compaction.py)
-        revision = due_revision(store, self.budget, self._replica.wall_clock())
-        if not revision:
+        command = self._due()
+        if command is None:
             return
         before = history_bytes(store)
         try:
             await self._versions.check_history()
-            await self._replica.propose_one(Op.HISTORY, HistoryCommand(forget=revision).SerializeToString())
+            await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
         except KvError as error:
             if error.message != self._refused:
                 log.warning("history exceeds its budget", bytes=before, reason=error.message, again_in=CHECK_SECONDS)
             self._refused = error.message
         else:
             self._refused = ""
-            log.info("forgot old history", first_revision=revision, bytes=history_bytes(store), before=before)
+            log.info(
+                "forgot old history", first_revision=store.first_revision, bytes=history_bytes(store), before=before
+            )
+
+    def _due(self) -> HistoryCommand | None:
+        store, budget, now = self._replica.store, self.budget, self._replica.wall_clock()
+        revision = due_revision(store, budget, now)
+        if not budget.prefixes:
+            return HistoryCommand(forget=revision) if revision else None
+        horizon = due_horizon(store, budget, now).raised(Horizon(revisions=(revision,)))
+        return None if horizon == store.horizon else HistoryCommand(forget_by_key=horizon.encode())
 
     def full_seconds(self) -> int:
         """Until the disk is full, if all goes on as in the last day; 0: history has a budget, or nothing is written."""
@@ -108,3 +124,15 @@ class HistoryKeeper:
                 in_days=round(days, 1),
                 what_to_do="kvctl history budget --size 10GB",
             )
+
+
+def _check_prefixes(prefixes: list[bytes]) -> None:
+    if len(prefixes) > PREFIXES_MAX:
+        reason = f"{PREFIXES_MAX} prefixes can have an age of their own, not {len(prefixes)}"
+    elif not all(0 < len(prefix) <= PREFIX_BYTES_MAX for prefix in prefixes):
+        reason = f"a prefix with an age of its own has 1 to {PREFIX_BYTES_MAX} bytes"
+    elif len(set(prefixes)) < len(prefixes):
+        reason = "a prefix is given twice"
+    else:
+        return
+    raise KvError(Code.INVALID_ARGUMENT, f"kvstore: {reason}")

@@ -231,7 +231,15 @@ async def test_a_budget(kvctl: Kvctl, member: RunningMember) -> None:
     assert len((await kvctl("history", "log")).out.splitlines()) == 3  # the deletion in revision 4, and two puts
     assert "2 changes make the same 3 keys as the store has" in (await kvctl("history", "verify")).out
     assert "budget: none" in (await kvctl("history", "budget", "--none")).out
-    for wrong in (("--size", "much"), ("--age", "3"), ("--none", "--size", "1GB")):
+    shown = (await kvctl("history", "budget", "--age", "7d", "--prefix", "a=b/=52w", "--prefix", "locks/=1h")).out
+    assert 'begin with "a=b/": 364 days\n  keys that begin with "locks/": 1 hour\n' in shown
+    for wrong in (
+        ("--prefix", "a"),
+        ("--prefix", "a=1"),
+        ("--size", "much"),
+        ("--age", "3"),
+        ("--none", "--size", "1GB"),
+    ):
         assert (await kvctl("history", "budget", *wrong)).code
 
 

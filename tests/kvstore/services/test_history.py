@@ -202,3 +202,34 @@ async def test_nothing_is_forgotten_until_all_members_know_how(peer: Peer, monke
     assert "the history begins at revision 7, made " in error.message
     caught_up = [await first(aiter(peer.history.Follow(FollowRequest(**EVERYTHING))))]
     assert [change.event.kv.mod_revision for one in caught_up for change in one.changes] == [7]
+
+
+async def test_a_prefix_is_forgotten_by_its_own_age(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+    view = MemberView(has_history=True)
+
+    async def ask(*_: object) -> bytes:
+        return view.SerializeToString()
+
+    def ages(*prefixes: bytes) -> HistoryBudgetRequest:
+        return HistoryBudgetRequest(budget=HistoryBudget(prefixes=[{"prefix": one} for one in prefixes]))
+
+    monkeypatch.setattr(peer.server.leader_calls, "ask", ask)
+    peer.server.peers.table = lambda: [Member(id=7, peer_urls=(), name="m2")]
+    peer.server.peers.name_of = lambda _: "m2"
+    for request, reason in (
+        (ages(b"a"), "m2 is of a version without such ages"),
+        (ages(b"a", b"a"), "given twice"),
+        (ages(b""), "1 to 1024 bytes"),
+        (ages(*[b"%d" % one for one in range(65)]), "not 65"),
+    ):
+        assert reason in (await refused(peer.history.Budget(request))).message
+    view.has_prefix_ages = True
+    await peer.history.Budget(ages(b"a"))
+    peer.server.clock += 1
+    await peer.server.history.forget()
+    answer = await peer.history.Budget(HistoryBudgetRequest())
+    assert (answer.first_revision, answer.whole_revision) == (1, 7)
+    error = await refused(first(peer.history.Read(ReadHistoryRequest(from_revision=2, **EVERYTHING))))
+    assert "the history of some of these keys begins at revision 7" in error.message
+    others = await first(peer.history.Read(ReadHistoryRequest(key=b"b", range_end=b"\0", from_revision=2)))
+    assert others.changes[0].event.kv.mod_revision < 7

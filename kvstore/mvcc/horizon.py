@@ -1,0 +1,67 @@
+"""Horizon: a revision for every key, such as the one at which its history begins.
+
+    revision   40 |         +-------+
+               10 |---------+       +--------
+                  ""      logs/   logs0          key
+
+Prefixes with an age of their own make the steps. What is forgotten is stored as such steps and not by prefix, so it
+stays true however the budget changes.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import final
+
+from kvstore.mvcc import schema
+from kvstore.pb.command_pb2 import HistoryHorizon
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class Horizon:
+    keys: tuple[bytes, ...] = (b"",)  # where each step begins, in order
+    revisions: tuple[int, ...] = (0,)
+
+    @staticmethod
+    def of(steps: Iterable[tuple[bytes, int]]) -> "Horizon":
+        """Keys before the first step have revision 0. Equal neighbours become one step."""
+        keys: list[bytes] = []
+        revisions: list[int] = []
+        for key, revision in sorted(({b"": 0} | dict(steps)).items()):
+            if not revisions or revision != revisions[-1]:
+                keys.append(key)
+                revisions.append(revision)
+        return Horizon(tuple(keys), tuple(revisions))
+
+    @staticmethod
+    def of_prefixes(revisions: Mapping[bytes, int]) -> "Horizon":
+        """Each key has the revision of its longest prefix. One of the prefixes must be the empty one."""
+        edges = {*revisions, *(schema.after(prefix) for prefix in revisions if prefix.strip(b"\xff"))}
+        return Horizon.of((edge, revisions[max(filter(edge.startswith, revisions), key=len)]) for edge in edges)
+
+    @staticmethod
+    def decode(message: HistoryHorizon, least: int = 0) -> "Horizon":
+        return Horizon.of(zip(message.keys, message.revisions, strict=True)).raised(Horizon(revisions=(least,)))
+
+    def encode(self) -> HistoryHorizon:
+        return HistoryHorizon(keys=self.keys, revisions=self.revisions)
+
+    def at(self, key: bytes) -> int:
+        return self.revisions[bisect_right(self.keys, key) - 1]
+
+    def highest(self, low: bytes = b"", high: bytes | None = None) -> int:
+        """Among the keys of [low, high)."""
+        first = bisect_right(self.keys, low) - 1
+        end = len(self.keys) if high is None else max(bisect_left(self.keys, high), first + 1)
+        return max(self.revisions[first:end])
+
+    def beside(self, other: "Horizon") -> list[tuple[bytes, int, int]]:
+        """The steps of both: where each begins, our revision there, and the other's."""
+        return [(key, self.at(key), other.at(key)) for key in sorted({*self.keys, *other.keys})]
+
+    def raised(self, other: "Horizon") -> "Horizon":
+        return Horizon.of((key, max(ours, theirs)) for key, ours, theirs in self.beside(other))
+
+    def capped(self, revision: int) -> "Horizon":
+        return Horizon.of((key, min(ours, revision)) for key, ours in zip(self.keys, self.revisions, strict=True))
