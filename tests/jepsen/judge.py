@@ -20,6 +20,7 @@ from tests.jepsen.checkers.queue import check_queue
 from tests.jepsen.checkers.reads import check_reads
 from tests.jepsen.checkers.set import check_set
 from tests.jepsen.checkers.tasks import check_tasks
+from tests.jepsen.checkers.topics import check_topics
 from tests.jepsen.checkers.watch import check_watch
 from tests.jepsen.faults import NEMESES
 from tests.jepsen.faults.clocks import SPEEDS
@@ -104,6 +105,7 @@ CHECKS: dict[str, dict[str, tuple[About, Check]]] = {
         "leases": ("never early, never back, keys go together", lambda e: check_lease(e.calls, e.truth, e.fastest))
     },
     "tasks": {"tasks": ("each done once, with its key", lambda e: check_tasks(e.calls))},
+    "topics": {"topics": ("each read once, in order, by one holder", lambda e: check_topics(e.calls))},
     "watch": {"watches": ("nine properties of each watch", lambda e: check_watch(e.lines, e.calls, e.truth))},
     "reads": {
         "refusals": (

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.pb import tasks_pb2_grpc
-from kvstore.pb.tasks_pb2 import TaskSetQueueRequest
+from kvstore.pb.tasks_pb2 import Subscription, TaskSetQueueRequest, TaskSetSubscriptionRequest
 from raft.storage.dump import read_log
 from tests.e2e.agreement import fill_tables
 from tests.e2e.cluster import Cluster, clean_environment
@@ -177,7 +177,7 @@ class Run:
                 name: "only for members of kvstore" for name in able if NEMESES[name].ours or not NEMESES[name].layer
             }
             able = [name for name in able if name not in self.skipped]
-        if self.options.workload == "tasks":
+        if self.options.workload in ("tasks", "topics"):
             self.skipped |= {
                 name: "no older build knows tasks" for name in able if "older build" in NEMESES[name].needs
             }
@@ -293,8 +293,11 @@ class Run:
     def _prepare(self, system: System) -> dict[str, Use]:
         """Tables that are not empty; what members hold before anybody else comes."""
         fill_tables(system.cluster.members[0])
-        if self.options.workload == "tasks":  # a cluster's first request about tasks needs all members
-            stub = tasks_pb2_grpc.TasksStub(system.cluster.members[0].channel)
+        stub = tasks_pb2_grpc.TasksStub(system.cluster.members[0].channel)  # its first request needs all members
+        if self.options.workload == "topics":
+            shared = Subscription(name="shared", pattern="*", retries=100_000, backoff_ms=100, backoff_max_ms=1000)
+            stub.SetSubscription(TaskSetSubscriptionRequest(subscription=shared), timeout=CALL_SECONDS)
+        elif self.options.workload == "tasks":
             stub.SetQueue(TaskSetQueueRequest(name="a", concurrency=1000), timeout=CALL_SECONDS)
         return uses(system.cluster)
 

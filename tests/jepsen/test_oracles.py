@@ -15,6 +15,7 @@ from tests.jepsen.checkers.queue import check_queue
 from tests.jepsen.checkers.reads import check_reads
 from tests.jepsen.checkers.resources import Use, compare
 from tests.jepsen.checkers.tasks import check_tasks
+from tests.jepsen.checkers.topics import check_topics
 from tests.jepsen.checkers.votes import Voter, check_votes
 from tests.jepsen.checkers.watch import check_watch, request_of, response_of
 from tests.jepsen.record import NEVER, Call
@@ -383,3 +384,26 @@ def ends(**tasks: list[Any]) -> Call:
 )
 def test_tasks(found: list[Call], why: str) -> None:
     judged(check_tasks(found), why)
+
+
+# Topics
+
+
+@pytest.mark.parametrize(
+    ("kind", "read", "held", "why"),
+    [
+        ("shared", "213", "ab", ""),
+        ("ordered", "123", "", ""),
+        ("ordered", "213", "", "1 of revision 1 came after 2"),
+        ("shared", "312", "", "1 of revision 1 came after 3"),
+        ("shared", "12", "", "3 was acknowledged, and is lost"),
+        ("shared", "1223", "", "2 took effect 2 times"),
+        ("shared", "1234", "", "nobody has published 4"),
+        ("shared", "123", "aa", "two holders"),
+    ],
+)
+def test_topics(kind: str, read: str, held: str, why: str) -> None:
+    found = [call("publish", number, key, 0, 1, "ok", key) for number, key in ("1a", "2b", "3a")]
+    effects = {kind: [[number, int(number), read.count(number)] for number in dict.fromkeys(read)]}
+    found += [call("holders", "", None, 1, 2, "ok", list(held)), call("effects", "", None, 2, 3, "ok", effects)]
+    judged(check_topics(found), why)

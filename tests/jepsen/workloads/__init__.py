@@ -12,6 +12,7 @@ from tests.jepsen.workloads.reads import Reads
 from tests.jepsen.workloads.register import Register
 from tests.jepsen.workloads.set import Set
 from tests.jepsen.workloads.tasks import Tasks
+from tests.jepsen.workloads.topics import Topics
 from tests.jepsen.workloads.watch import Watch
 
 WORKLOADS: dict[str, Callable[[], Workload]] = {
@@ -25,4 +26,5 @@ WORKLOADS: dict[str, Callable[[], Workload]] = {
     "lease": Lease,
     "watch": Watch,
     "tasks": Tasks,
+    "topics": Topics,
 }

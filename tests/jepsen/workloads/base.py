@@ -23,7 +23,7 @@ from tests.jepsen.record import Writer
 KEYS = 4  # of one epoch
 EPOCH = 400  # operations; some 100 a key
 FINAL_SECONDS = 30.0
-READS = frozenset({"read", "stale", "at", "peek"})  # one that failed is as good as one never asked
+READS = frozenset({"read", "stale", "at", "peek", "holders"})  # one that failed is as good as one never asked
 HIGHER = "0"  # follows "/", so that [x/, x0) is everything below x/
 
 

@@ -1,0 +1,104 @@
+"""Topics: every client publishes, and readers of both kinds read while they leave or vanish themselves.
+
+The end of a message writes a key of its own. So the key's version says how often the message took effect, and its
+revision says when.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any
+
+from kvstore import topics
+from kvstore.client import Client as OurClient
+from kvstore.client import Message, txn
+from kvstore.client.errors import ClientError
+from tests.e2e.history import CALL_SECONDS, Endpoint
+from tests.jepsen.record import Writer
+from tests.jepsen.workloads.base import KEYS, Client, Workload
+from tests.jepsen.workloads.tasks import AHEAD_MAX, LIFE_SECONDS, LOOK_SECONDS, TTL_SECONDS
+
+TOPIC = "numbers"
+PREFIX = "~read/"  # behind the keys of which check_revisions wants to know who wrote them
+KINDS = ("shared", "ordered")
+
+
+class Topics(Workload):
+    def __init__(self) -> None:
+        super().__init__()
+        self._is_over = False
+        self._published = 0
+        self._seen: dict[str, set[bytes]] = {kind: set() for kind in KINDS}
+
+    async def one(self, client: Client, rng: random.Random) -> None:
+        if rng.random() < 0.1:
+            await client.record("holders", "", None, self._holders(client.ours))
+        elif self._published - min(map(len, self._seen.values())) < AHEAD_MAX:
+            number, key = str(next(self.values)), str(rng.randrange(KEYS))
+            done = await client.record("publish", number, key, self._publish(client.ours, number, key))
+            self._published += done is not None
+
+    async def _publish(self, client: OurClient, number: str, key: str) -> tuple[Any, int, dict[str, Any]]:
+        await client.publish(TOPIC, number, key=key, id=number)
+        return key, 0, {}
+
+    async def _holders(self, client: OurClient) -> tuple[Any, int, dict[str, Any]]:
+        """The keys of the messages that readers have at one moment."""
+        running, _ = await client.tasks.find("kvstore/subscription/shared", "running")
+        return [one.payload.decode() for one in running], 0, {}
+
+    # Readers
+
+    def others(self, endpoints: Sequence[Endpoint], writer: Writer, seed: int) -> list[Coroutine[Any, Any, None]]:
+        targets = [one.target for one in endpoints]
+        readers = [self._share] * 3 + [self._follow] * 2
+        return [self._employ(read, targets, random.Random(f"{seed}/topics/{at}")) for at, read in enumerate(readers)]
+
+    async def _employ(
+        self, read: Callable[[OurClient], Coroutine[Any, Any, None]], targets: list[str], rng: random.Random
+    ) -> None:
+        """One reader after another. Some say goodbye, the others lose their connections first."""
+        while not self._is_over:
+            async with OurClient(rng.sample(targets, len(targets)), timeout=CALL_SECONDS) as client:
+                reading = asyncio.create_task(read(client))
+                if (await asyncio.wait([reading], timeout=rng.uniform(*LIFE_SECONDS)))[0]:
+                    assert isinstance(reading.exception(), ClientError), reading
+                    await asyncio.sleep(LOOK_SECONDS)
+                elif rng.random() < 0.5:
+                    await client.close()
+                reading.cancel()
+                await asyncio.gather(reading, return_exceptions=True)
+
+    async def _share(self, client: OurClient) -> None:
+        async with client.consume("shared", ttl=TTL_SECONDS) as messages:
+            async for message in messages:
+                await messages.done(message, [self._effect("shared", message)])
+
+    async def _follow(self, client: OurClient) -> None:
+        async with client.subscribe("ordered", topic=TOPIC, ttl=TTL_SECONDS) as changes:
+            async for change in changes:
+                await changes.done(change, [self._effect("ordered", Message.of(change))])
+
+    def _effect(self, kind: str, message: Message) -> txn.Request:
+        self._seen[kind].add(message.value)
+        return txn.put(f"{PREFIX}{kind}/{message.value.decode()}", str(message.change.revision))
+
+    async def final(self, client: Client) -> bool:
+        """Until each kind has ended as many as the topic has."""
+        ours = client.ours
+        count = sum(kv.version for kv in (await ours.get(topics.PREFIX + f"{TOPIC}/".encode(), prefix=True)).kvs)
+        while (await ours.get(PREFIX, prefix=True, count_only=True)).count < len(KINDS) * count:
+            await asyncio.sleep(LOOK_SECONDS)
+        self._is_over = True
+        return await client.record("effects", "", None, self._effects(ours)) is not None
+
+    async def _effects(self, client: OurClient) -> tuple[Any, int, dict[str, Any]]:
+        """By kind, in the order in which they took effect: each message's number, its revision, and how often."""
+        answer = await client.get(PREFIX, prefix=True, sort_by="create")
+        found: dict[str, list[Any]] = {kind: [] for kind in KINDS}
+        for kv in answer.kvs:
+            _, kind, number = kv.key.decode().split("/")
+            found[kind].append([number, int(kv.value), kv.version])
+        return found, answer.header.revision, {}
