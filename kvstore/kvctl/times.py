@@ -56,6 +56,8 @@ def _time(words: str, now: datetime) -> datetime | None:
         moment = datetime.fromisoformat(words.upper())
         return moment.replace(tzinfo=zone) if zone else moment.astimezone()
     moment = datetime.combine(date, time.fromisoformat(clock.zfill(5)) if clock else time())
+    if day in _DAYS and moment > (now.astimezone(zone) if zone else now).replace(tzinfo=None) + _AHEAD:
+        moment -= timedelta(weeks=1)  # it is that day today, and not so late yet
     return moment.replace(tzinfo=zone) if zone else moment.astimezone()
 
 
