@@ -15,6 +15,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from tenacity import Retrying, stop_after_delay, wait_fixed
+
 from kvstore.pb import tasks_pb2_grpc
 from kvstore.pb.tasks_pb2 import Subscription, TaskSetQueueRequest, TaskSetSubscriptionRequest
 from raft.storage.dump import read_log
@@ -293,12 +295,13 @@ class Run:
     def _prepare(self, system: System) -> dict[str, Use]:
         """Tables that are not empty; what members hold before anybody else comes."""
         fill_tables(system.cluster.members[0])
-        stub = tasks_pb2_grpc.TasksStub(system.cluster.members[0].channel)  # its first request needs all members
+        stub = tasks_pb2_grpc.TasksStub(system.cluster.members[0].channel)
+        ask = Retrying(stop=stop_after_delay(30), wait=wait_fixed(0.2), reraise=True)  # the first needs all members
         if self.options.workload == "topics":
             shared = Subscription(name="shared", pattern="*", retries=100_000, backoff_ms=100, backoff_max_ms=1000)
-            stub.SetSubscription(TaskSetSubscriptionRequest(subscription=shared), timeout=CALL_SECONDS)
+            ask(stub.SetSubscription, TaskSetSubscriptionRequest(subscription=shared), timeout=CALL_SECONDS)
         elif self.options.workload == "tasks":
-            stub.SetQueue(TaskSetQueueRequest(name="a", concurrency=1000), timeout=CALL_SECONDS)
+            ask(stub.SetQueue, TaskSetQueueRequest(name="a", concurrency=1000), timeout=CALL_SECONDS)
         return uses(system.cluster)
 
     def _judge(self, system: System, before: dict[str, Use]) -> None:
