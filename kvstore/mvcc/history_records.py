@@ -42,8 +42,8 @@ class Records:
 
 
 def time_of(reader: EngineReader, revision: int) -> int:
-    """When it was made; 0: nobody knows."""
-    return Records(reader).of(revision)[0].time if revision > 1 else 0
+    """When it was made; 0: nobody knows, or not yet."""
+    return Records(reader).of(revision)[0].time if 1 < revision <= reader.current_revision else 0
 
 
 def first_known(reader: EngineReader) -> int:

@@ -83,3 +83,10 @@ async def test_what_is_forgotten_is_refused_by_name(tmp_path: Path) -> None:
         await Compactor(store).run()
     assert not store.scan(schema.RECORD, schema.record_row(50)).keys(1)
     state.close()
+
+
+def test_an_empty_store_does_not_grow(tmp_path: Path) -> None:
+    """A member without a budget asks this soon after its start."""
+    state = State(tmp_path / "s")
+    assert daily_bytes(state.store, 1000 * DAY) == 0
+    state.close()
