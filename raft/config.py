@@ -61,6 +61,8 @@ class NodeConfig:
     # Where to fsync: inline is faster as long as an fsync takes less than half a millisecond, a thread keeps the
     # loop free.
     sync: Literal["inline", "thread"] = "inline"
+    # Members that no majority needs get their entries together, so much later at most (raft/thrift.py); 0: at once.
+    thrift_seconds: float = 0.0
     proposal_bytes_max: int = 512 * 1024  # of proposals taken in one turn; a larger one is taken alone
     inbox_bytes_max: int = 64 * MIB  # of messages that wait to be handled; more are dropped, and Raft sends them again
     # A compaction keeps this much of the log, whichever is less, for members that are a little behind: they get
@@ -68,7 +70,7 @@ class NodeConfig:
     catch_up_bytes: int = 64 * MIB
     catch_up_entries: int = 10_000
     snapshot_pin_bytes: int = 1024 * MIB  # at most this much of the log is kept for a member that gets a snapshot
-    snapshot_bytes_per_second: int = 0  # for each transfer; 0: no limit
+    snapshot_bytes_per_second: int = 0  # for each transfer, sent or received; 0: 32 MiB
     snapshots_at_once: int = 1
 
     def __post_init__(self) -> None:
@@ -79,8 +81,8 @@ class NodeConfig:
         for name in ("proposal_bytes_max", "inbox_bytes_max", "snapshots_at_once"):
             if getattr(self, name) < 1:
                 raise ConfigError(f"{name} must be positive")
-        for name in ("catch_up_bytes", "catch_up_entries", "snapshot_pin_bytes"):
+        for name in ("catch_up_bytes", "catch_up_entries", "snapshot_pin_bytes", "thrift_seconds"):
             if getattr(self, name) < 0:
                 raise ConfigError(f"{name} must not be negative")
         if self.snapshot_bytes_per_second and self.snapshot_bytes_per_second < 64 * 1024:
-            raise ConfigError("snapshot_bytes_per_second must be 0 (no limit) or at least 64 KiB")
+            raise ConfigError("snapshot_bytes_per_second must be 0 (the default) or at least 64 KiB")

@@ -44,7 +44,7 @@ from raft.core.ports import Tracer
 from raft.core.raw_node import RawNode, Status
 from raft.errors import ProposalDropped, Stopped, TooManyProposals
 from raft.failpoints import fail_async
-from raft.messages import Forward, Message
+from raft.messages import Forward, Message, ReadIndex
 from raft.proposals import ProposalQueue, ProposalSource
 from raft.ready import Ready
 from raft.receiving import Receiving
@@ -53,6 +53,7 @@ from raft.sending import Deputy, Sending
 from raft.snapshot import SnapshotReceiver, repair_log
 from raft.state_machine import StateMachine
 from raft.storage.base import Loaded, LogStorage
+from raft.thrift import Thrift
 from raft.transport.base import Transport
 from raft.types import NO_NODE, ConfigurationChange, HardState, Index, NodeId, Role, Term
 from raft.waiters import AppliedWaiters, LeaderWatch, ReadWaiters
@@ -106,9 +107,17 @@ class Node:
         self._transfers: list[NodeId] = []
         self._forwards: list[Message] = []
         self._commit_news = CommitNews(self.wake)
+        self._thrift = Thrift(config.thrift_seconds, self.wake)
         self._compactions = Compactions(config, storage)
         self._sending = Sending(config, state_machine, transport, self._runtime, self.wake)
-        self._receiving = Receiving(config.core.node_id, state_machine, self._runtime, self._receive, self.wake)
+        self._receiving = Receiving(
+            config.core.node_id,
+            state_machine,
+            self._runtime,
+            self._receive,
+            self.wake,
+            config.snapshot_bytes_per_second,
+        )
         self._unreachable: set[NodeId] = set()
 
         self._tick_ns = int(config.tick_seconds * 1_000_000_000)
@@ -313,6 +322,7 @@ class Node:
             while not self._stopping:
                 self._feed(raw)
                 installing = self._feed_snapshot(raw)
+                self._thrift.turn(raw, self._ticks)
                 ready = raw.ready() if raw.has_ready() else None
                 if ready is not None:
                     await self._handle(raw, ready)
@@ -353,6 +363,8 @@ class Node:
         if self._inbox:
             inbox, self._inbox, self._inbox_bytes = self._inbox, [], 0
             for message in inbox:
+                if isinstance(message, (Forward, ReadIndex)):
+                    self._thrift.asked(message.sender, self._ticks)
                 if isinstance(message, Forward):
                     if raw.role is Role.LEADER:
                         self._proposals.receive(message.sender, message.data)

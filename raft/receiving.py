@@ -44,6 +44,7 @@ class Receiving(SnapshotReceiver):
         runtime: Runtime,
         receive: Callable[[list[Message]], None],
         wake: Callable[[], None],
+        bytes_per_second: int = 0,
     ) -> None:
         """`receive` puts messages into the node's inbox."""
         self.whole: Whole | None = None  # it has arrived and is not installed yet
@@ -55,7 +56,7 @@ class Receiving(SnapshotReceiver):
         self._raw: RawNode | None = None
         self._arrival: _Arrival | None = None  # the newest transfer; older ones are refused
         self._writing = asyncio.Lock()  # the calls to a writer come one after the other
-        self._pace = Pace()
+        self._pace = Pace(bytes_per_second)
         self._stopped = False
 
     def start(self, raw: RawNode) -> None:

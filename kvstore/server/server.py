@@ -77,6 +77,7 @@ from raft.types import NO_NODE, Role
 
 log = structlog.get_logger(__name__)
 
+THRIFT_SECONDS: Final = 0.005  # a few entries of a lone client
 PUBLISH_RETRY_SECONDS: Final = 0.5
 
 
@@ -90,6 +91,7 @@ def node_config(member_id: int, config: ServerConfig) -> NodeConfig:
         tick_seconds=config.heartbeat_interval / 1000,
         initial_election_tick_advance=config.initial_election_tick_advance,
         sync="thread" if config.sync == "thread" else "inline",
+        thrift_seconds=THRIFT_SECONDS,
         snapshot_bytes_per_second=config.snapshot_bytes_per_second,
         catch_up_bytes=config.snapshot_catchup_bytes,
         catch_up_entries=config.snapshot_catchup_entries,

@@ -79,7 +79,7 @@ _SERVED: Final = [
         "snapshot-bytes-per-second",
         "int",
         "0",
-        "Speed limit for sending a snapshot to another member; 0: 32 MiB a second.",
+        "Speed limit for sending or receiving a snapshot; 0: 32 MiB a second.",
         MEMBER,
     ),
     Setting(

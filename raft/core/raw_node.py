@@ -173,6 +173,13 @@ class RawNode:
         """Hand over to `to`, or with 0 to the most up to date voter. Does nothing if that is impossible."""
         transfer.transfer_leadership(self._raft, to)
 
+    def defer(self, members: list[NodeId]) -> None:
+        """Until the next call, a leader sends these members something only once in a heartbeat interval."""
+        r = self._raft
+        if r.role is Role.LEADER and members != r.deferred:
+            r.deferred = members
+            r.send_due = True
+
     def has_ready(self) -> bool:
         r = self._raft
         log = r.log

@@ -48,7 +48,7 @@ def flush(r: Raft) -> None:
     assert r.role is Role.LEADER, "only a leader replicates"
     r.send_due = False
     for peer in r.progress.values():
-        if peer.node_id == r.node_id:
+        if peer.node_id == r.node_id or (peer.node_id in r.deferred and not r.heartbeat_due):
             continue
         if r.heartbeat_due:
             peer.overdue = peer.unanswered

@@ -38,6 +38,7 @@ class Raft:
         "config",
         "configuration",
         "configurations",
+        "deferred",
         "election_elapsed",
         "election_timeout",
         "first_context",
@@ -130,6 +131,7 @@ class Raft:
         self.handed_over = False  # in this term we have told a member to campaign, so we have no lease any more
         self.heartbeat_due = False  # the next flush sends something to every member
         self.send_due = False  # some member may need a message: flush finds out which
+        self.deferred: list[NodeId] = []  # flush leaves these members out, unless a heartbeat is due
         self.read_round = 0  # the number of the newest round
         # For lease reads: how old a quorum's echo may be, and when each of the last rounds began (number, clock).
         self.lease_ticks = int((config.election_ticks - 1) * (1 - config.lease_read_drift) - 1)
