@@ -1,7 +1,7 @@
 """`make bench-catch-up`: a fresh member joins a cluster of four that holds a few gigabytes.
 
-It gets the state once from the followers, as members do, and once from the leader alone. Shown are the time until it
-has applied everything, what that costs the leader, and what clients notice.
+It gets the state from the followers, as members do, once slowly, and once from the leader alone. Shown are the time
+until it has applied everything, what that costs the leader, and what clients notice.
 
 The cluster has grown from one member that was filled first, so its members have most files in common and several give
 them. With --founded, all four were there from the start. Then their files differ, and one follower gives everything.
@@ -10,6 +10,7 @@ them. With --founded, all four were there from the start. Then their files diffe
 import argparse
 import asyncio
 import json
+import os
 import statistics
 import sys
 import tempfile
@@ -31,7 +32,11 @@ RATE: Final = 200.0  # puts a second, at all members in turn
 VALUE_BYTES: Final = 16 << 10  # of what the cluster holds
 IDLE_SECONDS: Final = 20.0
 JOIN_SECONDS: Final = 1800.0
-WAYS: Final = {"from followers": "", "from the leader": "catchUpBeforeOpen=error"}  # failpoints of the fresh member
+WAYS: Final = {  # flags of the fresh member
+    "from followers": [],
+    "from followers, 8 MiB/s": [f"--snapshot-bytes-per-second={8 << 20}"],
+    "from the leader": ["--failpoints=catchUpBeforeOpen=error"],
+}
 Numbers = dict[str, float]
 
 
@@ -43,11 +48,11 @@ class Growing(Members):
         """size: how many there may ever be."""
         super().__init__("kvstore", folder, size=size)
         self.size = self._founders = founders
-        self.failpoints = ""  # of members that start from now on
+        self.flags: list[str] = []  # of members that start from now on
 
     def command(self, number: int) -> list[str]:
         others = [one for one in super().command(number) if not one.startswith(("--initial-cluster", "--log-level"))]
-        common = [*others, "--log-level=info", "--log-format=json", f"--failpoints={self.failpoints}"]
+        common = [*others, "--log-level=info", "--log-format=json", *self.flags]
         if number >= self._founders:
             return [*common, f"--join={self._peer_urls[0].partition('://')[2]}", f"--vote-after={int(number < FOUR)}s"]
         peers = ",".join(f"m{one + 1}={self._peer_urls[one]}" for one in range(self._founders))
@@ -114,8 +119,10 @@ async def fill(members: Members, leader: int, size: int) -> None:
 
 async def join(members: Growing, leader: int, way: str, clients: Clients) -> Numbers:
     """A fresh member comes, catches up, and is removed."""
-    number, members.failpoints = members.size, WAYS[way]
+    number, members.flags = members.size, WAYS[way]
     busy = members.pid(leader)
+    await asyncio.to_thread(os.sync)  # what the last step has written would make the idle time look worse
+    await clients.during(asyncio.ensure_future(asyncio.sleep(IDLE_SECONDS / 2)))
     cpu, began = cpu_seconds([busy]), time.perf_counter()
     idle = await clients.during(asyncio.ensure_future(asyncio.sleep(IDLE_SECONDS)))
     rate = (cpu_seconds([busy]) - cpu) / (time.perf_counter() - began)
@@ -134,7 +141,7 @@ async def join(members: Growing, leader: int, way: str, clients: Clients) -> Num
     assert state is not None
     assert new is not None
     given = members.logged(number, "got a state")
-    if bool(given) == bool(WAYS[way]):
+    if bool(given) == (way == "from the leader"):
         raise RefusedError(f"the state did not come {way}\n{members.log_tail(number)}")
     size = members.logged(leader, "took a snapshot")[-1]["bytes"] if not given else 0
     await members.ask(
@@ -181,7 +188,7 @@ async def measure(size: int, rounds: int, founded: bool) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="bench.catching_up", description="a fresh member joins a cluster of four")
     parser.add_argument("--gigabytes", type=float, default=2.0, help="what the cluster holds")
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--founded", action="store_true", help="all four were there before the data")
     options = parser.parse_args()
     try:

@@ -54,6 +54,7 @@ log = structlog.get_logger(__name__)
 ROOM_BYTES: Final = 64 << 20  # must stay free besides the snapshot, since the log grows meanwhile
 NO_CONFIGURATION: Final = (Configuration(()), b"")
 _HASH_BYTES: Final = 1 << 20
+_SYNC_BYTES: Final = 256 << 10  # a whole file at once would hold up every other sync of the disk
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 FileKey: TypeAlias = tuple[str, int, int, int]  # name, inode, time of the last change, size
 PART: Final = ".part"  # ends the name of a file that is not whole
@@ -217,10 +218,13 @@ class FolderWriter(SnapshotWriter):
 
     def _write(self, path: Path, offset: int, data: bytes) -> None:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        began = offset
         try:
             while data:
                 written = os.pwrite(descriptor, data, offset)
                 data, offset = data[written:], offset + written
+            if offset // _SYNC_BYTES > began // _SYNC_BYTES:
+                os.fdatasync(descriptor)
         finally:
             os.close(descriptor)
 
