@@ -8,7 +8,7 @@ import job
 from celery import Celery
 
 app = Celery("on_celery", broker=os.environ["BENCH_TARGET"])
-app.conf.update(task_acks_late=True, task_ignore_result=True, worker_prefetch_multiplier=1, broker_pool_limit=20)
+app.conf.update(task_acks_late=True, task_ignore_result=True, broker_pool_limit=20)
 
 
 @app.task

@@ -28,6 +28,7 @@ VENV: Final = ROOT / "build" / "bench-tasks"
 OURS: Final = "kvstore"
 PAUSE: Final = 0.05  # between two tasks that are sent to see when they begin
 WORKERS: Final = (1, 20)
+AHEAD: Final = 3  # tasks that a worker takes beside the one that it runs, as Celery's does by default
 START_SECONDS: Final = 30.0
 SECONDS_MAX: Final = 300.0
 
@@ -100,12 +101,15 @@ async def _race(name: str, target: str, effort: Effort) -> Numbers:
             if workers > 1:
                 await system.submit(2 * count, 20)
             async with system.working(workers):
-                done = [began for _, began in await system.began(2 * count)]
-                found[f"complete_{workers}"] = (len(done) - 1) / (done[-1] - done[0])
+                found[f"complete_{workers}"] = await system.rate(2 * count)
                 await system.submit(count // 4, 1, PAUSE)
                 waits = sorted([1000 * (began - sent) for sent, began in await system.began(count // 4)])
                 found[f"start_p50_{workers}"] = waits[len(waits) // 2]
                 found[f"start_p99_{workers}"] = waits[len(waits) * 99 // 100]
+        if name != "rq":  # which takes nothing ahead
+            await system.submit(2 * count, 20)
+            async with system.working(1, AHEAD):
+                found["complete_ahead"] = await system.rate(2 * count)
     return found
 
 
@@ -118,12 +122,19 @@ class System:
         self._cwd = ROOT if name == OURS else HERE
         self._python = sys.executable if name == OURS else str(VENV / "bin" / "python")
 
-    def _worker(self, workers: int) -> list[str]:
+    def _worker(self, workers: int, ahead: int) -> list[str]:
         if self.name == OURS:
-            return ["-m", "kvstore", "worker", "bench.tasks.on_kvstore:app", f"--concurrency={workers}"]
+            return [
+                "-m",
+                "kvstore",
+                "worker",
+                "bench.tasks.on_kvstore:app",
+                f"--concurrency={workers}",
+                f"--prefetch={ahead}",
+            ]
         if self.name == "celery":
             flags = ["--loglevel=error", "--without-gossip", "--without-mingle", f"--concurrency={workers}"]
-            return ["-m", "celery", "-A", "on_celery", "worker", *flags]
+            return ["-m", "celery", "-A", "on_celery", "worker", f"--prefetch-multiplier={1 + ahead}", *flags]
         return ["-m", "rq.cli", "worker-pool", "-n", str(workers), "-u", self._environment["BENCH_TARGET"], "-q"]
 
     async def submit(self, count: int, at_once: int, pause: float = 0.0) -> float:
@@ -136,9 +147,9 @@ class System:
         return count / float(output.split()[-1])
 
     @contextlib.asynccontextmanager
-    async def working(self, workers: int) -> AsyncIterator[None]:
+    async def working(self, workers: int, ahead: int = 0) -> AsyncIterator[None]:
         process = await asyncio.create_subprocess_exec(
-            *(self._python, *self._worker(workers)),
+            *(self._python, *self._worker(workers, ahead)),
             env={**os.environ, **self._environment},
             cwd=self._cwd,
             stdout=asyncio.subprocess.DEVNULL,
@@ -151,6 +162,11 @@ class System:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
+
+    async def rate(self, count: int) -> float:
+        """Tasks begun in a second."""
+        done = [began for _, began in await self.began(count)]
+        return (len(done) - 1) / (done[-1] - done[0])
 
     async def began(self, count: int) -> list[tuple[float, float]]:
         """(sent, began) of so many tasks, once they are all there."""

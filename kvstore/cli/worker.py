@@ -22,6 +22,9 @@ def worker(
         str, typer.Option(envvar="KVSTORE_ENDPOINTS", help="Members to connect to, with commas. Default: the app's.")
     ] = "",
     grace: Annotated[float, typer.Option(min=0, help="Seconds for running tasks to finish after SIGTERM.")] = 30.0,
+    prefetch: Annotated[
+        int, typer.Option(min=0, max=1000, help="How many more tasks to take ahead. Makes very short tasks faster.")
+    ] = 0,
 ) -> None:
     """Run the tasks of a program until SIGTERM or Ctrl-C.
 
@@ -43,7 +46,13 @@ def worker(
 
     async def run() -> bool:
         async with found:
-            made = Worker(found, [name for name in queues.split(",") if name], concurrency=concurrency, grace=grace)
+            made = Worker(
+                found,
+                [name for name in queues.split(",") if name],
+                concurrency=concurrency,
+                grace=grace,
+                prefetch=prefetch,
+            )
             loop = asyncio.get_running_loop()
             for number in (signal.SIGTERM, signal.SIGINT):
                 loop.add_signal_handler(number, _stop, made)

@@ -44,11 +44,17 @@ class Worker:
         concurrency: int = CONCURRENCY,
         ttl: int = TTL_SECONDS,
         grace: float = GRACE_SECONDS,
+        prefetch: int = 0,
     ) -> None:
-        """queues: which it takes from; none: those of the app's functions. concurrency: tasks at once."""
+        """queues: which it takes from; none: those of the app's functions. concurrency: tasks at once.
+
+        prefetch: how many more it takes ahead, so that the next one begins while the end of the last is being stored.
+        """
         self._app = app
         self._queues = list(queues) or sorted({one.queue for one in app.functions.values()}) or ["default"]
         self._concurrency = concurrency
+        self._prefetch = prefetch
+        self._turns = asyncio.Semaphore(concurrency)
         self._ttl = ttl
         self._grace = grace
         self._threads = ThreadPoolExecutor(concurrency, thread_name_prefix="task")
@@ -92,7 +98,7 @@ class Worker:
 
     async def _serve(self, session: Session) -> None:
         """As one worker, whose name is the session's lease."""
-        stream = self._app.client.tasks.work(session.lease, self._queues, self._concurrency)
+        stream = self._app.client.tasks.work(session.lease, self._queues, self._concurrency + self._prefetch)
         reading = asyncio.create_task(self._read(session, stream))
         beating = asyncio.create_task(self._beat(stream))
         stopping = asyncio.create_task(self._stopping.wait())
@@ -141,7 +147,7 @@ class Worker:
         """The function runs in a task of its own, which can be cancelled without the one that tells its end."""
         task, token = wanted.task, wanted.token
         attempt = Attempt(task.id, wanted.number, lambda text: self._progress.__setitem__(token, text), token=token)
-        call = self._calls[token] = asyncio.create_task(self._call(task, attempt))
+        call = self._calls[token] = asyncio.create_task(self._call_in_turn(task, attempt))
         call.add_done_callback(lambda _: self._calls.pop(token))
         return attempt, call
 
@@ -172,7 +178,9 @@ class Worker:
         while not session.is_lost:
             try:
                 await session.ask(
-                    lambda: tasks.fail(task.id, token, error[-ERROR_LENGTH_MAX:], is_released=is_released)
+                    lambda: tasks.fail(
+                        task.id, token, error[-ERROR_LENGTH_MAX:], is_released=is_released, is_leaving=is_released
+                    )
                 )
                 return
             except (PreconditionFailed, SessionExpired):
@@ -189,6 +197,13 @@ class Worker:
             page, after = await self._app.client.tasks.find(prefix=prefix, after=after, limit=RESULTS_MAX)
             found += [json.loads(one.result) if one.result else None for one in page]
         return found
+
+    async def _call_in_turn(self, task: Task, attempt: Attempt) -> bytes:
+        is_ahead = self._turns.locked()
+        async with self._turns:
+            if is_ahead and self.is_stopping:
+                raise asyncio.CancelledError  # it goes to other workers
+            return await self._call(task, attempt)
 
     async def _call(self, task: Task, attempt: Attempt) -> bytes:
         name = task.name

@@ -346,3 +346,17 @@ async def test_requests_that_make_no_sense_are_refused_by_name(member: RunningMe
         await tasks.get("a")
     with pytest.raises(TypeError, match="must be JSON"):
         await app.submit(add, b"bytes")  # type: ignore[arg-type]
+
+
+async def test_tasks_taken_ahead_wait_for_their_turn_and_go_back_at_a_stop(member: RunningMember) -> None:
+    first = await app.submit(wait_for_ever)
+    others = [await app.submit(add, number) for number in range(3)]
+    async with working(concurrency=1, prefetch=2) as worker:
+        await until(lambda: seen.get("started"))
+        assert [(await one.info()).state for one in others] == ["running", "running", "waiting"]
+        worker.stop()
+        await first.cancel()
+    found = [await one.info() for one in others]
+    assert [(one.state, one.attempt) for one in found] == [("waiting", 0)] * 3
+    async with working(concurrency=1, prefetch=2):
+        assert [await one.result(20) for one in others] == [1, 2, 3]
