@@ -9,6 +9,7 @@ The value is the message as it is. One with headers begins with them: NUL, a JSO
 import json
 import re
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Final
 
 PREFIX: Final = b"kvstore/topics/"
@@ -18,6 +19,7 @@ _WITH_HEADERS: Final = b"\0{"
 _NUMBERED: Final = re.compile(rb"(.*/)\d{16}", re.DOTALL)
 
 
+@lru_cache(maxsize=1024)  # programs publish to the same few topics
 def check_name(topic: str) -> None:
     """Raises ValueError."""
     if not _NAME.fullmatch(topic) or len(topic.encode()) > NAME_BYTES_MAX:

@@ -11,6 +11,7 @@
 import asyncio
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from math import ceil
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 import grpc.aio
@@ -134,12 +135,14 @@ class Calls:
         # A member that is cut off from the others answers nobody: leave time to ask another one.
         share = 2 if len(pool.endpoints) > 1 else 1
         try:
-            left = max(0.0, deadline - _now())
-            await endpoint.connect(min(self._dial_timeout, left) / share, left / share)
+            if not endpoint.is_ready:
+                left = max(0.0, deadline - _now())
+                await endpoint.connect(min(self._dial_timeout, left) / share, left / share)
             remaining = deadline - _now()
             if remaining <= 0:
                 raise DeadlineExceeded("no time was left to send the request")
-            seconds = remaining if mutation else remaining / share
+            # Rounded up, so that calls have equal headers, which cost both ends much less.
+            seconds = ceil(1000 * (remaining if mutation else remaining / share)) / 1000
             headers = _trace()
             response = await endpoint.ask(lambda: method(endpoint)(request, timeout=seconds, metadata=headers), seconds)
         except grpc.aio.AioRpcError as failure:

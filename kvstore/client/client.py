@@ -104,6 +104,7 @@ class Client(TopicClient):
             key, prefix = topic_key(topic), True
         return Subscription(
             self,
+            self._calls,
             self.tasks,
             name,
             key,

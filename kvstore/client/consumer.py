@@ -16,6 +16,8 @@ from math import inf
 from types import TracebackType
 from typing import Final, Self, TypedDict, final
 
+import structlog
+
 from kvstore.client import txn
 from kvstore.client.errors import ClientError, NotFound, PreconditionFailed, RevisionError, SessionExpired, Unavailable
 from kvstore.client.history import Time, nanoseconds
@@ -27,9 +29,13 @@ from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task
 
+log = structlog.get_logger(__name__)
+
 QUEUE: Final = "kvstore/subscription/"
 AT_ONCE: Final = 10
 RETRY_SECONDS: Final = 0.2
+REFUSED_SECONDS: Final = 1.0
+ACKS_MAX: Final = 500  # in one request
 FORGOTTEN: Final = "the history has forgotten it"
 
 
@@ -127,6 +133,8 @@ class Consumer:
         self._timeout = timeout  # seconds, for the beginning
         self._session = Session(client, ttl)
         self._held: dict[int, str] = {}  # by token: what was handed to us and is not settled
+        self._acked: list[tuple[str, int]] = []  # id and token of what the cluster has yet to be told
+        self._telling: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
         if self._request.subscription.key or self._request.subscription.pattern:
@@ -138,6 +146,9 @@ class Consumer:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """What was not begun goes to others at once."""
+        if self._telling is not None:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._telling, self._timeout)
         held, self._held = self._held, {}
         with suppress(ClientError):
             await asyncio.gather(
@@ -214,6 +225,30 @@ class Consumer:
         if ended.completed:
             self._held.pop(message.token, None)
         return ended.completed
+
+    async def ack(self, message: Message) -> None:
+        """End a message that writes nothing, without waiting for the cluster: many go in one request.
+
+        If this reader dies at that moment, another one gets the message again.
+        """
+        self._acked.append((message.task, message.token))
+        if self._telling is None:
+            self._telling = asyncio.create_task(self._tell())
+
+    async def _tell(self) -> None:
+        try:
+            while acked := self._acked[:ACKS_MAX]:
+                try:
+                    await self._tasks.complete_many(acked)
+                except ClientError as error:
+                    log.warning("messages cannot be acknowledged; trying again", reason=error.message)
+                    await asyncio.sleep(REFUSED_SECONDS)
+                    continue
+                del self._acked[: len(acked)]
+                for _, token in acked:
+                    self._held.pop(token, None)
+        finally:
+            self._telling = None
 
     def has(self, message: Message) -> bool:
         """Whether the message is still this reader's, as far as it knows."""

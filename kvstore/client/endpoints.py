@@ -22,6 +22,8 @@ T = TypeVar("T")
 
 EOF: Final = grpc.aio.EOF  # type: ignore[attr-defined]  # missing from the stubs
 
+_READY: Final = grpc.ChannelConnectivity.READY
+
 LOGIN_SECONDS: Final = 5.0  # checking a password is slow on purpose, and the token goes through the log
 BACKOFF_SECONDS_MIN: Final = 0.05
 BACKOFF_SECONDS_MAX: Final = 2.0
@@ -80,6 +82,11 @@ class Endpoint:
     @cached_property
     def peers(self) -> "peer_pb2_grpc.PeersAsyncStub":
         return peer_pb2_grpc.PeersStub(self.channel)
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether `connect` certainly has nothing to do."""
+        return self._credentials is None and self.channel.get_state() is _READY
 
     async def connect(self, timeout: float, login_timeout: float = LOGIN_SECONDS) -> None:
         """Connect, and log in if there are credentials.

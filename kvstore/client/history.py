@@ -417,32 +417,41 @@ class HistoryClient(KvClient):
             user=user,
             kind=pb.Change.Kind.Value(only or "ANY"),
         )
-        patience = timeout or self._calls.timeout
-        last, caught_up = (0, 0), False
-        now = asyncio.get_running_loop().time
-        heard = -math.inf  # when a member has last answered
-        while True:
-            try:
-                stream = await self._calls.open(lambda e: e.history.Follow, request, patience)
-            except Unavailable:
-                if now() >= heard + patience:
-                    raise
-                continue
-            try:
-                async with aclosing(stream.messages(patience)) as messages:
-                    async for message in messages:
-                        heard = now()
-                        for change in map(Change.of, message.changes):
-                            if (change.revision, change.sub) > last:
-                                last = change.revision, change.sub
-                                yield change
-                        if message.revision:
-                            request.from_revision, request.from_time = message.revision + 1, 0
-                        if message.caught_up and not caught_up:
-                            caught_up = True
-                            yield CaughtUp(message.revision)
-            except Unavailable:
-                continue
+        async with aclosing(follow_lists(self._calls, request, timeout or self._calls.timeout)) as lists:
+            async for found in lists:
+                for one in found:
+                    yield one
+
+
+async def follow_lists(
+    calls: Calls, request: pb.FollowRequest, patience: float
+) -> AsyncGenerator[list[Change | CaughtUp], None]:
+    """What `Client.follow` gives, in a list for each message of a member."""
+    last, caught_up = (0, 0), False
+    now = asyncio.get_running_loop().time
+    heard = -math.inf  # when a member has last answered
+    while True:
+        try:
+            stream = await calls.open(lambda e: e.history.Follow, request, patience)
+        except Unavailable:
+            if now() >= heard + patience:
+                raise
+            continue
+        try:
+            async with aclosing(stream.messages(patience)) as messages:
+                async for message in messages:
+                    heard = now()
+                    new = [one for one in map(Change.of, message.changes) if (one.revision, one.sub) > last]
+                    if new:
+                        last = new[-1].revision, new[-1].sub
+                        yield [*new]
+                    if message.revision:
+                        request.from_revision, request.from_time = message.revision + 1, 0
+                    if message.caught_up and not caught_up:
+                        caught_up = True
+                        yield [CaughtUp(message.revision)]
+        except Unavailable:
+            continue
 
 
 def _kvs(message: pb.StateAtResponse) -> Iterable[KeyValue]:

@@ -14,16 +14,18 @@ can change nothing any more.
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from types import TracebackType
 from typing import Final, Self, final
 
 from kvstore.client import txn
+from kvstore.client.calls import Calls
 from kvstore.client.errors import ClientError, SessionExpired
-from kvstore.client.history import CaughtUp, HistoryClient, Time
+from kvstore.client.history import CaughtUp, HistoryClient, Time, follow_lists, nanoseconds
 from kvstore.client.lock import Lock
 from kvstore.client.tasks import TaskCalls
-from kvstore.client.types import Bytes, Change
+from kvstore.client.types import Bytes, Change, key_range
+from kvstore.pb.history_pb2 import FollowRequest
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task
 
@@ -42,6 +44,7 @@ class Subscription:
     def __init__(
         self,
         client: HistoryClient,
+        calls: Calls,
         task_calls: TaskCalls,
         name: str,
         key: Bytes,
@@ -54,6 +57,7 @@ class Subscription:
         ttl: int,
     ) -> None:
         self._client = client
+        self._calls = calls
         self._tasks = task_calls
         self._place_key = PREFIX + name
         self._lock = Lock(client, self._place_key, ttl)
@@ -62,6 +66,8 @@ class Subscription:
         self._start = (from_revision, from_time, only_new)
         self._place = _NOWHERE
         self._moving = asyncio.Lock()  # each move of the place begins where the last one has ended
+        self._acked: Change | None = None  # the newest one whose place is not being stored yet
+        self._telling: asyncio.Task[None] | None = None
         self.is_caught_up = False  # all that was there when the iteration began has come
 
     async def __aenter__(self) -> Self:
@@ -80,7 +86,12 @@ class Subscription:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        await self._lock.__aexit__(kind, error, traceback)
+        try:
+            if self._telling is not None:
+                with suppress(TimeoutError, ClientError):  # the next reader gets those changes again
+                    await asyncio.wait_for(self._telling, self._calls.timeout)
+        finally:
+            await self._lock.__aexit__(kind, error, traceback)
 
     async def _read(self) -> Place | None:
         found = (await self._client.get(self._place_key)).value
@@ -94,24 +105,38 @@ class Subscription:
         revision, time, _ = self._start
         if self._place[0]:
             revision, time = self._place[0], None
-        changes = self._client.follow(*self._keys, prefix=self._prefix, from_revision=revision, from_time=time)
+        first, end = key_range(*self._keys, self._prefix or not self._keys[0], False)
+        request = FollowRequest(key=first, range_end=end, from_revision=revision, from_time=nanoseconds(time))
         lost = asyncio.ensure_future(self._lock.lost())
         try:
-            async with aclosing(changes):
-                while True:
-                    coming = asyncio.ensure_future(anext(changes))
-                    await asyncio.wait([coming, lost], return_when=asyncio.FIRST_COMPLETED)
-                    if lost.done():
-                        coming.cancel()
-                        await asyncio.wait([coming])
-                        raise SessionExpired("the cluster has not heard from this subscriber in time")
-                    change = coming.result()
-                    if isinstance(change, CaughtUp):
-                        self.is_caught_up = True
-                    elif (change.revision, change.sub) > self._place and not change.event.kv.key.startswith(_OWN):
-                        yield change
+            async with aclosing(follow_lists(self._calls, request, self._calls.timeout)) as lists:
+                while not lost.done():
+                    for change in await _next_unless(lists, lost):
+                        if lost.done():
+                            break
+                        if isinstance(change, CaughtUp):
+                            self.is_caught_up = True
+                        elif (change.revision, change.sub) > self._place and not change.event.kv.key.startswith(_OWN):
+                            yield change
+            raise SessionExpired("the cluster has not heard from this subscriber in time")
         finally:
             lost.cancel()
+
+    async def ack(self, change: Change) -> None:
+        """Go on behind this change, without waiting for the cluster: the place is stored once for many changes.
+
+        If this reader dies at that moment, the next one gets them again. Raises what storing an earlier place has.
+        """
+        self._acked = change
+        if self._telling is None or self._telling.done():
+            before, self._telling = self._telling, asyncio.create_task(self._tell())
+            if before is not None:
+                before.result()
+
+    async def _tell(self) -> None:
+        while self._acked is not None:
+            change, self._acked = self._acked, None
+            await self.done(change)
 
     async def done(
         self,
@@ -171,6 +196,19 @@ class Subscription:
         if not (await self._client.get(self._lock.key)).kvs:
             raise SessionExpired("another subscriber has the turn")
         self._place = found or _NOWHERE
+
+
+async def _next_unless(
+    lists: AsyncIterator[list[Change | CaughtUp]], lost: asyncio.Future[None]
+) -> list[Change | CaughtUp]:
+    """Nothing if the session is lost first."""
+    coming = asyncio.ensure_future(anext(lists))
+    try:
+        await asyncio.wait([coming, lost], return_when=asyncio.FIRST_COMPLETED)
+        return coming.result() if coming.done() else []
+    finally:
+        if coming.cancel():
+            await asyncio.wait([coming])  # the lists cannot be closed while they are read
 
 
 def _text(place: Place) -> str:

@@ -57,6 +57,7 @@ class SyncAuthCalls(Blocking[AuthCalls]):
 class SyncTaskCalls(Blocking[TaskCalls]):
     submit = blocking(TaskCalls.submit)
     complete = blocking(TaskCalls.complete)
+    complete_many = blocking(TaskCalls.complete_many)
     fail = blocking(TaskCalls.fail)
     cancel = blocking(TaskCalls.cancel)
     retry = blocking(TaskCalls.retry)
@@ -240,6 +241,7 @@ class SyncSubscription(BlockingContext[Subscription]):
     """Iterate over it once. `done` stores how far the reader is, with what it has made of the change."""
 
     done = blocking(Subscription.done)
+    ack = blocking(Subscription.ack)
 
     def __iter__(self) -> Iterator[Change]:
         return iterate(self._reach()[0], aiter(self._target))
@@ -254,6 +256,7 @@ class SyncConsumer(BlockingContext[Consumer]):
     """Iterate over it once. `done` ends a message, with what the reader has made of it."""
 
     done = blocking(Consumer.done)
+    ack = blocking(Consumer.ack)
     failed = blocking(Consumer.failed)
 
     def __iter__(self) -> Iterator[Message]:

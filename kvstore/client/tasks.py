@@ -14,7 +14,7 @@ import grpc.aio
 
 from kvstore.client.calls import Calls
 from kvstore.client.endpoints import EOF, Endpoint, EndpointPool, to_client_error
-from kvstore.client.errors import ClientError, Unavailable
+from kvstore.client.errors import ClientError, PreconditionFailed, Unavailable, Unimplemented
 from kvstore.client.types import TxnResult
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.rpc_pb2 import TxnRequest
@@ -197,6 +197,18 @@ class TaskCalls:
         request = pb.TaskCompleteRequest(id=id_, token=token, result=result, txn=txn, tasks=tasks)
         response = await self._ends.tell(request, timeout)
         return Completed(response.completed, _txn(response))
+
+    async def complete_many(self, attempts: Sequence[tuple[str, int]]) -> None:
+        """End up to 1,000 attempts that write nothing, by id and token. Those that are over already are skipped."""
+        request = pb.TaskCompleteManyRequest()
+        for id_, token in attempts:
+            request.attempts.add(id=id_, token=token)
+        with suppress(Unimplemented):  # the member is older than such requests
+            response = await self._change(lambda e: e.tasks.CompleteMany, request, None)
+            attempts = [one for one, found in zip(attempts, response.attempts, strict=True) if found.code]
+        for id_, token in attempts:
+            with suppress(PreconditionFailed):
+                await self.complete(id_, token)
 
     async def fail(
         self,

@@ -50,7 +50,7 @@ class TopicClient(HistoryClient):
         """
         put = txn.message(topic, value, key=key, headers=headers)
         if not id and expected is None:
-            result = await self.put(put.key, put.value, timeout=timeout)
+            result = await self._calls.mutate(lambda e: e.kv.Put, put, timeout)
             return Published(result.header.revision, repeated=False)
         when = [] if expected is None else [txn.version(put.key).equals(expected)]
         if not id:

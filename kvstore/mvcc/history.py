@@ -11,6 +11,7 @@ from kvstore.mvcc.history_records import Records
 from kvstore.mvcc.store import EngineReader
 from kvstore.pb.history_pb2 import Change, Place, ReadHistoryRequest
 
+_FEW: Final = 5_000  # revisions
 _STEP: Final = 64  # changes that are made without a pause
 
 
@@ -27,7 +28,8 @@ async def read_history(reader: EngineReader, request: ReadHistoryRequest) -> Asy
         first, end = _behind(request.after, first, end, backwards=request.backwards)
     records = Records(reader)
     left = request.limit
-    budget = reader.background_budget()
+    # Whoever follows the writes reads a few new revisions at a time, and must not rest as a long search does.
+    budget = reader.budget() if last - request.from_revision < _FEW else reader.background_budget()
     range_ = schema.range_bounds(request.key, request.range_end)
     async with aclosing(events_of(reader, *range_, first, end, backwards=request.backwards)) as lists:
         async for events in lists:

@@ -97,3 +97,17 @@ async def test_an_end_that_arrives_after_its_repetition_does_nothing(
         await client.txn(*late[0])
     found = (await client.get("total")).kvs[0]
     assert (found.value, found.version) == (b"12", 2)
+
+
+async def test_many_acknowledgements_store_the_place_once(client: Client) -> None:
+    await client.txn(then=[txn.put(f"orders/{number}", str(number)) for number in range(9)])
+    async with client.subscribe("totals", "orders/", prefix=True) as orders:
+        async for change in orders:
+            await orders.ack(change)
+            if change.event.kv.value == b"6":
+                break
+    assert (await client.get("kvstore/subscriptions/totals")).kvs[0].version == 1
+    async with client.subscribe("totals", "orders/", prefix=True) as orders:
+        with pytest.raises(TimeoutError):  # a reader that waits can be cancelled
+            await asyncio.wait_for(add_up(client, orders, 3), 1)
+    assert (await client.get("total")).value == b"15"

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -204,3 +205,23 @@ async def test_events_of_a_stream_have_numbers(client: Client) -> None:
     assert await client.append("accounts/7", "closed") == 4
     async with client.consume("ledger", "accounts/", prefix=True) as messages:
         assert [one.value for one in await take(messages, 4)] == [b"opened", b"100 in", b"30 out", b"closed"]
+
+
+async def test_acknowledgements_arrive_after_a_refusal_and_before_the_reader_leaves(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refuse_once(_: object) -> None:
+        monkeypatch.undo()
+        raise InvalidRequest("not now")
+
+    for number in range(30):
+        await client.publish("orders", str(number))
+    monkeypatch.setattr(client.tasks, "complete_many", refuse_once)
+    async with client.consume("mail", topic="orders") as messages:
+        async for message in messages:
+            await messages.ack(message)
+            await messages.ack(replace(message, token=10**9))  # an attempt that is over holds up no other
+            if message.value == b"24":
+                break
+    (left,) = await client.tasks.subscriptions()
+    assert left.waiting + left.delayed + left.running == 5
