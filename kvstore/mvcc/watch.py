@@ -146,6 +146,7 @@ class WatchHub:
         self._recent_events = 0
         self.sent_events = 0  # to all watchers
         self._deliveries = 0
+        self._next_progress = 0.0  # the earliest of all streams
         store.on_swap.append(self.reload)
 
     @property
@@ -159,6 +160,7 @@ class WatchHub:
     def open_stream(self, sink: WatchSink) -> "WatchStream":
         stream = WatchStream(self, sink)
         self.streams.add(stream)
+        self._next_progress = 0.0
         return stream
 
     # Live events
@@ -170,6 +172,10 @@ class WatchHub:
         """
         if not batch or not self.streams:  # watchers that came since, or will come, read it from the store
             self.reload()
+            return
+        if not self._unsynced and not self._concerns_anybody(batch):
+            self.revision = batch[-1].revision
+            self._forget()
             return
         live: list[RevisionEvents] = []
         self._deliveries = 0
@@ -185,6 +191,10 @@ class WatchHub:
             self._remember(item)
         self._trim()
         self._fan_out(live)
+
+    def _concerns_anybody(self, batch: list[RevisionEvents]) -> bool:
+        find = self._index.find
+        return any(find(event.key) for item in batch for event in item.events) or any(item.stored for item in batch)
 
     def _fan_out(self, batch: list[RevisionEvents]) -> None:
         found: dict[Group[Watcher], list[RevisionEvents]] = {}
@@ -406,12 +416,15 @@ class WatchHub:
 
     def tick(self, now: float) -> None:
         """Send the periodic progress reports that are due. now: monotonic, in seconds."""
+        if now < self._next_progress:
+            return
         for stream in list(self.streams):
             if now >= stream.next_progress:
                 first_time = stream.next_progress == 0.0
                 stream.next_progress = now + self.limits.progress_seconds
                 if not first_time and not stream.is_over_budget:
                     stream.notify_progress()
+        self._next_progress = min([stream.next_progress for stream in self.streams], default=0.0)
 
 
 @final

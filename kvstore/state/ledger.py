@@ -175,9 +175,9 @@ class Ledger:
             self.queues[name] = Queue(name, LedgerQueue.FromString(value))
             if self.queues[name].row.HasField("source"):
                 self.sources[name] = self.queues[name].row.source
-        self.source_news = set(
-            self.sources
-        )  # queues whose source has come, gone or changed since somebody took the set
+        # Queues whose source has come, gone or changed since somebody took the set.
+        self.source_news = set(self.sources)
+        self._limited = {name: queue for name, queue in self.queues.items() if queue.row.rate}
         for row, value in _all(self._rows, b"o"):
             id_ = _ID.unpack(row[1:])[0]
             self.holders[id_] = Holder(id_, LedgerHolder.FromString(value))
@@ -358,7 +358,7 @@ class Ledger:
 
     def opened(self, now: int) -> list[str]:
         """Queues that time alone has opened: their rate allows another start, and somebody has room for it."""
-        limited = [queue for queue in self.queues.values() if queue.row.rate and queue.row.waiting]
+        limited = [queue for queue in self._limited.values() if queue.row.rate and queue.row.waiting]
         return [queue.name for queue in limited if queue.is_open(now) and self._next_holder(queue) is not None]
 
     def _hold(self, delivery: Delivery, queue: Queue, holder: Holder, now: int) -> None:
@@ -407,6 +407,10 @@ class Ledger:
                 if found is None:
                     break
                 self._hold_first(queue, found, now)
+            if queue.row.rate:
+                self._limited[name] = queue
+            elif self._limited:
+                self._limited.pop(name, None)
             if queue.is_forgettable:
                 del self.queues[name]
         self._dirty_queues.update(self._touched)
