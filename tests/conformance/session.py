@@ -166,7 +166,8 @@ class Background:
         assert self.process.stdin is not None
         self.process.stdin.write("".join(f"{line}\n" for line in stdin))
         self.process.stdin.flush()
-        logins = sum(argument.startswith("--user") for argument in arguments)  # a message of their own, sent first
+        # It logs in when it connects, and again for its stream. Each is a message of its own.
+        logins = 2 * sum(argument.startswith("--user") for argument in arguments)
         self._gate.wait_frames(logins + max(1, len(stdin)))
 
     def finish(self, lines: int | None) -> tuple[list[str], str, int]:
