@@ -9,15 +9,17 @@ request, so for each end there is a claim, and as many wait as before.
 
 import argparse
 import asyncio
-import statistics
 import sys
 import time
+from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from bench.__main__ import event_loop
 from bench.clusters import cluster, cpu_seconds
 from bench.measure import QUICK, Effort, RefusedError, Scene, closed, seed
 from bench.rows import PUT
+from bench.turns import TURN_SECONDS, TURNS, Numbers, compare
 from kvstore.client import Client
 from kvstore.client.session import Session
 from kvstore.pb.tasks_pb2 import Task, TaskAttempt
@@ -26,15 +28,17 @@ FEW: Final = 100
 BATCH: Final = 1000  # tasks in a request
 PRODUCERS: Final = 4
 AT_ONCE: Final = 20
+PATIENT: Final = {"retries": 1000, "backoff_max_ms": 1}  # what a worker holds at the end of its turn waits again
 DELAY_MS: Final = 30 * 24 * 3_600_000
-Numbers = dict[str, float]
 
 
 async def fill(client: Client, count: int, delay_ms: int = 0) -> None:
     async def produce(first: int) -> None:
         for at in range(first, count, PRODUCERS * BATCH):
             size = min(BATCH, count - at)
-            await client.tasks.submit([Task(queue="backlog", delay_ms=delay_ms) for _ in range(size)], timeout=60)
+            await client.tasks.submit(
+                [Task(queue="backlog", delay_ms=delay_ms, **PATIENT) for _ in range(size)], timeout=60
+            )
 
     await asyncio.gather(*[produce(number * BATCH) for number in range(PRODUCERS)])
 
@@ -46,7 +50,7 @@ async def claims(client: Client, scene: Scene) -> Numbers:
 
     async def work(attempt: TaskAttempt) -> None:
         nonlocal done
-        await client.tasks.complete(attempt.task.id, attempt.token, tasks=[Task(queue="backlog")])
+        await client.tasks.complete(attempt.task.id, attempt.token, tasks=[Task(queue="backlog", **PATIENT)])
         done += 1
         started.set()
 
@@ -78,7 +82,6 @@ async def look(client: Client, scene: Scene) -> Numbers:
 
 async def measure(effort: Effort, rounds: int) -> None:
     counts = (FEW, effort.keys)
-    found: dict[int, list[Numbers]] = {count: [] for count in counts}
     async with cluster("kvstore") as few, cluster("kvstore") as many:
         scenes = {
             count: Scene(members, leader, effort) for count, (members, leader) in zip(counts, (few, many), strict=True)
@@ -90,28 +93,19 @@ async def measure(effort: Effort, rounds: int) -> None:
             await fill(clients[count], count, DELAY_MS)
             await fill(clients[count], count)
             print(f"{2 * count:,} tasks submitted in {time.perf_counter() - began:.0f} s", flush=True)
-        for turn in range(rounds + 1):
-            for count in counts if turn % 2 else reversed(counts):
-                numbers = await look(clients[count], scenes[count])
-                if turn:  # in the first round, the store still sorts what it has just been given
-                    found[count].append(numbers)
-                shown = ", ".join([f"{name}: {value:,.1f}" for name, value in numbers.items()])
-                print(f"{f'round {turn}' if turn else 'not counted'}, {count:,}: {shown}", flush=True)
+        await compare({f"{count:,} tasks": partial(look, clients[count], scenes[count]) for count in counts}, rounds)
         for client in clients.values():
             await client.close()
-    print(f"\n| medians of {rounds} | {FEW:,} | {effort.keys:,} | ratio |\n|---|--:|--:|--:|")
-    for name in found[FEW][0]:
-        few_, many_ = (statistics.median([one[name] for one in found[count]]) for count in counts)
-        print(f"| {name} | {few_:,.1f} | {many_:,.1f} | {many_ / few_:.2f} |")
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="bench.backlog", description="what a million waiting tasks cost")
     parser.add_argument("--quick", action="store_true", help="short and with fewer tasks, only to see that it works")
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=TURNS)
     options = parser.parse_args()
     try:
-        event_loop()(measure(QUICK if options.quick else Effort(), 1 if options.quick else options.rounds))
+        effort = replace(QUICK if options.quick else Effort(), seconds=TURN_SECONDS)
+        event_loop()(measure(effort, 2 if options.quick else max(options.rounds, 2)))
     except KeyboardInterrupt:
         return 130
     return 0

@@ -15,6 +15,7 @@ from bench.measure import Numbers, Scene
 from bench.messages import Keys
 from bench.tasks import race
 from bench.topics import race as topics
+from bench.topics.load import FANS
 
 MIB: Final = 1 << 20
 OPEN_LOOP_RATE: Final = 2000.0  # puts/s, well below what etcd can do on two cores
@@ -158,6 +159,21 @@ def _tasks(other: str) -> list[Row]:
     return found
 
 
+def _topics(name: str, other: str, must: float | None, mode: str = "") -> list[Row]:
+    row = partial(Row, measure="topics", other=other)
+    wait = partial(row, must=must, unit="ms", lower=True)
+    return [
+        row(f"{name}-publish", "topics: publish, 100 x 10", must=must, aim=must and 1.5, metric=f"{mode}publish"),
+        wait(f"{name}-wait", "p50 until read, at half of JetStream's rate", metric=f"{mode}wait_p50"),
+        wait(f"{name}-wait-p99", "p99 of it", metric=f"{mode}wait_p99"),
+        *[
+            row(f"{name}-fan-{count}", f"topics: fan-out to {count:,}", metric=f"fan_{count}")
+            for count in FANS
+            if not mode
+        ],
+    ]
+
+
 ROWS: Final = [
     Row("put-1", "put, 1 client", "put-1", 1.0, 1.3, p99=1.0),
     Row("put-50", "put, 50 clients", "put-50", 2.0, 3.0, p99=1.0),
@@ -200,10 +216,20 @@ ROWS: Final = [
     Row("peer-put-50", "PySyncObj, unsynced: put, 50", "put-50", other="pysyncobj"),
     Row("peer-put-1000", "PySyncObj, unsynced: put, 1000", "put-1000", other="pysyncobj"),
     *_tasks("celery"),
+    Row(
+        "tasks-celery-prefetch",
+        "tasks: done, 1 at once, 3 taken ahead",
+        "tasks",
+        1.0,
+        3.0,
+        "complete_ahead",
+        other="celery",
+    ),
     *_tasks("rq"),
-    Row("topics-publish", "topics: publish, 100 x 10", "topics", 1.0, 1.5, "publish", other="nats"),
-    Row("topics-wait", "p50 until read, at half that rate", "topics", 1.0, None, "wait_p50", "ms", True, other="nats"),
-    Row("topics-wait-p99", "p99 of it", "topics", 1.0, None, "wait_p99", "ms", True, other="nats"),
+    *_topics("topics", "nats", 1.0),
+    *_topics("topics-shared", "nats", 1.0, "shared_"),
+    Row("topics-group-10", "topics: read and acknowledged by a group of 10", "topics", metric="group", other="nats"),
+    *_topics("topics-etcd", "etcd", None),
 ]
 LONG: Final = frozenset(f"check-perf-{load}" for load in ("s", "m", "l", "xl"))  # a minute each, whatever the effort
 IN_FLIGHT: Final = {"put-1": 1, "put-50": 50, "put-1000": 1000}  # calls, in the rows with PySyncObj

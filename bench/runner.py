@@ -18,7 +18,7 @@ from bench.rows import IN_FLIGHT, MEASURES, STAGES, Measure, Row
 from bench.tasks import race
 from bench.topics.race import nats
 
-SYSTEMS: Final = ("etcd", "kvstore", "pysyncobj", "celery", "rq", "nats")
+SYSTEMS: Final = ("nats", "etcd", "kvstore", "pysyncobj", "celery", "rq")  # NATS first: it sets the load of topics
 
 Result = dict[str, Any]
 Wanted = set[tuple[str, str]]  # system, measurement

@@ -1,33 +1,71 @@
-"""Our topics, for `bench.topics`."""
+"""Our topics, for `bench.topics`; or puts and watches of the same keys, where the members are etcd's."""
 
 import asyncio
 import os
 
-from bench.topics.load import Race
+from bench.topics.load import AT_ONCE, Note, Race
 from kvstore.client import Client
+from kvstore.client.consumer import Consumer
+from kvstore.client.subscription import Subscription
+from kvstore.client.watch import Watch
+from kvstore.topics import topic_key
 
-AT_ONCE = 1000
+
+class Members:
+    def __init__(self, group: asyncio.TaskGroup) -> None:
+        self.is_durable = os.environ["BENCH_SYSTEM"] == "kvstore"
+        self.readers: list[asyncio.Task[None]] = []
+        self._target = os.environ["BENCH_TARGET"]
+        self._group = group
+
+    async def connect(self, clients: int) -> None:
+        self._clients = [Client(self._target, timeout=30) for _ in range(clients)]
+        await asyncio.gather(*[client.status() for client in self._clients])
+
+    async def make(self, topic: str) -> None:
+        """A topic is there with its first message."""
+
+    async def publish(self, client: int, topic: str, value: bytes) -> None:
+        await self._clients[client].publish(topic, value)
+
+    async def listen(self, client: int, topic: str, note: Note) -> None:
+        watch = await self._clients[client].watch(topic_key(topic), prefix=True).__aenter__()
+        self.readers.append(self._group.create_task(_listen(watch, note)))
+
+    async def follow(self, client: int, topic: str, note: Note) -> None:
+        changes = await self._clients[client].subscribe(topic, topic=topic).__aenter__()
+        self.readers.append(self._group.create_task(_follow(changes, note)))
+
+    async def share(self, readers: int, topic: str, note: Note) -> None:
+        for _ in range(readers):
+            messages = await Client(self._target).consume(topic, topic=topic, at_once=AT_ONCE // readers).__aenter__()
+            self.readers.append(self._group.create_task(_read(messages, note)))
 
 
-async def read(client: Client, race: Race) -> None:
-    ending = set()
-    async with client.consume("bench", at_once=AT_ONCE) as messages:
-        async for message in messages:
-            race.note(message.value)
-            done = asyncio.ensure_future(messages.done(message))
-            ending.add(done)
-            done.add_done_callback(ending.discard)
+async def _listen(watch: Watch, note: Note) -> None:
+    async for response in watch:
+        for event in response.events:
+            note(event.kv.value)
+
+
+async def _follow(changes: Subscription, note: Note) -> None:
+    async for change in changes:
+        note(change.event.kv.value)
+        await changes.ack(change)
+
+
+async def _read(messages: Consumer, note: Note) -> None:
+    async for message in messages:
+        note(message.value)
+        await messages.ack(message)
 
 
 async def main() -> None:
-    target, race = os.environ["BENCH_TARGET"], Race()
-    clients = [Client(target) for _ in range(100)]
-    await asyncio.gather(*[client.status() for client in clients])
-    await clients[0].set_subscription("bench", topic="bench", only_new=True)
     async with asyncio.TaskGroup() as group:  # so that a reader that fails ends the race
-        reading = group.create_task(read(Client(target), race))
-        await race.run(lambda number, value: clients[number].publish("bench", value))
-        reading.cancel()
+        members = Members(group)
+        await Race(members).run()
+        for reader in members.readers:
+            reader.cancel()
 
 
 if __name__ == "__main__":

@@ -1,28 +1,56 @@
-"""NATS JetStream, for `bench.topics`: a stream with three copies, and a durable consumer that acknowledges."""
+"""NATS JetStream, for `bench.topics`: streams with three copies, and durable or ordered consumers."""
 
 import asyncio
 import os
 
 import nats
-from load import Race
+from load import AT_ONCE, Note, Race
+from nats.aio.msg import Msg
+from nats.js import JetStreamContext
 from nats.js.api import AckPolicy, ConsumerConfig, StreamConfig
 
 
-async def main() -> None:
-    target, race = os.environ["BENCH_TARGET"].split(","), Race()
-    connections = [await nats.connect(target) for _ in range(100)]
-    streams = [connection.jetstream(timeout=30) for connection in connections]
-    await streams[0].add_stream(StreamConfig(name="bench", subjects=["bench"], num_replicas=3))
-    reader = (await nats.connect(target)).jetstream(timeout=30)
+async def _connect() -> JetStreamContext:
+    return (await nats.connect(os.environ["BENCH_TARGET"].split(","))).jetstream(timeout=30)
 
-    async def handle(message: nats.aio.msg.Msg) -> None:
-        race.note(message.data)
-        await message.ack()
 
-    options = ConsumerConfig(ack_policy=AckPolicy.EXPLICIT, max_ack_pending=1000)
-    await reader.subscribe("bench", durable="bench", cb=handle, manual_ack=True, config=options)
-    await race.run(lambda number, value: streams[number].publish("bench", value))
+class JetStream:
+    is_durable = True
+
+    async def connect(self, clients: int) -> None:
+        self._clients = [await _connect() for _ in range(clients)]
+
+    async def make(self, topic: str) -> None:
+        await self._clients[0].add_stream(StreamConfig(name=topic, subjects=[topic], num_replicas=3))
+        await asyncio.sleep(1)  # until the other servers know where to send its messages
+
+    async def publish(self, client: int, topic: str, value: bytes) -> None:
+        await self._clients[client].publish(topic, value)
+
+    async def listen(self, client: int, topic: str, note: Note) -> None:
+        async def handle(message: Msg) -> None:
+            note(message.data)
+
+        await self._clients[client].subscribe(topic, stream=topic, cb=handle, ordered_consumer=True)
+
+    async def follow(self, client: int, topic: str, note: Note) -> None:
+        async def handle(message: Msg) -> None:
+            note(message.data)
+            if not reader.pending_msgs:  # one for all that have come together
+                await message.ack()
+
+        options = ConsumerConfig(ack_policy=AckPolicy.ALL, max_ack_pending=-1)
+        reader = await self._clients[client].subscribe(topic, durable=topic, cb=handle, manual_ack=True, config=options)
+
+    async def share(self, readers: int, topic: str, note: Note) -> None:
+        async def handle(message: Msg) -> None:
+            note(message.data)
+            await message.ack()
+
+        for _ in range(readers):
+            options = ConsumerConfig(ack_policy=AckPolicy.EXPLICIT, max_ack_pending=AT_ONCE)
+            await (await _connect()).subscribe(topic, queue=topic, cb=handle, manual_ack=True, config=options)
 
 
 if __name__ == "__main__":
-    asyncio.run(main())
+    asyncio.run(Race(JetStream()).run())

@@ -30,23 +30,32 @@ SERVERS: Final = 3
 START_SECONDS: Final = 60.0
 SECONDS_MAX: Final = 600.0
 
+_rates: dict[str, float] = {}  # what NATS has taken in this round: waits can only be compared under the same load
+
 
 async def ours(scene: Scene) -> Numbers:
-    return await _race([sys.executable, "-m", "bench.topics.on_kvstore"], scene.leader_url, scene.effort)
+    return await _race(
+        [sys.executable, "-m", "bench.topics.on_kvstore"], scene.members.system, scene.leader_url, scene.effort
+    )
 
 
 async def nats(effort: Effort) -> Numbers:
     python = await _install()
     async with _servers() as target:
-        return await _race([python, str(HERE / "on_nats.py")], target, effort)
+        _rates.clear()
+        found = await _race([python, str(HERE / "on_nats.py")], "nats", target, effort)
+    _rates.update(ordered=found["publish"], shared=found["shared_publish"])
+    return found
 
 
-async def _race(program: list[str], target: str, effort: Effort) -> Numbers:
-    command = [*program, str(20 * effort.tasks), str(CLIENTS), str(EACH)]
-    code, output = await run(*command, seconds=SECONDS_MAX, cwd=ROOT, environment={"BENCH_TARGET": target})
+async def _race(program: list[str], system: str, target: str, effort: Effort) -> Numbers:
+    command = [*program, str(20 * effort.tasks), str(CLIENTS), str(EACH), json.dumps(_rates)]
+    code, output = await run(
+        *command, seconds=SECONDS_MAX, cwd=ROOT, environment={"BENCH_TARGET": target, "BENCH_SYSTEM": system}
+    )
     if code:
         raise RefusedError(f"messages cannot be published or read: {output[-2000:]}")
-    found: Numbers = json.loads(output.splitlines()[-1])
+    found: Numbers = json.loads(next(line for line in output.splitlines() if line.startswith("{")))
     return found
 
 

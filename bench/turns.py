@@ -1,0 +1,25 @@
+"""Two clusters measured in many short turns, to tell a difference of a few percent on a machine whose speed varies."""
+
+import statistics
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+Numbers = dict[str, float]
+TURNS: Final = 48
+TURN_SECONDS: Final = 0.5
+
+
+async def compare(sides: dict[str, Callable[[], Awaitable[Numbers]]], turns: int) -> None:
+    """Prints a table. Its ratio is the median of those of each turn: the second side's figure by the first one's."""
+    found: dict[str, list[Numbers]] = {name: [] for name in sides}
+    for turn in range(-(turns // 8), turns):  # at first the stores still sort what they have just been given
+        for name in sides if turn % 2 else reversed(sides):
+            numbers = await sides[name]()
+            if turn >= 0:
+                found[name].append(numbers)
+    first, second = found.values()
+    print(f"\n| medians of {turns} | {' | '.join(sides)} | ratio | middle half of the ratios |\n|---|--:|--:|--:|--:|")
+    for name in first[0]:
+        medians = " | ".join(f"{statistics.median([one[name] for one in side]):,.1f}" for side in (first, second))
+        low, middle, high = statistics.quantiles([b[name] / a[name] for a, b in zip(first, second, strict=True)])
+        print(f"| {name} | {medians} | {middle:.2f} | {low:.2f} to {high:.2f} |", flush=True)
