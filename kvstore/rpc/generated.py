@@ -16,8 +16,9 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from kvstore.errors import MALFORMED, NO_LEADER, Code, KvError, unimplemented
-from kvstore.rpc.base import UNEXPECTED, Gate, wants_leader
+from kvstore.rpc.base import UNEXPECTED
 from kvstore.rpc.counts import Counts
+from kvstore.rpc.gate import Gate, wants_leader
 from kvstore.rpc.local import LocalMethods
 
 log = structlog.get_logger(__name__)

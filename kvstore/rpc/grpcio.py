@@ -23,8 +23,9 @@ import structlog
 
 from kvstore.errors import STOPPED, Code, KvError
 from kvstore.rpc.address import bound_url, can_listen, host_of, host_port, is_unix
-from kvstore.rpc.base import UNEXPECTED, Call, CallHandler, Gate, Stream, StreamHandlerFactory, deliver
+from kvstore.rpc.base import UNEXPECTED, Call, CallHandler, Stream, StreamHandlerFactory
 from kvstore.rpc.counts import Counts, MethodCounts
+from kvstore.rpc.gate import Gate, deliver
 from kvstore.rpc.generated import GenericHandler, MethodHandler, UnknownMethods, WrappingRegistry, abort, common_name
 from kvstore.rpc.local import LocalMethods
 from kvstore.rpc.options import MESSAGE_BYTES_MAX, ChannelOptions, ServerOptions, grpc_arguments

@@ -19,17 +19,9 @@ from typing import Any, NoReturn, final
 import structlog
 
 from kvstore.errors import Code, KvError
-from kvstore.rpc.base import (
-    DEADLINE_EXCEEDED,
-    UNEXPECTED,
-    Call,
-    CallHandler,
-    Gate,
-    Stream,
-    StreamHandlerFactory,
-    deliver,
-)
+from kvstore.rpc.base import DEADLINE_EXCEEDED, UNEXPECTED, Call, CallHandler, Stream, StreamHandlerFactory
 from kvstore.rpc.counts import Counts, MethodCounts
+from kvstore.rpc.gate import Gate, deliver
 
 log = structlog.get_logger(__name__)
 

@@ -5,8 +5,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from kvstore.rpc.base import CallHandler, Rules, StreamHandlerFactory
+from kvstore.rpc.base import CallHandler, StreamHandlerFactory
 from kvstore.rpc.counts import Counts
+from kvstore.rpc.gate import Rules
 from kvstore.rpc.local import LocalMethods
 
 

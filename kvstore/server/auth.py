@@ -31,7 +31,8 @@ from kvstore.errors import (
 )
 from kvstore.pb.command_pb2 import Authenticate
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, MemberAddRequest, PutRequest, RangeRequest, TxnRequest
-from kvstore.rpc.base import Call, Caller, CallHandler, Stream, StreamHandler, StreamHandlerFactory, handle
+from kvstore.rpc.base import Call, Caller, CallHandler, Stream, StreamHandler, StreamHandlerFactory
+from kvstore.rpc.gate import handle
 from kvstore.server.background import Background
 from kvstore.server.passwords import Passwords
 from kvstore.server.replica import Replica

@@ -22,6 +22,7 @@ from kvstore.services.lock import LockService
 from kvstore.services.maintenance import MaintenanceService
 from kvstore.services.peers import PeersService
 from kvstore.services.permissions import is_only_learner
+from kvstore.services.range_stream import RangeStreamService
 from kvstore.services.subscriptions import SubscriptionService
 from kvstore.services.tasks import TaskService
 from kvstore.services.watch import WatchService
@@ -75,6 +76,7 @@ def register(rpc: RpcServer, server: KvServer) -> Services:
     rpc.guard = server.auth
     kv = KvService(server)
     kv.register(rpc)
+    RangeStreamService(server).register(rpc)
     watch = WatchService(server)
     watch.register(rpc)
     lease = LeaseService(server)

@@ -13,10 +13,9 @@ the header of a read is that of the state that was read, not the one asked for.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
-from contextlib import aclosing
+from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 import structlog
 from google.protobuf.message import DecodeError
@@ -25,18 +24,16 @@ from kvstore.auth.requests import refuse_txn
 from kvstore.auth.table import NOBODY, AuthTable, Identity
 from kvstore.errors import MALFORMED, NOT_SUPPORTED_FOR_LEARNER, Code, KvError
 from kvstore.measure import RANGES, REQUESTS, Histogram
-from kvstore.mvcc.encoding import field, range_response
+from kvstore.mvcc.encoding import range_response
 from kvstore.mvcc.range import range_, range_small
-from kvstore.mvcc.range_stream import check_range_stream, range_stream
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from kvstore.rpc.base import UNEXPECTED, Call
-from kvstore.rpc.generated import one_stream
 from kvstore.rpc.server import RpcServer
 from kvstore.server.background import Background
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.services.delete_limit import DeleteLimit, deletes_in
-from kvstore.services.permissions import check, identify, is_only_learner
+from kvstore.services.permissions import check, is_only_learner
 from kvstore.state.applier import Result
 from kvstore.state.checks import check_compaction, check_delete_range, check_put, check_range, check_txn
 from kvstore.state.command import Op
@@ -93,8 +90,6 @@ class KvService:
         rpc.add_calls("/etcdserverpb.KV/DeleteRange", self.delete_range)
         rpc.add_calls("/etcdserverpb.KV/Txn", self.txn)
         rpc.add_calls("/etcdserverpb.KV/Compact", self.compact)
-        add_range_stream = one_stream("etcdserverpb.KV", "RangeStream", RangeRequest.FromString)
-        rpc.add_servicer(add_range_stream, self)
 
     # Writes
 
@@ -280,19 +275,6 @@ class KvService:
             else:
                 result = await read_txn(view, request)
                 call.reply(self._server.header(result.revision) + result.body)
-
-    async def RangeStream(self, request: RangeRequest, context: Any) -> AsyncIterator[bytes]:
-        check_range(request)
-        check_range_stream(request)
-        if not request.serializable:
-            await self._server.linearizable()
-        table = self._server.auth.table
-        check(table.refuse_read(identify(self._server, context), request.key, request.range_end))
-        chunks = range_stream(self._server.store, request, self._server.config.max_request_bytes)
-        async with aclosing(chunks):
-            async for chunk in chunks:
-                header = self._server.header(chunk.revision) if chunk.last else b""
-                yield field(b"\x0a", range_response(header, chunk.kvs, chunk.count, chunk.more))
 
     async def stop(self) -> None:
         """End calls under way. They get no answer, since their connections are closed too."""

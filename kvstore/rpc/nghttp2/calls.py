@@ -10,17 +10,9 @@ from typing import Final, final
 import structlog
 
 from kvstore.errors import Code, KvError
-from kvstore.rpc.base import (
-    DEADLINE_EXCEEDED,
-    UNEXPECTED,
-    Call,
-    CallHandler,
-    Gate,
-    Stream,
-    StreamHandlerFactory,
-    deliver,
-)
+from kvstore.rpc.base import DEADLINE_EXCEEDED, UNEXPECTED, Call, CallHandler, Stream, StreamHandlerFactory
 from kvstore.rpc.counts import MethodCounts
+from kvstore.rpc.gate import Gate, deliver
 from kvstore.rpc.nghttp2 import engine, metadata
 from kvstore.rpc.nghttp2.framing import HEAD_BYTES, Deframer, frame, head_of
 from kvstore.rpc.nghttp2.serving import (
@@ -54,6 +46,7 @@ class UnaryCall(ServerStream, Call):
         "_method",
         "_session",
         "_stream_id",
+        "deadline",
         "request",
     )
 
@@ -68,8 +61,9 @@ class UnaryCall(ServerStream, Call):
         self._grain = 0
         shared = session.shared
         shared.calls_open += 1
-        if head.deadline != NO_TIMEOUT:
-            self._grain = shared.deadlines.add(self, head.deadline)
+        self.deadline = head.deadline(shared.loop)
+        if self.deadline != NO_TIMEOUT:
+            self._grain = shared.deadlines.add(self, self.deadline)
 
     # ServerStream
 
@@ -167,7 +161,7 @@ class UnaryCall(ServerStream, Call):
     def time_remaining(self) -> float | None:
         if self._session is None:
             return 0.0
-        deadline = self._head.deadline
+        deadline = self.deadline
         return None if deadline == NO_TIMEOUT else max(0.0, deadline - self._session.shared.loop.time())
 
     @property
@@ -267,8 +261,8 @@ class HotStream(ServerStream, Stream):
         self._is_ended = False  # by us
         self._half_closed = False
         self._grain = 0
-        if head.deadline != NO_TIMEOUT:
-            self._grain = session.shared.deadlines.add(self, head.deadline)
+        if head.timeout != NO_TIMEOUT:
+            self._grain = session.shared.deadlines.add(self, head.deadline(session.shared.loop))
         self._handler = method.factory(self)
 
     # ServerStream

@@ -159,10 +159,11 @@ async def _send_all(stream: Stream, requests: Requests) -> None:
         else:
             for request in requests:
                 await stream.write(request)
-    except (Exception, asyncio.CancelledError):
+    except (Exception, asyncio.CancelledError) as error:
         stream.poller = None
         if not stream.is_over:
-            log.debug("request iterator failed", method=stream.method.path, exc_info=True)
+            if isinstance(error, Exception):  # a program that ends cancels all of its tasks
+                log.debug("request iterator failed", method=stream.method.path, exc_info=True)
             stream.cancel()
     else:
         stream.poller = None

@@ -6,8 +6,9 @@ from typing import Any, final
 
 from kvstore.errors import STOPPED
 from kvstore.rpc.address import bound_url, can_listen, host_port
-from kvstore.rpc.base import CallHandler, Gate, StreamHandlerFactory
+from kvstore.rpc.base import CallHandler, StreamHandlerFactory
 from kvstore.rpc.counts import Counts
+from kvstore.rpc.gate import Gate
 from kvstore.rpc.generated import UnknownMethods, WrappingRegistry
 from kvstore.rpc.local import LocalMethods
 from kvstore.rpc.nghttp2.calls import CallsMethod, HotStream, StreamMethod

@@ -78,8 +78,9 @@ class HandlerStream(ServerStream):
         self._grain = 0
         shared = session.shared
         shared.calls_open += 1
-        if head.deadline != NO_TIMEOUT:
-            self._grain = shared.deadlines.add(self, head.deadline)
+        self.deadline = head.deadline(shared.loop)
+        if self.deadline != NO_TIMEOUT:
+            self._grain = shared.deadlines.add(self, self.deadline)
         if method.handler.request_streaming:
             self._start()
 
@@ -285,7 +286,7 @@ class ServicerContext:
         return auth_context(self._stream.session.transport)
 
     def time_remaining(self) -> float | None:
-        deadline = self._stream.head.deadline
+        deadline = self._stream.deadline
         if deadline == NO_TIMEOUT:
             return None
         return max(0.0, deadline - asyncio.get_running_loop().time())

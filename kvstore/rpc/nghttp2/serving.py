@@ -13,7 +13,6 @@ import re
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable
-from functools import cached_property
 from typing import Final, final
 
 from kvstore.errors import INVALID_CLIENT_API_VERSION, Code, KvError
@@ -83,13 +82,17 @@ class Method(ABC):
 class Request:
     """The head of a call."""
 
-    __slots__ = ("deadline", "encoding", "found", "headers")
+    __slots__ = ("encoding", "found", "headers", "timeout")
 
-    def __init__(self, headers: Headers, found: dict[bytes, bytes], deadline: float, encoding: str) -> None:
+    def __init__(self, headers: Headers, found: dict[bytes, bytes], timeout: float, encoding: str) -> None:
         self.headers = headers
         self.found = found  # by name; the last of equal names
-        self.deadline = deadline  # on the loop's clock, or NO_TIMEOUT
+        self.timeout = timeout  # seconds, or NO_TIMEOUT
         self.encoding = encoding
+
+    def deadline(self, loop: asyncio.AbstractEventLoop) -> float:
+        """Of a call that begins now: on the loop's clock, or NO_TIMEOUT."""
+        return NO_TIMEOUT if self.timeout == NO_TIMEOUT else loop.time() + self.timeout
 
 
 @final
@@ -160,10 +163,11 @@ class ServerSession(Session):
         self._ended: dict[int, None] = {}  # by us, since the last flush
         self._lingering: dict[int, None] = {}  # by us, before the last flush
         self._filter: AuthorityFilter | None = AuthorityFilter()
-        # The headers of the last call, unless it had a deadline, and what follows from them.
+        # The headers of the last call, and what follows from them.
         self._headers: Headers = ()
         self._method: Method
         self._head: Request
+        self._common_name: str | None = None
         self._calls = 0
         self._flushes = 0
         self._strikes = 0
@@ -217,20 +221,19 @@ class ServerSession(Session):
             self._head = Request(headers, found, NO_TIMEOUT, IDENTITY)
             return True
         refused = self._refusal(headers, found)
-        deadline = NO_TIMEOUT
+        timeout = NO_TIMEOUT
         raw = found.get(b"grpc-timeout")
         if refused is None and raw is not None:
             try:
-                deadline = self._loop.time() + metadata.decode_timeout(raw)
+                timeout = metadata.decode_timeout(raw)
             except KvError as error:
                 refused = (*RESPONSE, *metadata.status_headers(error))
         if refused is not None:
             self._refuse(stream_id, refused, has_ended)
             return False
         self._method = self.shared.method(found[b":path"])
-        self._head = Request(headers, found, deadline, ENCODINGS[found.get(b"grpc-encoding", b"identity")])
-        # A deadline belongs to one call only.
-        self._headers = headers if raw is None else ()
+        self._head = Request(headers, found, timeout, ENCODINGS[found.get(b"grpc-encoding", b"identity")])
+        self._headers = headers
         return True
 
     def _data(self, event: engine.DataReceived) -> None:
@@ -334,9 +337,11 @@ class ServerSession(Session):
 
     # For streams
 
-    @cached_property
+    @property
     def common_name(self) -> str:
-        return common_name(auth_context(self._transport))
+        if self._common_name is None:
+            self._common_name = common_name(auth_context(self._transport))
+        return self._common_name
 
     def watch_queue(self, stream_id: int, stream: ServerStream) -> None:
         """Call `stream.drained` once nothing is queued on it."""

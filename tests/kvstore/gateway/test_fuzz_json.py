@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 
 from kvstore.gateway.routes import ROUTES
 from kvstore.gateway.rpc import Gateway
-from kvstore.rpc.base import Call, Gate, Stream
+from kvstore.rpc.base import Call, Stream
+from kvstore.rpc.gate import Gate
 from kvstore.rpc.local import LocalMethods
 
 LIMIT = 4000

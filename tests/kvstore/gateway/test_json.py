@@ -18,7 +18,8 @@ from kvstore.gateway.routes import ROUTES
 from kvstore.gateway.rpc import Gateway
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.rpc.base import Call, Gate, Stream
+from kvstore.rpc.base import Call, Stream
+from kvstore.rpc.gate import Gate
 from kvstore.rpc.http1 import Http1Handover, Http1Limits, Http1Listener
 from kvstore.rpc.local import LocalMethods
 from tests.websocket import WebSocket

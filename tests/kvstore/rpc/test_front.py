@@ -6,8 +6,9 @@ import socket
 import pytest
 
 from kvstore.rpc import ServerOptions, make_server
-from kvstore.rpc.base import Call, Gate
+from kvstore.rpc.base import Call
 from kvstore.rpc.counts import MethodCounts
+from kvstore.rpc.gate import Gate
 from kvstore.rpc.grpcio import CallCollector, server_arguments
 from tests.kvstore.rpc.pairs import PAIRS
 

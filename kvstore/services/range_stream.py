@@ -1,0 +1,37 @@
+"""etcdserverpb.KV/RangeStream: a range of any size, in parts."""
+
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from typing import Any, final
+
+from kvstore.mvcc.encoding import field, range_response
+from kvstore.mvcc.range_stream import check_range_stream, range_stream
+from kvstore.pb.rpc_pb2 import RangeRequest
+from kvstore.rpc.generated import one_stream
+from kvstore.rpc.server import RpcServer
+from kvstore.server.server import KvServer
+from kvstore.services.permissions import check, identify
+from kvstore.state.checks import check_range
+
+
+@final
+class RangeStreamService:
+    def __init__(self, server: KvServer) -> None:
+        self._server = server
+
+    def register(self, rpc: RpcServer) -> None:
+        add_range_stream = one_stream("etcdserverpb.KV", "RangeStream", RangeRequest.FromString)
+        rpc.add_servicer(add_range_stream, self)
+
+    async def RangeStream(self, request: RangeRequest, context: Any) -> AsyncIterator[bytes]:
+        check_range(request)
+        check_range_stream(request)
+        if not request.serializable:
+            await self._server.linearizable()
+        table = self._server.auth.table
+        check(table.refuse_read(identify(self._server, context), request.key, request.range_end))
+        chunks = range_stream(self._server.store, request, self._server.config.max_request_bytes)
+        async with aclosing(chunks):
+            async for chunk in chunks:
+                header = self._server.header(chunk.revision) if chunk.last else b""
+                yield field(b"\x0a", range_response(header, chunk.kvs, chunk.count, chunk.more))
