@@ -148,10 +148,12 @@ class Subscription:
         """Go on behind this change from now on. The same transaction carries out the operations and makes the tasks.
 
         compares: what else has to hold. Returns False, and has done nothing, if it does not. Raises SessionExpired if
-        another one has the turn. For a change that is done already it does nothing.
+        another one has the turn. The last change is not done again; for one before it, ValueError is raised.
         """
         place = (change.revision, change.sub)
         async with self._moving:
+            if place < self._place and (operations or tasks):
+                raise ValueError(f"changes end in order, and the subscription has passed that of revision {place[0]}")
             while self._place < place:
                 try:
                     if not await self._store(place, operations, compares, tasks):

@@ -111,3 +111,13 @@ async def test_many_acknowledgements_store_the_place_once(client: Client) -> Non
         with pytest.raises(TimeoutError):  # a reader that waits can be cancelled
             await asyncio.wait_for(add_up(client, orders, 3), 1)
     assert (await client.get("total")).value == b"15"
+
+
+async def test_a_change_that_was_passed_writes_nothing_and_says_so(client: Client) -> None:
+    await client.txn(then=[txn.put("orders/1", "5"), txn.put("orders/2", "7")])
+    async with client.subscribe("totals", "orders/", prefix=True) as orders:
+        changes = aiter(orders)
+        first = await anext(changes)
+        assert await orders.done(await anext(changes))
+        with pytest.raises(ValueError, match="changes end in order"):
+            await orders.done(first, [txn.put("total", "5")])
