@@ -19,7 +19,7 @@ MODULES: Final = {
     "raft": "apply changes codec commit_news compaction failpoints messages node proposals ready thrift types waiters",
     "raft/core": "election following log membership progress quorum raw_node reads replication roles snapshots state "
     "step transfer ports",
-    "raft/storage": "base cache file_system record segment segmented",
+    "raft/storage": "base cache file_system record segment",
     "kvstore/mvcc": "encoding events live range schema store transaction",
     "kvstore/state": "applier checks command ledger subscriptions task_rows tasks txn",
     "kvstore/server": "lessor members/traffic",
@@ -90,6 +90,8 @@ def main() -> None:
         shutil.copy(ROOT / file, COPY / file, follow_symlinks=False)
     for file in FILES:
         (COPY / file).write_text(annotated(file))
+    project = COPY / "pyproject.toml"  # the decorators are imported at run time, too
+    project.write_text(project.read_text().replace("\ndependencies = [", '\ndependencies = ["mypy-extensions>=1.1",'))
     (COPY / "setup.py").write_text(SETUP)
     build = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--no-build-isolation", "."]
     subprocess.run(build, cwd=COPY, check=True, env={"CFLAGS": "-fno-semantic-interposition -DNDEBUG", **os.environ})

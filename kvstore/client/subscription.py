@@ -201,7 +201,7 @@ class Subscription:
 
 
 async def _next_unless(
-    lists: AsyncIterator[list[Change | CaughtUp]], lost: asyncio.Future[None]
+    lists: AsyncIterator[list[Change | CaughtUp]], lost: asyncio.Task[None]
 ) -> list[Change | CaughtUp]:
     """Nothing if the session is lost first."""
     coming = asyncio.ensure_future(anext(lists))
