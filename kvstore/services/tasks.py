@@ -231,6 +231,8 @@ class TaskService:
                     is_full = len(found) == wanted or size >= PAGE_BYTES
                 if is_full:
                     break
+            if len(page) < PAGE_TASKS:
+                break  # that was all, so a short list is of one moment
             await budget.pause_if_spent()
         more = bool(following(after, 1))
         self.reply(call, pb.TaskListResponse(tasks=found, more=more, after=after))

@@ -11,6 +11,7 @@ from kvstore.client import Client, txn
 from kvstore.client.consumer import Consumer
 from kvstore.client.errors import InvalidRequest, PreconditionFailed
 from kvstore.client.types import Message
+from kvstore.mvcc.slices import Budget
 from kvstore.pb.tasks_pb2 import Task
 from tests.kvstore.services.member import RunningMember
 
@@ -225,3 +226,20 @@ async def test_acknowledgements_arrive_after_a_refusal_and_before_the_reader_lea
                 break
     (left,) = await client.tasks.subscriptions()
     assert left.waiting + left.delayed + left.running == 5
+
+
+async def test_a_short_list_of_tasks_is_of_one_moment(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else it would show a message that has ended beside the next one of its key."""
+    for value in "12":
+        await client.publish("orders", value, key="ann")
+    async with client.consume("mail", topic="orders") as messages:
+        coming = aiter(messages)
+        first = await anext(coming)
+
+        async def meanwhile(_: Budget) -> None:
+            monkeypatch.undo()
+            await messages.done(first)
+
+        monkeypatch.setattr(Budget, "pause_if_spent", meanwhile)
+        running, after = await client.tasks.find("kvstore/subscription/mail", "running")
+        assert ([one.id for one in running], after) == ([first.task], "")
