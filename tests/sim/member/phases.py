@@ -9,13 +9,14 @@ the end     the others come back. All must agree on the applied index, the state
 
 import asyncio
 import logging
+from contextlib import suppress
 from typing import Any, Final, final
 
 import structlog
 from structlog.typing import EventDict
 
-from kvstore.errors import COMPACTED, FUTURE_REVISION, LEADER_CHANGED, TIMEOUT
-from kvstore.mvcc.hash import damaged_key
+from kvstore.errors import COMPACTED, FUTURE_REVISION, LEADER_CHANGED, TIMEOUT, KvError
+from kvstore.mvcc.hash import damaged_key, hash_kv
 from kvstore.pb import history_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.server.members import joining
@@ -213,6 +214,24 @@ class Phases:
         self._crew.check_read(truth.model.events)
         self._check(tasks)
         self._judge(truth)
+        if truth.model.compacted > 1:
+            tasks.append(asyncio.ensure_future(self._forget()))
+            await self._until(tasks, "history is forgotten", patience, tasks[-1].done)
+
+    async def _forget(self) -> None:
+        """At last all members remove what is compacted, which must change nothing that clients can read."""
+        world = self.world
+        servers = [member.server for member in world.members if member.server is not None]
+        before = [await hash_kv(server.store, 0) for server in servers]
+        nothing = history_pb2.HistoryBudgetRequest(budget=history_pb2.HistoryBudget(bytes=0)).SerializeToString()
+        while any(server.compactor.done_revision < server.store.compact_revision for server in servers):
+            for member in world.members:
+                if member.leads and member.link is not None:
+                    with suppress(KvError):
+                        await member.link.call("/kvstore.v1.History/Budget", nothing, 3.0)
+            await asyncio.sleep(1)
+        if [await hash_kv(server.store, 0) for server in servers] != before:
+            world.complain("forgetting the history has changed what clients can read")
 
     def _none_leaves(self) -> bool:
         return all(member.process is None for member in self.world.leaving)
