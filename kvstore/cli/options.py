@@ -1,6 +1,5 @@
 """Options for typer: one made from a setting, and --version."""
 
-from importlib.util import find_spec
 from inspect import Parameter
 from typing import Annotated, Final
 
@@ -33,8 +32,7 @@ def option(setting: Setting, *more_names: str, of: type = str) -> Parameter:
 
 def _print_version(ctx: typer.Context, wanted: bool) -> None:
     if wanted:
-        build = " (compiled)" if find_spec("kvstore_compiled__mypyc") else ""  # by `make build`
-        typer.echo(f"{ctx.info_name} {VERSION}{build}")
+        typer.echo(f"{ctx.info_name} {VERSION}")
         raise typer.Exit
 
 
