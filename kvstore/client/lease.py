@@ -176,7 +176,7 @@ class LeaseHub:
     async def close(self) -> None:
         task = self._task
         for kept in self._all():
-            kept.close()
+            kept.lose(Unavailable("the client was closed"))
         if task is not None:
             with suppress(asyncio.CancelledError):
                 await task

@@ -121,3 +121,10 @@ async def test_a_change_that_was_passed_writes_nothing_and_says_so(client: Clien
         assert await orders.done(await anext(changes))
         with pytest.raises(ValueError, match="changes end in order"):
             await orders.done(first, [txn.put("total", "5")])
+
+
+async def test_a_lock_is_lost_with_its_client(client: Client) -> None:
+    """Nobody renews its lease any more, and nobody can be asked to release it."""
+    async with asyncio.timeout(30), client.lock("door") as lock:
+        await client.close()
+        assert lock.is_lost
