@@ -1,6 +1,6 @@
 """`make bench-catch-up`: a fresh member joins a cluster of four that holds a few gigabytes.
 
-It gets the state from the followers, as members do, once slowly, and once from the leader alone. Shown are the time
+It gets the state from the followers, as members do, and then from the leader alone. Shown are the time
 until it has applied everything, what that costs the leader, and what clients notice.
 
 The cluster has grown from one member that was filled first, so its members have most files in common and several give
@@ -34,7 +34,6 @@ IDLE_SECONDS: Final = 20.0
 JOIN_SECONDS: Final = 1800.0
 WAYS: Final = {  # flags of the fresh member
     "from followers": [],
-    "from followers, 8 MiB/s": [f"--snapshot-bytes-per-second={8 << 20}"],
     "from the leader": ["--failpoints=catchUpBeforeOpen=error"],
 }
 Numbers = dict[str, float]
