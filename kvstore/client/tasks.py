@@ -5,6 +5,7 @@ Every call may be sent again, and is, until a member has answered: a task is kno
 
 import asyncio
 import secrets
+import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -154,6 +155,11 @@ class SubscriptionInfo:
         )
 
 
+def new_id() -> str:
+    """It begins with the time, so tasks that wait together lie together on the disk, however many there are."""
+    return f"{time.time_ns() >> 8:014x}{secrets.token_hex(9)}"
+
+
 def state_name(state: "TaskState.ValueType") -> str:
     return TaskState.Name(state).lower()
 
@@ -175,7 +181,7 @@ class TaskCalls:
     ) -> Submitted:
         """Make tasks; with a txn, all of it or nothing. A task without an id is given one here."""
         for task in tasks:
-            task.id = task.id or secrets.token_hex(16)
+            task.id = task.id or new_id()
         request = pb.TaskSubmitRequest(tasks=tasks, txn=txn)
         response = await self._change(lambda e: e.tasks.Submit, request, timeout)
         return Submitted(tuple(response.ids), response.repeated, _txn(response))
@@ -193,7 +199,7 @@ class TaskCalls:
         """End an attempt, in one change with what it writes and the tasks that follow. PreconditionFailed when the
         attempt is over."""
         for task in tasks:
-            task.id = task.id or secrets.token_hex(16)
+            task.id = task.id or new_id()
         request = pb.TaskCompleteRequest(id=id_, token=token, result=result, txn=txn, tasks=tasks)
         response = await self._ends.tell(request, timeout)
         return Completed(response.completed, _txn(response))

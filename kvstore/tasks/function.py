@@ -1,12 +1,12 @@
 """A function that workers can run, with how it is to be treated as a task."""
 
 import json
-import secrets
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from functools import update_wrapper
 from typing import Any, Generic, ParamSpec, TypedDict, TypeVar, Unpack
 
+from kvstore.client.tasks import new_id
 from kvstore.pb.tasks_pb2 import Task
 
 P = ParamSpec("P")
@@ -75,7 +75,7 @@ def make_task(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options
         payload = json.dumps([args, kwargs], separators=(",", ":")).encode()
     except TypeError as error:
         raise TypeError(f"the arguments of the task {name} must be JSON: {error}") from None
-    task = Task(id=secrets.token_hex(16), name=name, payload=payload)
+    task = Task(id=new_id(), name=name, payload=payload)
     for option, value in options.items():
         if option in _SECONDS:
             setattr(task, _SECONDS[option], round(1000 * float(value)))  # type: ignore[arg-type]
