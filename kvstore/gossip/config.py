@@ -10,7 +10,7 @@ class Config:
 
     probe_interval: float = 1.0
     probe_timeout: float = 0.5  # for a direct answer, before others are asked
-    helpers: int = 3
+    helpers: int = 3  # times the logarithm of the members
     health_max: int = 7  # a member that doubts itself gives the others up to 1 + this times as long
     suspicion_factor: int = 4  # probes, times the logarithm of the members: how long a confirmed suspicion lasts
     suspicion_stretch: int = 6  # times as long, if nobody confirms it
@@ -28,6 +28,10 @@ class Config:
             return shortest  # there are too few to confirm anything
         longest = shortest * self.suspicion_stretch
         return max(shortest, longest - (longest - shortest) * log(confirmed + 1) / log(wanted + 1))
+
+    def helpers_among(self, members: int) -> int:
+        """More in a large cluster: everybody passes on each false suspicion, and too many crowd out the true ones."""
+        return round(self.helpers * max(1.0, log10(members)))
 
     def spread_times(self, members: int) -> int:
         return self.spread_factor * ceil(log10(members + 1))

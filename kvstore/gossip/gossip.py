@@ -123,7 +123,8 @@ class Gossip:
             return
         if probe.member not in self.records or self.records[probe.member].state is State.DEAD:
             return  # it can tell us itself when it is back
-        helpers = self._choose(self.config.helpers, lambda one: one != probe.member and self._is_reachable(one))
+        count = self.config.helpers_among(len(self.records) + 1)
+        helpers = self._choose(count, lambda one: one != probe.member and self._is_reachable(one))
         probe.helpers = len(helpers)
         out += [self._message(helper, Kind.ASK, probe.number, probe.member) for helper in helpers]
 

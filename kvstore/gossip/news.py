@@ -8,9 +8,8 @@ from kvstore.gossip.messages import Claim
 @final
 class News:
     def __init__(self) -> None:
-        self._rounds: list[dict[int, Claim]] = [
-            {}
-        ]  # by how often they were passed on, and by the member they are about
+        # By how often they were passed on, and by the member they are about.
+        self._rounds: list[dict[int, Claim]] = [{}]
         self._round_of: dict[int, int] = {}
 
     def __bool__(self) -> bool:
