@@ -49,6 +49,7 @@ class Op(IntEnum):
     AUTHENTICATE = 43
     TASK = 48
     HISTORY = 49
+    ACK = 50
 
 
 _OP_TAGS: Final = {op: varint(op << 3 | 2) for op in Op}
@@ -142,3 +143,11 @@ def parse_batch(data: bytes) -> RequestBatch:
     if batch.format != FORMAT:
         raise UnknownFormat(f"an entry of format {batch.format}, this member knows {FORMAT}: upgrade this member")
     return batch
+
+
+def is_readable(batch: bytes) -> bool:
+    try:
+        RequestBatch.FromString(batch)
+    except DecodeError:
+        return False
+    return True

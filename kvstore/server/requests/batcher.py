@@ -26,13 +26,13 @@ from typing import Final, final
 
 import structlog
 
-from kvstore.errors import LEADER_CHANGED, REQUEST_TOO_LARGE, STOPPED, TIMEOUT, TOO_MANY_REQUESTS, KvError
+from kvstore.errors import LEADER_CHANGED, REQUEST_TOO_LARGE, STOPPED, TIMEOUT, TOO_MANY_REQUESTS, Code, KvError
 from kvstore.failpoints import fail
 from kvstore.measure import REQUESTS, Histogram
 from kvstore.server.requests.pacing import Company
 from kvstore.server.requests.proposal import Proposal
 from kvstore.state.applier import Result
-from kvstore.state.command import CommandError, Op, decode_batch, encode_batch, encode_head, encode_tail
+from kvstore.state.command import CommandError, Op, decode_batch, encode_batch, encode_head, encode_tail, is_readable
 from raft.errors import RaftError
 from raft.proposals import ProposalSource
 from raft.types import NodeId, Term
@@ -47,6 +47,9 @@ FORWARDED_REQUESTS_MAX: Final = 20_000  # not yet handed to the node
 ENTRIES_UNAPPLIED_MAX: Final = 1  # then requests gather: measured, twice the puts at half the CPU of no limit
 NOT_HANDED_OUT: Final = -1
 SLOT_SECONDS: Final = 0.25  # deadlines are looked at so often
+TOO_DEEP: Final = KvError(
+    Code.INVALID_ARGUMENT, "kvstore: the request is nested too deeply; 48 levels of txns always fit"
+)
 
 
 @final
@@ -207,6 +210,16 @@ class Batcher(ProposalSource):
     # Called by the node
 
     def take(self, bytes_max: int, leading: bool) -> list[bytes]:
+        taken = self._take(bytes_max, leading)
+        # A request lies deeper in a batch than it came, and protobuf reads only 100 levels. An entry that cannot be
+        # read would stop every member, also after a restart. Forwarded requests have been read in a batch already.
+        while taken and self._taken and not is_readable(taken[0]):
+            self._fail([one for one in self._taken if not is_readable(encode_batch(0, [one.data]))], TOO_DEEP)
+            self._put_back()
+            taken = self._take(bytes_max, leading)
+        return taken
+
+    def _take(self, bytes_max: int, leading: bool) -> list[bytes]:
         self._taken = []
         self._taken_forwarded = []
         self._gathers = False
@@ -272,6 +285,9 @@ class Batcher(ProposalSource):
                 self._forwarded_bytes += len(encoded)
 
     def returned(self, data: list[bytes], error: RaftError) -> None:
+        self._put_back()
+
+    def _put_back(self) -> None:
         # Before anything newer, so that one caller's requests keep their order.
         for waiting in reversed(self._taken):
             waiting.term = NOT_HANDED_OUT
