@@ -37,6 +37,7 @@ class TaskClock:
         self._tasks = tasks
         self._low = TIMERS  # no timer lies before it: a scan from the start would pass everything that has been deleted
         self._proposing = False
+        self._has_more = False  # the last proposal was full
         replica.store.on_swap.append(self._restart)
 
     def _restart(self) -> None:
@@ -45,10 +46,11 @@ class TaskClock:
     async def run(self) -> None:
         while True:
             await asyncio.sleep(LOOK_SECONDS)
-            if self._replica.leads and not self._proposing and self._replica.store.format >= schema.FORMAT_3:
-                self._look()
+            self._look()
 
     def _look(self) -> None:
+        if self._proposing or not self._replica.leads or self._replica.store.format < schema.FORMAT_3:
+            return
         now, ledger = self._entry_time(), self._tasks.ledger
         due = TasksDue(tokens=ledger.overdue(now)[:TIMERS_MAX], queues=ledger.opened(now))
         for timer, value in self._timers(now):
@@ -56,6 +58,7 @@ class TaskClock:
             if value.startswith(schedules.TIMER):
                 name = value[1:].decode()
                 due.next[name] = self._next_time(name, now // MILLISECOND)
+        self._has_more = len(due.timers) == TIMERS_MAX
         if due.ByteSize():
             self._proposing = True
             self._replica.propose([Proposal(Op.TASK, TaskCommand(due=due).SerializeToString(), self._proposed)])
@@ -83,6 +86,8 @@ class TaskClock:
             asyncio.get_running_loop().call_later(REFUSED_SECONDS, self._look_again)
         else:
             self._look_again()
+            if self._has_more:  # or timers would pile up wherever more are set than one proposal in a look takes
+                asyncio.get_running_loop().call_soon(self._look)
 
     def _look_again(self) -> None:
         self._proposing = False
