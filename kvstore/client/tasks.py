@@ -206,12 +206,12 @@ class TaskCalls:
 
     async def complete_many(self, attempts: Sequence[tuple[str, int]]) -> None:
         """End up to 1,000 attempts that write nothing, by id and token. Those that are over already are skipped."""
-        request = pb.TaskCompleteManyRequest()
+        request = pb.TaskCompleteManyRequest(is_ack=True)
         for id_, token in attempts:
             request.attempts.add(id=id_, token=token)
         with suppress(Unimplemented):  # the member is older than such requests
             response = await self._change(lambda e: e.tasks.CompleteMany, request, None)
-            attempts = [one for one, found in zip(attempts, response.attempts, strict=True) if found.code]
+            attempts = [one for one, found in zip(attempts, response.attempts, strict=False) if found.code]
         for id_, token in attempts:
             with suppress(PreconditionFailed):
                 await self.complete(id_, token)

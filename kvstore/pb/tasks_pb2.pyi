@@ -420,16 +420,22 @@ class TaskCompleteManyRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ATTEMPTS_FIELD_NUMBER: _builtins.int
+    IS_ACK_FIELD_NUMBER: _builtins.int
+    is_ack: _builtins.bool
+    """They have only ids and tokens, and nobody will ask how they ended. Then a subscription may forget its messages at
+    once, attempts that are over may be skipped, and the response may have no attempts.
+    """
     @_builtins.property
     def attempts(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskCompleteRequest]: ...
     def __init__(
         self,
         *,
         attempts: _abc.Iterable[Global___TaskCompleteRequest] | None = ...,
+        is_ack: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "is_ack", b"is_ack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -82,7 +82,10 @@ class TaskService:
             if not 0 < len(request.attempts) <= TASKS_MAX:
                 raise bad_request(f"a request ends 1 to {TASKS_MAX} attempts, not {len(request.attempts)}")
             for attempt in request.attempts:
-                completed(attempt)
+                if not request.is_ack:
+                    completed(attempt)
+                elif attempt.result or attempt.tasks or attempt.HasField("txn"):
+                    raise bad_request("with is_ack, attempts have no result, transaction or tasks")
 
         def named(request: pb.TaskSetQueueRequest) -> None:
             check_name("the name of a queue", request.name)
@@ -154,6 +157,9 @@ class TaskService:
                 request_id = request_id_of(call)
             except KvError as error:
                 call.fail(error)
+                continue
+            if name == "complete_many" and request.is_ack and self._server.versions.has_acks():
+                proposals.append(Proposal(Op.ACK, call.request, partial(self._changed, call), who.user, who.revision))
                 continue
             commands = _commands(name, request)
             answers = [partial(self._changed, call)]
@@ -261,7 +267,13 @@ class TaskService:
         if self._waiting:
             for id_ in news.ended:
                 for call, _ in self._waiting.pop(id_, ()):
-                    self.reply(call, pb.TaskGetResponse(status=read_status(self._server.store, id_)))
+                    self._tell(call, read_status(self._server.store, id_))
+
+    def _tell(self, call: Call, status: pb.TaskStatus | None) -> None:
+        if status is None:
+            call.fail(NO_TASK)
+        else:
+            self.reply(call, pb.TaskGetResponse(status=status))
 
     def _swapped(self) -> None:
         """Another state has taken the place of ours, with ends that nobody was told of."""
@@ -269,10 +281,7 @@ class TaskService:
             status = read_status(self._server.store, id_)
             if status is None or status.state in _ENDED:
                 for call, _ in self._waiting.pop(id_):
-                    if status is None:
-                        call.fail(NO_TASK)
-                    else:
-                        self.reply(call, pb.TaskGetResponse(status=status))
+                    self._tell(call, status)
 
     async def _tick(self) -> None:
         loop = asyncio.get_running_loop()
@@ -283,7 +292,7 @@ class TaskService:
             for id_, waiting in list(self._waiting.items()):
                 for call, since in waiting:
                     if since < late:
-                        self.reply(call, pb.TaskGetResponse(status=read_status(self._server.store, id_)))
+                        self._tell(call, read_status(self._server.store, id_))
                 waiting[:] = [one for one in waiting if one[1] >= late and not one[0].cancelled]
                 if not waiting:
                     del self._waiting[id_]
@@ -322,7 +331,7 @@ def _commands(name: str, request: Any) -> list[pb.TaskCommand]:
 def _deletes(request: Any) -> Iterator[DeleteRangeRequest]:
     """Of the transaction that changes keys with the tasks."""
     for one in request.attempts if isinstance(request, pb.TaskCompleteManyRequest) else [request]:
-        if isinstance(one, pb.TaskSubmitRequest | pb.TaskCompleteRequest):
+        if isinstance(one, (pb.TaskSubmitRequest, pb.TaskCompleteRequest)) and one.HasField("txn"):
             yield from deletes_in(one.txn)
 
 

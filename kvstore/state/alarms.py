@@ -29,7 +29,7 @@ _ROWS_END: Final = schema.CLUSTER + b"alarm0"
 _ROW: Final = Struct(">iQ")
 
 _WRITES: Final = frozenset(
-    ("put", "delete_range", "txn", "compaction", "lease_grant", "lease_revoke", "task", "history")
+    ("put", "delete_range", "txn", "compaction", "lease_grant", "lease_revoke", "task", "ack", "history")
 )
 
 

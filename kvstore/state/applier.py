@@ -228,7 +228,7 @@ class Applier:
                 if group.end_request():
                     origins.append(_origin(group.revision_varint, position, author, request))
             return AppliedResult(group.current_revision, b"")
-        if request.HasField("task"):
+        if request.WhichOneof("op") in ("task", "ack"):
             try:
                 result: Result = await self.tasks.apply(group, request)
             except KvError as error:

@@ -82,6 +82,7 @@ _RULES: Final[dict[str, Rule]] = {
     "auth_role_grant_permission": _root,
     "auth_role_revoke_permission": _root,
     "task": _task,
+    "ack": _user,  # the tasks check the queues
     "history": _history,
     "authenticate": _members,  # a member has checked the password; the user has no identity yet
 }

@@ -114,7 +114,7 @@ class Queue:
         self.listeners = 0  # holders that take from it
         self.submitted = self.completed = self.failed = 0  # for the metrics of this member; the ledger's user counts
         self.low = _waiting_rows(name)
-        self.window: list[bytes] = []  # the first rows of what waits, in order ...
+        self.window: list[tuple[bytes, bytes]] = []  # the first rows of what waits, with their items, in order ...
         self.bound: bytes | None = self.low if row.waiting else None  # ... up to here; None: all of them
         # A heap of (newest token, holder): of all who have room, and maybe others. Tokens only grow, so an entry that
         # is out of date comes too early, and is seen to be.
@@ -241,9 +241,9 @@ class Ledger:
         self.write(delivery)
         queue.row.waiting += 1
         if queue.bound is None or row < queue.bound:
-            insort(queue.window, row)
+            insort(queue.window, (row, delivery.item.encode()))
             if len(queue.window) > 2 * WINDOW:
-                queue.bound = queue.window[WINDOW]
+                queue.bound = queue.window[WINDOW][0]
                 del queue.window[WINDOW:]
 
     def line_up(self, delivery: Delivery, now: int) -> None:
@@ -282,8 +282,8 @@ class Ledger:
             queue.row.waiting -= 1
             row = queue.low + _RANK.pack(_PRIORITY_MAX - delivery.priority, delivery.number)
             self._rows.drop(row)
-            at = bisect_left(queue.window, row)
-            if at < len(queue.window) and queue.window[at] == row:
+            at = bisect_left(queue.window, (row, b""))
+            if at < len(queue.window) and queue.window[at][0] == row:
                 del queue.window[at]
         self._rows.put(_delivery_row(delivery.item), None)
 
@@ -297,17 +297,15 @@ class Ledger:
 
     def next_since(self, queue: Queue) -> int:
         """Since when what is handed out next has waited; 0: nothing waits."""
-        item = self._rows.get(self._first(queue)) if queue.row.waiting else None
-        found = None if item is None else self.read(self._rows, item.decode())
+        found = self.read(self._rows, self._first(queue)[1].decode()) if queue.row.waiting else None
         return 0 if found is None else found.since
 
-    def _first(self, queue: Queue) -> bytes:
-        """The row of what is to be handed out next."""
+    def _first(self, queue: Queue) -> tuple[bytes, bytes]:
+        """The row of what is to be handed out next, and its item."""
         if not queue.window:
             assert queue.bound is not None, f"queue {queue.name} has lost what waits in it"
-            rows = self._rows.scan(queue.bound, queue.low + b"\xff" * 10, WINDOW)
-            queue.window = [row for row, _ in rows]
-            queue.bound = queue.window[-1] + b"\0" if len(rows) == WINDOW else None
+            rows = queue.window = self._rows.scan(queue.bound, queue.low + b"\xff" * 10, WINDOW)
+            queue.bound = rows[-1][0] + b"\0" if len(rows) == WINDOW else None
         return queue.window[0]
 
     # -- who holds it --------------------------------------------------------------------------------
@@ -417,10 +415,9 @@ class Ledger:
         self._touched, self._freed = {}, {}
 
     def _hold_first(self, queue: Queue, holder: Holder, now: int) -> None:
-        row = self._first(queue)
+        row, item = self._first(queue)
         del queue.window[0]
-        item = self._rows.get(row)
-        delivery = None if item is None else self.read(self._rows, item.decode())
+        delivery = self.read(self._rows, item.decode())
         assert delivery is not None, f"what waits has no delivery: {row!r}"
         self._rows.drop(row)
         self._touch(queue.name).row.waiting -= 1

@@ -1,5 +1,6 @@
 """Who may do what with the tasks of a queue: the permissions of a key say it."""
 
+from collections.abc import Iterable
 from typing import Final
 
 from kvstore.auth.table import AuthTable, Identity
@@ -30,13 +31,19 @@ def refuse(table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows
     refused = table.refuse_stale(who)
     for queue in dict.fromkeys(_written(command, rows)):
         refused = refused or table.refuse_write(who, rights_key(queue))
-    sources = [command.set_subscription.subscription] if command.HasField("set_subscription") else []
-    for queue in dict.fromkeys(_worked(command, ledger)):
-        refused = refused or table.refuse_read(who, rights_key(queue))
-        if queue in ledger.sources:
-            sources.append(ledger.sources[queue])
-    for source in sources:  # who reads changes must be allowed to read the keys
+    if command.HasField("set_subscription"):
+        source = command.set_subscription.subscription
         refused = refused or table.refuse_read(who, source.key, source.range_end)
+    return refused or refuse_work(table, _worked(command, ledger), who, ledger)
+
+
+def refuse_work(table: AuthTable, queues: Iterable[str], who: Identity, ledger: Ledger) -> KvError | None:
+    refused = None
+    for queue in dict.fromkeys(queues):
+        refused = refused or table.refuse_read(who, rights_key(queue))
+        source = ledger.sources.get(queue)
+        if source is not None:  # who reads changes must be allowed to read the keys
+            refused = refused or table.refuse_read(who, source.key, source.range_end)
     return refused
 
 

@@ -55,6 +55,7 @@ from kvstore.pb.tasks_pb2 import (
 )
 from kvstore.state import schedules
 from kvstore.state.checks import check_txn
+from kvstore.state.command import UnknownRequest
 from kvstore.state.ledger import DELIVERY, MILLISECOND, Ledger, timer_number, timer_row, timer_time
 from kvstore.state.schedules import Schedules
 from kvstore.state.subscriptions import (
@@ -67,7 +68,7 @@ from kvstore.state.subscriptions import (
 from kvstore.state.task_groups import Groups
 from kvstore.state.task_options import backoff_ms, keep_ms, retries
 from kvstore.state.task_reads import DEAD, ENDS, TASKS, read_end, read_task
-from kvstore.state.task_rights import refuse
+from kvstore.state.task_rights import refuse, refuse_work
 from kvstore.state.task_rows import TaskRows
 from kvstore.state.txn import AppliedResult, txn
 
@@ -159,7 +160,9 @@ class Tasks:
             return
         self._rows.changes, self._rows.size_bytes = {}, 0
         self._count()
-        news = TaskNews(self.ledger.handed, self._cancelled, self._ended)
+        # What has ended in the same group may be forgotten by now.
+        handed = [one for one in self.ledger.handed if one.number in self.ledger.held]
+        news = TaskNews(handed, self._cancelled, self._ended)
         self.ledger.handed, self._cancelled, self._ended = [], [], []
         for tell in self.on_news:
             tell(news)
@@ -184,6 +187,8 @@ class Tasks:
         """Raises KvError, and then has changed nothing."""
         command, now = request.task, group.entry_time
         who = Identity(request.user, request.auth_revision)
+        if request.HasField("ack"):
+            return self._acknowledge(group, request.ack.attempts, who)
         kind = command.WhichOneof("command")
         if group.auth.table.enabled and kind not in ("due", "mark", "feed"):
             refused = refuse(group.auth.table, command, who, self._rows, self.ledger)
@@ -201,9 +206,31 @@ class Tasks:
         elif kind in self._changes:
             body = self._changes[kind](getattr(command, kind), now)
         else:
-            raise errors.UNKNOWN_METHOD.fresh()
+            raise UnknownRequest("a request about tasks that this member does not know: upgrade this member")
         self._match(now)
         return AppliedResult(group.latest_revision, body or b"")
+
+    def _acknowledge(self, group: WriteGroup, attempts: Sequence[TaskCompleteRequest], who: Identity) -> AppliedResult:
+        """End attempts of which nobody will ask again. Nothing stays of the messages of a subscription."""
+        now, ledger = group.entry_time, self.ledger
+        held = {one.token: found for one in attempts if (found := self._held(one.id, one.token))}
+        if group.auth.table.enabled:
+            refused = refuse_work(group.auth.table, [one.queue for one in held.values()], who, ledger)
+            if refused is not None:
+                raise refused.fresh()
+        for token, delivery in held.items():
+            ledger.settle(token)
+            queue, id_ = delivery.queue, delivery.item
+            ledger.queue(queue).completed += 1
+            if not is_subscription(queue):
+                self._end(delivery, DONE, now)
+                continue
+            if delivery.order:
+                self._gone.append(delivery)
+            ledger.totals.bytes -= self._rows.delete_large(TASKS + id_.encode()) + TASK_BYTES
+            self._ended.append(id_)
+        self._match(now)
+        return AppliedResult(group.latest_revision, b"")
 
     def worker_gone(self, lease: int, now: int) -> None:
         """A lease has ended."""

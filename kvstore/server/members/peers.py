@@ -372,6 +372,7 @@ class Peers:
             has_history=True,
             has_subscriptions=True,
             has_prefix_ages=True,
+            has_acks=True,
             has_history_state=self._replica.store.get(schema.HISTORY) is not None,
             zone=self._replica.config.zone,
             vote_after_ms=round(self._replica.config.vote_after * 1000),

@@ -42,6 +42,8 @@ class ClusterVersions:
         self._calls = calls
         self._peers = peers
         self._has_tasks = self._has_history = self._has_subscriptions = False  # all members know them
+        self._has_acks = False
+        self._ask_acks_at = 0.0
         self._asking = Background()
         self._changed = asyncio.Event()
         self._decided = asyncio.Event()
@@ -165,6 +167,17 @@ class ClusterVersions:
             what = "a cluster's first subscription with many readers"
             await self._check_all(what, "them", lambda view: view.has_subscriptions)
             self._has_subscriptions = True
+
+    def has_acks(self) -> bool:
+        """Whether all members are known to apply Op.ACK. There is a slower way, so nobody waits for their answers."""
+
+        async def ask() -> None:
+            self._has_acks = all(view is not None and view.has_acks for view in (await self._ask_others()).values())
+
+        if not self._has_acks and self._replica.now() >= self._ask_acks_at:
+            self._ask_acks_at = self._replica.now() + LOOK_SECONDS
+            self._asking.start(ask())
+        return self._has_acks
 
     async def check_voters(self) -> None:
         """Before a number of voters is wanted. Raises KvError.

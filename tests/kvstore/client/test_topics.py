@@ -9,8 +9,9 @@ import pytest
 
 from kvstore.client import Client, txn
 from kvstore.client.consumer import Consumer
-from kvstore.client.errors import InvalidRequest, PreconditionFailed
+from kvstore.client.errors import InvalidRequest, PermissionDenied, PreconditionFailed
 from kvstore.client.types import Message
+from kvstore.embedded import Member
 from kvstore.mvcc.slices import Budget
 from kvstore.pb.tasks_pb2 import Task
 from tests.kvstore.services.member import RunningMember
@@ -243,3 +244,22 @@ async def test_a_short_list_of_tasks_is_of_one_moment(client: Client, monkeypatc
         monkeypatch.setattr(Budget, "pause_if_spent", meanwhile)
         running, after = await client.tasks.find("kvstore/subscription/mail", "running")
         assert ([one.id for one in running], after) == ([first.task], "")
+
+
+async def test_only_who_may_read_a_message_acknowledges_it() -> None:
+    with Member() as member:
+        async with Client(member.address) as anybody:
+            for name in ("root", "eve"):
+                await anybody.auth.user_add(name, "secret")
+            await anybody.auth.user_grant_role("root", "root")
+            await anybody.auth.enable()
+        root, eve = [Client(member.address, user=name, password="secret") for name in ("root", "eve")]
+        async with root, eve, root.consume("mail", topic="orders") as messages:
+            await root.publish("orders", "x")
+            message = await anext(reader := aiter(messages))
+            for _ in range(2):  # the long way, and the short one once the member knows that it is alone
+                with pytest.raises(PermissionDenied):
+                    await eve.tasks.complete_many([(message.task, message.token)])
+            await root.tasks.complete_many([(message.task, message.token)])
+            assert await root.tasks.find() == ([], "")
+            await reader.aclose()

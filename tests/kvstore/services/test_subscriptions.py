@@ -130,3 +130,22 @@ async def test_all_members_have_to_know_subscriptions(member: RunningMember, mon
         with pytest.raises(PreconditionFailed, match="m2 is of a version without them: upgrade it"):
             await client.set_subscription("mail", topic="orders")
         await client.set_subscription("mail", topic="orders")
+
+
+@pytest.mark.parametrize("knows", [False, True])
+async def test_acknowledgements_take_the_short_way_only_if_all_know_it(
+    member: RunningMember, monkeypatch: pytest.MonkeyPatch, knows: bool
+) -> None:
+    async def ask(*_: object) -> bytes:
+        return MemberView(has_acks=knows).SerializeToString()
+
+    async with Client(member.url) as client, client.consume("mail", topic="orders") as messages:
+        monkeypatch.setattr(member.server.leader_calls, "ask", ask)
+        member.server.peers.table = lambda: [Member(id=7, peer_urls=(), name="m2")]
+        reader = aiter(messages)
+        for _ in range(3):  # the first one makes the member ask
+            await client.publish("orders", "x")
+            message = await anext(reader)
+            await client.tasks.complete_many([(message.task, message.token)])
+        kept, _ = await client.tasks.find(state="done")
+        assert len(kept) == (1 if knows else 3)

@@ -16,7 +16,7 @@ from kvstore.mvcc.live import KEY_BYTES, LEASE_BYTES
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import ClusterVersion, HistoryCommand, LeaseCheckpoints, LeaseRevoke
-from kvstore.pb.tasks_pb2 import TaskCommand
+from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteManyRequest
 from kvstore.state.applier import AppliedResult, Applier, LogEntry, Result
 from kvstore.state.command import Op, encode_batch, encode_request
 
@@ -34,6 +34,7 @@ OPS: dict[type[Message], Op] = {
     pb.DowngradeRequest: Op.DOWNGRADE,
     ClusterVersion: Op.CLUSTER_VERSION,
     TaskCommand: Op.TASK,
+    TaskCompleteManyRequest: Op.ACK,
     HistoryCommand: Op.HISTORY,
 }
 RESPONSES: dict[type[Message], type[Message]] = {

@@ -20,6 +20,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskCancelRequest,
     TaskCancelResponse,
     TaskCommand,
+    TaskCompleteManyRequest,
     TaskCompleteRequest,
     TaskCompleteResponse,
     TaskDeleteScheduleRequest,
@@ -31,6 +32,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskSetQueueRequest,
     TaskSetScheduleRequest,
     TaskSetSubscriptionRequest,
+    TasksFeed,
     TaskState,
     TaskStatus,
     TaskSubmitRequest,
@@ -38,6 +40,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskWorkRequest,
 )
 from kvstore.state.applier import AppliedResult, Result
+from kvstore.state.command import UnknownRequest
 from kvstore.state.ledger import MILLISECOND, SECOND, Ledger, timers_until
 from kvstore.state.schedules import NO_SCHEDULE, list_schedules
 from kvstore.state.task_groups import NO_GROUP
@@ -501,3 +504,50 @@ async def test_a_store_of_an_earlier_version_goes_on(tmp_path: Path) -> None:
     )
     assert store.format == schema.FORMAT_5
     cluster.state.close()
+
+
+MAIL = "kvstore/subscription/mail"
+
+
+async def feed_of_two(cluster: Cluster) -> TaskCommand:
+    """For a subscription with a reader. The second change has to wait for the first."""
+    await cluster.ask(set_subscription=TaskSetSubscriptionRequest(subscription=Subscription(name="mail", key=b"k")))
+    await cluster.work(5, queues=(MAIL, "q"))
+    source = cluster.state.applier.tasks.ledger.sources[MAIL]
+    changes = [{"place": {"revision": revision}, "order": b"k"} for revision in (2, 3)]
+    return TaskCommand(feed=TasksFeed(queue=MAIL, id=source.id, after=source.place, changes=changes))
+
+
+def ack(*deliveries: Delivery) -> TaskCompleteManyRequest:
+    return TaskCompleteManyRequest(attempts=[{"id": one.item, "token": one.number} for one in deliveries], is_ack=True)
+
+
+async def test_nothing_stays_of_acknowledged_messages(cluster: Cluster) -> None:
+    await cluster.state.apply(await feed_of_two(cluster))
+    [first] = cluster.handed
+    await cluster.state.apply(ack(Delivery(item="other", number=first.number), Delivery(item=first.item, number=99)))
+    assert cluster.handed == [first]
+    await cluster.state.apply(ack(first, first))
+    await cluster.state.apply(ack(first, cluster.handed[1]))
+    assert {row[1:2] for row, _ in cluster.state.store.scan(b"q", b"r").rest()} == {b"n", b"o", b"q"}
+    assert cluster.state.store.task_bytes == 0
+
+
+async def test_an_acknowledged_task_is_done_and_kept(cluster: Cluster) -> None:
+    await cluster.work()
+    await cluster.submit(Task(id="a", queue="q"))
+    await cluster.state.apply(ack(*cluster.handed))
+    assert cluster.status("a").state == TaskState.DONE
+
+
+async def test_a_member_that_is_behind_does_not_hand_out_what_is_gone(cluster: Cluster, tmp_path: Path) -> None:
+    await cluster.state.apply(await feed_of_two(cluster))
+    behind = Cluster(tmp_path / "behind")
+    await behind.state.apply(await feed_of_two(behind), ack(*cluster.handed))
+    behind.state.close()
+    assert [one.item.rpartition("/")[2] for one in behind.handed] == ["3.0"]
+
+
+async def test_a_command_of_a_newer_version_stops_the_member(cluster: Cluster) -> None:
+    with pytest.raises(UnknownRequest):
+        await cluster.state.apply(TaskCommand.FromString(b"\xfa\x07\x00"))

@@ -30,6 +30,7 @@ _SUBSCRIBE: Final = "/kvstore.v1.Tasks/SetSubscription"
 _QUEUES: Final = ("a", "b", "kvstore/subscription/all")
 _SUBMIT: Final = "/kvstore.v1.Tasks/Submit"
 _COMPLETE: Final = "/kvstore.v1.Tasks/Complete"
+_ACK: Final = "/kvstore.v1.Tasks/CompleteMany"
 _FAIL: Final = "/kvstore.v1.Tasks/Fail"
 
 
@@ -192,6 +193,11 @@ class Crew:
         if rng.chance(0.1):
             given_up = pb.TaskFailRequest(id=id_, token=token, is_released=rng.chance(0.5))
             while await self._ask(_FAIL, given_up) is None:
+                await asyncio.sleep(BACKOFF_SECONDS)
+            return
+        if attempt.HasField("change") and rng.chance(0.3):
+            ack = pb.TaskCompleteManyRequest(attempts=[{"id": id_, "token": token}], is_ack=True)
+            while await self._ask(_ACK, ack) is None:
                 await asyncio.sleep(BACKOFF_SECONDS)
             return
         request = pb.TaskCompleteRequest(id=id_, token=token, result=str(token).encode())
