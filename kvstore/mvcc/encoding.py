@@ -119,3 +119,8 @@ def range_response(header: bytes, kvs: list[bytes], count: int, more: bool) -> b
     if count:
         parts += (b"\x20", varint(count))
     return b"".join(parts)
+
+
+def point_response(header: bytes, kv: bytes | None) -> bytes:
+    """The same for one key, which may not exist."""
+    return header if kv is None else b"".join((header, KVS_TAG, varint(len(kv)), kv, b"\x20\x01"))

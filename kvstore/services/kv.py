@@ -24,7 +24,7 @@ from kvstore.auth.requests import refuse_txn
 from kvstore.auth.table import NOBODY, AuthTable, Identity
 from kvstore.errors import MALFORMED, NOT_SUPPORTED_FOR_LEARNER, Code, KvError
 from kvstore.measure import RANGES, REQUESTS, Histogram
-from kvstore.mvcc.encoding import range_response
+from kvstore.mvcc.encoding import point_response, range_response
 from kvstore.mvcc.range import range_, range_small
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from kvstore.rpc.base import UNEXPECTED, Call
@@ -61,10 +61,14 @@ TOO_STALE: Final = KvError(
 )
 
 Message = TypeVar("Message")
-Read = RangeRequest | TxnRequest
+Query = RangeRequest | TxnRequest
+Read = Query | bytes  # a key alone, as most reads are
+
+_KEY_TAG: Final = 0x0A
+_SERIALIZABLE: Final = RangeRequest(serializable=True).SerializeToString()
 
 
-def is_serializable(request: Read) -> bool:
+def is_serializable(request: Query) -> bool:
     """Whether the read may be answered from the state of this member, without a barrier."""
     if isinstance(request, RangeRequest):
         return request.serializable
@@ -72,6 +76,8 @@ def is_serializable(request: Read) -> bool:
 
 
 def refuse_read(table: AuthTable, who: Identity, request: Read) -> KvError | None:
+    if isinstance(request, bytes):
+        return table.refuse_read(who, request)
     if isinstance(request, RangeRequest):
         return table.refuse_read(who, request.key, request.range_end)
     return refuse_txn(table, who, request)
@@ -130,16 +136,17 @@ class KvService:
     def txn(self, calls: list[Call]) -> None:
         check = partial(check_txn, max_ops=self._server.config.max_txn_ops)
         writes: list[tuple[Call, TxnRequest]] = []
-        reads: list[tuple[Call, Read]] = []
+        local: list[tuple[Call, Read]] = []
+        newest: list[tuple[Call, Read]] = []
         for call, request in parsed(calls, TxnRequest.FromString, check):
             if is_read_only(request):
-                reads.append((call, request))
+                (local if is_serializable(request) else newest).append((call, request))
             else:
                 writes.append((call, request))
         if self._server.quota.tight:
             writes = self._server.quota.admit(writes, txn_cost)
         self._propose(Op.TXN, [call for call, _ in self._delete_limit.admit(writes, deletes_in)])
-        self._read(reads)
+        self._read(local, newest)
 
     def _propose(self, op: Op, calls: list[Call]) -> None:
         proposals = []
@@ -153,9 +160,7 @@ class KvService:
             except KvError as error:
                 call.fail(error)
                 continue
-            proposals.append(
-                Proposal(op, call.request, partial(self._done, call), who.user, who.revision, request_id=request_id)
-            )
+            proposals.append(Proposal(op, call.request, partial(self._done, call), who.user, who.revision, request_id))
         if proposals:
             self._server.propose(proposals)
 
@@ -168,13 +173,27 @@ class KvService:
     # Reads
 
     def range(self, calls: list[Call]) -> None:
-        ranges = parsed(calls, RangeRequest.FromString, check_range)
-        self._read([*ranges])
+        local: list[tuple[Call, Read]] = []
+        newest: list[tuple[Call, Read]] = []
+        others: list[Call] = []
+        for call in calls:
+            raw = call.request
+            # Parsing a request and looking at all its options takes longer than reading a key.
+            end = 2 + raw[1] if len(raw) > 2 and raw[0] == _KEY_TAG and 0 < raw[1] < 128 else -1
+            if end == len(raw):
+                newest.append((call, raw[2:]))
+            elif end > 0 and raw[end:] == _SERIALIZABLE:
+                local.append((call, raw[2:end]))
+            else:
+                others.append(call)
+        for call, request in parsed(others, RangeRequest.FromString, check_range):
+            (local if request.serializable else newest).append((call, request))
+        self._read(local, newest)
 
-    def _read(self, reads: "list[tuple[Call, Read]]") -> None:
+    def _read(self, local: list[tuple[Call, Read]], newest: list[tuple[Call, Read]]) -> None:
+        """local: the serializable reads. newest: the others."""
         began = Histogram.now()
-        local = [read for read in reads if is_serializable(read[1])]
-        barred = self._sort_out([read for read in reads if not is_serializable(read[1])], local)
+        barred = self._sort_out(newest, local)
         if barred:
             self._server.when_linearizable(partial(self._read_after, barred, began), len(barred))
         if local:
@@ -212,7 +231,7 @@ class KvService:
             return
         for call, _ in reads:
             call.fail(error)
-        ranges = sum([isinstance(request, RangeRequest) for _, request in reads])
+        ranges = sum([not isinstance(request, TxnRequest) for _, request in reads])
         REQUESTS["RANGE", False].observe(Histogram.now() - began, ranges)
 
     def _read_now(self, reads: list[tuple[Call, Read]], began: float) -> None:
@@ -229,6 +248,9 @@ class KvService:
             try:
                 if guarded:
                     self._check_read(call, request, store.auth)
+                if isinstance(request, bytes):
+                    call.reply(point_response(header, store.get_latest(request)))
+                    continue
                 found = range_small(store, request) if isinstance(request, RangeRequest) else None
             except KvError as error:
                 together -= 1
@@ -249,7 +271,7 @@ class KvService:
         """Check that the caller may read these keys. table: of the state that is read. Raises KvError."""
         check(refuse_read(table, self._server.auth.identify(call), request))
 
-    async def _read_long(self, call: Call, request: Read, began: float) -> None:
+    async def _read_long(self, call: Call, request: Query, began: float) -> None:
         since, good = Histogram.now(), False
         try:
             async with self._long_reads:
@@ -262,7 +284,7 @@ class KvService:
             call.fail(UNEXPECTED)
         _measure(request, began, since, good)
 
-    async def _read_view(self, call: Call, request: Read) -> None:
+    async def _read_view(self, call: Call, request: Query) -> None:
         if call.cancelled:
             return
         with self._server.store.view() as view:
@@ -284,7 +306,7 @@ class KvService:
 def _measure(request: Read, began: float, since: float, good: bool) -> None:
     """Measure a single read, which came in at `began` and waited for the barrier until `since`."""
     now = Histogram.now()
-    if isinstance(request, RangeRequest):
+    if not isinstance(request, TxnRequest):
         RANGES[good].observe(now - since)
         REQUESTS["RANGE", good].observe(now - began)
     else:
