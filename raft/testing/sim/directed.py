@@ -112,12 +112,15 @@ def lag(world: World, rng: SimRng) -> Script[None]:
             if process is not victim:
                 world.compact(process, share=1, crash=False, window=0)
     world.network.mend(links)
+    new = _leader(world)
+    if new is not None and new is not victim and new.machine.applied_index < victim.disk.storage.last_index:
+        yield from _interrupt(world, rng, victim, "between")  # a log that is longer than its snapshot is rare
     for _ in range(rng.between(0, 3)):
         for _ in range(2 * options.election_ticks):
             if victim.disk.incoming is not None or victim.whole is not None:
                 break
             yield options.tick
-        yield from _interrupt(world, rng, victim)
+        yield from _interrupt(world, rng, victim, rng.choice(["crash", "power", "sender", "cut", "between", "between"]))
 
 
 def _others_write(world: World, rng: SimRng, old: Process) -> Script[bool]:
@@ -156,13 +159,11 @@ def fork(world: World, rng: SimRng) -> Script[None]:
         yield max(world.options.sync_delay // 4, 50)
 
 
-def _interrupt(world: World, rng: SimRng, victim: Process) -> Script[None]:
+def _interrupt(world: World, rng: SimRng, victim: Process, kind: str) -> Script[None]:
     """Disturb the transfer of a snapshot, or its installation."""
-    kind = rng.choice(["crash", "power", "sender", "cut", "between", "between"])
     if kind == "between":  # the state machine has installed it, the log has not (S-25)
-        for _ in range(400):
-            if victim.resetting:
-                break
+        end = world.clock.now + 2 * world.options.election_timeout
+        while not victim.resetting and world.clock.now < end:
             yield max(world.options.sync_delay // 4, 50)
     else:
         yield int(rng.log_uniform(1, 4 * world.options.election_timeout))
