@@ -13,6 +13,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import SetVotersRequest
 from tests.e2e.history import Outcome
 from tests.sim.member.clients import Client
+from tests.sim.member.directed import bad_moment
 from tests.sim.member.loop import SECOND
 from tests.sim.member.member import Member
 from tests.sim.member.world import World
@@ -30,6 +31,9 @@ class Operator:
 
     async def run(self) -> None:
         world = self._world
+        if world.options.vote_after:  # later, faults let few learners in
+            await self._list()
+            await self._add(learner=True)
         while not world.stopping:
             await asyncio.sleep(self._rng.exponential(SECOND / world.options.changes) / SECOND)
             if not world.stopping:
@@ -45,7 +49,7 @@ class Operator:
         if learners and rng.chance(0.7):
             await self._ask("promote", pb.MemberPromoteRequest(ID=learners[0].ID), pb.MemberPromoteResponse)
         elif len(listed) < MEMBERS_MAX and (len(voters) <= 3 or rng.chance(0.5)):
-            await self._add()
+            await self._add(learner=rng.chance(0.5))
         elif len(voters) > 1:
             await self._remove(rng.choice(listed))
 
@@ -66,14 +70,16 @@ class Operator:
             return None
         return list(response.members)
 
-    async def _add(self) -> None:
+    async def _add(self, *, learner: bool) -> None:
         self._number += 1
         member = self._world.make_member(self._number, joins=self._world.members)
-        request = pb.MemberAddRequest(peerURLs=[member.url], isLearner=self._rng.chance(0.5))
+        request = pb.MemberAddRequest(peerURLs=[member.url], isLearner=learner)
         response, outcome = await self._ask("add", request, pb.MemberAddResponse)
         if outcome is not Outcome.FAILED:
             member.id = response.member.ID if response is not None else 0
             self._world.join(member)
+            if response is not None and learner and self._world.options.vote_after:
+                await bad_moment(self._world, self._rng, member)
 
     async def _remove(self, victim: pb.Member) -> None:
         self._world.removing.add(victim.ID)

@@ -7,6 +7,7 @@ end, everything that it holds or cuts is released, and it does nothing more.
                     the lease (S-59), or it is cut off or stalled until a new leader has renewed it, and the old revoke
                     arrives at that one (S-58)
     late_forward    a forwarded request arrives once more when its leader has restarted and leads again (S-65)
+    bad_moment      a new learner asks for a vote while it gets no entries, or while a voter is gone (S-92)
 """
 
 import asyncio
@@ -95,6 +96,23 @@ async def late_forward(world: World, rng: SimRng) -> None:
         await _until(world, 1.0, lambda: leader.leads)
     hold.held[:0] = first  # it overtakes whatever its sender has forwarded since
     world.network.release(hold)
+
+
+async def bad_moment(world: World, rng: SimRng, learner: Member) -> None:
+    if world.calm:
+        return
+    seconds = world.options.vote_after + 3
+    voter = rng.choice([one for one in world.members if not one.leads] or [learner])
+    if voter is not learner and voter.process is not None:
+        voter.note("bad_moment", "crashes")
+        voter.kill(power=False)
+        world.later(int(seconds * SECOND), world.restart, voter)
+        await _until(world, seconds, lambda: False)
+    else:
+        learner.note("bad_moment", "appends are held")
+        hold = world.network.hold(learner.id, (AppendEntries,))
+        await _until(world, seconds, lambda: False)
+        world.network.release(hold)
 
 
 def _leader(world: World, but: Member | None = None) -> Member | None:

@@ -95,15 +95,13 @@ class World(Environment):
                 self.complain(f"{member.name} is at {now} after {index}, another at {self._after[index]}")
             applied(index, term)
 
-        lessor, changed = server.leases.lessor, server.leases.lessor.changed
-
-        def observed_leases(changes: list[LeaseChange], now: float) -> None:
+        def observed_leases(changes: list[LeaseChange]) -> None:
             for lease, row, _ in changes:
                 if row is None:
                     self.gone_at.setdefault(lease, self.loop.now)
-            changed(changes, now)
+            server.leases.changed(changes)
 
-        lessor.changed = observed_leases  # type: ignore[method-assign]
+        machine._applier._lease_sink = observed_leases
         hub, cut = server.hub, server.hub._cut
 
         def observed_cut(watcher: Any, next_revision: int) -> None:
@@ -129,14 +127,23 @@ class World(Environment):
         member.note("starts", f"boot {member.boots}, applied {server.store.applied_index}")
 
     def _observe_autopilot(self, member: Member, server: KvServer) -> None:
-        carry_out = server.steering._carry_out
+        carry_out, look = server.steering._carry_out, server.steering._look
+        applied = [0]  # before each look
+
+        async def observed_look() -> None:
+            applied.append(server.store.applied_index)
+            await look()
 
         async def observed(plan: Plan, seen: dict[int, bool]) -> None:
+            silent = [one.id for one in server.peers.voters() if not server.peers.answers(one.id)]
             if not plan.demote:
+                if silent and not plan.replaces:
+                    self.complain(f"{member.name} adds a vote while a voter is silent")
+                if server.status().progress[plan.member].match_index < applied[-2]:
+                    self.complain(f"{member.name} gives a vote to a learner that lags")
                 self.mark("autopilot_replaced" if plan.replaces else "autopilot_promoted")
                 await carry_out(plan, seen)
                 return
-            silent = [one.id for one in server.peers.voters() if not server.peers.answers(one.id)]
             if silent and plan.member not in silent:
                 self.complain(f"{member.name} takes the vote of a member that answers, while another is silent")
             await carry_out(plan, seen)
@@ -147,6 +154,7 @@ class World(Environment):
                     self.complain(f"{member.name} has left {len(left)} of {len(seen)} voters in one step")
 
         server.steering._carry_out = observed  # type: ignore[method-assign]
+        server.steering._look = observed_look  # type: ignore[method-assign]
 
     def _changed(self, member: Member, status: Status) -> None:
         member.note("changed", f"leader {self.name_of(status.leader_id)}")

@@ -71,7 +71,8 @@ def mutated(mutant: Mutant) -> Iterator[Path]:
     """A directory with the code as the mutant has it, and the simulator's command line."""
     with tempfile.TemporaryDirectory(prefix="mutant-") as name:
         root = Path(name)
-        ignore = shutil.ignore_patterns("*.pyc.*")  # bytecode that is being written; the rest saves compiling it again
+        # Bytecode that is being written, and modules of `make build`, which would hide the edit.
+        ignore = shutil.ignore_patterns("*.pyc.*", "*.so")
         shutil.copytree(ROOT / "raft", root / "raft", ignore=ignore)
         if mutant.level != "raft":
             shutil.copytree(ROOT / "kvstore", root / "kvstore", ignore=ignore)
