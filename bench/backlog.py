@@ -19,7 +19,7 @@ from bench.__main__ import event_loop
 from bench.clusters import cluster, cpu_seconds
 from bench.measure import QUICK, Effort, RefusedError, Scene, closed, seed
 from bench.rows import PUT
-from bench.turns import TURN_SECONDS, TURNS, Numbers, compare
+from bench.turns import TURN, TURNS, Numbers, compare
 from kvstore.client import Client
 from kvstore.client.session import Session
 from kvstore.pb.tasks_pb2 import Task, TaskAttempt
@@ -104,7 +104,7 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=TURNS)
     options = parser.parse_args()
     try:
-        effort = replace(QUICK if options.quick else Effort(), seconds=TURN_SECONDS)
+        effort = replace(QUICK if options.quick else Effort(), **TURN)
         event_loop()(measure(effort, 2 if options.quick else max(options.rounds, 2)))
     except KeyboardInterrupt:
         return 130

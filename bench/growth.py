@@ -1,6 +1,6 @@
 """`make bench-growth`: puts/s and p99 with more and more keys, members and connections, ours beside etcd's.
 
-    python -m bench.growth [--quick] [--only SYSTEM] [--what keys,members,connections]
+    python -m bench.growth [--quick] [--only SYSTEM] [--what keys,members,connections] [--keys N]
 
 All puts are of new keys. For keys and members there are 100 connections with 10 calls each, for connections one call
 on each.
@@ -17,14 +17,21 @@ from typing import Any, Final
 from bench import plots, report
 from bench.__main__ import event_loop
 from bench.clusters import cluster
-from bench.measure import QUICK, Effort, Numbers, RefusedError, Scene, closed, seed
+from bench.measure import QUICK, Effort, Numbers, RefusedError, Scene, closed, restart, seed
 from bench.progress import Progress
-from bench.rows import PUT
+from bench.rows import MEASURES, PUT
 
-KEYS: Final = (10_000, 100_000, 1_000_000)
+KEYS: Final = (10_000, 100_000, 1_000_000, 10_000_000)
 MEMBERS: Final = (3, 5)
 CONNECTIONS: Final = (1, 10, 100, 1000, 5000)
-QUICK_SHARE: Final = 50  # --quick has a fiftieth of the keys
+QUICK_KEYS: Final = 100_000
+BY_KEYS: Final = {  # what else is measured for each number of keys
+    "gets": "gets/s",
+    "ranges": "ranges of 1,000 keys/s",
+    "rss_mb": "memory, MB",
+    "disk_mb": "disk, MB",
+    "restart_s": "restart, s",
+}
 LABELS: Final = {"keys": "keys in the store", "members": "members", "connections": "connections, one call on each"}
 
 Point = tuple[int, Numbers]
@@ -32,12 +39,15 @@ Point = tuple[int, Numbers]
 
 async def keys(system: str, effort: Effort) -> AsyncIterator[Point]:
     """A cluster for each number of keys."""
-    for count in KEYS:
+    for count in [one for one in KEYS if one <= effort.keys]:
         async with cluster(system) as (members, leader):
             scene = Scene(members, leader, effort)
-            there = count * effort.keys // max(KEYS)
-            await seed(scene, there)
-            yield there, await closed(scene, PUT, connections=100, each=10)
+            await seed(scene, count)
+            found = await MEASURES["size-1m"].run(scene)
+            found["gets"] = (await MEASURES["get-lin-1000"].run(scene))["rate"]
+            found["ranges"] = (await MEASURES["range-1000"].run(scene))["rate"]
+            found["restart_s"] = (await restart(scene))["restart_s"]
+            yield count, await closed(scene, PUT, connections=100, each=10) | found  # last, since it adds keys
 
 
 async def sizes(system: str, effort: Effort) -> AsyncIterator[Point]:
@@ -79,17 +89,17 @@ async def measure(names: list[str], systems: list[str], effort: Effort, keep: An
 
 
 def draw(results: list[dict[str, Any]]) -> list[Any]:
-    """Draws two diagrams for each series."""
+    """Draws a diagram for each figure of each series."""
     found = []
     for name, label in LABELS.items():
         points = [one for one in results if one["series"] == name and "rate" in one]
-        for metric, title in (("rate", "puts/s"), ("p99_ms", "p99, ms")):
+        for metric, title in ({"rate": "puts/s", "p99_ms": "p99, ms"} | (BY_KEYS if name == "keys" else {})).items():
             panel = plots.Panel(f"{title} by {name}", label, title, logarithmic=name != "members")
-            for one in points:
+            for one in [one for one in points if metric in one]:
                 panel.curves.setdefault(one["system"], []).append((one["x"], one[metric]))
             if panel.curves:
                 found.append(panel)
-    return list(plots.panels(found, "growth")) if found else []
+    return list(plots.panels(found, "growth", columns=3)) if found else []
 
 
 def table(results: list[dict[str, Any]]) -> str:
@@ -105,14 +115,23 @@ def table(results: list[dict[str, Any]]) -> str:
     return "\n".join(lines)
 
 
+def by_keys(results: list[dict[str, Any]]) -> str:
+    lines = [f"| keys | system | {' | '.join(BY_KEYS.values())} |", "|--:|---|" + "--:|" * len(BY_KEYS)]
+    for one in sorted([one for one in results if "gets" in one], key=lambda one: one["x"]):
+        cells = [f"{one[name]:,.{1 if name == 'restart_s' else 0}f}" for name in BY_KEYS]
+        lines.append(f"| {one['x']:,} | {one['system']} | {' | '.join(cells)} |")
+    return "\n".join(lines)
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="bench.growth", description="puts/s and p99 by keys, members, connections")
     parser.add_argument("--quick", action="store_true", help="short and with few keys, only to see that it works")
     parser.add_argument("--only", choices=["etcd", "kvstore"], help="measure this system only")
     parser.add_argument("--what", default=",".join(SERIES), help="a list of keys, members, connections")
+    parser.add_argument("--keys", type=int, default=max(KEYS), help="the most keys; ten million need 25 GB of disk")
     options = parser.parse_args()
     names = [name for name in SERIES if name in options.what.split(",")]
-    effort = dataclasses.replace(QUICK, keys=max(KEYS) // QUICK_SHARE) if options.quick else Effort()
+    effort = dataclasses.replace(QUICK, keys=QUICK_KEYS) if options.quick else Effort(keys=options.keys)
     commit, progress = report.commit(), Progress()
     results: list[dict[str, Any]] = []
 
@@ -125,7 +144,7 @@ def main() -> int:
         event_loop()(measure(names, [options.only] if options.only else ["etcd", "kvstore"], effort, keep))
     except (KeyboardInterrupt, asyncio.CancelledError):
         print("\ninterrupted; the results so far are kept")
-    print(f"\n{table(results)}\n")
+    print(f"\n{table(results)}\n\n{by_keys(results)}\n")
     for path in draw(results):
         print(f"plot: {path}")
     return 1 if any("refused" in one for one in results) else 0

@@ -11,11 +11,11 @@ from functools import partial
 from typing import Final
 
 from bench.__main__ import event_loop
-from bench.clusters import cluster
+from bench.clusters import cluster, cpu_seconds
 from bench.measure import QUICK, Effort, Scene, closed, seed
 from bench.messages import Keys
 from bench.rows import PUT
-from bench.turns import TURN_SECONDS, TURNS, Numbers, compare
+from bench.turns import TURN, TURNS, Numbers, compare
 from kvstore.client import Client
 
 VERSIONS: Final = 20  # of each key
@@ -48,7 +48,7 @@ async def subscribe(client: Client, scene: Scene, *, count: int) -> None:
 
 async def puts(scene: Scene) -> Numbers:
     found = await closed(scene, PUT, connections=50)
-    return {"put-50, puts/s": found["rate"], "CPU us for a put": found["cpu_us"]}
+    return {"put-50, puts/s": found["rate"]}
 
 
 async def measure(sides: dict[str, Prepare], effort: Effort, turns: int) -> None:
@@ -57,7 +57,11 @@ async def measure(sides: dict[str, Prepare], effort: Effort, turns: int) -> None
         for name, scene in scenes.items():
             async with Client(scene.leader_url, timeout=600) as client:
                 await sides[name](client, scene)
+        before = {name: cpu_seconds(scene.members.pids) for name, scene in scenes.items()}
         await compare({name: partial(puts, scene) for name, scene in scenes.items()}, turns)
+        # Medians would hide what RocksDB does now and then, and during the other cluster's turn.
+        a, b = [1e6 * (cpu_seconds(one.members.pids) - before[name]) / one.keys.count for name, one in scenes.items()]
+        print(f"| CPU us for a put, mean of the whole run | {a:.1f} | {b:.1f} | {b / a:.2f} | |")
 
 
 def main() -> None:
@@ -65,7 +69,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="short and small, only to see that it works")
     parser.add_argument("--only", choices=("history", "subscriptions"))
     options = parser.parse_args()
-    effort = replace(QUICK if options.quick else Effort(), seconds=TURN_SECONDS)
+    effort = replace(QUICK if options.quick else Effort(), **TURN)
     parts = {
         "history": {
             "history forgotten": partial(write_history, keep=False),

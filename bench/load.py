@@ -90,11 +90,11 @@ class Load:
         self._left: int | None = None  # calls still to begin; None: until stopped
         self._ended = asyncio.Event()
 
-    async def closed(self, in_flight: int, seconds: float) -> Measured:
+    async def closed(self, in_flight: int, seconds: float, warm_up: float = WARM_UP_SECONDS) -> Measured:
         """Keeps this many calls in flight for so many seconds."""
         self._begin(in_flight)
         deadline = time.perf_counter() + DRAIN_SECONDS
-        await self._until(WARM_UP_SECONDS)
+        await self._until(warm_up)
         # The warm-up includes a first answer to each call. Polling costs less than an event for each answer.
         while self.answered < in_flight and not self._ended.is_set() and time.perf_counter() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(OPEN_LOOP_TICK)

@@ -12,14 +12,14 @@ from typing import Any, Final
 
 from bench.channel import CallFailedError, dial
 from bench.clusters import Members, State
-from bench.load import Load, Measured, Operation, connect, disconnect
+from bench.load import WARM_UP_SECONDS, Load, Measured, Operation, connect, disconnect
 from bench.messages import RANGE, Keys
 
 Numbers = dict[str, Any]
 PERCENTS: Final = {"p50_ms": 50, "p90_ms": 90, "p99_ms": 99, "p999_ms": 99.9}
 MIB: Final = 1 << 20
 REST_SECONDS: Final = 2.0  # before memory is measured
-RESTART_SECONDS: Final = 120.0
+RESTART_SECONDS: Final = 600.0
 POLL_SECONDS: Final = 0.01
 STATE_SECONDS: Final = 30.0  # a leader may still be busy with the last load
 
@@ -33,6 +33,7 @@ class Effort:
     """How long a measurement takes, and how much data it uses."""
 
     seconds: float = 5.0  # of each window
+    warm_up: float = WARM_UP_SECONDS  # before it
     keys: int = 1_000_000  # in the rows with a million keys
     seed: int = 20_000  # keys that exist before the small rows begin
     watchers: int = 1000
@@ -87,7 +88,7 @@ async def closed(
     return await _driven(
         scene,
         pick(scene.keys),
-        lambda load: load.closed(connections * each, scene.effort.seconds),
+        lambda load: load.closed(connections * each, scene.effort.seconds, scene.effort.warm_up),
         connections=connections,
         url=scene.follower_url if follower else scene.leader_url,
         large=large,

@@ -2,11 +2,12 @@
 
 import statistics
 from collections.abc import Awaitable, Callable
+from math import sqrt
 from typing import Final
 
 Numbers = dict[str, float]
-TURNS: Final = 48
-TURN_SECONDS: Final = 0.5
+TURNS: Final = 200
+TURN: Final = {"seconds": 0.2, "warm_up": 0.05}  # of an Effort
 
 
 async def compare(sides: dict[str, Callable[[], Awaitable[Numbers]]], turns: int) -> None:
@@ -18,8 +19,10 @@ async def compare(sides: dict[str, Callable[[], Awaitable[Numbers]]], turns: int
             if turn >= 0:
                 found[name].append(numbers)
     first, second = found.values()
-    print(f"\n| medians of {turns} | {' | '.join(sides)} | ratio | middle half of the ratios |\n|---|--:|--:|--:|--:|")
+    print(f"\n| medians of {turns} | {' | '.join(sides)} | ratio | 95 % interval |\n|---|--:|--:|--:|--:|")
     for name in first[0]:
         medians = " | ".join(f"{statistics.median([one[name] for one in side]):,.1f}" for side in (first, second))
-        low, middle, high = statistics.quantiles([b[name] / a[name] for a, b in zip(first, second, strict=True)])
+        ratios = sorted([b[name] / a[name] for a, b in zip(first, second, strict=True)])
+        outside = max(int(turns / 2 - sqrt(turns)), 0)  # the sign test, which assumes nothing about the noise
+        low, middle, high = ratios[outside], statistics.median(ratios), ratios[-1 - outside]
         print(f"| {name} | {medians} | {middle:.2f} | {low:.2f} to {high:.2f} |", flush=True)

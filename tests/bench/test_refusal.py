@@ -9,19 +9,14 @@ from typing import Any, cast
 import pytest
 
 from bench import __main__ as bench_main
-from bench import load, plots, report, runner
+from bench import plots, report, runner
 from bench.clusters import Members, NotServedError
 from bench.measure import Effort, RefusedError, Scene, closed, counted
 from bench.progress import Progress
 from bench.rows import PUT, chosen
 from tests.bench.fakes import FakeMember, FakeMembers, serving
 
-SHORT = Effort(seconds=0.05, keys=50, seed=10)
-
-
-@pytest.fixture(autouse=True)
-def short_warm_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(load, "WARM_UP_SECONDS", 0.02)
+SHORT = Effort(seconds=0.05, warm_up=0.02, keys=50, seed=10)
 
 
 @contextlib.asynccontextmanager
