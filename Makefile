@@ -10,6 +10,8 @@ TYPED := raft kvstore
 PYTEST := $(BIN)/pytest -rs
 # One more than there are cores: tests often wait for their members.
 WORKERS ?= $(shell expr $$(nproc 2>/dev/null || echo 2) + 1)
+# Other tests replace constants and functions inside of modules, which compiled ones do not notice.
+COMPILED_TESTS := tests/sim tests/e2e tests/conformance tests/fuzz tests/jepsen/test_run.py
 ENGINE ?= docker
 IMAGE ?= kvstore
 FIRST ?= 1
@@ -168,6 +170,13 @@ docs: $(DEV_READY) ## build the manual into build/site, with search; a link that
 	git ls-files -z | grep -zE '\.(md|svg|png)$$|^deploy/([^/]*|chart/.*)$$|^examples/|^LICENSE$$' | xargs -0 cp --parents -t build/manual
 	cp docs/zensical.toml build
 	cd build && ../$(BIN)/uv run --no-project --with-requirements ../docs/requirements.lock zensical build --strict
+
+.PHONY: build test-compiled
+build: $(DEV_READY) ## a wheel in dist/ whose hot path is compiled (a C compiler, Python's headers; two minutes)
+	$(BIN)/python -m deploy.compiled
+
+test-compiled: build ## simulators, real members and etcd's answers, with the compiled modules
+	cd build/compiled && PYTHONPATH=$$PWD ../../$(PYTEST) -n $(WORKERS) --dist loadfile -m "not long" $(COMPILED_TESTS) $(ARGS)
 
 docker: ## build the image (needs a container engine)
 	$(ENGINE) build -f deploy/Dockerfile -t $(IMAGE) .

@@ -1,5 +1,6 @@
 """Options for typer: one made from a setting, and --version."""
 
+from importlib.util import find_spec
 from inspect import Parameter
 from typing import Annotated, Final
 
@@ -32,7 +33,8 @@ def option(setting: Setting, *more_names: str, of: type = str) -> Parameter:
 
 def _print_version(ctx: typer.Context, wanted: bool) -> None:
     if wanted:
-        typer.echo(f"{ctx.info_name} {VERSION}")
+        build = " (compiled)" if find_spec("kvstore_compiled__mypyc") else ""  # by `make build`
+        typer.echo(f"{ctx.info_name} {VERSION}{build}")
         raise typer.Exit
 
 

@@ -6,7 +6,7 @@ request needs an asyncio task of its own. All other services are written once ag
 generates (`async def Status(self, request, context)`): see generated.py.
 """
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Callable, Mapping
 from typing import Final, Protocol, final
 
@@ -25,7 +25,7 @@ class Caller(Protocol):
     def common_name(self) -> str: ...
 
 
-class Call(ABC):
+class Call(Protocol):
     """One unary request that waits for its answer. Only the first `reply` or `fail` has an effect."""
 
     request: bytes
@@ -117,7 +117,7 @@ class WatchedCall(Call):
 CallHandler = Callable[[list[Call]], None]
 
 
-class Stream(ABC):
+class Stream(Protocol):
     """One bidirectional stream of messages, as a service sees it."""
 
     @property

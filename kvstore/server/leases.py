@@ -210,9 +210,11 @@ class Leases:
                 else:
                     await self._forward(asked)
             except KvError as error:
-                await self._retry(asked, error.with_traceback(None))
+                failure = error.with_traceback(None)
             else:
                 self._company.answered(count, self._asked_ids)
+                continue
+            await self._retry(asked, failure)
 
     async def _renew(self, asked: list[_KeepAlive]) -> None:
         """On the leader, after a read round that began when all of them had come in."""

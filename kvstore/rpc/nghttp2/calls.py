@@ -10,7 +10,7 @@ from typing import Final, final
 import structlog
 
 from kvstore.errors import Code, KvError
-from kvstore.rpc.base import DEADLINE_EXCEEDED, UNEXPECTED, Call, CallHandler, Stream, StreamHandlerFactory
+from kvstore.rpc.base import DEADLINE_EXCEEDED, UNEXPECTED, Call, CallHandler, StreamHandlerFactory
 from kvstore.rpc.counts import MethodCounts
 from kvstore.rpc.gate import Gate, deliver
 from kvstore.rpc.nghttp2 import engine, metadata
@@ -36,7 +36,9 @@ _JOINED_BYTES: Final = 16 * 1024  # smaller messages are joined before they are 
 
 
 @final
-class UnaryCall(ServerStream, Call):
+class UnaryCall(ServerStream):
+    """A `Call`. It does not inherit from it, since a compiled class can have only one base."""
+
     __slots__ = (
         "_cancelled",
         "_deframer",
@@ -236,7 +238,9 @@ class CallsMethod(Method):
 
 
 @final
-class HotStream(ServerStream, Stream):
+class HotStream(ServerStream):
+    """A `Stream`."""
+
     __slots__ = (
         "_counts",
         "_deframer",
