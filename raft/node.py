@@ -385,7 +385,6 @@ class Node:
             context = raw.read_index()
             if context is not None:
                 self._reads.began(context, self._ticks)
-                self._thrift.asked(self._config.core.node_id, self._ticks)
 
     def _feed_snapshot(self, raw: RawNode) -> bool:
         """Tell the core of a snapshot that has arrived, once everything that was committed is applied."""
@@ -429,7 +428,6 @@ class Node:
                 return
         else:
             self._forwards.append(Forward(leader_id, self._config.core.node_id, raw.term, data))
-            self._thrift.asked(self._config.core.node_id, self._ticks)
         if self._proposals.has_more:
             self.wake()  # the rest is taken in the next turn
 
@@ -498,8 +496,6 @@ class Node:
                 raw.applied(self._applied)
                 if self._waits_for_apply(raw):
                     self.wake()
-                if rest := self._thrift.rest(raw, self._ticks):
-                    await asyncio.sleep(rest)
         except Exception as error:
             logger.critical("node %x dies while applying: %r", self._config.core.node_id, error)
             self._end(error)

@@ -1,8 +1,7 @@
 """Thrift: a leader tells only the quickest majority at once, and the other members a moment later.
 
 An entry costs each follower a turn and an fsync, and the leader a message each way, however little is in it. Members
-that no majority needs get all entries and read rounds of a few milliseconds in one message instead. Likewise a
-follower applies the entries of a few milliseconds together, unless its own clients wait for them.
+that no majority needs get all entries and read rounds of a few milliseconds in one message instead.
 
 This is safe, as any network may delay a message. If a member of the majority is slow or gone, its answer is missed for
 that moment only: then the others have been asked, and whoever is ahead takes its place.
@@ -33,7 +32,7 @@ class Thrift:
         self._asked: dict[NodeId, int] = {}  # the tick at which each member last asked for its own clients
 
     def asked(self, node_id: NodeId, tick: int) -> None:
-        """Clients of the member, which may be this one, wait for entries."""
+        """Clients of the member wait for what we send it."""
         self._asked[node_id] = tick
 
     def turn(self, raw: RawNode, tick: int) -> None:
@@ -69,15 +68,8 @@ class Thrift:
             and one != r.node_id
             and peer.state is ProgressState.REPLICATE
             and peer.next_index > self._owed
-            and not self._has_clients(one, tick)
+            and tick > self._asked.get(one, -2) + 1
         ]
-
-    def rest(self, raw: RawNode, tick: int) -> float:
-        """For how many seconds committed entries may gather, now that some have been applied."""
-        return 0.0 if raw.role is not Role.FOLLOWER or self._has_clients(raw.raft.node_id, tick) else self._seconds
-
-    def _has_clients(self, node_id: NodeId, tick: int) -> bool:
-        return tick <= self._asked.get(node_id, -2) + 1
 
     def _on_timer(self) -> None:
         self._timer = None

@@ -73,12 +73,3 @@ def test_clients_of_a_follower_heartbeats_and_races_do_not_wait(node: Leader) ->
     node.bench.tick(1)
     assert node.sent(tick=4) == {2: 1, 3: 0}
     assert node.sent(b"x", tick=RACE_TICKS) == {2: 1, 3: 1}
-
-
-def test_only_a_follower_without_clients_lets_entries_gather(node: Leader) -> None:
-    raw, thrift = node.bench.raw, node.thrift
-    assert thrift.rest(raw, 1) == 0
-    node.bench.step(ack(2, 9, 1))  # of a later term
-    assert thrift.rest(raw, 1) == 0.005
-    thrift.asked(1, 1)
-    assert [thrift.rest(raw, tick) for tick in (1, 2, 3)] == [0, 0, 0.005]
