@@ -25,6 +25,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from kvstore import logs
+from kvstore.event_loop import loop_factory
 from kvstore.failpoints import FailpointError, arm_all
 from kvstore.settings.config import ServerConfig
 from kvstore.tls import channel_tls, make_certificates, server_tls, tls_problem
@@ -82,15 +83,6 @@ def run(config: ServerConfig) -> int:
     except Exception:  # nothing above would log it
         log.exception("this member ends because of a bug")
     return FAILED
-
-
-def loop_factory() -> "type[asyncio.AbstractEventLoop] | None":
-    """uvloop if it is installed, since it halves the cost of sockets."""
-    try:
-        import uvloop
-    except ImportError:
-        return None
-    return uvloop.Loop
 
 
 async def _serve(config: ServerConfig) -> None:

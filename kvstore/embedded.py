@@ -20,6 +20,7 @@ from types import TracebackType
 from typing import Final, NoReturn, Self, final
 
 from kvstore import app, logs
+from kvstore.event_loop import loop_factory
 from kvstore.settings.config import ServerConfig, resolve
 
 HOST: Final = "127.0.0.1"
@@ -77,7 +78,7 @@ class Member:
         """Return when it serves clients or has ended."""
         self.error = None
         self._process = os.getpid()
-        self._runner = asyncio.Runner(loop_factory=app.loop_factory())
+        self._runner = asyncio.Runner(loop_factory=loop_factory())
         self._stopping = asyncio.Event()
         self._changed = threading.Event()  # it serves clients, or has ended
         self._thread = threading.Thread(target=self._run, name="kvstore member", daemon=True)

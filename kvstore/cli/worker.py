@@ -37,6 +37,7 @@ def worker(
 
     from kvstore import logs
     from kvstore.client.errors import ClientError
+    from kvstore.event_loop import loop_factory
     from kvstore.tasks import Worker
 
     logs.set_up("info", "auto")
@@ -60,7 +61,9 @@ def worker(
             return made.has_given_up
 
     try:
-        if asyncio.run(run()):
+        with asyncio.Runner(loop_factory=loop_factory()) as runner:
+            has_given_up = runner.run(run())
+        if has_given_up:
             sys.stdout.flush()
             os._exit(0)
     except ClientError as error:

@@ -1,0 +1,12 @@
+"""Which event loop members and workers run on."""
+
+import asyncio
+
+
+def loop_factory() -> type[asyncio.AbstractEventLoop] | None:
+    """uvloop if it is installed, since it halves the cost of sockets."""
+    try:
+        import uvloop
+    except ImportError:
+        return None
+    return uvloop.Loop
