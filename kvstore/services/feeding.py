@@ -121,14 +121,13 @@ class Feeders:
         """Propose what the subscription wants of these revisions."""
         pattern, bounds = pattern_of(source), schema.range_bounds(source.key, source.range_end)
         begin = schema.event_from(first if first > 1 else 0)  # 0: with whatever is known
-        place = schema.event_row(source.place.revision, source.place.sub)
+        place, kind = schema.event_row(source.place.revision, source.place.sub), source.kind
         async with aclosing(events_of(self._server.store, *bounds, begin, schema.event_from(last + 1))) as lists:
             async for events in lists:
-                found = [
-                    _fed(queue, row, key)
-                    for row, event in events
-                    if row > place and _is_of(source.kind, event) and is_wanted(pattern, key := event_key(event))
-                ]
+                keyed = [(row, event_key(event)) for row, event in events if row > place and _is_of(kind, event)]
+                # Messages of a topic have few keys.
+                common = {key: _fed(queue, key) for key in {key for _, key in keyed} if is_wanted(pattern, key)}
+                found = [_placed(common[key], row) for row, key in keyed if key in common]
                 while found:
                     room = min(await self._room(queue), FED_MAX)
                     await self._propose(queue, source, found[min(room, len(found)) - 1].place, found[:room])
@@ -184,8 +183,14 @@ def _is_of(kind: "Change.Kind.ValueType", event: bytes) -> bool:
     return kind == Change.ANY or is_delete(event) == (kind == Change.DELETE)
 
 
-def _fed(queue: str, row: bytes, key: bytes) -> Fed:
-    revision, sub = schema.split_event(row)
+def _fed(queue: str, key: bytes) -> bytes:
+    """An encoded Fed without its place."""
     order = order_of(key)
     digest = blake2b(b"%b\0%b" % (queue.encode(), order), digest_size=16).digest() if order else b""
-    return Fed(place=Place(revision=revision, sub=sub), key=key[:KEY_BYTES_MAX], order=digest)
+    return Fed(key=key[:KEY_BYTES_MAX], order=digest).SerializeToString()
+
+
+def _placed(fed: bytes, row: bytes) -> Fed:
+    found = Fed.FromString(fed)
+    found.place.revision, found.place.sub = schema.split_event(row)
+    return found

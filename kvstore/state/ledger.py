@@ -71,10 +71,6 @@ def _waiting_rows(queue: str) -> bytes:
     return b"w" + bytes((len(name),)) + name
 
 
-def _held_row(item: str) -> bytes:
-    return HELD + item.encode()
-
-
 def _holder_row(holder: int) -> bytes:
     return b"o" + _ID.pack(holder)
 
@@ -198,8 +194,8 @@ class Ledger:
         return found
 
     def next_number(self) -> int:
-        self.totals.number += 1
-        return self.totals.number
+        number = self.totals.number = self.totals.number + 1
+        return number
 
     @staticmethod
     def read(rows: Rows, item: str) -> Delivery | None:
@@ -221,8 +217,9 @@ class Ledger:
     def offer(self, delivery: Delivery, now: int) -> None:
         """Hand it out as soon as a holder has room; not before `delivery.at`."""
         queue = self._touch(delivery.queue)
-        queue.row.behind -= delivery.is_behind
-        delivery.is_behind = False
+        if delivery.is_behind:
+            queue.row.behind -= 1
+            delivery.is_behind = False
         delivery.holder = 0
         delivery.number = self.next_number()
         if delivery.at > now:
@@ -341,8 +338,9 @@ class Ledger:
         del holder.held[token]
         self._free(holder)
         self._touch(delivery.queue).running -= 1
-        self._rows.put(_held_row(delivery.item), None)
-        self._rows.put(_delivery_row(delivery.item), None)
+        item = delivery.item.encode()
+        self._rows.put(HELD + item, None)
+        self._rows.put(DELIVERIES + item, None)
         return delivery
 
     def _free(self, holder: Holder) -> None:
@@ -365,7 +363,7 @@ class Ledger:
         delivery.holder = holder.id
         delivery.at = now + delivery.hold_ms * MILLISECOND if delivery.hold_ms else 0
         self.held[token] = holder.held[token] = delivery
-        self._rows.put(_held_row(delivery.item), b"")
+        self._rows.put(HELD + delivery.item.encode(), b"")
         self.write(delivery)
         holder.row.last = queue.row.served = token
         self._dirty_holders.add(holder.id)

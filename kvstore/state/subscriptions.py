@@ -68,27 +68,22 @@ def delete_subscription(ledger: Ledger, name: str) -> None:
     ledger.set_source(QUEUE + name, None)
 
 
-def take_feed(ledger: Ledger, found: TasksFeed) -> list[Task]:
-    """Moves the place. Returns the tasks that are to be made. Raises KvError."""
+def take_feed(ledger: Ledger, found: TasksFeed) -> Task:
+    """Moves the place. Returns what the tasks have in common; its id is how theirs begin. Raises KvError."""
     source = ledger.sources.get(found.queue)
     if source is None or source.id != found.id or source.place != found.after:
         raise ELSEWHERE.fresh()
     ledger.touch(found.queue)
     source.place.CopyFrom(found.place)
     source.missed_revision = found.missed_revision or source.missed_revision
-    return [
-        Task(
-            id=f"{source.name}/{source.id}/{one.place.revision}.{one.place.sub}",
-            queue=found.queue,
-            payload=one.key,
-            order=one.order,
-            backoff_ms=source.backoff_ms,
-            backoff_max_ms=source.backoff_max_ms,
-            run_timeout_ms=source.run_timeout_ms,
-            retries=source.retries if source.HasField("retries") else None,
-        )
-        for one in found.changes
-    ]
+    return Task(
+        id=f"{source.name}/{source.id}/",
+        queue=found.queue,
+        backoff_ms=source.backoff_ms,
+        backoff_max_ms=source.backoff_max_ms,
+        run_timeout_ms=source.run_timeout_ms,
+        retries=source.retries if source.HasField("retries") else None,
+    )
 
 
 def read_change(store: EngineReader, records: Records, id_: str) -> bytes | None:

@@ -308,7 +308,10 @@ class Tasks:
             latest = max(now, at) + task.start_timeout_ms * MILLISECOND
             delivery.task.late = self._set_timer(latest, _LATE, task.id)
         delivery.at = at
-        if task.order:
+        self._enter(delivery, now)
+
+    def _enter(self, delivery: Delivery, now: int) -> None:
+        if delivery.order:
             self.ledger.line_up(delivery, now)
         else:
             self.ledger.offer(delivery, now)
@@ -588,7 +591,24 @@ class Tasks:
         delete_subscription(self.ledger, wanted.name)
 
     def _feed(self, found: TasksFeed, now: int) -> None:
-        self._create_all(take_feed(self.ledger, found), now)
+        """As `_create_all`, but faster: these tasks have few options, and all the same ones."""
+        task = take_feed(self.ledger, found)
+        prefix, common = task.id, _delivery(task).SerializeToString()
+        count = size = 0
+        for change in found.changes:
+            place, order = change.place, change.order
+            id_ = f"{prefix}{place.revision}.{place.sub}"
+            if self._is_known(id_):
+                continue
+            task.id, task.payload, task.order = id_, change.key, order
+            definition = task.SerializeToString()
+            self._rows.put_large(TASKS + id_.encode(), definition)
+            count, size = count + 1, size + len(definition)
+            delivery = Delivery.FromString(common)
+            delivery.item, delivery.order, delivery.at = id_, order, now
+            self._enter(delivery, now)
+        self.ledger.totals.bytes += size + count * TASK_BYTES
+        self.ledger.queue(found.queue).submitted += count
 
     def _mark(self, wanted: TasksMark, _now: int) -> None:
         self.mark = wanted.id
