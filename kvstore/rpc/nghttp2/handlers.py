@@ -65,8 +65,7 @@ class HandlerStream(ServerStream):
         self.has_head = False  # the response's headers have been sent
         self.is_gone = False  # the client, or the connection
         self.is_ended = False  # the status has been sent
-        self.callbacks: list[Callable[[ServicerContext], None]] = []  # called at the end
-        self._context = ServicerContext(self)
+        self.callbacks: list[Callable[[], None]] = []  # called at the end
         self._stream_id = stream_id
         self._deframer = Deframer(method.bytes_max, head.encoding)
         self._messages: deque[bytes] = deque()
@@ -195,8 +194,9 @@ class HandlerStream(ServerStream):
             shared.deadlines.remove(self, self._grain)
             self._grain = 0
         self._messages.clear()
-        for callback in self.callbacks:
-            callback(self._context)
+        callbacks, self.callbacks = self.callbacks, []
+        for callback in callbacks:
+            callback()
 
     # The task
 
@@ -204,9 +204,10 @@ class HandlerStream(ServerStream):
         self._task = self.session.shared.loop.create_task(self._run())
 
     async def _run(self) -> None:
-        context = self._context
+        # Only the task holds it. A circle would be left to the garbage collector, which stops the loop for 20 to 50 ms.
+        context = ServicerContext(self)
         try:
-            await self._behave()
+            await self._behave(context)
             self.finish(context.error(), context.trailing)
         except grpc.aio.AbortError:
             self.finish(context.error(), context.trailing)
@@ -224,13 +225,13 @@ class HandlerStream(ServerStream):
             code = Code.UNKNOWN if chosen is None else chosen.code
             self.finish(KvError(code, f"Unexpected {type(error)}: {error}"), context.trailing)
 
-    async def _behave(self) -> None:
-        context, handler = self._context, self.method.handler
+    async def _behave(self, context: "ServicerContext") -> None:
+        handler = self.method.handler
         request: Any = self._requests() if handler.request_streaming else await self.read()
         answer = self.method.behaviour(request, context)
         if handler.response_streaming:
             if inspect.isasyncgen(answer) or isinstance(answer, AsyncIterator):
-                await self._send_all(answer)
+                await self._send_all(context, answer)
             else:  # it writes by context.write
                 await answer
             if context.error() is None:
@@ -241,14 +242,14 @@ class HandlerStream(ServerStream):
         if context.error() is None:
             self._send(answer)
 
-    async def _send_all(self, answers: Any) -> None:
+    async def _send_all(self, context: "ServicerContext", answers: Any) -> None:
         if not hasattr(answers, "aclose"):
             async for answer in answers:
-                await self._context.write(answer)
+                await context.write(answer)
             return
         async with aclosing(answers):
             async for answer in answers:
-                await self._context.write(answer)
+                await context.write(answer)
 
     async def _requests(self) -> AsyncIterator[Any]:
         while (message := await self.read()) is not EOF:
@@ -301,7 +302,7 @@ class ServicerContext:
         return not self._stream.is_ended
 
     def add_done_callback(self, callback: Callable[["ServicerContext"], None]) -> None:
-        self._stream.callbacks.append(callback)
+        self._stream.callbacks.append(lambda: callback(self))
 
     # Messages
 
