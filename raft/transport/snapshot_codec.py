@@ -20,7 +20,7 @@ from raft.types import INDEX_MAX, NodeId, SnapshotMeta
 
 FILES_MAX: Final = 16_384
 HEADER_BYTES_MAX: Final = 4 * 1024 * 1024
-PIECE_BYTES_MAX: Final = 256 * 1024  # what members of older versions send at a time
+PIECE_BYTES_MAX: Final = 256 * 1024  # of older leaders, and where each piece costs a call of its own
 CHUNK_BYTES_MAX: Final = PIECE_BYTES_MAX + 256  # a piece with its other fields
 SNAPSHOT_BYTES_MAX: Final = 2**46
 _NAME: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}")

@@ -23,9 +23,9 @@ from kvstore.server.members.leader_calls import OPEN_STATE, READ_STATE, LeaderCa
 from kvstore.server.members.traffic import PeerTraffic
 from kvstore.server.replica import Replica
 from raft.errors import MalformedMessage
-from raft.snapshot import PIECE_BYTES, SnapshotHeader
+from raft.snapshot import SnapshotHeader
 from raft.transport.base import Pace
-from raft.transport.snapshot_codec import Piece, decode_header, encode_header, encode_piece
+from raft.transport.snapshot_codec import PIECE_BYTES_MAX, Piece, decode_header, encode_header, encode_piece
 
 KEEP_SECONDS: Final = 60.0  # a checkpoint that nobody reads is removed
 OPEN_MAX: Final = 4
@@ -100,7 +100,7 @@ class StateSource:
         given.timer = self._until_forgotten(wanted.number)
         reader = given.reader
         file = reader.files[wanted.file]
-        size = min(PIECE_BYTES, file.size - wanted.offset)
+        size = min(PIECE_BYTES_MAX, file.size - wanted.offset)
         return await in_thread(lambda: reader.read(file.name, wanted.offset, size)) if size > 0 else b""
 
     async def _read_used(self, wanted: ReadStateRequest) -> bytes:

@@ -40,13 +40,13 @@ from kvstore.server.data.folders import StateFolders, sync_directory, sync_file
 from kvstore.state.cluster import ClusterTable
 from raft.core.membership import decode_configuration
 from raft.snapshot import (
-    PIECE_BYTES,
     ReceivedSnapshot,
     SnapshotFailed,
     SnapshotFile,
     SnapshotReader,
     SnapshotWriter,
 )
+from raft.transport.snapshot_codec import PIECE_BYTES_MAX
 from raft.types import Configuration, Index, SnapshotMeta, Term
 
 log = structlog.get_logger(__name__)
@@ -325,7 +325,9 @@ class Snapshots:
         """A piece of a file of the present state. Empty if it has none of this name and size. Blocks."""
         try:
             with (self._folders.current / name).open("rb", buffering=0) as file:
-                return os.pread(file.fileno(), PIECE_BYTES, offset) if os.fstat(file.fileno()).st_size == size else b""
+                return (
+                    os.pread(file.fileno(), PIECE_BYTES_MAX, offset) if os.fstat(file.fileno()).st_size == size else b""
+                )
         except FileNotFoundError:
             return b""
 
