@@ -82,10 +82,12 @@ class SubscriptionService:
 
     async def _delete(self, call: Call, request: pb.TaskDeleteSubscriptionRequest) -> None:
         """And what is in its queue, parked changes too."""
+        await self._server.versions.check_subscriptions()
         await self._propose(call, TaskCommand(delete_subscription=request))
         after, prefix = "", f"{request.name}/"
         while page := list_tasks(self._server.store, after, PAGE, prefix):
-            await self._propose(call, *[TaskCommand(cancel=pb.TaskCancelRequest(id=status.task.id)) for status in page])
+            ids = [status.task.id for status in page if status.task.queue == QUEUE + request.name]
+            await self._propose(call, *[TaskCommand(cancel=pb.TaskCancelRequest(id=id_)) for id_ in ids])
             after = page[-1].task.id
         self._tasks.reply(call, pb.TaskDeleteSubscriptionResponse())
 

@@ -72,6 +72,9 @@ def fill_in_schedule(schedule: TaskSchedule, count: int, is_new: bool) -> None:
         raise bad_request(f"the name of a schedule has {SCHEDULE_NAME_BYTES_MAX} bytes at most")
     if is_new and count >= SCHEDULES_MAX:
         raise bad_request(f"there are {count} schedules, and no more are allowed")
+    if schedule.every_ms > TIME_MS_MAX:
+        raise bad_request(f"every_ms is {schedule.every_ms}: it must be 100 years at most")
+    schedule.next_ms, schedule.last_id, schedule.skipped = 0, "", 0  # only the cluster knows these
     task = schedule.task
     if task.id or task.unique_key or task.waits_for or task.then or task.start_time_ms:
         raise bad_request("the task of a schedule has no id, no unique key, no start time and no group")

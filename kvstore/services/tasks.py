@@ -98,7 +98,6 @@ class TaskService:
             is_new = read_schedule(TaskRows(store), wanted.name) is None
             fill_in_schedule(wanted, self._server.tasks.ledger.totals.schedules, is_new)
             self._check_queues([wanted.task.queue])
-            wanted.next_ms = 0
             wanted.next_ms = next_time(wanted, self._server.wall_clock() // MILLISECOND)
 
         for name, message, check_ in (

@@ -13,6 +13,7 @@ from kvstore.client import Client, txn
 from kvstore.client.errors import PreconditionFailed, Unavailable
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.peer_pb2 import MemberView
+from kvstore.pb.tasks_pb2 import Task
 from kvstore.services import feeding, subscriptions
 from kvstore.state.cluster import Member
 from kvstore.state.command import Op
@@ -149,3 +150,25 @@ async def test_acknowledgements_take_the_short_way_only_if_all_know_it(
             await client.tasks.complete_many([(message.task, message.token)])
         kept, _ = await client.tasks.find(state="done")
         assert len(kept) == (1 if knows else 3)
+
+
+async def test_deleting_a_subscription_leaves_tasks_with_similar_ids_alone(member: RunningMember) -> None:
+    async with Client(member.url) as client:
+        await client.set_subscription("mail", topic="orders")
+        await client.tasks.submit([Task(id="mail/7")])
+        await client.tasks.delete_subscription("mail")
+        assert (await client.tasks.get("mail/7")).state == "waiting"
+
+
+async def test_a_deletion_does_not_reach_a_member_that_would_stop_at_it(
+    member: RunningMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def ask(*_: object) -> bytes:
+        return MemberView().SerializeToString()
+
+    monkeypatch.setattr(member.server.leader_calls, "ask", ask)
+    member.server.peers.table = lambda: [Member(id=7, peer_urls=(), name="m2")]
+    member.server.peers.name_of = lambda _: "m2"
+    async with Client(member.url) as client:
+        with pytest.raises(PreconditionFailed, match="upgrade it"):
+            await client.tasks.delete_subscription("mail")

@@ -1,0 +1,68 @@
+"""Requests that no sensible program makes: few ids used again and again, groups that wait for themselves.
+
+Apply must never raise, since that would stop every member.
+"""
+
+import os
+from random import Random
+
+import pytest
+
+from kvstore.errors import KvError
+from kvstore.pb.command_pb2 import LeaseRevoke
+from kvstore.pb.tasks_pb2 import FAILED, RUNNING, WAITING, Task
+from kvstore.services.task_checks import fill_in
+from kvstore.state.task_reads import list_tasks
+from tests.kvstore.state.test_tasks import MAIL, WORKER, Cluster, ack, cluster, feed_of_two  # noqa: F401
+
+IDS = ["a", "b", "c", "mail/1/2.0", "mail/1/3.0"]
+OPTIONS = {
+    "then": IDS,
+    "waits_for": [1, 2],
+    "unique_key": ["u", "schedule s"],
+    "retries": [0, 1],
+    "payload": [b"x" * 9000],
+    **dict.fromkeys(("delay_ms", "keep_ms", "start_timeout_ms", "run_timeout_ms"), (1, 1500)),
+}
+
+
+def some_tasks(rng):
+    while True:
+        chosen = [{name: rng.choice(of) for name, of in OPTIONS.items() if rng.random() < 0.3} for _ in range(2)]
+        tasks = [Task(id=rng.choice(IDS), queue="q", **options) for options in chosen[rng.randrange(2) :]]
+        try:
+            fill_in(tasks)
+        except KvError:
+            continue
+        return tasks
+
+
+def steps(cluster: Cluster, rng):  # noqa: F811
+    ledger = cluster.state.applier.tasks.ledger
+    changes = [{"place": {"revision": rng.choice([2, 3])}, "order": b"k"}]
+    yield lambda: cluster.ask(submit={"tasks": some_tasks(rng)})
+    yield lambda: cluster.ask(cancel={"id": rng.choice(IDS)})
+    yield lambda: cluster.ask(retry={"id": rng.choice(IDS)})
+    yield lambda: cluster.ask(feed={"queue": MAIL, "id": 1, "after": ledger.sources[MAIL].place, "changes": changes})
+    yield lambda: cluster.wait(rng.choice([0.1, 2, 1e6]))
+    yield lambda: cluster.work(rng.randrange(4), queues=("q", MAIL))
+    if rng.random() < 0.2:
+        yield lambda: cluster.state.apply(LeaseRevoke(ids=[WORKER]))
+    if ledger.held:
+        held = rng.choice(list(ledger.held.values()))
+        yield lambda: cluster.complete(held, tasks=some_tasks(rng)[1:], result=b"r" * rng.choice([0, 9000]))
+        yield lambda: cluster.fail(held, is_final=rng.random() < 0.5, is_released=rng.random() < 0.2)
+        yield lambda: cluster.state.apply(ack(held))
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("WILD", "4"))))
+async def test_the_counts_stay_right(cluster: Cluster, seed):  # noqa: F811
+    rng = Random(seed)
+    await feed_of_two(cluster)
+    for _ in range(2000):
+        await rng.choice(list(steps(cluster, rng)))()
+        states = [one.state for one in list_tasks(cluster.state.store, "", 10)]
+        queues = cluster.state.applier.tasks.ledger.queues.values()
+        assert states.count(FAILED) == sum(one.row.dead for one in queues)
+        assert states.count(RUNNING) == sum(one.running for one in queues)
+        assert states.count(WAITING) == sum(one.row.waiting + one.row.behind for one in queues)
