@@ -90,8 +90,9 @@ class ChannelOptions:
 
 def _fields(options: type[ServerOptions | ChannelOptions], arguments: list[tuple[str, Any]]) -> dict[str, Any]:
     """What gRPC's arguments say about fields of the options."""
-    known = {_GRPC_NAMES[field.name]: field.name for field in fields(options) if field.name in _GRPC_NAMES}
-    return {known[name]: value for name, value in arguments if name in known}
+    known = {_GRPC_NAMES[field.name]: field for field in fields(options) if field.name in _GRPC_NAMES}
+    given = [(known[name], value) for name, value in arguments if name in known]
+    return {field.name: bool(value) if field.type is bool else value for field, value in given}
 
 
 def grpc_arguments(options: ServerOptions | ChannelOptions) -> list[tuple[str, int]]:

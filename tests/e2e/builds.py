@@ -26,8 +26,9 @@ def build_of(commit: str) -> Path:
     if not path.exists():
         part = path.with_suffix(f".{os.getpid()}")
         part.mkdir(parents=True)
+        top = git("rev-parse", "--show-toplevel").stdout.strip()  # ROOT may be the copy of `make build`
         archive = subprocess.run(
-            ["git", "archive", commit, "raft", "kvstore"], cwd=ROOT, capture_output=True, check=True
+            ["git", "archive", commit, "raft", "kvstore"], cwd=top, capture_output=True, check=True
         )
         subprocess.run(["tar", "-x", "-C", str(part)], input=archive.stdout, check=True)
         try:

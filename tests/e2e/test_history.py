@@ -21,11 +21,13 @@ async def write(client: Client, name: str) -> None:
             continue
 
 
-async def follow(client: Client) -> list[Any]:
+async def follow(client: Client, caught_up: asyncio.Event) -> list[Any]:
     found: list[Any] = []
     async for news in client.follow("events/", prefix=True):
         found.append(news)
-        if not isinstance(news, CaughtUp) and news.event.kv.key == b"events/end":
+        if isinstance(news, CaughtUp):
+            caught_up.set()
+        elif news.event.kv.key == b"events/end":
             break
     return found
 
@@ -37,12 +39,14 @@ async def test_a_follower_misses_nothing_when_members_die(tmp_path: Path) -> Non
         await asyncio.to_thread(cluster.wait_leader)
         async with Client(cluster.endpoints, timeout=60) as client:
             await write(client, "before")
-            following = asyncio.create_task(follow(client))
+            caught_up = asyncio.Event()
+            following = asyncio.create_task(follow(client, caught_up))
             for member in cluster.members:
                 await asyncio.to_thread(member.kill)
                 await write(client, f"without-{member.name}")
                 await asyncio.to_thread(member.start)
                 await asyncio.to_thread(member.wait_ready)
+            await asyncio.wait_for(caught_up.wait(), 60)  # or the last change would come before it
             await client.put("events/end")
             found = await asyncio.wait_for(following, 60)
             assert [type(news) for news in found].count(CaughtUp) == 1

@@ -203,7 +203,7 @@ def _plain(value: Any) -> object:
     if isinstance(value, dict):
         parts = value.items()
     elif not isinstance(value, (list, tuple, deque)):
-        names = vars(value) if hasattr(value, "__dict__") else type(value).__slots__
+        names = getattr(value, "__mypyc_attrs__", None) or getattr(value, "__dict__", None) or type(value).__slots__
         parts = [getattr(value, name) for name in names]
     return tuple([_plain(part) for part in parts])
 
