@@ -56,7 +56,7 @@ def test_search_tells_the_way_to_a_violation(monkeypatch: pytest.MonkeyPatch) ->
     assert report.elections > 0
     assert report.commits == 1
     monkeypatch.setattr("raft.testing.sim.exhaustive._MAJORITY", 3)
-    with pytest.raises(Violation, match=r"is committed, only \[.*\n    n1 timeout\n"):
+    with pytest.raises(Violation, match=r"(?s)is committed, only \[.*\n    n1 timeout\n"):
         Search(bounds, pre_vote=False).run()
 
 
