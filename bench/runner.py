@@ -3,8 +3,10 @@
 The systems take turns, so that a slow minute of the machine affects all of them.
 """
 
+import asyncio
 import time
 from collections.abc import Callable
+from contextlib import AsyncExitStack
 from dataclasses import asdict
 from typing import Any, Final
 
@@ -39,6 +41,7 @@ class Runner:
         self._progress = progress
         self.results: list[Result] = []
         self._round = 0
+        self._turn = asyncio.Lock()  # whoever has waited longest is next
 
     async def run(self, needed: Wanted, rounds: int) -> None:
         for number in range(rounds):
@@ -48,29 +51,40 @@ class Runner:
         self._round = number
         self._progress.round(number + 1, rounds)
         for stage in STAGES:
+            beside = []
             for system in SYSTEMS:
                 todo = [
                     one
                     for one in MEASURES.values()
                     if one.stage == stage and (system, one.name) in needed and not (one.once and number)
                 ]
-                if todo:
+                if todo and system in COMMANDS and STAGES[stage].seeded:
+                    beside.append((system, todo))
+                elif todo:
                     served = system in COMMANDS
                     await (self._scene(stage, system, todo) if served else self._elsewhere(system, todo))
+            # Small clusters cost next to nothing while they wait, so these take turns row by row.
+            async with asyncio.TaskGroup() as group:
+                for system, todo in beside:
+                    group.create_task(self._scene(stage, system, todo))
 
     async def _scene(self, name: str, system: str, todo: list[Measure]) -> None:
         stage = STAGES[name]
         if stage.first and stage.first not in {one.name for one in todo}:
             todo = [MEASURES[stage.first], *todo]
-        self._progress.begin(system, f"starting ({name})")
         try:
-            async with cluster(system, tls=stage.tls) as (members, leader):
-                scene = Scene(members, leader, self._effort)
-                if stage.seeded:
-                    await seed(scene, self._effort.seed)
+            async with AsyncExitStack() as running:
+                async with self._turn:
+                    self._progress.begin(system, f"starting ({name})")
+                    scene = Scene(*await running.enter_async_context(cluster(system, tls=stage.tls)), self._effort)
+                    if stage.seeded:
+                        await seed(scene, self._effort.seed)
                 for one in todo:
-                    self._progress.begin(system, one.name)
-                    await self._one(system, one, scene)
+                    async with self._turn:
+                        self._progress.begin(system, one.name)
+                        await self._one(system, one, scene)
+                async with self._turn:
+                    await running.aclose()
         except (NotServedError, RefusedError, CallFailedError, OSError, RuntimeError, TimeoutError) as error:
             kind = "not_served" if isinstance(error, NotServedError) else "refused"
             for one in todo:
