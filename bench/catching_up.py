@@ -1,8 +1,7 @@
 """`make bench-catch-up`: a fresh member joins a cluster of four that holds a few gigabytes.
 
 It gets the state from the followers, as members do, and then from the leader alone. Shown are the time
-until it has applied everything, what that costs the leader, and what clients notice. A third time it takes the state
-slowly and keeps it in memory, as if it had a disk of its own: here all members share one.
+until it has applied everything, what that costs the leader, and what clients notice.
 
 The cluster has grown from one member that was filled first, so its members have most files in common and several give
 them. With --founded, all four were there from the start. Then their files differ, and one follower gives everything.
@@ -33,11 +32,9 @@ RATE: Final = 200.0  # puts a second, at all members in turn
 VALUE_BYTES: Final = 16 << 10  # of what the cluster holds
 IDLE_SECONDS: Final = 20.0
 JOIN_SECONDS: Final = 1800.0
-GENTLY: Final = "8 MiB/s, not to their disk"
 WAYS: Final = {  # flags of the fresh member
     "from followers": [],
     "from the leader": ["--failpoints=catchUpBeforeOpen=error"],
-    GENTLY: [f"--snapshot-bytes-per-second={8 << 20}"],
 }
 Numbers = dict[str, float]
 
@@ -46,17 +43,14 @@ Numbers = dict[str, float]
 class Growing(Members):
     """Members that join those that are there."""
 
-    def __init__(self, folder: Path, apart: Path, founders: int, size: int) -> None:
-        """apart: a folder that is not on the same disk. size: how many there may ever be."""
+    def __init__(self, folder: Path, founders: int, size: int) -> None:
+        """size: how many there may ever be."""
         super().__init__("kvstore", folder, size=size)
         self.size = self._founders = founders
-        self._apart = apart
         self.flags: list[str] = []  # of members that start from now on
 
     def command(self, number: int) -> list[str]:
         others = [one for one in super().command(number) if not one.startswith(("--initial-cluster", "--log-level"))]
-        if self.flags is WAYS[GENTLY]:
-            others = [f"--data-dir={self._apart}/{number}" if one.startswith("--data-dir") else one for one in others]
         common = [*others, "--log-level=info", "--log-format=json", *self.flags]
         if number >= self._founders:
             return [*common, f"--join={self._peer_urls[0].partition('://')[2]}", f"--vote-after={int(number < FOUR)}s"]
@@ -166,8 +160,8 @@ async def join(members: Growing, leader: int, way: str, clients: Clients) -> Num
 
 async def measure(size: int, rounds: int, founded: bool) -> None:
     found: dict[str, list[Numbers]] = {way: [] for way in WAYS}
-    with tempfile.TemporaryDirectory(prefix="bench-") as folder, tempfile.TemporaryDirectory(dir="/dev/shm") as apart:
-        members = Growing(Path(folder), Path(apart), FOUR if founded else 1, FOUR + rounds * len(WAYS))
+    with tempfile.TemporaryDirectory(prefix="bench-") as folder:
+        members = Growing(Path(folder), FOUR if founded else 1, FOUR + rounds * len(WAYS))
         try:
             leader, began = await members.start(), time.perf_counter()
             await fill(members, leader, size)
@@ -184,7 +178,7 @@ async def measure(size: int, rounds: int, founded: bool) -> None:
             await disconnect(connections)
         finally:
             await members.close()
-    print(f"\n| medians of {rounds} | {' | '.join(WAYS)} |\n|---|{'--:|' * len(WAYS)}")
+    print(f"\n| medians of {rounds} | {' | '.join(WAYS)} |\n|---|--:|--:|")
     for name in found["from followers"][0]:
         values = [statistics.median([one[name] for one in numbers]) for numbers in found.values()]
         print(f"| {name} | {' | '.join(f'{value:,.1f}' for value in values)} |")

@@ -120,3 +120,10 @@ def test_the_exit_code(
     assert len(report.read(kept)) == 2
     assert (tmp_path / "ratios.svg").exists() != bool(code)
     assert (tmp_path / "latency.svg").exists()
+
+
+async def test_they_take_turns_row_by_row(monkeypatch: pytest.MonkeyPatch) -> None:
+    fake_clusters(monkeypatch, {"etcd": FakeMember(), "kvstore": FakeMember()})
+    one = runner.Runner(SHORT, lambda _: None, Progress(io.StringIO()))
+    await one.run(runner.wanted(chosen("put-1,put-50")), 1)
+    assert [result["system"] for result in one.results] == ["etcd", "kvstore"] * 2
