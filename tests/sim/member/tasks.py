@@ -197,7 +197,7 @@ class Crew:
             return
         if attempt.HasField("change") and rng.chance(0.3):
             ack = pb.TaskCompleteManyRequest(attempts=[{"id": id_, "token": token}], is_ack=True)
-            while await self._ask(_ACK, ack) is None:
+            while not _is_acknowledged(await self._ask(_ACK, ack)):
                 await asyncio.sleep(BACKOFF_SECONDS)
             return
         request = pb.TaskCompleteRequest(id=id_, token=token, result=str(token).encode())
@@ -209,6 +209,12 @@ class Crew:
             self._read.setdefault(_place(attempt), (attempt.change.event.kv.key, []))[1].append(token)
         elif response.completed and not response.repeated:
             self._logs[id_].completed.append(token)
+
+
+def _is_acknowledged(answer: bytes | None) -> bool:
+    """Until all members know the short way, each attempt can fail by itself."""
+    ends = pb.TaskCompleteManyResponse.FromString(answer or b"").attempts
+    return answer is not None and all(one.code in (0, NOT_YOURS.code) for one in ends)
 
 
 def _place(attempt: pb.TaskAttempt) -> tuple[int, int]:
