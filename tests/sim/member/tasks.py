@@ -45,6 +45,7 @@ class Crew:
     def __init__(self, world: World) -> None:
         self._world = world
         self._rng = world.options.stream("tasks")
+        self._in_order = world.options.stream("acks").chance(0.5)  # no acks, whose order cannot be checked
         self._logs: dict[str, TaskLog] = {}
         self._holders: dict[int, int] = {}  # token -> the worker that got it
         self._is_over = False
@@ -195,7 +196,7 @@ class Crew:
             while await self._ask(_FAIL, given_up) is None:
                 await asyncio.sleep(BACKOFF_SECONDS)
             return
-        if attempt.HasField("change") and rng.chance(0.3):
+        if attempt.HasField("change") and not self._in_order and rng.chance(0.3):
             ack = pb.TaskCompleteManyRequest(attempts=[{"id": id_, "token": token}], is_ack=True)
             while not _is_acknowledged(await self._ask(_ACK, ack)):
                 await asyncio.sleep(BACKOFF_SECONDS)

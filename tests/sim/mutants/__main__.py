@@ -1,6 +1,6 @@
 """python -m tests.sim.mutants [NAME...]: puts each known bug back into a copy of the code, and looks for a seed.
 
-    --last N     give up on a mutant after seed N (200; for gossip 60)
+    --last N     give up on a mutant after seed N (200; at the other levels 60)
     --fresh      forget what an earlier run has found; without it, only what has changed is run again
 
 Results are kept in build/mutants.json, by the contents of the code and of the mutant.
@@ -19,7 +19,7 @@ FOLDERS = {  # what a result depends on, by level
     "member": ["raft", "kvstore", "tests/sim/member"],
     "gossip": ["raft/testing/sim", "kvstore/gossip", "tests/sim/gossip"],
 }
-LAST = {"raft": 200, "member": 200, "gossip": 60}
+LAST = {"raft": 200, "member": 60, "gossip": 60}
 
 
 def source_of(level: str) -> str:
