@@ -25,6 +25,7 @@ MODULES: Final = {
     "kvstore/server": "leases lessor members/traffic",
     "kvstore/server/requests": "batcher entry_clock pacing proposal reads",
     "kvstore/services": "kv lease task_checks tasks workers",
+    "kvstore/rpc/http2": "compression connection frames heads outbox",
     "kvstore/rpc/nghttp2": "calls client_sending client_session client_stream deadlines engine framing serving session",
 }
 FILES: Final = [f"{folder}/{name}.py" for folder, names in MODULES.items() for name in names.split()]

@@ -4,7 +4,7 @@ import asyncio
 from typing import Final, final
 
 from kvstore.rpc.admission import Admission
-from kvstore.rpc.nghttp2.engine import PREFACE
+from kvstore.rpc.http2.frames import PREFACE
 from kvstore.rpc.nghttp2.serving import ServerSession, Shared
 
 _NO_HTTP1: Final = b"HTTP/1.1 505 HTTP Version Not Supported\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
@@ -60,7 +60,7 @@ class Acceptor(asyncio.Protocol):
         self._shared.sessions[session] = None
         transport.set_protocol(session)
         session.connection_made(transport)
-        session.data_received(received)
+        session.data_received(received[len(PREFACE) :])
 
     def _http1(self, received: bytes) -> None:
         self._leave()

@@ -13,20 +13,21 @@ from kvstore.errors import Code, KvError
 from kvstore.rpc.base import DEADLINE_EXCEEDED, UNEXPECTED, Call, CallHandler, StreamHandlerFactory
 from kvstore.rpc.counts import MethodCounts
 from kvstore.rpc.gate import Gate, deliver
-from kvstore.rpc.nghttp2 import engine, metadata
+from kvstore.rpc.http2.frames import Reason
+from kvstore.rpc.http2.outbox import OK, RESPONSE
+from kvstore.rpc.nghttp2 import metadata
 from kvstore.rpc.nghttp2.framing import HEAD_BYTES, Deframer, frame, head_of
 from kvstore.rpc.nghttp2.serving import (
     CUT_MESSAGE,
     NO_MESSAGE,
     NO_TIMEOUT,
-    OK,
-    RESPONSE,
     SECOND_MESSAGE,
     Method,
     Request,
     ServerSession,
     ServerStream,
     Shared,
+    failure,
 )
 
 log = structlog.get_logger(__name__)
@@ -174,13 +175,7 @@ class UnaryCall(ServerStream):
         session = self._session
         if session is not None:
             self._leave()
-            connection, stream_id = session.connection, self._stream_id
-            if len(response) < _JOINED_BYTES:
-                engine.unary_response(connection, stream_id, RESPONSE, frame(response), OK)
-            elif engine.response_head(connection, stream_id, RESPONSE):
-                engine.data(connection, stream_id, head_of(response))
-                engine.data(connection, stream_id, response)
-                engine.trailers(connection, stream_id, OK)
+            session.outbox.answer(self._stream_id, response)
             session.touch()
 
     def fail(self, error: KvError) -> None:
@@ -188,9 +183,7 @@ class UnaryCall(ServerStream):
         if session is not None:
             self._method.counts.ended(error.code)
             self._leave()
-            head = (*RESPONSE, *metadata.status_headers(error))
-            if engine.headers_only(session.connection, self._stream_id, head) and not self._half_closed:
-                session.linger(self._stream_id)
+            session.outbox.end(self._stream_id, failure(error))
             session.touch()
 
     def _leave(self) -> None:
@@ -345,19 +338,19 @@ class HotStream(ServerStream):
     @property
     def queued_bytes(self) -> int:
         session = self._session
-        return session.connection.queued_body_size(self._stream_id) if session is not None else 0
+        return session.outbox.queued(self._stream_id) if session is not None else 0
 
     def send(self, messages: list[bytes]) -> None:
         session = self._session
         if session is None or self._is_ended or not messages:
             return
         self._counts.sent += len(messages)
-        connection, stream_id = session.connection, self._stream_id
+        outbox, stream_id = session.outbox, self._stream_id
         if not self._has_head:
             self._has_head = True
-            engine.response_head(connection, stream_id, RESPONSE)
+            outbox.begin(stream_id, RESPONSE)
         if len(messages) == 1 and len(messages[0]) < _JOINED_BYTES:
-            engine.data(connection, stream_id, frame(messages[0]))
+            outbox.data(stream_id, frame(messages[0]))
         else:
             self._send_many(messages)
         session.watch_queue(stream_id, self)
@@ -366,25 +359,25 @@ class HotStream(ServerStream):
     def _send_many(self, messages: list[bytes]) -> None:
         session = self._session
         assert session is not None
-        connection, stream_id = session.connection, self._stream_id
+        outbox, stream_id = session.outbox, self._stream_id
         parts: list[bytes] = []
         size = 0
         for message in messages:
             parts.append(head_of(message))
             if len(message) >= _JOINED_BYTES:
-                engine.data(connection, stream_id, b"".join(parts))
-                engine.data(connection, stream_id, message)
+                outbox.data(stream_id, b"".join(parts))
+                outbox.data(stream_id, message)
                 parts, size = [], 0
                 continue
             parts.append(message)
             size += len(message)
             if size >= _JOINED_BYTES:
-                engine.data(connection, stream_id, b"".join(parts))
+                outbox.data(stream_id, b"".join(parts))
                 parts, size = [], 0
         if parts:
-            engine.data(connection, stream_id, b"".join(parts))
-        if connection.queued_body_size(stream_id) > session.shared.options.stream_queue_bytes_max:
-            engine.reset(connection, stream_id, engine.ErrorCode.ENHANCE_YOUR_CALM)
+            outbox.data(stream_id, b"".join(parts))
+        if outbox.queued(stream_id) > session.shared.options.stream_queue_bytes_max:
+            session.connection.reset(stream_id, Reason.ENHANCE_YOUR_CALM)
 
     def close(self, error: KvError | None = None) -> None:
         session = self._session
@@ -392,14 +385,8 @@ class HotStream(ServerStream):
             return
         self._is_ended = True
         self._counts.ended(error.code if error is not None else Code.OK)
-        stream_id = self._stream_id
-        status = OK if error is None else tuple(metadata.status_headers(error))
-        if self._has_head:
-            engine.trailers(session.connection, stream_id, status)
-        else:
-            engine.headers_only(session.connection, stream_id, (*RESPONSE, *status))
-        if not self._half_closed:
-            session.linger(stream_id)
+        status = OK if error is None else metadata.status_headers(error)
+        session.outbox.end(self._stream_id, status if self._has_head else (*RESPONSE, *status))
         self._forget_deadline(session)
         session.touch()
 
@@ -431,8 +418,7 @@ class Refused(ServerStream):
     __slots__ = ()
 
     def __init__(self, session: ServerSession, stream_id: int, error: KvError) -> None:
-        if engine.headers_only(session.connection, stream_id, (*RESPONSE, *metadata.status_headers(error))):
-            session.linger(stream_id)  # if the client has ended its half too, the reset does nothing
+        session.outbox.end(stream_id, failure(error))
 
     def data(self, data: bytes, is_last: bool) -> None:
         pass

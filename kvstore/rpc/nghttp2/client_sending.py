@@ -20,12 +20,12 @@ class ClientSending(Session, Generic[S]):
     """S: what stands for a stream. The session above knows it, and this half does not have to."""
 
     def __init__(self, flusher: Flusher, options: ChannelOptions, keepalive_seconds: float) -> None:
-        connection = engine.client_connection(
+        super().__init__(flusher, keepalive_seconds, options.keepalive_timeout_ms / 1000)
+        self.connection = engine.client_connection(
             header_bytes_max=options.metadata_bytes_max,
             stream_window=options.stream_window_bytes,
             connection_window=options.connection_window_bytes,
         )
-        super().__init__(flusher, connection, keepalive_seconds, options.keepalive_timeout_ms / 1000)
         self.streams: dict[int, S] = {}
         self.blocked: dict[int, Callable[[], None]] = {}  # by stream: what wakes its writers when there is room again
         self.outstanding = 0  # bytes received and not given back

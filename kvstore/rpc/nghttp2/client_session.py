@@ -6,12 +6,14 @@ When the peer has got back every received byte and the connection's window is sm
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final, final
 
 import grpc
 
 from kvstore.errors import KvError
-from kvstore.rpc.nghttp2 import engine, metadata
+from kvstore.rpc.http2.heads import size_of
+from kvstore.rpc.nghttp2 import engine
 from kvstore.rpc.nghttp2.client_sending import ClientSending
 from kvstore.rpc.nghttp2.client_status import NO_TRAILERS, STATUS, Ending, of_head, of_reset, of_trailers
 from kvstore.rpc.nghttp2.client_stream import Stream
@@ -33,6 +35,7 @@ from kvstore.rpc.options import ChannelOptions
 
 HEADER_LIST_SETTING: Final = 6  # SETTINGS_MAX_HEADER_LIST_SIZE
 HEADER_BYTES_MAX: Final = 1024 * 1024  # more would end the connection
+WRITE_BYTES: Final = 256 * 1024  # what is taken out of the Connection at a time
 FRAME_BYTES: Final = 16 * 1024  # a frame that has come in part counts against the window before it is seen here
 
 
@@ -60,7 +63,7 @@ class ClientSession(ClientSending[Stream]):
         self._plain_head: Headers = ()
         self._plain_end: Headers = ()
         self._plain_ending: Ending = NO_TRAILERS
-        self.handlers = {
+        self._handlers: dict[type[engine.Event], Callable[[engine.Event], None]] = {
             ResponseReceived: self._on_response,  # type: ignore[dict-item]
             DataReceived: self._on_data,  # type: ignore[dict-item]
             TrailersReceived: self._on_trailers,  # type: ignore[dict-item]
@@ -76,8 +79,8 @@ class ClientSession(ClientSending[Stream]):
     def open(self, stream: Stream) -> bool:
         """False when this connection takes no more."""
         head = stream.request_headers()
-        if stream.extra and metadata.size_of(head) > self._peer_header_bytes_max:
-            size, most = metadata.size_of(head), self._peer_header_bytes_max
+        if stream.extra and size_of(head) > self._peer_header_bytes_max:
+            size, most = size_of(head), self._peer_header_bytes_max
             text = f"to-be-sent initial metadata size exceeds peer limit ({size} vs. {most})"
             stream.end(grpc.StatusCode.RESOURCE_EXHAUSTED, text)
             return True
@@ -110,7 +113,51 @@ class ClientSession(ClientSending[Stream]):
 
     # For Session
 
-    def flushed(self) -> None:
+    def receive(self, data: bytes) -> None:
+        connection = self.connection
+        try:
+            connection.receive_data(data)
+        except engine.NGH2Error as error:
+            self.fail(str(error))
+            return
+        self._dispatch()
+        if connection.want_write or not connection.want_read:
+            self.touch()
+
+    def send_all(self) -> None:
+        connection = self.connection
+        try:
+            has_room = not self.is_paused
+            while has_room and (data := connection.data_to_send(WRITE_BYTES)):
+                has_room = self.write(data) and len(data) == WRITE_BYTES
+        except engine.NGH2Error as error:
+            self.fail(str(error))
+            return
+        if not connection.want_read and not connection.want_write and self._transport is not None:
+            self._transport.close()  # HTTP/2 is over here: nothing is left to send or to receive
+        self._dispatch()  # a stream is closed when its last frame has left, and the peer may send nothing more
+        self._flushed()
+
+    def ping(self, opaque: bytes) -> None:
+        with suppress(engine.NGH2Error):  # the connection is closing
+            self.connection.ping(opaque)
+
+    def fail(self, reason: str) -> None:
+        """The peer broke the protocol. Try to send what is queued, perhaps a GOAWAY, and close."""
+        with suppress(engine.NGH2Error):  # the library may have ended the connection already
+            self.write(self.connection.data_to_send())
+        self.close(reason)
+
+    def _dispatch(self) -> None:
+        """Pass the events to their handlers. Sending causes events too."""
+        for event in self.connection.events():
+            if self.is_closed:
+                return
+            handler = self._handlers.get(type(event))
+            if handler is not None:
+                handler(event)
+
+    def _flushed(self) -> None:
         if self.is_closed:
             return
         if self.blocked:
@@ -155,7 +202,7 @@ class ClientSession(ClientSending[Stream]):
 
     def _look_at_head(self, stream: Stream, headers: Headers) -> None:
         bad = of_head(headers)
-        size = metadata.size_of(headers)
+        size = size_of(headers)
         encoding = ENCODINGS.get(dict(headers).get(b"grpc-encoding", b"identity"))
         if bad is not None:
             stream.abandon(*bad)
@@ -197,7 +244,7 @@ class ClientSession(ClientSending[Stream]):
         headers = event.headers
         if headers != self._plain_end:
             ending = of_trailers(headers) or NO_TRAILERS
-            size = metadata.size_of(headers)
+            size = size_of(headers)
             if size > self._options.metadata_bytes_max:
                 ending, headers = self._too_large(size), ()
             else:

@@ -17,16 +17,15 @@ import structlog
 
 from kvstore.errors import Code, KvError
 from kvstore.rpc.base import DEADLINE_EXCEEDED
-from kvstore.rpc.nghttp2 import engine, metadata
+from kvstore.rpc.http2.frames import Headers
+from kvstore.rpc.http2.outbox import OK, RESPONSE
+from kvstore.rpc.nghttp2 import metadata
 from kvstore.rpc.nghttp2.certificates import auth_context
-from kvstore.rpc.nghttp2.engine import Headers
 from kvstore.rpc.nghttp2.framing import Deframer, frame
 from kvstore.rpc.nghttp2.serving import (
     CUT_MESSAGE,
     NO_MESSAGE,
     NO_TIMEOUT,
-    OK,
-    RESPONSE,
     SECOND_MESSAGE,
     Method,
     Request,
@@ -150,7 +149,7 @@ class HandlerStream(ServerStream):
     async def write(self, message: Any) -> None:
         self._send(message)
         session = self.session
-        while not self.is_gone and session.connection.queued_body_size(self._stream_id) > WRITE_AHEAD_BYTES:
+        while not self.is_gone and session.outbox.queued(self._stream_id) > WRITE_AHEAD_BYTES:
             self._writer = session.shared.loop.create_future()
             session.watch_queue(self._stream_id, self)
             await self._writer
@@ -159,14 +158,14 @@ class HandlerStream(ServerStream):
         serializer = self.method.handler.response_serializer
         body = frame(message if serializer is None else serializer(message))
         self.send_head()
-        engine.data(self.session.connection, self._stream_id, body)
+        self.session.outbox.data(self._stream_id, body)
         self.session.touch()
 
     def send_head(self, initial: Headers = ()) -> None:
         """Unless it has been sent."""
         if not self.has_head:
             self.has_head = True
-            engine.response_head(self.session.connection, self._stream_id, (*RESPONSE, *initial))
+            self.session.outbox.begin(self._stream_id, (*RESPONSE, *initial))
             self.session.touch()
 
     def finish(self, error: KvError | None, trailing: Headers = ()) -> None:
@@ -178,12 +177,7 @@ class HandlerStream(ServerStream):
             return
         session, stream_id = self.session, self._stream_id
         status = (*(OK if error is None else metadata.status_headers(error)), *trailing)
-        if self.has_head:
-            engine.trailers(session.connection, stream_id, status)
-        else:
-            engine.headers_only(session.connection, stream_id, (*RESPONSE, *status))
-        if not self._half_closed:
-            session.linger(stream_id)
+        session.outbox.end(stream_id, status if self.has_head else (*RESPONSE, *status))
         session.touch()
 
     def _leave(self) -> None:

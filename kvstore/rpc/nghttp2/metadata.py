@@ -117,8 +117,3 @@ def status_headers(error: KvError) -> list[tuple[bytes, bytes]]:
     if error.message:
         headers.append((b"grpc-message", encode_message(error.message)))
     return headers
-
-
-def size_of(headers: Iterable[tuple[bytes, bytes]]) -> int:
-    """As SETTINGS_MAX_HEADER_LIST_SIZE counts (RFC 9113 section 6.5.2)."""
-    return sum([len(name) + len(value) + 32 for name, value in headers])

@@ -12,7 +12,7 @@ from urllib.parse import unquote
 import structlog
 
 from kvstore.errors import KvError
-from kvstore.rpc.nghttp2 import engine
+from kvstore.rpc.http2.frames import Reason
 from kvstore.rpc.nghttp2.serving import Method, Request, ServerSession, ServerStream
 
 log = structlog.get_logger(__name__)
@@ -66,7 +66,7 @@ class PageStream(ServerStream):
         if not is_last and not self._has_begun:  # once it is answered, a stream may send more whenever it likes
             self._expect_more()
         if self._body_bytes > UNREAD_BYTES_MAX:
-            self._reset(engine.ErrorCode.ENHANCE_YOUR_CALM)
+            self._reset(Reason.ENHANCE_YOUR_CALM)
 
     def drained(self) -> None:
         self._drained.set()
@@ -82,11 +82,11 @@ class PageStream(ServerStream):
 
     def stop(self, error: KvError) -> None:
         self._task.cancel()
-        self._reset(engine.ErrorCode.CANCEL)
+        self._reset(Reason.CANCEL)
 
     def expire(self) -> None:
         self._grain = 0
-        self._reset(engine.ErrorCode.CANCEL)
+        self._reset(Reason.CANCEL)
 
     def _expect_more(self) -> None:
         if self._session is not None:
@@ -99,11 +99,11 @@ class PageStream(ServerStream):
             session.shared.deadlines.remove(self, self._grain)
             self._grain = 0
 
-    def _reset(self, code: int) -> None:
+    def _reset(self, code: Reason) -> None:
         self._is_ended = True
         session = self._session
         if session is not None:
-            engine.reset(session.connection, self._stream_id, code)
+            session.connection.reset(self._stream_id, code)
             session.touch()
 
     # The application
@@ -114,7 +114,7 @@ class PageStream(ServerStream):
         except Exception:
             log.exception("the application failed")
         if not self._is_ended:
-            self._reset(engine.ErrorCode.INTERNAL_ERROR)
+            self._reset(Reason.INTERNAL_ERROR)
 
     async def _receive(self) -> dict[str, Any]:
         while not self._body:
@@ -139,28 +139,26 @@ class PageStream(ServerStream):
         body = b"" if self._is_head else message.get("body", b"")
         self._write(session, body, is_last=not message.get("more_body"))
         session.touch()
-        while self._session is not None and session.connection.queued_body_size(self._stream_id) > WRITE_AHEAD_BYTES:
+        while self._session is not None and session.outbox.queued(self._stream_id) > WRITE_AHEAD_BYTES:
             self._drained.clear()
             session.watch_queue(self._stream_id, self)
             await self._drained.wait()
 
     def _write(self, session: ServerSession, body: bytes, *, is_last: bool) -> None:
-        connection, stream_id = session.connection, self._stream_id
+        outbox, stream_id = session.outbox, self._stream_id
         if not self._has_begun:
             assert self._start is not None, "a body before its head"
             self._has_begun = True
             self._on_time()
             if is_last and not body:
                 self._is_ended = True
-                engine.headers_only(connection, stream_id, self._start)
+                outbox.end(stream_id, self._start)
                 return
-            engine.response_head(connection, stream_id, self._start)
+            outbox.begin(stream_id, self._start)
+        outbox.data(stream_id, body)
         if is_last:
             self._is_ended = True
-            engine.message(connection, stream_id, body)
-            session.linger(stream_id)
-        elif body:
-            engine.data(connection, stream_id, body)
+            outbox.end(stream_id)
 
 
 def _scope(session: ServerSession, head: Request) -> dict[str, Any]:

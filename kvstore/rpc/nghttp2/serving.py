@@ -1,11 +1,8 @@
 """The server's side of a connection: who calls, which method it is, and the streams under way.
 
-    RequestReceived -> Shared.method(path) -> method.open(...) -> a ServerStream in `streams`
-    DataReceived    -> stream.data(...)
-    StreamClosed    -> stream.closed()       once for every stream, whatever ended it
-
-A stream that we end before the client has ended its half stays open, since the client may go on sending. It is reset
-once our last frame has left: a reset overtakes what is queued (`linger`).
+on_request -> Shared.method(path) -> method.open(...) -> a ServerStream in `streams`
+on_data    -> stream.data(...)
+at its end -> stream.closed()       once for every stream, whatever ended it
 """
 
 import asyncio
@@ -17,19 +14,19 @@ from typing import Final, final
 
 from kvstore.errors import INVALID_CLIENT_API_VERSION, Code, KvError
 from kvstore.rpc.generated import common_name
-from kvstore.rpc.nghttp2 import engine, metadata
-from kvstore.rpc.nghttp2.authority import AuthorityFilter
+from kvstore.rpc.http2.connection import Connection
+from kvstore.rpc.http2.frames import Headers, Reason, Violation
+from kvstore.rpc.http2.heads import Fields, Head
+from kvstore.rpc.http2.outbox import RESPONSE
+from kvstore.rpc.nghttp2 import metadata
 from kvstore.rpc.nghttp2.certificates import auth_context
 from kvstore.rpc.nghttp2.deadlines import Deadlines
-from kvstore.rpc.nghttp2.engine import Headers
 from kvstore.rpc.nghttp2.framing import ACCEPTED, ENCODINGS, IDENTITY
 from kvstore.rpc.nghttp2.session import KEEPALIVE, Flusher, Session
 from kvstore.rpc.options import ServerOptions
 from kvstore.rpc.presence import LOOK_SECONDS, Presence
 from kvstore.rpc.server import Http1
 
-RESPONSE: Final = ((b":status", b"200"), (b"content-type", metadata.CONTENT_TYPE))
-OK: Final = ((b"grpc-status", b"0"),)
 NO_MESSAGE: Final = KvError(Code.INTERNAL, "grpc: the client ended the call without a message")
 CUT_MESSAGE: Final = KvError(Code.INTERNAL, "grpc: the client ended the call in the middle of a message")
 SECOND_MESSAGE: Final = KvError(Code.INTERNAL, "grpc: the client sent a second message in a unary call")
@@ -40,13 +37,42 @@ VERSIONS_MAX: Final = 100  # remembered of clients that have gone, since clients
 PING_STRIKES_MAX: Final = 2  # as gRPC's servers
 PONG_BYTES: Final = 17  # the answer to a ping
 STREAM_BYTES: Final = 4096  # roughly what an open stream costs, or one whose end the client has not read
-QUEUE_CHECK_CALLS: Final = 64  # a connection's queue is checked after so many calls ...
-QUEUE_CHECK_FLUSHES: Final = 8  # ... or flushes, each of which may carry many answers
+QUEUE_CHECK_CALLS: Final = 64  # a connection's queue is checked after so many calls
 NO_TIMEOUT: Final = -1.0
 
 _VERSION: Final = re.compile(r"\d{1,4}(\.\d{1,4}){1,2}[-+.\w]{0,20}", re.ASCII)
 _TOO_MANY: Final = KvError(Code.UNAVAILABLE, "grpc: too many calls at once on this server")
 _UNREAD: Final = KvError(Code.RESOURCE_EXHAUSTED, "grpc: the client does not read what it is sent")
+
+
+def failure(error: KvError) -> Headers:
+    """The whole answer to a call that ends without a message."""
+    return (*RESPONSE, *metadata.status_headers(error))
+
+
+def _is_grpc(fields: Fields) -> bool:
+    return fields.found.get(b"content-type", b"").startswith(metadata.CONTENT_TYPE)
+
+
+def _refusal(fields: Fields, bytes_max: int) -> Headers | None:
+    """The whole answer to a call that reaches no method."""
+    found = fields.found
+    if fields.size > bytes_max:
+        text = f"grpc: received metadata size exceeds hard limit ({fields.size} vs. {bytes_max})"
+        return failure(KvError(Code.RESOURCE_EXHAUSTED, text))
+    if found[b":method"] != b"POST":
+        return ((b":status", b"405"), (b"allow", b"POST"))
+    if not _is_grpc(fields):
+        return ((b":status", b"415"),)
+    encoding = found.get(b"grpc-encoding", b"identity")
+    if encoding not in ENCODINGS:
+        text = f"grpc: Decompressor is not installed for grpc-encoding {encoding[:100].decode('latin-1')!r}"
+        return (*failure(KvError(Code.UNIMPLEMENTED, text)), (b"grpc-accept-encoding", ACCEPTED))
+    try:
+        found.get(API_VERSION, b"").decode()
+    except UnicodeDecodeError:  # older etcds crash on it
+        return failure(INVALID_CLIENT_API_VERSION)
+    return None
 
 
 class ServerStream(ABC):
@@ -109,6 +135,7 @@ class Shared:
         self.http1: Http1 | None = None
         self.pages: Method | None = None  # serves what is not gRPC, over TLS
         self.calls_open = 0  # begun and not answered
+        self.calls_max = options.pending_calls_max
         self.sessions: dict[ServerSession, None] = {}
         self.accepted: set[asyncio.Transport] = set()  # connections that may still turn out to be HTTP/1.1
         self.is_stopping = False
@@ -147,29 +174,19 @@ class Shared:
 class ServerSession(Session):
     def __init__(self, shared: Shared) -> None:
         options = shared.options
-        connection = engine.server_connection(
-            streams_max=options.max_concurrent_streams,
-            header_bytes_max=options.metadata_bytes_max,
-            stream_window=options.stream_window_bytes,
-            connection_window=options.connection_window_bytes,
-        )
-        super().__init__(
-            shared.flusher, connection, options.keepalive_time_ms / 1000, options.keepalive_timeout_ms / 1000
-        )
+        super().__init__(shared.flusher, options.keepalive_time_ms / 1000, options.keepalive_timeout_ms / 1000)
+        self.connection = Connection(options, shared.loop.time)
+        self.outbox = self.connection.outbox
         self.shared = shared
         self.streams: dict[int, ServerStream] = {}
         self.streams_begun = 0  # how many of the calls were streams
         self._waiting: dict[int, ServerStream] = {}  # until what they have queued is taken
-        self._ended: dict[int, None] = {}  # by us, since the last flush
-        self._lingering: dict[int, None] = {}  # by us, before the last flush
-        self._filter: AuthorityFilter | None = AuthorityFilter()
-        # The headers of the last call, and what follows from them.
-        self._headers: Headers = ()
+        # The head of the last call, and what follows from it.
+        self._last: Head | None = None
         self._method: Method
         self._head: Request
         self._common_name: str | None = None
         self._calls = 0
-        self._flushes = 0
         self._strikes = 0
         self._pinged = 0.0
         self._pings = 0
@@ -177,87 +194,95 @@ class ServerSession(Session):
         self._presence = Presence()
         self._settled_bytes = -1  # `sent_bytes` when the client had last acknowledged everything
         self._is_draining = False
-        self.handlers = {
-            engine.RequestReceived: self._request,  # type: ignore[dict-item]
-            engine.DataReceived: self._data,  # type: ignore[dict-item]
-            engine.StreamClosed: self._stream_closed,  # type: ignore[dict-item]
-            engine.TrailersReceived: self._trailers,  # type: ignore[dict-item]
-            engine.PingReceived: self._ping,  # type: ignore[dict-item]
-            engine.PingAcknowledged: self._pong,  # type: ignore[dict-item]
-        }
 
-    def data_received(self, data: bytes) -> None:
-        if self._filter is not None:
-            data = self._filter.feed(data)
-            if not self._filter.is_needed:
-                self._filter = None
-        super().data_received(data)
+    # For Session
 
-    # Events
-
-    def _request(self, event: engine.RequestReceived) -> None:
-        headers, stream_id = event.headers, event.stream_id
-        # A client sends the same headers again and again, and comparing them costs a tenth of reading them.
-        if headers != self._headers and not self._read_head(headers, stream_id, event.end_stream):
+    def receive(self, data: bytes) -> None:
+        if self.is_closed:
             return
-        error = self._overload()
-        if error is not None:
-            self._refuse(stream_id, (*RESPONSE, *metadata.status_headers(error)), event.end_stream)
+        try:
+            self.connection.receive(data, self)
+        except Violation as violation:
+            self.connection.go_away(violation.reason, str(violation))
+            self.flush()
+            (self.abort if self.is_paused else self.close)(str(violation))
             return
-        stream = self._method.open(self, stream_id, self._head)
-        self.streams[stream_id] = stream
-        if event.end_stream:
-            stream.data(b"", True)
+        if self.connection.closed:
+            self._close_streams()
+        if self.outbox.has_more or self.connection.is_over:
+            self.touch()
 
-    def _read_head(self, headers: Headers, stream_id: int, has_ended: bool) -> bool:
-        """Sets `_method` and `_head`. False when the call has been refused."""
-        found = dict(headers)
-        pages = self.shared.pages
-        if pages is not None and not found.get(b"content-type", b"").startswith(metadata.CONTENT_TYPE) and self.is_tls:
-            if metadata.size_of(headers) > self.shared.options.metadata_bytes_max:
-                self._refuse(stream_id, ((b":status", b"431"),), has_ended)
-                return False
-            self._method, self._headers = pages, ()
-            self._head = Request(headers, found, NO_TIMEOUT, IDENTITY)
-            return True
-        refused = self._refusal(headers, found)
-        timeout = NO_TIMEOUT
-        raw = found.get(b"grpc-timeout")
-        if refused is None and raw is not None:
-            try:
-                timeout = metadata.decode_timeout(raw)
-            except KvError as error:
-                refused = (*RESPONSE, *metadata.status_headers(error))
-        if refused is not None:
-            self._refuse(stream_id, refused, has_ended)
-            return False
-        self._method = self.shared.method(found[b":path"])
-        self._head = Request(headers, found, timeout, ENCODINGS[found.get(b"grpc-encoding", b"identity")])
-        self._headers = headers
-        return True
-
-    def _data(self, event: engine.DataReceived) -> None:
-        stream = self.streams.get(event.stream_id)
-        if stream is not None:
-            stream.data(event.data, event.end_stream)
-
-    def _trailers(self, event: engine.TrailersReceived) -> None:
-        """gRPC's clients send none, but trailers end the client's half all the same."""
-        stream = self.streams.get(event.stream_id)
-        if stream is not None:
-            stream.data(b"", True)
-
-    def _stream_closed(self, event: engine.StreamClosed) -> None:
-        stream = self.streams.pop(event.stream_id, None)
+    def send_all(self) -> None:
+        connection, outbox = self.connection, self.outbox
+        has_room = not self.is_paused
+        while has_room and outbox.has_more:
+            has_room = self.write(connection.take())
+        if connection.closed:
+            self._close_streams()
+        if outbox.queued_bytes:
+            # Calls that came while nothing was queued may have been answered since.
+            self._is_unread(self.shared.options.connection_queue_bytes_max)
         if self._waiting:
-            self._waiting.pop(event.stream_id, None)
-        if stream is not None:
-            stream.closed()
-            if self._is_draining and not self.streams:
-                self.shared.check_idle()
+            waiting, self._waiting = self._waiting, {}
+            for stream_id, stream in waiting.items():
+                if outbox.queued(stream_id):
+                    self._waiting[stream_id] = stream
+                elif stream_id in self.streams:
+                    stream.drained()
+        if connection.is_over:
+            self.close("no stream is left")
 
-    def _ping(self, event: engine.PingReceived) -> None:
-        """libnghttp2 has queued the answer. A client that pings for no reason is told to go away (gRFC A8).
+    def ping(self, opaque: bytes) -> None:
+        self.connection.ping(opaque)
+
+    def _close_streams(self) -> None:
+        closed, self.connection.closed = self.connection.closed, []
+        for stream_id in closed:
+            if self._waiting:
+                self._waiting.pop(stream_id, None)
+            stream = self.streams.get(stream_id)
+            if stream is not None:
+                del self.streams[stream_id]
+                stream.closed()
+        if self._is_draining and not self.streams:
+            self.shared.check_idle()
+
+    # Receiver
+
+    def on_request(self, stream_id: int, head: Head) -> None:
+        refused = (None if head is self._last else self._read_head(head)) or self._overload()
+        if refused is None:
+            self.streams[stream_id] = self._method.open(self, stream_id, self._head)
+        else:
+            self.outbox.end(stream_id, refused)
+
+    def _read_head(self, head: Head) -> Headers | None:
+        """Sets `_method` and `_head`, or returns the whole answer."""
+        fields, found, pages = head.fields, head.fields.found, self.shared.pages
+        last, self._last = self._last, None
+        if last is None or last.fields is not fields:
+            if pages is not None and not _is_grpc(fields) and self.is_tls:
+                self._method, self._head = pages, Request(fields.headers, found, NO_TIMEOUT, IDENTITY)
+                return ((b":status", b"431"),) if fields.size > self.shared.options.metadata_bytes_max else None
+            refused = _refusal(fields, self.shared.options.metadata_bytes_max)
+            if refused is not None:
+                return refused
+            self._method = self.shared.method(found[b":path"])
+        try:
+            timeout = NO_TIMEOUT if head.timeout is None else metadata.decode_timeout(head.timeout)
+        except KvError as error:
+            return failure(error)
+        self._head = Request(fields.headers, found, timeout, ENCODINGS[found.get(b"grpc-encoding", b"identity")])
+        self._last = head
+        return None
+
+    def on_data(self, stream_id: int, data: bytes, is_last: bool) -> None:
+        stream = self.streams.get(stream_id)
+        if stream is not None:
+            stream.data(data, is_last)
+
+    def on_ping(self) -> None:
+        """Its answer is queued. A client that pings for no reason is told to go away (gRFC A8).
 
         Anything that we sent it since its last ping is a reason: clients measure the bandwidth with each piece of an
         answer.
@@ -273,63 +298,32 @@ class ServerSession(Session):
         self._pings += 1
         self._pinged = now
         if self._strikes > PING_STRIKES_MAX:
-            self.connection.send_goaway(engine.ErrorCode.ENHANCE_YOUR_CALM, debug_data=b"too_many_pings")
-            self.flush()
-            self.close("too many pings")
+            raise Violation("too_many_pings", Reason.ENHANCE_YOUR_CALM)
 
-    def _pong(self, event: engine.PingAcknowledged) -> None:
-        self.pong(event.opaque_data)
-        if self._is_draining and event.opaque_data != KEEPALIVE:
-            # All that the client sent before it heard our notice has arrived.
-            self.connection.send_goaway()
-            self.touch()
+    def on_pong(self, opaque: bytes) -> None:
+        self.pong(opaque)
+        if self._is_draining and opaque != KEEPALIVE:
+            self.connection.go_away()  # all that the client sent before it heard our notice has arrived
 
     # Refusals
 
-    def _refusal(self, headers: Headers, found: dict[bytes, bytes]) -> Headers | None:
-        """The whole answer to a call that reaches no method."""
-        options = self.shared.options
-        if sum(map(len, found.values())) > options.metadata_bytes_max // 2:
-            size = metadata.size_of(headers)
-            if size > options.metadata_bytes_max:
-                text = f"grpc: received metadata size exceeds hard limit ({size} vs. {options.metadata_bytes_max})"
-                return (*RESPONSE, *metadata.status_headers(KvError(Code.RESOURCE_EXHAUSTED, text)))
-        if found.get(b":method") != b"POST":
-            return ((b":status", b"405"), (b"allow", b"POST"))
-        if not found.get(b"content-type", b"").startswith(metadata.CONTENT_TYPE):
-            return ((b":status", b"415"),)
-        encoding = found.get(b"grpc-encoding", b"identity")
-        if encoding not in ENCODINGS:
-            text = f"grpc: Decompressor is not installed for grpc-encoding {encoding.decode('latin-1')!r}"
-            status = metadata.status_headers(KvError(Code.UNIMPLEMENTED, text))
-            return (*RESPONSE, *status, (b"grpc-accept-encoding", ACCEPTED))
-        try:
-            found.get(API_VERSION, b"").decode()
-        except UnicodeDecodeError:  # older etcds crash on it
-            return (*RESPONSE, *metadata.status_headers(INVALID_CLIENT_API_VERSION))
-        return None
-
-    def _overload(self) -> KvError | None:
+    def _overload(self) -> Headers | None:
         shared = self.shared
-        if shared.calls_open >= shared.options.pending_calls_max:
-            return _TOO_MANY
+        if shared.calls_open >= shared.calls_max:
+            return failure(_TOO_MANY)
         self._calls += 1
         is_due = self._calls % QUEUE_CHECK_CALLS == 0 or self.is_paused
-        return _UNREAD if is_due and self._is_unread(shared.options.connection_queue_bytes_max) else None
+        return failure(_UNREAD) if is_due and self._is_unread(shared.options.connection_queue_bytes_max) else None
 
     def _is_unread(self, bytes_max: int) -> bool:
         """Whether more than this waits for the client to read it. At twice as much the connection is ended.
 
         There is no time limit: as at etcd, a client may stop reading for as long as it likes.
         """
-        queued = self.connection.queued_body_size() + STREAM_BYTES * len(self.streams)
+        queued = self.outbox.queued_bytes + STREAM_BYTES * len(self.streams)
         if queued > 2 * bytes_max:
             self._loop.call_soon(self.abort, "the client does not read what it is sent")
         return queued > bytes_max
-
-    def _refuse(self, stream_id: int, head: Headers, has_ended: bool) -> None:
-        if engine.headers_only(self.connection, stream_id, head) and not has_ended:
-            self.linger(stream_id)
 
     @property
     def is_tls(self) -> bool:
@@ -347,32 +341,6 @@ class ServerSession(Session):
         """Call `stream.drained` once nothing is queued on it."""
         self._waiting[stream_id] = stream
 
-    def linger(self, stream_id: int) -> None:
-        """We have ended the stream and the client has not: reset it when our last frame has left."""
-        self._ended[stream_id] = None
-
-    def flushed(self) -> None:
-        self._flushes += 1
-        if self._flushes % QUEUE_CHECK_FLUSHES == 0:
-            # Calls that came while nothing was queued may have been answered since.
-            self._is_unread(self.shared.options.connection_queue_bytes_max)
-        connection = self.connection
-        if self._waiting:
-            for stream_id, stream in list(self._waiting.items()):
-                if not connection.queued_body_size(stream_id):
-                    self._waiting.pop(stream_id, None)
-                    stream.drained()
-        if (self._ended or self._lingering) and not self.is_paused:
-            for stream_id in list(self._lingering):
-                if not connection.queued_body_size(stream_id):
-                    engine.reset(connection, stream_id, engine.ErrorCode.NO_ERROR)
-                    del self._lingering[stream_id]
-                    self.touch()
-            if self._ended:
-                self._lingering.update(self._ended)
-                self._ended.clear()
-                self.touch()
-
     # The end
 
     def drain(self) -> None:
@@ -380,11 +348,8 @@ class ServerSession(Session):
         if self._is_draining or self.is_closed:
             return
         self._is_draining = True
-        try:
-            self.connection.send_shutdown_notice()
-            self.connection.ping(b"drained\0")
-        except engine.NGH2Error:
-            return
+        self.connection.give_notice()
+        self.ping(b"drained\0")
         self.touch()
 
     def look(self, now: float) -> None:

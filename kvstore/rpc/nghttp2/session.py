@@ -13,18 +13,13 @@ counted there, by stream. Reading never pauses, because window updates come that
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final, cast
 
 import structlog
 
-from kvstore.rpc.nghttp2 import engine
-from kvstore.rpc.nghttp2.engine import Connection, Event
-
 log = structlog.get_logger(__name__)
 
 WRITE_BUFFER_BYTES: Final = 256 * 1024  # what the transport may hold; the rest stays in the Connection
-WRITE_BYTES: Final = 256 * 1024  # what is taken out of the Connection at a time
 KEEPALIVE: Final = b"kvstore\0"  # what our pings carry
 TIMER_SECONDS: Final = 0.002  # timers may come early by so much
 
@@ -79,13 +74,11 @@ class Flusher:
 
 
 class Session(asyncio.Protocol):
-    """One connection. Subclasses fill `handlers` and implement `lost`."""
+    """One connection. A subclass for each role speaks HTTP/2 on it."""
 
-    def __init__(self, flusher: Flusher, connection: Connection, keepalive_seconds: float, timeout_seconds: float):
+    def __init__(self, flusher: Flusher, keepalive_seconds: float, timeout_seconds: float):
         """keepalive_seconds: after so much silence the peer is pinged; timeout_seconds: it has so long to answer."""
-        self.connection = connection
         self.flusher = flusher
-        self.handlers: dict[type[Event], Callable[[Event], None]] = {}
         self.is_touched = False
         self.is_closed = False  # nothing is sent or received any more
         self.sent_bytes = 0
@@ -110,15 +103,7 @@ class Session(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._heard = self._loop.time()
         self.flusher.received_bytes += len(data)
-        connection = self.connection
-        try:
-            connection.receive_data(data)
-        except engine.NGH2Error as error:
-            self.fail(str(error))
-            return
-        self._dispatch()
-        if connection.want_write or not connection.want_read:
-            self.touch()
+        self.receive(data)
 
     def connection_lost(self, error: Exception | None) -> None:
         self._end(str(error) if error else "connection closed by the peer")
@@ -139,32 +124,28 @@ class Session(asyncio.Protocol):
     def flush(self) -> None:
         """Hand to the socket what flow control and the socket allow."""
         self.is_touched = False
-        transport = self._transport
-        if self.is_closed or transport is None:
-            return
-        connection = self.connection
-        try:
-            # When a write fails, uvloop closes the transport at once and calls connection_lost later.
-            while not self.is_paused and not transport.is_closing():
-                data = connection.data_to_send(WRITE_BYTES)
-                if not data:
-                    break
-                transport.write(data)
-                self.sent_bytes += len(data)
-                self.flusher.sent_bytes += len(data)
-                if len(data) < WRITE_BYTES:
-                    break
-        except engine.NGH2Error as error:
-            self.fail(str(error))
-            return
-        if not connection.want_read and not connection.want_write:
-            transport.close()  # HTTP/2 is over here: nothing is left to send or to receive
-        self._dispatch()  # a stream is closed when its last frame has left, and the peer may send nothing more
-        if not self.is_closed:
-            self.flushed()
+        if not self.is_closed and self._transport is not None:
+            self.send_all()
 
-    def flushed(self) -> None:
-        """After each flush."""
+    def write(self, data: bytes) -> bool:
+        """Returns whether the socket takes more."""
+        transport = self._transport
+        # When a write fails, uvloop closes the transport at once and calls connection_lost later.
+        if transport is None or transport.is_closing():
+            return False
+        transport.write(data)
+        self.sent_bytes += len(data)
+        self.flusher.sent_bytes += len(data)
+        return not self.is_paused
+
+    def receive(self, data: bytes) -> None:
+        raise NotImplementedError
+
+    def send_all(self) -> None:
+        raise NotImplementedError
+
+    def ping(self, opaque: bytes) -> None:
+        raise NotImplementedError
 
     def is_in_use(self) -> bool:
         """Whether it would matter if the peer were gone."""
@@ -173,15 +154,6 @@ class Session(asyncio.Protocol):
     def lost(self, reason: str) -> None:
         """The connection is gone; called once."""
         raise NotImplementedError
-
-    def fail(self, reason: str) -> None:
-        """The peer broke the protocol. Try to send what is queued, perhaps a GOAWAY, and close."""
-        transport = self._transport
-        if self.is_closed or transport is None:
-            return
-        with suppress(engine.NGH2Error):  # the library may have ended the connection already
-            transport.write(self.connection.data_to_send())
-        self.close(reason)
 
     def close(self, reason: str) -> None:
         """Let the socket write what it has, then close it."""
@@ -214,16 +186,6 @@ class Session(asyncio.Protocol):
 
     # Inside
 
-    def _dispatch(self) -> None:
-        """Pass the events to their handlers. Sending causes events too."""
-        handlers = self.handlers
-        for event in self.connection.events():
-            if self.is_closed:
-                return
-            handler = handlers.get(type(event))
-            if handler is not None:
-                handler(event)
-
     def _end(self, reason: str) -> None:
         if self.is_closed:
             return
@@ -247,10 +209,7 @@ class Session(asyncio.Protocol):
         else:
             self._waits_for_pong = True
             delay = self._timeout_seconds
-            try:
-                self.connection.ping(KEEPALIVE)
-            except engine.NGH2Error:
-                return  # the connection is closing
+            self.ping(KEEPALIVE)
             self._heard = self._loop.time()
             self.touch()
         self._keepalive = self._loop.call_later(delay, self._check_alive)

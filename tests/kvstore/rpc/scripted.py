@@ -6,11 +6,18 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import cast
 
-from kvstore.rpc.nghttp2 import engine, framing
-from kvstore.rpc.nghttp2.engine import Event, RequestReceived
+from ngh2 import Configuration, Connection, Event, RequestReceived, Role, Setting
+
+from kvstore.rpc.nghttp2 import framing
 
 HEAD = [(b":status", b"200"), (b"content-type", b"application/grpc")]
 OK = [(b"grpc-status", b"0")]
+
+
+def unary_response(connection, stream_id, head, body, end):
+    connection.send_response(stream_id, head)
+    connection.send_data(stream_id, body)
+    connection.send_trailers(stream_id, end)
 
 
 class Peer(asyncio.Protocol):
@@ -18,12 +25,15 @@ class Peer(asyncio.Protocol):
 
     def __init__(self, server: "ScriptedServer") -> None:
         self.server = server
-        self.connection = engine.server_connection(
-            streams_max=server.streams_max,
-            header_bytes_max=server.header_bytes_max,
-            stream_window=server.window,
-            connection_window=max(server.window, 65535),
+        self.connection = Connection(Role.SERVER, Configuration(max_send_header_block_length=1 << 20))
+        self.connection.initiate_connection(
+            {
+                Setting.MAX_CONCURRENT_STREAMS: server.streams_max,
+                Setting.INITIAL_WINDOW_SIZE: server.window,
+                Setting.MAX_HEADER_LIST_SIZE: server.header_bytes_max,
+            }
         )
+        self.connection.set_local_window_size(max(server.window, 65535))
         self.events: list[Event] = []
         self.lost = asyncio.Event()
 
@@ -50,7 +60,7 @@ class Peer(asyncio.Protocol):
             self.transport.write(data)
 
     def answer(self, stream_id: int, message: bytes) -> None:
-        assert engine.unary_response(self.connection, stream_id, HEAD, framing.frame(message), OK)
+        unary_response(self.connection, stream_id, HEAD, framing.frame(message), OK)
         self.flush()
 
     def saw(self, kind: type[Event]) -> list[Event]:

@@ -8,12 +8,12 @@ from pathlib import Path
 import grpc
 import grpc.aio
 import pytest
+from ngh2 import PingReceived, RequestReceived, StreamClosed
 
 from kvstore.rpc import ChannelOptions, ChannelTls
 from kvstore.rpc.nghttp2 import engine, framing
 from kvstore.rpc.nghttp2.channel import Channel
 from kvstore.rpc.nghttp2.client_session import ClientSession
-from kvstore.rpc.nghttp2.engine import RequestReceived, StreamClosed
 from kvstore.rpc.nghttp2.session import Session
 from tests.certificates import Certificates
 from tests.kvstore.rpc.scripted import HEAD, Peer, echo, scripted, silent
@@ -174,7 +174,7 @@ async def test_an_answered_ping_keeps_the_connection_and_nobody_pings_for_nothin
         assert not session._waits_for_pong, "nothing is asked: silence is what one expects"
         server.script = silent
         call = channel.unary_unary("/x")(b"")
-        await server.until(lambda: len(server.peers[0].saw(engine.PingReceived)) >= 3)
+        await server.until(lambda: len(server.peers[0].saw(PingReceived)) >= 3)
         assert not call.done()
 
 
@@ -198,10 +198,10 @@ async def test_unread_messages_hold_the_sender_back_and_reading_lets_it_go_on() 
 
     def script(peer: Peer, stream_id: int, path: str) -> None:
         if path == "/flood":
-            engine.response_head(peer.connection, stream_id, HEAD)
+            peer.connection.send_response(stream_id, HEAD)
             for number in range(count):
                 engine.data(peer.connection, stream_id, framing.frame(bytes([number]) * 10_000))
-            engine.trailers(peer.connection, stream_id, [(b"grpc-status", b"0")])
+            peer.connection.send_trailers(stream_id, [(b"grpc-status", b"0")])
         else:
             echo(peer, stream_id, path)
 
@@ -220,11 +220,11 @@ async def test_unread_messages_hold_the_sender_back_and_reading_lets_it_go_on() 
 @pytest.mark.parametrize("is_behind_another", [False, True])
 async def test_a_message_larger_than_the_window_arrives(is_behind_another: bool) -> None:
     def script(peer: Peer, stream_id: int, path: str) -> None:
-        engine.response_head(peer.connection, stream_id, HEAD)
+        peer.connection.send_response(stream_id, HEAD)
         if is_behind_another:
             engine.data(peer.connection, stream_id, framing.frame(b"small"))
         engine.data(peer.connection, stream_id, framing.frame(b"x" * 1_000_000))
-        engine.trailers(peer.connection, stream_id, [(b"grpc-status", b"0")])
+        peer.connection.send_trailers(stream_id, [(b"grpc-status", b"0")])
 
     async with scripted(script) as server, Channel(server.target, SMALL_WINDOWS) as channel:
         stream = channel.unary_stream("/x")(b"")
@@ -241,7 +241,7 @@ async def test_bytes_of_cancelled_streams_are_given_back() -> None:
         if path == "/echo":
             echo(peer, stream_id, path)
             return
-        engine.response_head(peer.connection, stream_id, HEAD)
+        peer.connection.send_response(stream_id, HEAD)
         engine.data(peer.connection, stream_id, framing.frame(b"x" * 9_000))
         peer.flush()
         engine.data(peer.connection, stream_id, framing.frame(b"x" * 9_000))
@@ -269,7 +269,7 @@ async def test_a_connection_whose_window_has_shrunk_is_replaced() -> None:
         if path == "/echo":
             echo(peer, stream_id, path)
             return
-        engine.response_head(peer.connection, stream_id, HEAD)
+        peer.connection.send_response(stream_id, HEAD)
         peer.flush()
         engine.data(peer.connection, stream_id, framing.frame(b"x" * 16_000))
         frame = peer.connection.data_to_send()

@@ -8,12 +8,13 @@ from contextlib import suppress
 import grpc
 import grpc.aio
 import pytest
+from ngh2 import RequestReceived
 
 from kvstore.rpc import ChannelOptions
 from kvstore.rpc.nghttp2 import engine, framing
 from kvstore.rpc.nghttp2.channel import Channel
 from kvstore.rpc.nghttp2.engine import Connection, StreamClosed
-from tests.kvstore.rpc.scripted import HEAD, OK, Peer, echo, scripted, silent
+from tests.kvstore.rpc.scripted import HEAD, OK, Peer, echo, scripted, silent, unary_response
 
 FAST = ChannelOptions(reconnect_backoff_ms_min=5, reconnect_backoff_ms_max=20)
 S = grpc.StatusCode
@@ -27,11 +28,11 @@ async def failure(call: object) -> grpc.aio.AioRpcError:
 
 
 def message_then(body: bytes, end: list[tuple[bytes, bytes]]) -> Ending:
-    return lambda c, sid: engine.unary_response(c, sid, HEAD, body, end)
+    return lambda c, sid: unary_response(c, sid, HEAD, body, end)
 
 
 def head_only(*headers: tuple[bytes, bytes]) -> Ending:
-    return lambda c, sid: engine.headers_only(c, sid, list(headers))
+    return lambda c, sid: c.send_response(sid, list(headers), end_stream=True)
 
 
 def reset_with(code: int) -> Ending:
@@ -39,7 +40,7 @@ def reset_with(code: int) -> Ending:
 
 
 def body_without_status(connection: Connection, stream_id: int) -> None:
-    engine.response_head(connection, stream_id, HEAD)
+    connection.send_response(stream_id, HEAD)
     engine.message(connection, stream_id, framing.frame(b"x"))
 
 
@@ -106,7 +107,7 @@ async def test_a_lost_connection_ends_its_calls_and_the_next_call_makes_another(
     async with scripted(silent) as server, Channel(server.target, FAST) as channel:
         call = channel.unary_unary("/x")(b"")
         stream = channel.stream_stream("/x")()
-        await server.until(lambda: len(server.peers) == 1 and len(server.peers[0].saw(engine.RequestReceived)) == 2)
+        await server.until(lambda: len(server.peers) == 1 and len(server.peers[0].saw(RequestReceived)) == 2)
         server.peers[0].transport.abort()
         for error in (await failure(call), await failure(stream.read())):
             assert error.code() is S.UNAVAILABLE
@@ -208,7 +209,7 @@ async def test_calls_wait_for_the_peers_limit_of_streams() -> None:
 
 async def test_a_dropped_stream_is_cancelled() -> None:
     def script(peer: Peer, stream_id: int, path: str) -> None:
-        engine.response_head(peer.connection, stream_id, HEAD)
+        peer.connection.send_response(stream_id, HEAD)
         engine.data(peer.connection, stream_id, framing.frame(b"x"))
 
     async with scripted(script) as server, Channel(server.target, FAST) as channel:
@@ -224,7 +225,7 @@ async def test_a_dropped_stream_is_cancelled() -> None:
 
 async def test_early_status_stops_the_writer() -> None:
     def script(peer: Peer, stream_id: int, path: str) -> None:
-        engine.headers_only(peer.connection, stream_id, [*HEAD, (b"grpc-status", b"8")])
+        peer.connection.send_response(stream_id, [*HEAD, (b"grpc-status", b"8")], end_stream=True)
 
     async def endless() -> AsyncIterator[bytes]:
         while True:
@@ -243,11 +244,11 @@ async def test_large_metadata_ends_its_call_only() -> None:
     def script(peer: Peer, stream_id: int, path: str) -> None:
         big = (b"big", b"x" * 60_000)
         if path == "/head":
-            engine.unary_response(peer.connection, stream_id, [*HEAD, big, big], framing.frame(b""), OK)
+            unary_response(peer.connection, stream_id, [*HEAD, big, big], framing.frame(b""), OK)
         elif path == "/trailers":
-            engine.unary_response(peer.connection, stream_id, HEAD, framing.frame(b""), [*OK, big, big])
+            unary_response(peer.connection, stream_id, HEAD, framing.frame(b""), [*OK, big, big])
         elif path == "/fits":
-            engine.unary_response(peer.connection, stream_id, [*HEAD, big], framing.frame(b"fits"), OK)
+            unary_response(peer.connection, stream_id, [*HEAD, big], framing.frame(b"fits"), OK)
 
     async with scripted(script, header_bytes_max=50_000) as server, Channel(server.target, FAST) as channel:
         await channel.channel_ready()

@@ -1,0 +1,141 @@
+"""HPACK (RFC 7541). The static table and Huffman's code are those of the package hpack, whose own decoder takes longer
+for the headers of a call than a member for the whole call."""
+
+from typing import Final, final
+
+from hpack import HPACKError
+from hpack.huffman_table import decode_huffman
+from hpack.table import HeaderTable
+
+from kvstore.rpc.http2.frames import Header, Headers, Reason, Violation
+
+TABLE_BYTES_MAX: Final = 4096  # the default, which we do not change
+ENTRY_BYTES: Final = 32  # what a header counts beside its name and value
+HEADERS_MAX: Final = 1024  # in a block
+NO_TABLE: Final = b"\x20"  # at the beginning of a block: its sender uses no dynamic table
+
+_LONG_BYTES: Final = 32
+_STATIC: Final[list[Header]] = [(b"", b""), *HeaderTable.STATIC_TABLE]  # it counts from 1
+_NEWEST: Final = len(_STATIC)
+_INDEXES: Final = {header: index for index, header in enumerate(_STATIC)}
+_NAMES: Final = {header[0]: index for index, header in enumerate(_STATIC)}
+
+
+def encode(headers: Headers) -> bytes:
+    """Without the dynamic table, so a block fits any connection at any time."""
+    parts = []
+    for name, value in headers:
+        if index := _INDEXES.get((name, value)):
+            parts.append(bytes([0x80 | index]))
+        elif index := _NAMES.get(name):
+            parts += [_integer(index, 0x0F), _integer(len(value), 0x7F), value]
+        else:
+            parts += [b"\0", _integer(len(name), 0x7F), name.lower(), _integer(len(value), 0x7F), value]
+    return b"".join(parts)
+
+
+def _integer(value: int, mask: int) -> bytes:
+    if value < mask:
+        return bytes([value])
+    parts, value = [mask], value - mask
+    while value >= 0x80:
+        parts.append(value & 0x7F | 0x80)
+        value >>= 7
+    return bytes([*parts, value])
+
+
+def _invalid(what: str) -> Violation:
+    return Violation(f"a header block has {what}", Reason.COMPRESSION_ERROR)
+
+
+@final
+class Decoder:
+    """Reads all blocks of a connection, in order."""
+
+    def __init__(self) -> None:
+        self.changes = 0  # of the table. While there are none, equal blocks mean the same
+        self._table = list(_STATIC)  # followed by the dynamic table
+        self._bytes = 0
+        self._bytes_max = TABLE_BYTES_MAX
+        self._at = 0  # in the block that is being read
+        self._long = (b"", b"")  # the last long string, coded and plain: some clients send their token with each call
+
+    def decode(self, block: bytes) -> list[Header]:
+        """Raises Violation."""
+        headers: list[Header] = []
+        table, at, end = self._table, 0, len(block)
+        try:
+            while at < end:
+                first = block[at]
+                if 0x80 < first < 0xFF:
+                    headers.append(table[first - 0x80])
+                    at += 1
+                else:
+                    self._at = at
+                    self._instruction(block, first, headers)
+                    at = self._at
+                if len(headers) > HEADERS_MAX:
+                    raise Violation(f"more than {HEADERS_MAX} headers", Reason.ENHANCE_YOUR_CALM)
+        except IndexError:
+            raise _invalid("no end, or an index beyond the table") from None
+        except HPACKError:
+            raise _invalid("an invalid Huffman code") from None
+        return headers
+
+    def _instruction(self, block: bytes, first: int, headers: list[Header]) -> None:
+        if first == 0x80:
+            raise _invalid("the index 0")
+        if first & 0x80:
+            headers.append(self._table[self._integer(block, 0x7F)])
+        elif first & 0x40:
+            header = self._literal(block, 0x3F)
+            headers.append(header)
+            self._table.insert(_NEWEST, header)
+            self._bytes += len(header[0]) + len(header[1]) + ENTRY_BYTES
+            self._evict()
+        elif first & 0x20:
+            self._bytes_max = self._integer(block, 0x1F)
+            if headers or self._bytes_max > TABLE_BYTES_MAX or self._at > _LONG_BYTES:
+                raise _invalid("a size of the table that is too large or comes too late")
+            self._evict()
+        else:
+            headers.append(self._literal(block, 0x0F))
+
+    def _evict(self) -> None:
+        self.changes += 1
+        while self._bytes > self._bytes_max:
+            name, value = self._table.pop()
+            self._bytes -= len(name) + len(value) + ENTRY_BYTES
+
+    def _literal(self, block: bytes, mask: int) -> Header:
+        index = self._integer(block, mask)
+        name = self._table[index][0] if index else self._string(block)
+        return name, self._string(block)
+
+    def _string(self, block: bytes) -> bytes:
+        is_coded = block[self._at] & 0x80
+        size = self._integer(block, 0x7F)
+        raw = block[self._at : self._at + size]
+        if len(raw) < size:
+            raise _invalid("no end")
+        self._at += size
+        if not is_coded:
+            return raw
+        if not _LONG_BYTES <= size <= TABLE_BYTES_MAX:
+            return decode_huffman(raw)
+        if raw != self._long[0]:
+            self._long = (raw, decode_huffman(raw))
+        return self._long[1]
+
+    def _integer(self, block: bytes, mask: int) -> int:
+        value = block[self._at] & mask
+        self._at += 1
+        if value < mask:
+            return value
+        for shift in range(0, 35, 7):
+            byte = block[self._at]
+            self._at += 1
+            value += (byte & 0x7F) << shift
+            if byte < 0x80:
+                return value
+        raise _invalid("a number that is too long")

@@ -1,0 +1,322 @@
+"""A server's connection after the preface: reads the client's frames, and keeps to the rules (RFC 9113 sections 5, 6).
+
+A stream is over when we have ended it or either side has reset it. Frames that still come for it are ignored, since the
+client may not have known. There are no priorities and no push.
+
+Our receive windows are opened as data is read: the receiver bounds what it keeps.
+"""
+
+from collections.abc import Callable
+from struct import Struct
+from typing import Final, Protocol, final
+
+from kvstore.rpc.http2.frames import (
+    ACK,
+    CONTINUATION,
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    FIRST_WINDOW,
+    GOAWAY,
+    HAS_PRIORITY,
+    HEAD,
+    HEAD_BYTES,
+    HEADERS,
+    NUMBER_MAX,
+    PADDED,
+    PAYLOAD_BYTES_MAX,
+    PING,
+    PRIORITY,
+    PUSH_PROMISE,
+    RST_STREAM,
+    SETTINGS,
+    WINDOW_UPDATE,
+    Reason,
+    Setting,
+    Violation,
+    number,
+    unpadded,
+)
+from kvstore.rpc.http2.heads import ANY_LENGTH, Head, Heads
+from kvstore.rpc.http2.outbox import Outbox
+from kvstore.rpc.options import ServerOptions
+
+# Frames that only make work, such as resets. Many are allowed, since each missed deadline of a call is one.
+WASTE_MAX: Final = 20_000.0
+WASTE_PER_SECOND: Final = 2_000.0
+CONTINUATIONS_MAX: Final = 64
+SETTINGS_MAX: Final = 32  # in a frame
+UNREAD_BYTES_MAX: Final = 16 * 1024 * 1024  # of frames that flow control does not hold back
+
+_ANY: Final = -1
+_USUAL_BYTES: Final = 8 * 1024  # of headers
+_SIZES: Final = {PRIORITY: 5, RST_STREAM: 4, PING: 8, WINDOW_UPDATE: 4}
+_SETTING: Final = Struct(">HI")
+_head_at: Final[Callable[[bytes, int], tuple[int, int, int]]] = HEAD.unpack_from
+
+
+class Receiver(Protocol):
+    """Its methods may send, and may raise Violation."""
+
+    def on_request(self, stream_id: int, head: Head) -> None: ...
+    def on_data(self, stream_id: int, data: bytes, is_last: bool) -> None: ...
+    def on_ping(self) -> None: ...
+    def on_pong(self, opaque: bytes) -> None: ...
+
+
+@final
+class Connection:
+    def __init__(self, options: ServerOptions, now: Callable[[], float]) -> None:
+        self.outbox = Outbox()
+        self.closed: list[int] = []  # streams that are over, each once; the owner takes them from here
+        self._now = now
+        self._streams_max = options.max_concurrent_streams
+        self._header_bytes_max = options.metadata_bytes_max
+        self._stream_step = options.stream_window_bytes // 2  # after so many bytes a window is opened again
+        self._step = options.connection_window_bytes // 2
+        self._heads = Heads()
+        self._rest = b""  # the beginning of a frame
+        self._expected = SETTINGS  # the only kind of frame that may come next
+        self._fragments: list[bytes] = []  # of a header block
+        self._begun = (0, 0)  # its stream and flags
+        self._last_id = 0
+        self._last_served = NUMBER_MAX  # as our GOAWAY has said
+        self._is_ending = False
+        self._received = 0  # since the window was opened
+        self._receiving: dict[int, int] = {}  # the same of each stream that the client has not ended
+        self._missing: dict[int, int] = {}  # bytes, of those with a content-length
+        self._waste = 0.0
+        self._wasted_at = now()
+        settings = [
+            _SETTING.pack(Setting.MAX_CONCURRENT_STREAMS, options.max_concurrent_streams),
+            _SETTING.pack(Setting.INITIAL_WINDOW_SIZE, options.stream_window_bytes),
+            _SETTING.pack(Setting.MAX_HEADER_LIST_SIZE, options.metadata_bytes_max),
+        ]
+        self.outbox.send(SETTINGS, 0, 0, b"".join(settings))
+        if options.connection_window_bytes > FIRST_WINDOW:
+            self.outbox.send(WINDOW_UPDATE, 0, 0, number(options.connection_window_bytes - FIRST_WINDOW))
+
+    def receive(self, data: bytes, receiver: Receiver) -> None:
+        """Raises Violation, after which nothing more may be received."""
+        if self.outbox.framed_bytes > UNREAD_BYTES_MAX:
+            raise Violation("the client does not read what it is sent", Reason.ENHANCE_YOUR_CALM)
+        if self._rest:
+            data = self._rest + data
+        at, end = 0, len(data)
+        while end - at >= HEAD_BYTES:
+            first, flags, stream_id = _head_at(data, at)
+            size, kind = first >> 8, first & 0xFF
+            if size > PAYLOAD_BYTES_MAX:
+                raise Violation(f"a frame of {size} bytes", Reason.FRAME_SIZE_ERROR)
+            start = at + HEAD_BYTES
+            if start + size > end:
+                break
+            at = start + size
+            if stream_id > NUMBER_MAX:
+                stream_id &= NUMBER_MAX
+            if self._expected != _ANY and kind != self._expected:  # noqa: PLR1714  # faster
+                raise Violation(f"a frame of type {kind} where one of type {self._expected} must come")
+            if kind == DATA:
+                self._data(stream_id, flags, data[start:at], receiver)
+            elif kind == HEADERS and flags == END_HEADERS:
+                self._block(stream_id, flags, data[start:at], receiver)
+            elif kind in (HEADERS, CONTINUATION):
+                self._fragment(kind, stream_id, flags, data[start:at], receiver)
+            else:
+                self._control(kind, stream_id, flags, data[start:at], receiver)
+        self._rest = data[at:] if at < end else b""
+
+    def take(self) -> bytes:
+        """The next bytes for the socket, while the outbox has more."""
+        outbox = self.outbox
+        data = outbox.take()
+        if outbox.ended:
+            if self._receiving:
+                for stream_id in outbox.ended:
+                    if stream_id in self._receiving:
+                        self.reset(stream_id, Reason.NO_ERROR)  # the client need not send the rest
+            self.closed.extend(outbox.ended)
+            outbox.ended = []
+        return data
+
+    @property
+    def is_over(self) -> bool:
+        """One side has said goodbye, and nothing is left to do."""
+        return self._is_ending and not self.outbox.windows and not self.outbox.has_more
+
+    def reset(self, stream_id: int, reason: Reason) -> None:
+        """Drops what is queued on the stream."""
+        if stream_id in self._receiving or stream_id in self.outbox.windows:
+            self._close(stream_id)
+            self.outbox.send_reset(stream_id, reason)
+
+    def ping(self, opaque: bytes) -> None:
+        self.outbox.send(PING, 0, 0, opaque)
+
+    def give_notice(self) -> None:
+        """Ask for no more streams. Those on their way are still served."""
+        self.outbox.send(GOAWAY, 0, 0, number(self._last_served) + number(0))
+
+    def go_away(self, reason: Reason = Reason.NO_ERROR, text: str = "") -> None:
+        """Serve no more streams than have come."""
+        self._is_ending = True
+        self._last_served = min(self._last_served, self._last_id)
+        self.outbox.send(GOAWAY, 0, 0, number(self._last_served) + number(int(reason)) + text.encode())
+
+    # Streams
+
+    def _fragment(self, kind: int, stream_id: int, flags: int, payload: bytes, receiver: Receiver) -> None:
+        if kind == HEADERS:
+            payload = unpadded(payload) if flags & PADDED else payload
+            if flags & HAS_PRIORITY:
+                if len(payload) < _SIZES[PRIORITY]:
+                    raise Violation("a priority is cut off", Reason.FRAME_SIZE_ERROR)
+                payload = payload[_SIZES[PRIORITY] :]
+            self._begun = (stream_id, flags)
+        elif not self._fragments or stream_id != self._begun[0]:
+            raise Violation("CONTINUATION without its HEADERS")
+        elif len(self._fragments) > CONTINUATIONS_MAX:
+            raise Violation(f"more than {CONTINUATIONS_MAX} CONTINUATION frames", Reason.ENHANCE_YOUR_CALM)
+        self._fragments.append(payload)
+        self._expected = CONTINUATION
+        if flags & END_HEADERS:
+            block, self._fragments, self._expected = b"".join(self._fragments), [], _ANY
+            self._block(stream_id, self._begun[1], block, receiver)
+
+    def _block(self, stream_id: int, flags: int, block: bytes, receiver: Receiver) -> None:
+        if not stream_id & 1:
+            raise Violation(f"HEADERS on stream {stream_id}")
+        head = self._heads.read(block)  # in any case, since it may change the table
+        fields, outbox = head.fields, self.outbox
+        if fields.size > _USUAL_BYTES and fields.size > min(self._header_bytes_max, _USUAL_BYTES + 4 * len(block)):
+            self._wasted(fields.size // 128)  # too large, or a few bytes that name a large entry again and again
+        if stream_id <= self._last_id:
+            if fields.is_trailer and flags & END_STREAM:
+                self._data(stream_id, END_STREAM, b"", receiver)
+            else:
+                self._refuse(stream_id, Reason.PROTOCOL_ERROR if stream_id in self._receiving else Reason.STREAM_CLOSED)
+            return
+        self._last_id = stream_id
+        if not fields.is_request or len(outbox.windows) >= self._streams_max or stream_id > self._last_served:
+            self._wasted(1)
+            outbox.send_reset(stream_id, Reason.REFUSED_STREAM if fields.is_request else Reason.PROTOCOL_ERROR)
+            return
+        outbox.windows[stream_id] = outbox.first_window
+        self._receiving[stream_id] = 0
+        if fields.length != ANY_LENGTH:
+            self._missing[stream_id] = fields.length
+        receiver.on_request(stream_id, head)
+        if flags & END_STREAM:
+            self._data(stream_id, END_STREAM, b"", receiver)
+
+    def _data(self, stream_id: int, flags: int, payload: bytes, receiver: Receiver) -> None:
+        size, is_last = len(payload), flags & END_STREAM != 0
+        self._received += size
+        if self._received > self._step:
+            self.outbox.send(WINDOW_UPDATE, 0, 0, number(self._received))
+            self._received = 0
+        if flags & PADDED:
+            payload = unpadded(payload)
+        if stream_id not in self._receiving:
+            self._check_begun(stream_id)
+            self.reset(stream_id, Reason.STREAM_CLOSED)
+        elif self._missing and not self._keeps_length(stream_id, len(payload), is_last):
+            self._refuse(stream_id, Reason.PROTOCOL_ERROR)
+        elif is_last:
+            del self._receiving[stream_id]
+            receiver.on_data(stream_id, payload, True)
+        else:
+            received = self._receiving[stream_id] + size
+            if received > self._stream_step:
+                self.outbox.send(WINDOW_UPDATE, 0, stream_id, number(received))
+                received = 0
+            self._receiving[stream_id] = received
+            if payload:
+                receiver.on_data(stream_id, payload, False)
+            else:
+                self._wasted(1)
+
+    def _keeps_length(self, stream_id: int, size: int, is_last: bool) -> bool:
+        missing = self._missing.pop(stream_id, None)
+        if missing is None:
+            return True
+        if is_last:
+            return size == missing
+        self._missing[stream_id] = missing - size
+        return size <= missing
+
+    def _check_begun(self, stream_id: int) -> None:
+        if stream_id > self._last_id or not stream_id & 1:
+            raise Violation(f"a frame on stream {stream_id}, which has not begun")
+
+    def _refuse(self, stream_id: int, reason: Reason) -> None:
+        self._wasted(1)
+        self.reset(stream_id, reason)
+
+    def _close(self, stream_id: int) -> None:
+        self._receiving.pop(stream_id, None)
+        self._missing.pop(stream_id, None)
+        if self.outbox.drop(stream_id):
+            self.closed.append(stream_id)
+
+    # Other frames
+
+    def _control(self, kind: int, stream_id: int, flags: int, payload: bytes, receiver: Receiver) -> None:
+        if kind == PUSH_PROMISE or (stream_id and kind in (SETTINGS, PING, GOAWAY)):
+            raise Violation(f"a frame of type {kind} on stream {stream_id}")
+        if len(payload) != _SIZES.get(kind, len(payload)) or (kind == GOAWAY and len(payload) < 8):
+            raise Violation(f"a frame of type {kind} with {len(payload)} bytes", Reason.FRAME_SIZE_ERROR)
+        if kind == WINDOW_UPDATE:
+            self._window_update(stream_id, int.from_bytes(payload, "big") & NUMBER_MAX)
+            return
+        if kind == PING and not flags & ACK:
+            self.outbox.send(PING, ACK, 0, payload)
+            receiver.on_ping()
+            return
+        self._wasted(1)
+        if kind == PING:
+            receiver.on_pong(payload)
+        elif kind == RST_STREAM:
+            self._check_begun(stream_id)
+            self._close(stream_id)
+        elif kind == SETTINGS:
+            self._settings(flags, payload)
+        elif kind == GOAWAY:
+            self._is_ending = True
+
+    def _window_update(self, stream_id: int, size: int) -> None:
+        if stream_id:
+            self._check_begun(stream_id)
+        if not size:
+            raise Violation("WINDOW_UPDATE of 0")
+        self.outbox.widen(stream_id, size)
+
+    def _settings(self, flags: int, payload: bytes) -> None:
+        if len(payload) % _SETTING.size or (flags & ACK and payload):
+            raise Violation(f"SETTINGS of {len(payload)} bytes", Reason.FRAME_SIZE_ERROR)
+        if len(payload) > SETTINGS_MAX * _SETTING.size:
+            raise Violation(f"more than {SETTINGS_MAX} settings", Reason.ENHANCE_YOUR_CALM)
+        if flags & ACK:
+            return
+        for key, value in _SETTING.iter_unpack(payload):
+            if key == Setting.HEADER_TABLE_SIZE:
+                self.outbox.owes_table_size = True
+            elif key == Setting.INITIAL_WINDOW_SIZE:
+                if value > NUMBER_MAX:
+                    raise Violation("a window is too large", Reason.FLOW_CONTROL_ERROR)
+                self._wasted(len(self.outbox.windows) // 64)
+                self.outbox.set_first_window(value)
+            elif (key == Setting.ENABLE_PUSH and value > 1) or (
+                key == Setting.MAX_FRAME_SIZE and not PAYLOAD_BYTES_MAX <= value < 1 << 24
+            ):
+                raise Violation(f"setting {key} cannot be {value}")
+        self._expected = _ANY
+        self.outbox.send(SETTINGS, ACK, 0, b"")
+
+    def _wasted(self, frames: int) -> None:
+        """The client has made as much work as so many frames, for nothing. Raises Violation."""
+        now = self._now()
+        self._waste = max(0.0, self._waste - (now - self._wasted_at) * WASTE_PER_SECOND) + frames
+        self._wasted_at = now
+        if self._waste > WASTE_MAX:
+            raise Violation("too many resets, or frames without a use", Reason.ENHANCE_YOUR_CALM)

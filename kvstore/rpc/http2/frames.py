@@ -1,0 +1,80 @@
+"""Frames and error codes of HTTP/2 (RFC 9113 sections 4, 6 and 7)."""
+
+from collections.abc import Sequence
+from enum import IntEnum
+from struct import Struct
+from typing import Final, TypeAlias
+
+Header: TypeAlias = tuple[bytes, bytes]
+Headers: TypeAlias = Sequence[Header]
+
+PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+
+DATA: Final = 0
+HEADERS: Final = 1
+PRIORITY: Final = 2
+RST_STREAM: Final = 3
+SETTINGS: Final = 4
+PUSH_PROMISE: Final = 5
+PING: Final = 6
+GOAWAY: Final = 7
+WINDOW_UPDATE: Final = 8
+CONTINUATION: Final = 9
+
+END_STREAM: Final = 0x1
+ACK: Final = 0x1
+END_HEADERS: Final = 0x4
+PADDED: Final = 0x8
+HAS_PRIORITY: Final = 0x20
+
+HEAD: Final = Struct(">IBI")  # size << 8 | kind, flags, stream
+HEAD_BYTES: Final = 9
+PAYLOAD_BYTES_MAX: Final = 16_384  # what every peer takes, and we too
+NUMBER_MAX: Final = 2**31 - 1  # of streams and windows
+FIRST_WINDOW: Final = 65_535
+
+
+class Setting(IntEnum):
+    HEADER_TABLE_SIZE = 1
+    ENABLE_PUSH = 2
+    MAX_CONCURRENT_STREAMS = 3
+    INITIAL_WINDOW_SIZE = 4
+    MAX_FRAME_SIZE = 5
+    MAX_HEADER_LIST_SIZE = 6
+
+
+class Reason(IntEnum):
+    """Why a stream or a connection ends."""
+
+    NO_ERROR = 0
+    PROTOCOL_ERROR = 1
+    INTERNAL_ERROR = 2
+    FLOW_CONTROL_ERROR = 3
+    STREAM_CLOSED = 5
+    FRAME_SIZE_ERROR = 6
+    REFUSED_STREAM = 7
+    CANCEL = 8
+    COMPRESSION_ERROR = 9
+    ENHANCE_YOUR_CALM = 11
+
+
+class Violation(Exception):
+    """The client has broken a rule, and its connection cannot go on."""
+
+    def __init__(self, text: str, reason: Reason = Reason.PROTOCOL_ERROR) -> None:
+        super().__init__(text)
+        self.reason = reason
+
+
+def frame(kind: int, flags: int, stream_id: int, payload: bytes) -> bytes:
+    return HEAD.pack(len(payload) << 8 | kind, flags, stream_id) + payload
+
+
+def number(value: int) -> bytes:
+    return value.to_bytes(4, "big")
+
+
+def unpadded(payload: bytes) -> bytes:
+    if not payload or payload[0] >= len(payload):
+        raise Violation("more padding than the frame has")
+    return payload[1 : len(payload) - payload[0]]

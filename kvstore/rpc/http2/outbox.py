@@ -1,0 +1,238 @@
+"""What a server sends on one connection (RFC 9113 section 5.2).
+
+What is small and fits the client's windows becomes a frame at once. Other data waits in a queue of its stream, without
+being copied, and the queues take turns frame by frame. Trailers wait only for the data before them.
+
+A send may come after the end of its stream. That is no error, and does nothing.
+"""
+
+from collections import deque
+from struct import Struct
+from typing import Final, final
+
+from kvstore.rpc.http2.compression import NO_TABLE, encode
+from kvstore.rpc.http2.frames import (
+    CONTINUATION,
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    FIRST_WINDOW,
+    HEADERS,
+    NUMBER_MAX,
+    PAYLOAD_BYTES_MAX,
+    RST_STREAM,
+    Headers,
+    Reason,
+    Violation,
+    frame,
+    number,
+)
+
+FRAMED_BYTES_MAX: Final = 256 * 1024  # beyond this, data waits in queues
+RESPONSE: Final[Headers] = ((b":status", b"200"), (b"content-type", b"application/grpc"))
+OK: Final[Headers] = ((b"grpc-status", b"0"),)
+
+# Around the message of a whole answer. In front: the frame with RESPONSE, the heads of a DATA frame and of the message.
+_RESPONSE: Final = encode(RESPONSE)
+_OK: Final = encode(OK)
+_RESPONSE_START: Final = frame(HEADERS, END_HEADERS, 0, _RESPONSE)[:5]
+_OK_START: Final = frame(HEADERS, END_HEADERS | END_STREAM, 0, _OK)[:5]
+_in_front: Final = Struct(f">5sI{len(_RESPONSE)}sxHxxIxI").pack
+_behind: Final = Struct(f">5sI{len(_OK)}s").pack
+_MESSAGE_HEAD: Final = Struct(">xI")
+_MESSAGE_HEAD_BYTES: Final = 5
+
+
+@final
+class _Queue:
+    __slots__ = ("at", "bodies", "is_whole", "size", "trailers")
+
+    def __init__(self) -> None:
+        self.bodies: deque[bytes] = deque()
+        self.at = 0  # how much of the first has left
+        self.size = 0
+        self.is_whole = False  # the stream ends after this
+        self.trailers: Headers = ()
+
+    def take(self, size: int) -> bytes:
+        self.size -= size
+        parts = []
+        while size:
+            body = self.bodies[0]
+            part = body[self.at : self.at + size]
+            parts.append(part)
+            size -= len(part)
+            self.at += len(part)
+            if self.at == len(body):
+                self.bodies.popleft()
+                self.at = 0
+        return b"".join(parts)
+
+
+@final
+class Outbox:
+    def __init__(self) -> None:
+        self.windows: dict[int, int] = {}  # of all streams whose last frame has not been made
+        self.first_window = FIRST_WINDOW  # of a new stream
+        self.ended: list[int] = []  # streams whose last frame has been made; the connection takes them from here
+        self.framed_bytes = 0
+        self.queued_bytes = 0
+        self.owes_table_size = False  # the client has set a limit, which our next headers must confirm
+        self._frames: list[bytes] = []
+        self._window = FIRST_WINDOW
+        self._queues: dict[int, _Queue] = {}  # none is empty
+        self._turns: deque[int] = deque()  # each queue is here, or stalled
+        self._stalled: set[int] = set()  # by their own windows
+
+    # For streams
+
+    def answer(self, stream_id: int, message: bytes) -> None:
+        """All of a successful unary gRPC call."""
+        size = len(message) + _MESSAGE_HEAD_BYTES
+        if self._fits(stream_id, size) and not self.owes_table_size:
+            front = _in_front(_RESPONSE_START, stream_id, _RESPONSE, size, stream_id, len(message))
+            frames = front + message + _behind(_OK_START, stream_id, _OK)
+            self._frames.append(frames)
+            self.framed_bytes += len(frames)
+            self._window -= size
+            del self.windows[stream_id]
+            self.ended.append(stream_id)
+        elif stream_id in self.windows:
+            self._block(stream_id, _RESPONSE, 0)
+            self._queue(stream_id, _MESSAGE_HEAD.pack(len(message)))
+            self._queue(stream_id, message)
+            self.end(stream_id, OK)
+
+    def begin(self, stream_id: int, headers: Headers) -> None:
+        if stream_id in self.windows:
+            self._block(stream_id, encode(headers), 0)
+
+    def data(self, stream_id: int, body: bytes) -> None:
+        if body and stream_id not in self._queues and self._fits(stream_id, len(body)):
+            self._data(stream_id, body)
+        elif stream_id in self.windows:
+            self._queue(stream_id, body)
+
+    def end(self, stream_id: int, headers: Headers = ()) -> None:
+        """headers: the trailers, or all of an answer that has not begun."""
+        queue = self._queues.get(stream_id)
+        if queue is not None:
+            if not queue.is_whole:
+                queue.is_whole, queue.trailers = True, headers
+        elif self.drop(stream_id):
+            if headers:
+                self._block(stream_id, encode(headers), END_STREAM)
+            else:
+                self.send(DATA, END_STREAM, stream_id, b"")
+            self.ended.append(stream_id)
+
+    def queued(self, stream_id: int) -> int:
+        """How many bytes wait for the client to read."""
+        queue = self._queues.get(stream_id)
+        return 0 if queue is None else queue.size
+
+    # For the connection
+
+    def send(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
+        made = frame(kind, flags, stream_id, payload)
+        self._frames.append(made)
+        self.framed_bytes += len(made)
+
+    def send_reset(self, stream_id: int, reason: Reason) -> None:
+        self.send(RST_STREAM, 0, stream_id, number(int(reason)))
+
+    def drop(self, stream_id: int) -> bool:
+        """Send no more of it. Returns whether it was open."""
+        queue = self._queues.pop(stream_id, None)
+        if queue is not None:
+            self.queued_bytes -= queue.size
+            self._stalled.discard(stream_id)
+            if len(self._turns) > 2 * len(self._queues):  # its turn may never come
+                self._turns = deque([one for one in self._turns if one in self._queues])
+        return self.windows.pop(stream_id, None) is not None
+
+    def widen(self, stream_id: int, size: int) -> None:
+        """A window has changed; 0 is the connection. Raises Violation."""
+        window = 0
+        if not stream_id:
+            window = self._window = self._window + size
+        elif stream_id in self.windows:
+            window = self.windows[stream_id] = self.windows[stream_id] + size
+            if stream_id in self._stalled:
+                self._stalled.remove(stream_id)
+                self._turns.append(stream_id)
+        if window > NUMBER_MAX:
+            raise Violation("a window is too large", Reason.FLOW_CONTROL_ERROR)
+
+    def set_first_window(self, size: int) -> None:
+        """It changes those of open streams too. Raises Violation."""
+        for stream_id in list(self.windows):
+            self.widen(stream_id, size - self.first_window)
+        self.first_window = size
+
+    @property
+    def has_more(self) -> bool:
+        return self.framed_bytes > 0 or (len(self._queues) > len(self._stalled) and self._window > 0)
+
+    def take(self) -> bytes:
+        """What can be sent now, or the first part of it."""
+        while self._queues and self._turns and self._window > 0 and self.framed_bytes < FRAMED_BYTES_MAX:
+            self._turn(self._turns.popleft())
+        frames, self._frames = self._frames, []
+        self.framed_bytes = 0
+        return frames[0] if len(frames) == 1 else b"".join(frames)
+
+    # Inside
+
+    def _fits(self, stream_id: int, size: int) -> bool:
+        """Whether so much may leave at once, without taking the turn of another stream."""
+        return (
+            size <= PAYLOAD_BYTES_MAX
+            and size <= self._window
+            and size <= self.windows.get(stream_id, 0)
+            and self.framed_bytes < FRAMED_BYTES_MAX
+            and (not self.queued_bytes or not self._turns)
+        )
+
+    def _queue(self, stream_id: int, body: bytes) -> None:
+        if not body:
+            return
+        queue = self._queues.get(stream_id)
+        if queue is None:
+            queue = self._queues[stream_id] = _Queue()
+            self._turns.append(stream_id)
+        if not queue.is_whole:
+            queue.bodies.append(body)
+            queue.size += len(body)
+            self.queued_bytes += len(body)
+
+    def _turn(self, stream_id: int) -> None:
+        queue = self._queues.get(stream_id)
+        if queue is None:
+            return
+        size = min(queue.size, self.windows[stream_id], self._window, PAYLOAD_BYTES_MAX)
+        if size <= 0:
+            self._stalled.add(stream_id)
+            return
+        self.queued_bytes -= size
+        self._data(stream_id, queue.take(size))
+        if queue.size:
+            self._turns.append(stream_id)
+            return
+        del self._queues[stream_id]
+        if queue.is_whole:
+            self.end(stream_id, queue.trailers)
+
+    def _data(self, stream_id: int, body: bytes) -> None:
+        self._window -= len(body)
+        self.windows[stream_id] -= len(body)
+        self.send(DATA, 0, stream_id, body)
+
+    def _block(self, stream_id: int, block: bytes, flags: int) -> None:
+        if self.owes_table_size:
+            self.owes_table_size, block = False, NO_TABLE + block
+        kind = HEADERS
+        while len(block) > PAYLOAD_BYTES_MAX:
+            self.send(kind, flags, stream_id, block[:PAYLOAD_BYTES_MAX])
+            kind, flags, block = CONTINUATION, 0, block[PAYLOAD_BYTES_MAX:]
+        self.send(kind, flags | END_HEADERS, stream_id, block)
