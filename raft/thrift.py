@@ -1,7 +1,8 @@
 """Thrift: a leader tells only the quickest majority at once, and the other members a moment later.
 
 An entry costs each follower a turn and an fsync, and the leader a message each way, however little is in it. Members
-that no majority needs get all entries and read rounds of a few milliseconds in one message instead.
+that no majority needs get all entries of a few milliseconds in one message instead, and hear of a read round only if it
+has not been confirmed by then.
 
 This is safe, as any network may delay a message. If a member of the majority is slow or gone, its answer is missed for
 that moment only: then the others have been asked, and whoever is ahead takes its place.
@@ -28,6 +29,7 @@ class Thrift:
         self._timer: TimerHandle | None = None
         self._is_due = False
         self._owed: Index = 0  # who has not been sent the log up to here has waited long enough
+        self._round = 0  # of reads, which began with the timer
         self._quickest: list[NodeId] = []
         self._asked: dict[NodeId, int] = {}  # the tick at which each member last asked for its own clients
 
@@ -40,13 +42,21 @@ class Thrift:
         r = raw.raft
         if r.role is not Role.LEADER or not self._seconds:
             return
-        if self._is_due:
-            self._is_due, self._owed = False, r.log.last_index
+        is_due, self._is_due = self._is_due, False
+        if is_due and self._is_missed(r):
+            self._owed = r.log.last_index
             raw.defer([])
-        elif r.send_due or r.reads_waiting:
+        elif r.send_due or r.reads_waiting or (is_due and r.read_rounds):
             raw.defer(self._spare(r, tick))
             if r.deferred and self._timer is None:
                 self._timer = get_running_loop().call_later(self._seconds, self._on_timer)
+                self._round = r.read_round + 1
+
+    def _is_missed(self, r: Raft) -> bool:
+        """Whether the others lack entries or a commit, or a read round has waited all the time."""
+        if r.read_rounds and r.read_rounds[0].number <= self._round:
+            return True
+        return any(one not in r.progress or r.progress[one].commit_told < r.log.last_index for one in r.deferred)
 
     def _spare(self, r: Raft, tick: int) -> list[NodeId]:
         voters, progress = r.configuration.voters, r.progress

@@ -73,3 +73,15 @@ def test_clients_of_a_follower_heartbeats_and_races_do_not_wait(node: Leader) ->
     node.bench.tick(1)
     assert node.sent(tick=4) == {2: 1, 3: 0}
     assert node.sent(b"x", tick=RACE_TICKS) == {2: 1, 3: 1}
+
+
+def test_the_other_one_hears_only_of_a_read_round_that_has_waited(node: Leader) -> None:
+    node.bench.raw.read_index()
+    assert node.sent() == {3: 0}
+    node.bench.step(beat(3, 1, 1))
+    node.bench.raw.read_index()
+    assert node.sent() == {3: 0}
+    node.world.pass_time()
+    assert node.sent() == {}
+    node.world.pass_time()
+    assert node.sent() == {2: 0}
