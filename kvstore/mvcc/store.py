@@ -24,6 +24,7 @@ from kvstore.auth.table import AuthTable
 from kvstore.mvcc import schema
 from kvstore.mvcc.counts import COUNTS_MAX, WALKED_MIN, KeyCounts
 from kvstore.mvcc.engine import (
+    LARGE,
     Engine,
     Scan,
     ScanBack,
@@ -64,6 +65,7 @@ __all__ = [
 ]
 
 REVISION_EMPTY: Final = 1  # of a store that nothing was ever written to, as at etcd
+READ_AHEAD: Final = 256  # keys that are worth reading together
 PAGE_BYTES: Final = 4096
 
 
@@ -351,6 +353,15 @@ class MvccStore(EngineReader):
     def cluster_rows(self, low: bytes, high: bytes) -> list[tuple[bytes, bytes]]:
         """All rows of [low, high), for kinds of which there are few."""
         return self.scan(low, high).rest()
+
+    def read_ahead(self, keys: list[bytes]) -> dict[bytes, bytes | None]:
+        """What `get_latest` returns now, for those of the keys that are read faster together."""
+        found: dict[bytes, bytes | None] = {}
+        if len(keys) > 1 and not self.ended:
+            for at, row in enumerate(self.engine.latest_rows(keys)):
+                if row is None or row[0] != LARGE:
+                    found[keys[at]] = row
+        return found
 
     def view(self) -> ReadView:
         return ReadView(self, self.engine, self.options)

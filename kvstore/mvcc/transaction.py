@@ -48,6 +48,7 @@ class WriteGroup(Reader):
         self._store = store
         self._tells = tells
         self._engine_get_latest = store.engine.get_latest
+        self._ahead: dict[bytes, bytes | None] = {}  # as they are in the database
         self._rows = store.engine.batch()
         self._versions: list[bytes] = []  # of puts. RocksDB is faster when they are added to the batch together
         self._overlay: dict[bytes, bytes | None] = {}
@@ -92,10 +93,14 @@ class WriteGroup(Reader):
             return self._overlay[key]
         return self._get_stored(key)
 
+    def read_ahead(self, keys: list[bytes]) -> None:
+        """These will be needed next. It only saves time."""
+        self._ahead = self._store.read_ahead(keys)
+
     def _get_stored(self, key: bytes) -> bytes | None:
         if self._cleared and any(schema.contains(low, high, key) for low, high in self._cleared):
             return None
-        kv = self._engine_get_latest(key)
+        kv = self._ahead[key] if key in self._ahead else self._engine_get_latest(key)
         return None if self.ended and kv is not None and hides(self.ended, kv) else kv
 
     def scan_stored(self, low: bytes, high: bytes | None) -> LatestScan:

@@ -21,7 +21,7 @@ from kvstore.failpoints import fail_async
 from kvstore.mvcc.encoding import field, varint
 from kvstore.mvcc.events import RevisionEvents
 from kvstore.mvcc.leases import LeaseChange
-from kvstore.mvcc.store import MvccStore
+from kvstore.mvcc.store import READ_AHEAD, MvccStore
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.pb.rpc_pb2 import PutRequest
@@ -174,7 +174,10 @@ class Applier:
         budget = group.budget()
         source, seen, author = _NOBODY, (0, 0), b""  # the member of the last request, and its newest request
         calm = not (self._alarms or group.auth.table.enabled)
-        for position, request in enumerate(batch.requests):
+        requests = batch.requests[:]
+        for position, request in enumerate(requests):
+            if not position % READ_AHEAD and len(requests) > 1 and request.HasField("put"):
+                group.read_ahead([one.put.key for one in requests[position : position + READ_AHEAD]])
             member, sequence = request.member, request.sequence
             identity = (request.boot, sequence)
             if member != source:
@@ -197,8 +200,8 @@ class Applier:
                 origins.append(_origin(group.revision_varint, position, author, request))
             if ours:
                 results.append((sequence, result))
-            if position & _PAUSE_MASK == _PAUSE_MASK:
-                await budget.pause_if_spent()
+            if position & _PAUSE_MASK == _PAUSE_MASK and budget.spent():
+                await budget.pause()
         if source != _NOBODY:
             group.see(source, seen)
         if origins:
