@@ -96,7 +96,8 @@ class Keys:
 
     def get(self, *, serializable: bool = False) -> Operation:
         tail = b"\x38\x01" if serializable else b""
-        return Operation(RANGE, lambda: field(1, self.known()) + tail, right=_has_value)
+        head = field(1, self.key(0)).removesuffix(self.key(0))
+        return Operation(RANGE, lambda: head + self.known() + tail, right=_has_value)
 
     def mix(self) -> Callable[[], Operation]:
         """One put in five, the others linearizable gets."""

@@ -9,7 +9,7 @@ from typing import Final
 
 from bench.channel import Channel, Stream, dial
 from bench.histogram import Histogram
-from bench.load import WARM_UP_SECONDS, Connection, Load, Measured, Operation, Window, connect, disconnect
+from bench.load import Connection, Load, Measured, Operation, Window, connect, disconnect
 from bench.measure import MIB, Numbers, RefusedError, Scene, as_numbers, check
 from bench.messages import Keys
 from kvstore.pb import rpc_pb2 as pb
@@ -167,7 +167,7 @@ async def fan_out(scene: Scene) -> Numbers:
             await watcher.created()
         before = await scene.state()
         fan.start()
-        await asyncio.sleep(WARM_UP_SECONDS)
+        await asyncio.sleep(scene.effort.warm_up)
         window, delivered = Window(scene.members.pids), fan.delivered
         await asyncio.sleep(scene.effort.seconds)
         events, measured = fan.delivered - delivered, window.close(0, fan.failed)
@@ -240,7 +240,7 @@ async def keep_alives(scene: Scene) -> Numbers:
     channels = [await dial(scene.leader_url, scene.members.context) for _ in leases]
     try:
         keepers = [Keeper(channel, lease) for channel, lease in zip(channels, leases, strict=True)]
-        await asyncio.sleep(WARM_UP_SECONDS)
+        await asyncio.sleep(scene.effort.warm_up)
         window = Window(scene.members.pids)
         for keeper in keepers:
             keeper.record = window.histogram.record
