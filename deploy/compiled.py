@@ -20,13 +20,15 @@ MODULES: Final = {
     "raft/core": "election following log membership progress quorum raw_node reads replication roles snapshots state "
     "step transfer ports",
     "raft/storage": "base cache file_system record segment",
+    "kvstore": "measure",
     "kvstore/mvcc": "encoding events history_records live range schema store transaction",
     "kvstore/state": "applier checks command ledger subscriptions task_rows tasks txn",
     "kvstore/server": "leases lessor members/traffic",
-    "kvstore/server/requests": "batcher entry_clock pacing proposal reads",
+    "kvstore/server/requests": "batcher entry_clock headers pacing proposal reads",
     "kvstore/services": "kv lease task_checks tasks workers",
     "kvstore/rpc/http2": "compression connection frames heads outbox",
-    "kvstore/rpc/nghttp2": "calls client_sending client_session client_stream deadlines engine framing serving session",
+    "kvstore/rpc/nghttp2": "calls client_sending client_session client_stream deadlines engine framing metadata "
+    "serving session",
 }
 FILES: Final = [f"{folder}/{name}.py" for folder, names in MODULES.items() for name in names.split()]
 _ERRORS: Final = ("Error", "Exception")

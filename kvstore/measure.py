@@ -27,11 +27,13 @@ class Histogram:
         self.total = 0.0  # seconds
         self.on_observed: Callable[[float], None] | None = None  # for traces; gets the seconds
 
-    now = staticmethod(perf_counter)
+    @staticmethod
+    def now() -> float:
+        return perf_counter()
 
     def observe(self, seconds: float, count: int = 1) -> None:
         """count: how many things took this long, each."""
-        self.counts[bisect_left(self.bounds, seconds)] += count
+        self.counts[0 if seconds <= self.bounds[0] else bisect_left(self.bounds, seconds)] += count
         self.total += seconds * count
         if self.on_observed is not None:
             self.on_observed(seconds)

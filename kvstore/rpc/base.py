@@ -147,6 +147,10 @@ class Stream(Protocol):
     def send(self, messages: list[bytes]) -> None:
         """Queue messages in order. Never blocks; the service watches `queued_bytes`."""
 
+    def hurry(self) -> None:
+        """No more is sent in this turn of the loop, so what is queued need not wait for its end."""
+        return
+
     @abstractmethod
     def close(self, error: KvError | None = None) -> None:
         """End the stream after what is queued, with the error's status or OK."""

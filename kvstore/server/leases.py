@@ -192,14 +192,15 @@ class Leases:
         else:
             self._asked_ids += len(ids)
             self._asked.append(_KeepAlive(ids, done, self._replica.now(), forwarded))
-            self._wakeup.set()
+            if not self._company.is_expected(self._asked_ids):
+                self._wakeup.set()
 
     async def run_keep_alives(self) -> None:
         while True:
             await self._wakeup.wait()
             self._wakeup.clear()
             count = self._asked_ids
-            if self._company.is_expected(count):
+            if not count or self._company.is_expected(count):
                 continue
             asked, self._asked, self._asked_ids = self._asked, [], 0
             try:
@@ -220,12 +221,11 @@ class Leases:
         """On the leader, after a read round that began when all of them had come in."""
         if not self.lessor.term:
             raise LEADER_CHANGED.fresh()
-        steps = 0
+        steps, now = 0, self._replica.now()
         checkpointed: list[tuple[_KeepAlive, int]] = []
         for one in asked:
             # Looked at in each step: after a pause we may no longer be the leader that the round confirmed.
-            now, term = self._replica.now(), self.lessor.term
-            if not term:
+            if not self.lessor.term:
                 one.done(LEADER_CHANGED)
                 continue
             one.left = len(one.ids)
@@ -239,8 +239,8 @@ class Leases:
                     one.settle(position, ttl)
             steps += len(one.ids)
             if steps >= RENEWALS_MAX:
-                steps = 0
                 await asyncio.sleep(0)
+                steps, now = 0, self._replica.now()
         if checkpointed:
             self._clear_checkpoints(checkpointed)
 

@@ -31,7 +31,6 @@ from kvstore.errors import (
 )
 from kvstore.failpoints import fail, fail_async
 from kvstore.mvcc.compaction import Compactor
-from kvstore.mvcc.encoding import varint
 from kvstore.mvcc.events import RevisionEvents
 from kvstore.mvcc.watch import WatchHub, WatchLimits
 from kvstore.pb import rpc_pb2
@@ -52,6 +51,7 @@ from kvstore.server.members.steering import Steering
 from kvstore.server.members.versions import ClusterVersions
 from kvstore.server.requests.batcher import SLOT_SECONDS, Batcher
 from kvstore.server.requests.entry_clock import EntryClock
+from kvstore.server.requests.headers import Headers
 from kvstore.server.requests.pacing import Company
 from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.server.requests.reads import ReadBarrier
@@ -127,6 +127,8 @@ class KvServer:
         self.store = member.store
         self.log = member.storage
         self.cluster = member.cluster
+        self.headers = Headers(self.cluster_id, self.member_id, member.loaded.hard_state.term)
+        self.header = self.headers.encode
         self.hub = WatchHub(member.store, _watch_limits(config), self.header)
         self.wall_clock = wall_clock  # nanoseconds since 1970
         self.transport = transport
@@ -174,9 +176,6 @@ class KvServer:
         self._beat: asyncio.TimerHandle | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
-        self._head = b"\x08" + varint(self.cluster_id) + b"\x10" + varint(self.member_id) + b"\x18"
-        # Of the last header: the revision's width, the term, and the bytes before and after the revision.
-        self._around = (0, 0, b"", b"")
         self.published = asyncio.Event()
 
     def _make_batcher(self) -> Batcher:
@@ -253,16 +252,6 @@ class KvServer:
     @property
     def failed_requests(self) -> int:
         return self._batcher.failed
-
-    def header(self, revision: int) -> bytes:
-        """The header of a response, encoded as field 1: the encoded body is appended to it."""
-        number = varint(revision)
-        width, term, before, after = self._around
-        if width != len(number) or term != self._term:
-            after = b"\x20" + varint(self._term)
-            before = b"\x0a" + varint(len(self._head) + len(number) + len(after)) + self._head
-            self._around = (len(number), self._term, before, after)
-        return before + number + after
 
     def header_message(self, revision: int) -> rpc_pb2.ResponseHeader:
         return rpc_pb2.ResponseHeader(
@@ -463,6 +452,7 @@ class KvServer:
 
     def _changed(self, status: Status) -> None:
         self._term = status.term
+        self.headers.set_term(status.term)
         if status.role is not self._role:
             if status.role is Role.LEADER:
                 log.info("became leader", term=status.term)

@@ -1,6 +1,6 @@
 """etcdserverpb.KV. The front delivers calls in lists, and answers are bytes.
 
-Each request is parsed once to check it, but goes to the log as the bytes that the client sent. An answer is the
+Each request is checked, but goes to the log as the bytes that the client sent. An answer is the
 member's header followed by a body that apply or the store has already encoded.
 
     Put, DeleteRange, Txn, Compact -> server.propose(all of the list)     -> header + body of the result
@@ -26,6 +26,7 @@ from kvstore.errors import MALFORMED, NOT_SUPPORTED_FOR_LEARNER, Code, KvError
 from kvstore.measure import RANGES, REQUESTS, Histogram
 from kvstore.mvcc.encoding import point_response, range_response
 from kvstore.mvcc.range import range_, range_small
+from kvstore.mvcc.store import READ_AHEAD
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from kvstore.rpc.base import UNEXPECTED, Call
 from kvstore.rpc.server import RpcServer
@@ -43,6 +44,7 @@ from kvstore.state.txn import is_read_only, read_txn
 log = structlog.get_logger(__name__)
 
 LONG_READS_MAX: Final = 64  # at the same time: each holds a view, and its answer in memory
+FIRST_READS: Final = 3  # are answered one by one; then more and more keys are read together, while clients are busy
 COMPACTION_POLL_SECONDS: Final = 0.02
 REQUEST_ID: Final = "request-id"  # metadata with which a client can name a change; the history keeps it
 REQUEST_ID_LENGTH_MAX: Final = 128
@@ -65,7 +67,20 @@ Query = RangeRequest | TxnRequest
 Read = Query | bytes  # a key alone, as most reads are
 
 _KEY_TAG: Final = 0x0A
+_VALUE_TAG: Final = 0x12
 _SERIALIZABLE: Final = RangeRequest(serializable=True).SerializeToString()
+
+
+def is_key_and_value(raw: bytes) -> bool:
+    """Whether it is a PutRequest with a short key, a small value and nothing else. That is always valid."""
+    if len(raw) < 2 or raw[0] != _KEY_TAG or not 0 < raw[1] < 128:
+        return False
+    at = 2 + raw[1]
+    left = len(raw) - at
+    if left < 3 or raw[at] != _VALUE_TAG:
+        return False
+    low, high = raw[at + 1], raw[at + 2]
+    return left == 2 + low if low < 128 else high < 128 and left == 3 + low - 128 + high * 128
 
 
 def is_serializable(request: Query) -> bool:
@@ -86,6 +101,7 @@ def refuse_read(table: AuthTable, who: Identity, request: Read) -> KvError | Non
 class KvService:
     def __init__(self, server: KvServer) -> None:
         self._server = server
+        self._headers = server.headers
         self._delete_limit = DeleteLimit(server)
         self._long_reads = asyncio.Semaphore(LONG_READS_MAX)
         self._background = Background()
@@ -100,6 +116,9 @@ class KvService:
     # Writes
 
     def put(self, calls: list[Call]) -> None:
+        if not self._server.quota.tight and all(is_key_and_value(call.request) for call in calls):
+            self._propose(Op.PUT, calls)
+            return
         puts = parsed(calls, PutRequest.FromString, check_put)
         if self._server.quota.tight:
             puts = self._server.quota.admit(puts, put_cost)
@@ -151,16 +170,17 @@ class KvService:
     def _propose(self, op: Op, calls: list[Call]) -> None:
         proposals = []
         auth = self._server.auth if self._server.store.auth.enabled else None
-        who = NOBODY
+        user, revision, done = NOBODY.user, NOBODY.revision, self._done
         for call in calls:
             try:
                 request_id = request_id_of(call)
                 if auth is not None:
                     who = auth.identify(call)
+                    user, revision = who.user, who.revision
             except KvError as error:
                 call.fail(error)
                 continue
-            proposals.append(Proposal(op, call.request, partial(self._done, call), who.user, who.revision, request_id))
+            proposals.append(Proposal(op, call.request, partial(done, call), user, revision, request_id))
         if proposals:
             self._server.propose(proposals)
 
@@ -168,7 +188,7 @@ class KvService:
         if isinstance(result, KvError):
             call.fail(result)
         else:
-            call.reply(self._server.header(result.revision) + result.body)
+            call.reply(self._headers.encode(result.revision) + result.body)
 
     # Reads
 
@@ -241,7 +261,12 @@ class KvService:
         guarded = store.auth.enabled
         since = Histogram.now()
         together = len(reads)  # those measured together; the others are measured one by one
-        for call, request in reads:
+        ahead: dict[bytes, bytes | None] = {}
+        upto = FIRST_READS
+        for at, (call, request) in enumerate(reads):
+            if at == upto:
+                upto += min(2 * at, READ_AHEAD)
+                ahead = store.read_ahead([key for _, key in reads[at:upto] if isinstance(key, bytes)])
             if call.cancelled:
                 together -= 1
                 continue
@@ -249,7 +274,9 @@ class KvService:
                 if guarded:
                     self._check_read(call, request, store.auth)
                 if isinstance(request, bytes):
-                    call.reply(point_response(header, store.get_latest(request)))
+                    call.reply(
+                        point_response(header, ahead[request] if request in ahead else store.get_latest(request))
+                    )
                     continue
                 found = range_small(store, request) if isinstance(request, RangeRequest) else None
             except KvError as error:

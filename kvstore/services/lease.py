@@ -20,6 +20,7 @@ from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.rpc_pb2 import (
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
+    LeaseKeepAliveResponse,
     LeaseLeasesRequest,
     LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
@@ -184,6 +185,7 @@ class KeepAliveHandler:
     ) -> None:
         self._stream = stream
         self._server = server
+        self._store, self._leases, self._headers = server.store, server.leases, server.headers
         self._leader_streams = leader_streams
         self._background = background
         self._waiting = 0  # lists of keep-alives without an answer
@@ -199,14 +201,14 @@ class KeepAliveHandler:
             self._stream.close(TOO_MANY_REQUESTS)
             return
         self._waiting += 1
-        if self._server.store.auth.enabled:
+        if self._store.auth.enabled:
             self._check_first(ids)
         else:
             self._keep_alive(ids)
 
     def _keep_alive(self, ids: list[int]) -> None:
-        head = self._server.header(self._server.store.current_revision)
-        self._server.leases.keep_alive(ids, partial(self._renewed, head, ids))
+        head = self._headers.encode(self._store.current_revision)
+        self._leases.keep_alive(ids, partial(self._renewed, head, ids))
 
     def _check_first(self, ids: list[int]) -> None:
         """Renewing a lease keeps its keys alive, so the caller must be allowed to write them."""
@@ -238,8 +240,13 @@ class KeepAliveHandler:
         if isinstance(ttls, KvError):
             self._stream.close(ttls)
             return
-        self._stream.send([_response(head, id_, ttl) for id_, ttl in zip(ids, ttls, strict=True)])
-        if self._half_closed and not self._waiting:
+        self._stream.send(
+            [head + LeaseKeepAliveResponse(ID=id_, TTL=ttls[at]).SerializeToString() for at, id_ in enumerate(ids)]
+        )
+        if self._waiting:
+            return
+        self._stream.hurry()
+        if self._half_closed:
             self._stream.close()
 
     def drained(self) -> None:
@@ -253,9 +260,3 @@ class KeepAliveHandler:
 
     def closed(self) -> None:
         self._leader_streams.closed(self._stream)
-
-
-def _response(head: bytes, id_: int, ttl: int) -> bytes:
-    """An encoded LeaseKeepAliveResponse; a TTL of 0 is left out."""
-    body = b"%b\x10%b" % (head, varint(id_ % UNSIGNED)) if id_ else head
-    return b"%b\x18%b" % (body, varint(ttl)) if ttl else body

@@ -21,6 +21,7 @@ import logging
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import nullcontext
+from functools import partial
 from typing import Any, Final, TypeAlias
 from urllib.parse import urlsplit
 
@@ -262,22 +263,37 @@ class GrpcTransport(Transport):
         link = self._links.get(peer.node_id)
         if link is not None:
             link.retry()  # it can reach us, so we can probably reach it
+        if hasattr(context, "offer_to"):
+            context.offer_to(partial(self._take_at_once, peer.node_id, stream))
         try:
             async for frame in frames:
                 await fail_async("peerAfterRead")
-                receive = self._receive
-                if receive is None or self._inbound.get(peer.node_id) is not stream:
+                if not self._take(peer.node_id, stream, frame):
                     return
-                messages = self._decode(frame, peer.node_id)
-                if self.on_received is not None:
-                    self.on_received(peer.node_id, messages, len(frame))
-                receive(messages)
         except MalformedMessage as error:
             logger.error("%x cuts the stream of %x: %s", own.node_id, peer.node_id, error)
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
         finally:
             if self._inbound.get(peer.node_id) is stream:
                 del self._inbound[peer.node_id]
+
+    def _take(self, peer: NodeId, stream: object, frame: bytes) -> bool:
+        """False when the stream is not wanted any more. Raises MalformedMessage."""
+        receive = self._receive
+        if receive is None or self._inbound.get(peer) is not stream:
+            return False
+        messages = self._decode(frame, peer)
+        if self.on_received is not None:
+            self.on_received(peer, messages, len(frame))
+        receive(messages)
+        return True
+
+    def _take_at_once(self, peer: NodeId, stream: object, frame: bytes) -> bool:
+        """Saves a turn of the loop. Whatever is unusual is left to the stream's task."""
+        try:
+            return not is_armed("peerAfterRead") and self._take(peer, stream, frame)
+        except MalformedMessage:
+            return False
 
     async def _serve_snapshot(self, chunks: AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
         peer = await self._identify(context)

@@ -16,7 +16,7 @@ from kvstore.rpc.gate import Gate, deliver
 from kvstore.rpc.http2.frames import Reason
 from kvstore.rpc.http2.outbox import OK, RESPONSE
 from kvstore.rpc.nghttp2 import metadata
-from kvstore.rpc.nghttp2.framing import HEAD_BYTES, Deframer, frame, head_of
+from kvstore.rpc.nghttp2.framing import HEAD_BYTES, Deframer, frame, head_of, is_one_message
 from kvstore.rpc.nghttp2.serving import (
     CUT_MESSAGE,
     NO_MESSAGE,
@@ -64,6 +64,7 @@ class UnaryCall(ServerStream):
         self._grain = 0
         shared = session.shared
         shared.calls_open += 1
+        session.unanswered += 1
         self.deadline = head.deadline(shared.loop)
         if self.deadline != NO_TIMEOUT:
             self._grain = shared.deadlines.add(self, self.deadline)
@@ -71,19 +72,12 @@ class UnaryCall(ServerStream):
     # ServerStream
 
     def data(self, data: bytes, is_last: bool) -> None:
-        if is_last and self._deframer is None:
-            size = len(data) - HEAD_BYTES
-            # Nearly every request is one message in one frame, and not compressed.
-            if (
-                size >= 0
-                and data[0] == 0
-                and int.from_bytes(data[1:HEAD_BYTES], "big") == size <= self._method.bytes_max
-            ):
-                self._half_closed = True
-                self.request = data[HEAD_BYTES:]
-                self._method.add(self)
-                return
-        self._data(data, is_last)
+        if is_last and self._deframer is None and is_one_message(data, self._method.bytes_max):
+            self._half_closed = True
+            self.request = data[HEAD_BYTES:]
+            self._method.add(self)
+        else:
+            self._data(data, is_last)
 
     def _data(self, data: bytes, is_last: bool) -> None:
         if self._session is None:
@@ -150,7 +144,7 @@ class UnaryCall(ServerStream):
         return dict(metadata.decode(self._head.headers)) if self._session is not None else _NO_METADATA
 
     def text(self, name: str) -> str:
-        return self._head.found.get(name.encode(), b"").decode("latin-1")
+        return self._head.text(name)
 
     @property
     def peer(self) -> str:
@@ -176,6 +170,8 @@ class UnaryCall(ServerStream):
         if session is not None:
             self._leave()
             session.outbox.answer(self._stream_id, response)
+            if not session.unanswered:
+                session.hurry()
             session.touch()
 
     def fail(self, error: KvError) -> None:
@@ -192,6 +188,7 @@ class UnaryCall(ServerStream):
         self._session = None
         shared = session.shared
         shared.calls_open -= 1
+        session.unanswered -= 1
         if self._grain:
             shared.deadlines.remove(self, self._grain)
 
@@ -333,7 +330,7 @@ class HotStream(ServerStream):
         return self._session.common_name if self._session is not None else ""
 
     def text(self, name: str) -> str:
-        return self._head.found.get(name.encode(), b"").decode("latin-1")
+        return self._head.text(name)
 
     @property
     def queued_bytes(self) -> int:
@@ -355,6 +352,10 @@ class HotStream(ServerStream):
             self._send_many(messages)
         session.watch_queue(stream_id, self)
         session.touch()
+
+    def hurry(self) -> None:
+        if self._session is not None:
+            self._session.hurry()
 
     def _send_many(self, messages: list[bytes]) -> None:
         session = self._session

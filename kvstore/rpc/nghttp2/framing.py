@@ -27,6 +27,12 @@ def frame(message: bytes) -> bytes:
     return b"\0" + len(message).to_bytes(4, "big") + message
 
 
+def is_one_message(data: bytes, bytes_max: int) -> bool:
+    """Whether it is a small one, whole and not compressed, as nearly all data is."""
+    size = len(data) - HEAD_BYTES
+    return 0 <= size <= bytes_max and data.startswith(b"\0\0\0") and data[3] * 256 + data[4] == size
+
+
 def compressed_frame(message: bytes, encoding: str) -> bytes:
     deflater = zlib.compressobj(wbits=_WBITS[encoding])
     packed = deflater.compress(message) + deflater.flush()
@@ -41,7 +47,7 @@ def too_large(size: int, bytes_max: int) -> KvError:
 class Deframer:
     """Takes the messages out of one direction of a stream."""
 
-    __slots__ = ("_bytes_max", "_encoding", "_head", "_is_compressed", "_missing", "_parts", "buffered_bytes")
+    __slots__ = ("_bytes_max", "_encoding", "_head", "_is_compressed", "_missing", "_parts", "_size", "buffered_bytes")
 
     def __init__(self, bytes_max: int, encoding: str = IDENTITY) -> None:
         """bytes_max: of one message, compressed or not."""
@@ -49,6 +55,7 @@ class Deframer:
         self._encoding = encoding
         self._head = b""  # the beginning of an incomplete head
         self._missing = -1  # bytes that the current message still lacks; -1: between messages, or within a head
+        self._size = 0  # of the current message
         self._is_compressed = False
         self._parts: list[bytes] = []  # of the current message
         self.buffered_bytes = 0  # of an incomplete head or message
@@ -59,11 +66,8 @@ class Deframer:
 
     def feed(self, data: bytes) -> list[bytes]:
         """The messages that these bytes complete. Raises KvError, after which the stream cannot go on."""
-        if self._missing < 0 and not self._head and len(data) >= HEAD_BYTES:
-            # Nearly all data is one whole message.
-            flag, size = _HEAD.unpack_from(data)
-            if size + HEAD_BYTES == len(data) and not flag and size <= self._bytes_max:
-                return [data[HEAD_BYTES:]]
+        if self._missing < 0 and not self._head and is_one_message(data, self._bytes_max):
+            return [data[HEAD_BYTES:]]
         return self._feed(data)
 
     def _feed(self, data: bytes) -> list[bytes]:
@@ -87,7 +91,7 @@ class Deframer:
             if self._missing:
                 break
             messages.append(self._complete())
-        self.buffered_bytes = len(self._head) + sum(map(len, self._parts)) if self._parts else len(self._head)
+        self.buffered_bytes = len(self._head) if self._missing < 0 else self._size - self._missing
         return messages
 
     def _begin(self, flag: int, size: int) -> None:
@@ -98,7 +102,7 @@ class Deframer:
         if flag and self._encoding == IDENTITY:
             raise KvError(Code.INTERNAL, "grpc: compressed flag set with identity or empty encoding")
         self._is_compressed = bool(flag)
-        self._missing = size
+        self._size = self._missing = size
 
     def _complete(self) -> bytes:
         whole = self._parts[0] if len(self._parts) == 1 else b"".join(self._parts)

@@ -65,6 +65,7 @@ class HandlerStream(ServerStream):
         self.is_gone = False  # the client, or the connection
         self.is_ended = False  # the status has been sent
         self.callbacks: list[Callable[[], None]] = []  # called at the end
+        self.taker: Callable[[bytes], bool] | None = None
         self._stream_id = stream_id
         self._deframer = Deframer(method.bytes_max, head.encoding)
         self._messages: deque[bytes] = deque()
@@ -92,6 +93,8 @@ class HandlerStream(ServerStream):
             messages = self._deframer.feed(data) if data else []
             if is_last and not self._deframer.is_between_messages:
                 raise CUT_MESSAGE.fresh()
+            if len(messages) == 1 and not is_last and self._is_taken_at_once(messages[0]):
+                return
             self._take(messages)
         except KvError as error:
             self.stop(error)
@@ -103,6 +106,10 @@ class HandlerStream(ServerStream):
                 self._start()
         if self._reader is not None and not self._reader.done():
             self._reader.set_result(None)
+
+    def _is_taken_at_once(self, message: bytes) -> bool:
+        """Only while the handler waits for a message, so that this one overtakes none."""
+        return self.taker is not None and self._reader is not None and not self._reader.done() and self.taker(message)
 
     def _take(self, messages: list[bytes]) -> None:
         self._messages.extend(messages)
@@ -260,6 +267,10 @@ class ServicerContext:
         self._code: Any = None  # a grpc.StatusCode, or whatever `set_code` was given
         self._details = ""
         self._is_aborted = False
+
+    def offer_to(self, taker: Callable[[bytes], bool]) -> None:
+        """Not in grpc.aio. A message goes here first, which wakes no task. After False it is read as usual."""
+        self._stream.taker = taker
 
     # About the call
 

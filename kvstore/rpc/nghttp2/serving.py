@@ -116,6 +116,10 @@ class Request:
         self.timeout = timeout  # seconds, or NO_TIMEOUT
         self.encoding = encoding
 
+    def text(self, name: str) -> str:
+        value = self.found.get(name.encode())
+        return "" if value is None else value.decode("latin-1")
+
     def deadline(self, loop: asyncio.AbstractEventLoop) -> float:
         """Of a call that begins now: on the loop's clock, or NO_TIMEOUT."""
         return NO_TIMEOUT if self.timeout == NO_TIMEOUT else loop.time() + self.timeout
@@ -179,6 +183,7 @@ class ServerSession(Session):
         self.outbox = self.connection.outbox
         self.shared = shared
         self.streams: dict[int, ServerStream] = {}
+        self.unanswered = 0  # hot unary calls
         self.streams_begun = 0  # how many of the calls were streams
         self._waiting: dict[int, ServerStream] = {}  # until what they have queued is taken
         # The head of the last call, and what follows from it.
@@ -336,6 +341,14 @@ class ServerSession(Session):
         if self._common_name is None:
             self._common_name = common_name(auth_context(self._transport))
         return self._common_name
+
+    def hurry(self) -> None:
+        """The client has all that it waits for: it can read that while we answer the others.
+
+        Unlike a flush this calls nobody back, so the session must be touched as well.
+        """
+        if not self.is_paused and self.outbox.framed_bytes:
+            self.write(self.connection.take())
 
     def watch_queue(self, stream_id: int, stream: ServerStream) -> None:
         """Call `stream.drained` once nothing is queued on it."""

@@ -29,7 +29,7 @@ class PeerTraffic:
         self.sent_bytes: Counter[int] = Counter()  # by peer
         self.received_bytes: Counter[int] = Counter()
         self.disconnects: Counter[int] = Counter()
-        self.round_trips: dict[int, Histogram] = {}
+        self.round_trips: defaultdict[int, Histogram] = defaultdict(lambda: Histogram(0.0001, 16))
         self.snapshots: defaultdict[tuple[str, int], Transfers] = defaultdict(Transfers)  # by direction and peer
         self._asked: dict[int, float] = {}  # by peer: when the heartbeat was sent whose answer is awaited
         transport.on_sent = self._sent
@@ -48,7 +48,7 @@ class PeerTraffic:
             return
         asked = self._asked.pop(peer, None)
         if asked is not None:
-            self.round_trips.setdefault(peer, Histogram(0.0001, 16)).observe(Histogram.now() - asked)
+            self.round_trips[peer].observe(Histogram.now() - asked)
 
     @contextmanager
     def transfer(self, way: str, peer: int) -> Iterator[None]:

@@ -1,0 +1,22 @@
+"""The ResponseHeader that begins each answer, encoded by hand: only its revision differs from the one before."""
+
+from typing import final
+
+from kvstore.mvcc.encoding import varint
+
+
+@final
+class Headers:
+    def __init__(self, cluster_id: int, member_id: int, term: int) -> None:
+        self._ids = b"\x08" + varint(cluster_id) + b"\x10" + varint(member_id) + b"\x18"
+        self.set_term(term)
+
+    def set_term(self, term: int) -> None:
+        self._after = b"\x20" + varint(term)
+        size = len(self._ids) + len(self._after)
+        self._before = [b"\x0a" + varint(size + width) + self._ids for width in range(11)]  # by the revision's width
+
+    def encode(self, revision: int) -> bytes:
+        """As field 1 of a response: the encoded body is appended to it."""
+        number = varint(revision)
+        return self._before[len(number)] + number + self._after
