@@ -83,12 +83,16 @@ def annotated(file: str) -> str:
     return "\n".join(lines)
 
 
-def main() -> None:
-    shutil.rmtree(COPY, ignore_errors=True)
+def copy_checkout(to: Path) -> None:
+    shutil.rmtree(to, ignore_errors=True)
     listed = subprocess.check_output(["git", "ls-files", "-co", "--exclude-standard"], cwd=ROOT, text=True)
     for file in listed.splitlines():
-        (COPY / file).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(ROOT / file, COPY / file, follow_symlinks=False)
+        (to / file).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / file, to / file, follow_symlinks=False)
+
+
+def main() -> None:
+    copy_checkout(COPY)
     for file in FILES:
         (COPY / file).write_text(annotated(file))
     project = COPY / "pyproject.toml"  # the decorators are imported at run time, too

@@ -1,6 +1,7 @@
 """python -m tests.sim.mutants [NAME...]: puts each known bug back into a copy of the code, and looks for a seed.
 
     --last N     give up on a mutant after seed N (200; at the other levels 60)
+    --compiled   in the compiled build
     --fresh      forget what an earlier run has found; without it, only what has changed is run again
 
 Results are kept in build/mutants.json, by the contents of the code and of the mutant.
@@ -11,6 +12,7 @@ import json
 import sys
 from hashlib import sha256
 
+from tests.sim.mutants.compiled import build
 from tests.sim.mutants.mutant import ROOT, Found, hunt, load_all
 
 RESULTS = ROOT / "build" / "mutants.json"
@@ -32,19 +34,21 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("names", nargs="*", help="only mutants whose names begin so")
     parser.add_argument("--last", type=int, default=0)
     parser.add_argument("--fresh", action="store_true")
+    parser.add_argument("--compiled", action="store_true")
     options = parser.parse_args(arguments)
     mutants = [m for m in load_all() if not options.names or m.name.startswith(tuple(options.names))]
     known: dict[str, list[object]] = {}
     if RESULTS.exists() and not options.fresh:
         known = json.loads(RESULTS.read_text())
     sources = {level: source_of(level) for level in FOLDERS}
+    built = build(mutants) if options.compiled else None
     caught = 0
     for mutant in mutants:
-        key = f"{sources[mutant.level]} {mutant.digest}"
+        key = f"{sources[mutant.level]} {mutant.digest} {options.compiled}"
         if key in known:
             found = Found(*known[key])  # type: ignore[arg-type]
         else:
-            found = hunt(mutant, options.last or LAST[mutant.level])
+            found = hunt(mutant, options.last or LAST[mutant.level], built)
             if found.seed:
                 known[key] = list(found)
                 RESULTS.parent.mkdir(exist_ok=True)

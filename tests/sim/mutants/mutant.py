@@ -45,13 +45,23 @@ class Mutant:
     edits: tuple[Edit, ...]
     digest: str  # of its file
 
-    def apply(self, root: Path) -> None:
+    @property
+    def files(self) -> set[str]:
+        return {edit.file for edit in self.edits}
+
+    def edited(self, file: str, text: str) -> str:
         for edit in self.edits:
-            path = root / edit.file
-            text = path.read_text()
-            found = text.count(edit.old)
-            assert found == 1, f"{self.name}: its text occurs {found} times in {edit.file}; bring the mutant up to date"
-            path.write_text(text.replace(edit.old, edit.new))
+            if edit.file == file:
+                found = text.count(edit.old)
+                assert found == 1, f"{self.name}: its text occurs {found} times in {file}; bring the mutant up to date"
+                text = text.replace(edit.old, edit.new)
+        return text
+
+    def apply(self, root: Path) -> None:
+        for file in self.files:
+            path = root / file
+            if not any(path.parent.glob(f"{path.stem}.*.so")):  # that has it already (compiled.py)
+                path.write_text(self.edited(file, path.read_text()))
 
 
 def load(path: Path) -> Mutant:
@@ -67,10 +77,15 @@ def load_all() -> list[Mutant]:
 
 
 @contextmanager
-def mutated(mutant: Mutant) -> Iterator[Path]:
+def mutated(mutant: Mutant, built: Path | None = None) -> Iterator[Path]:
     """A directory with the code as the mutant has it, and the simulator's command line."""
     with tempfile.TemporaryDirectory(prefix="mutant-") as name:
         root = Path(name)
+        if built is not None:
+            shutil.copytree(built, root, ignore=shutil.ignore_patterns("build", "deploy"), dirs_exist_ok=True)
+            mutant.apply(root)
+            yield root
+            return
         # Bytecode that is being written, and modules of `make build`, which would hide the edit.
         ignore = shutil.ignore_patterns("*.pyc.*", "*.so")
         shutil.copytree(ROOT / "raft", root / "raft", ignore=ignore)
@@ -87,23 +102,23 @@ def mutated(mutant: Mutant) -> Iterator[Path]:
         yield root
 
 
-def simulate(root: Path, *arguments: str, level: str = "raft") -> subprocess.CompletedProcess[str]:
+def simulate(root: Path, *arguments: str, level: str = "raft", mutant: str = "") -> subprocess.CompletedProcess[str]:
     """`python -m tests.sim`, or of another level, with the code of `root`."""
     return subprocess.run(
         [sys.executable, "-m", "tests.sim" if level == "raft" else f"tests.sim.{level}", *arguments],
         cwd=root,
-        env={**os.environ, "PYTHONPATH": str(root), "PYTHONDONTWRITEBYTECODE": "1"},
+        env={**os.environ, "PYTHONPATH": str(root), "PYTHONDONTWRITEBYTECODE": "1", "MUTANT": mutant},
         capture_output=True,
         text=True,
         check=False,
     )
 
 
-def hunt(mutant: Mutant, last: int) -> Found:
+def hunt(mutant: Mutant, last: int, built: Path | None = None) -> Found:
     """The first seed of 1..last that ends in a violation."""
     begin = time.monotonic()
-    with mutated(mutant) as root:
-        result = simulate(root, f"1..{last}", "--stop", level=mutant.level)
+    with mutated(mutant, built) as root:
+        result = simulate(root, f"1..{last}", "--stop", level=mutant.level, mutant=mutant.name)
     seconds = time.monotonic() - begin
     assert result.returncode in {0, 1}, f"{mutant.name}: {result.stderr}"
     seed = re.search(r"^seed (\d+) .*?hash \w+ (.*)", result.stdout, re.MULTILINE)
