@@ -22,11 +22,9 @@ What we found out about rocksdict 0.3.29:
 import asyncio
 import weakref
 from collections.abc import AsyncIterator, Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from struct import error as StructError
-from time import perf_counter
 from typing import Final, cast, final
 
 from rocksdict import (
@@ -48,9 +46,9 @@ from kvstore.failpoints import fail, fail_async
 from kvstore.measure import COMMITS
 from kvstore.mvcc import schema
 from kvstore.mvcc.blob_files import damaged_blob
+from kvstore.mvcc.disk_threads import DiskThreads, Rows
 from kvstore.mvcc.encoding import event_kv
 from kvstore.mvcc.slices import Budget, in_thread
-from kvstore.mvcc.write_back import WriteBack
 
 _BUFFER_BYTES: Final = 32 << 20
 _BUFFERS_MAX: Final = 3  # one being written, two being flushed
@@ -59,11 +57,8 @@ _FILES_MERGED: Final = 8  # files of level 0 that start a compaction
 _HOLD_SECONDS: Final = 5.0
 _LEVEL0_HELD_MAX: Final = 20  # with more files, compactions are not held; half of what slows writes down
 _CHUNK_BYTES: Final = 256 << 10  # at most so many bytes are read at once, since values may be large
-_PUSH_SECONDS: Final = 0.01
+_PUSH_SECONDS: Final = 0.01  # so often growing files are sent to the disk
 _WRITE_RATE_MAX: Final = 2400 << 20  # bytes a second. RocksDB begins at a twentieth, and doubles it in 7 s if it must
-_THREADS: Final = 8
-_ROWS_A_THREAD: Final = 16
-_FROM_DISK_SECONDS: Final = 40e-6  # for a row; from memory it takes 3 to 10 us
 _BLOBS_CHECKED: Final = 0.25  # of the blob files, the oldest: what is alive in them moves when a compaction meets it
 _GARBAGE_MAX: Final = 0.5  # of these files; with more, a compaction begins
 _SIZES: Final = ("rocksdb.cur-size-all-mem-tables", "rocksdb.total-sst-files-size", "rocksdb.total-blob-file-size")
@@ -161,7 +156,7 @@ def _options() -> Options:
     # High, because RocksDB would hold the GIL while it slows down a write; `settle` slows writers down instead.
     options.set_level_zero_slowdown_writes_trigger(40)
     options.set_level_zero_stop_writes_trigger(80)
-    # A flush at full speed would fill the disk's queue, in which the Raft log's fsyncs then wait (write_back.py).
+    # A flush at full speed would fill the disk's queue, in which the Raft log's fsyncs then wait (disk_threads.py).
     options.set_auto_tuned_ratelimiter(_WRITE_RATE_MAX, 5000, 10)
     options.set_keep_log_file_num(4)
     options.set_max_open_files(512)
@@ -303,8 +298,7 @@ class Engine:
                 raise StoreInUse(f"the store in {path} is in use by another process: stop it first") from error
             raise _unreadable(path, text) from error
         self._db_get = self._db.get
-        self._threads = ThreadPoolExecutor(_THREADS, "store")  # which start when they are needed
-        self._write_back = WriteBack(path, self._threads)
+        self._threads = DiskThreads(path)
         self._push_at = 0.0
         self._property = self._db.property_int_value
         self._holds = False  # whether new compactions are held
@@ -326,21 +320,10 @@ class Engine:
         return large_kv(self, kv) if kv is not None and kv[0] == LARGE else kv
 
     def latest_rows(self, keys: list[bytes]) -> list[bytes | None]:
-        """The rows of `latest` as they are stored. Together they take a third to two thirds of the time.
-
-        If the first ones seem to come from the disk, threads wait for the others side by side.
-        """
-        rows = [b"l" + key for key in keys]
-        read = cast("Callable[[list[bytes]], list[bytes | None]]", self._db_get)
+        """The rows of `latest` as they are stored. Together they take a third to two thirds of the time."""
+        get = cast("Callable[[list[bytes]], Rows]", self._db_get)
         try:
-            if len(rows) < 3 * _ROWS_A_THREAD:
-                return read(rows)
-            began = perf_counter()
-            found, rest = read(rows[:_ROWS_A_THREAD]), rows[_ROWS_A_THREAD:]
-            if perf_counter() - began < _ROWS_A_THREAD * _FROM_DISK_SECONDS:
-                return found + read(rest)
-            parts = [rest[at : at + _ROWS_A_THREAD] for at in range(0, len(rest), _ROWS_A_THREAD)]
-            return found + [row for part in self._threads.map(read, parts) for row in part]
+            return self._threads.read(get, [b"l" + key for key in keys])
         except Exception as error:
             raise self.unreadable(error) from error
 
@@ -395,7 +378,7 @@ class Engine:
             if began >= self._push_at:
                 self._push_at = began + _PUSH_SECONDS
                 if self._property("rocksdb.num-running-flushes") or self._property("rocksdb.num-running-compactions"):
-                    self._write_back.push()
+                    self._threads.write_back()
         except Exception as error:
             raise self._failed(error) from error
 
@@ -500,7 +483,7 @@ class Engine:
         return sum([self._property(name) or 0 for name in _SIZES])
 
     def close(self) -> None:
-        self._threads.shutdown()
+        self._threads.close()
         self._db.close()
 
     def on_unused(self, call: Callable[[Callable[[], None]], None]) -> None:

@@ -1,16 +1,19 @@
-"""Sends RocksDB's new files to the disk while they grow.
-
-Otherwise the kernel keeps each until RocksDB syncs it, and the Raft log's next fsync waits behind 30 to 60 MB. The
-option `bytes_per_sync` is meant for this, but rocksdict is built without its system call. This only saves time.
-"""
+"""Threads that shorten the event loop's waits for the disk. They and the clock change no result, only how soon."""
 
 import ctypes
 import os
-from concurrent.futures import Executor, Future
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
+from time import perf_counter
 from typing import Final, final
 
+Rows = list[bytes | None]
+
+_THREADS: Final = 8
+_ROWS_A_THREAD: Final = 16
+_FROM_DISK_SECONDS: Final = 40e-6  # for a row; from memory it takes 3 to 10 us
 _GROWING: Final = 4  # the newest files: a table and a blob file each, of a flush and of a compaction
 _BEGIN_WRITING: Final = 2  # SYNC_FILE_RANGE_WRITE
 _ALL: Final = ctypes.c_int64(0)
@@ -18,15 +21,30 @@ _sync_file_range: Final = getattr(ctypes.CDLL(None), "sync_file_range", None)  #
 
 
 @final
-class WriteBack:
-    def __init__(self, path: Path, threads: Executor) -> None:
+class DiskThreads:
+    def __init__(self, path: Path) -> None:
         self._path = path
-        self._threads = threads
+        self._threads = ThreadPoolExecutor(_THREADS, "store")  # which start when they are needed
         self._under_way: Future[None] | None = None
         self._sizes: dict[str, int] = {}  # of the newest files
 
-    def push(self) -> None:
-        """Begin to write what has come since the last call. Does not wait for the disk."""
+    def read(self, get: Callable[[list[bytes]], Rows], rows: list[bytes]) -> Rows:
+        """If the first rows seem to come from the disk, the others are waited for side by side."""
+        if len(rows) < 3 * _ROWS_A_THREAD:
+            return get(rows)
+        began = perf_counter()
+        found, rest = get(rows[:_ROWS_A_THREAD]), rows[_ROWS_A_THREAD:]
+        if perf_counter() - began < _ROWS_A_THREAD * _FROM_DISK_SECONDS:
+            return found + get(rest)
+        parts = [rest[at : at + _ROWS_A_THREAD] for at in range(0, len(rest), _ROWS_A_THREAD)]
+        return found + [row for part in self._threads.map(get, parts) for row in part]
+
+    def write_back(self) -> None:
+        """Send to the disk what RocksDB has added to its new files, without waiting.
+
+        Otherwise the kernel keeps each until RocksDB syncs it, and the Raft log's next fsync waits behind 30 to 60 MB.
+        The option `bytes_per_sync` is meant for this, but rocksdict is built without its system call.
+        """
         if _sync_file_range is None or (self._under_way is not None and not self._under_way.done()):
             return
         with suppress(OSError):  # a file may be gone, and RocksDB reports a disk that fails
@@ -37,6 +55,9 @@ class WriteBack:
             grown = [self._path / name for name, size in self._sizes.items() if size > before.get(name, 0)]
             if grown:
                 self._under_way = self._threads.submit(_begin_writing, grown)
+
+    def close(self) -> None:
+        self._threads.shutdown()
 
 
 def _begin_writing(files: list[Path]) -> None:

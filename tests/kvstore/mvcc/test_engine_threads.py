@@ -1,0 +1,43 @@
+"""What the engine leaves to threads: rows that come from the disk, and new files on their way there."""
+
+import os
+
+import pytest
+
+from kvstore.mvcc.disk_threads import DiskThreads
+from kvstore.mvcc.engine import Engine, StoreDamaged
+
+KEYS = [b"%04d" % (number * 7 % 1001) for number in range(1000)]
+
+
+@pytest.mark.parametrize("seconds", [0, 1000], ids=["in threads", "at once"])
+async def test_rows_come_in_order_and_damage_is_no_missing_key(tmp_path, monkeypatch, seconds):
+    monkeypatch.setattr("kvstore.mvcc.disk_threads._FROM_DISK_SECONDS", seconds)
+    engine = Engine(tmp_path)
+    batch = engine.batch()
+    for number in range(0, 1001, 2):
+        batch.put(b"l%04d" % number, b"%04d" % number * 200)
+    engine.write(batch)
+    assert engine.latest_rows(KEYS) == [None if int(key) % 2 else key * 200 for key in KEYS]
+    await engine.flush()
+    [table] = tmp_path.glob("*.sst")
+    with table.open("r+b") as file:
+        file.seek(200_000)
+        file.write(bytes(20_000))
+    with pytest.raises(StoreDamaged):
+        engine.latest_rows(KEYS)
+    engine.close()
+
+
+def test_only_new_files_that_have_grown_are_written_back(tmp_path, monkeypatch):
+    sizes = []
+    monkeypatch.setattr("kvstore.mvcc.disk_threads._sync_file_range", lambda fd, *_: sizes.append(os.fstat(fd).st_size))
+    for size, name in enumerate(["999997.sst", "999998.sst", "999999.blob", "1000000.sst", "1000001.sst", "LOG"], 1):
+        (tmp_path / name).write_bytes(bytes(size))
+    threads = DiskThreads(tmp_path)
+    threads.write_back()
+    threads._under_way.result()
+    (tmp_path / "999999.blob").write_bytes(bytes(9))
+    threads.write_back()
+    threads.close()
+    assert sizes == [2, 3, 4, 5, 9]
