@@ -86,7 +86,7 @@ trace: $(DEV_READY) ## every event of the simulation of SEED=n, a line each (LEV
 exhaustive: $(DEV_READY) ## every run of three nodes within narrow bounds: two terms, few deliveries
 	$(BIN)/python -m tests.sim exhaustive
 
-mutants: $(DEV_READY) ## put known bugs back, one by one: the simulator must find each; resumes where it was stopped
+mutants: $(DEV_READY) ## put known bugs back, one by one: the simulator must find each; resumes (ARGS=--compiled)
 	$(BIN)/python -m tests.sim.mutants $(ARGS)
 
 compatibility: $(DEV_READY) ## write docs/COMPATIBILITY.md anew, from etcd's names and running members
@@ -121,6 +121,10 @@ bench-backlog: $(DEV_READY) ## what a million waiting tasks cost puts and claims
 .PHONY: bench-keeping
 bench-keeping: $(DEV_READY) ## what a long history and 10,000 idle subscriptions cost puts (ARGS="--quick")
 	$(BIN)/python -m bench.keeping $(ARGS)
+
+.PHONY: bench-relays
+bench-relays: $(DEV_READY) ## what --relays takes off the leader, by the CPU time of each process
+	$(BIN)/python -m bench.relays
 
 bench-catch-up: $(DEV_READY) ## a fresh member joins four with 2 GB: time, the leader's share, p99 (ARGS="--gigabytes 0.2 --rounds 1")
 	$(BIN)/python -m bench.catching_up $(ARGS)

@@ -14,7 +14,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -74,18 +74,27 @@ def client_context(certificates: Certificates) -> ssl.SSLContext:
 class Members:
     """A cluster of one system. Members have numbers from 0."""
 
-    def __init__(self, system: str, folder: Path, *, size: int = 3, tls: bool = False, admin: bool = False) -> None:
+    def __init__(
+        self,
+        system: str,
+        folder: Path,
+        *,
+        size: int = 3,
+        tls: bool = False,
+        admin: bool = False,
+        flags: Sequence[str] = (),
+    ) -> None:
         """admin: ours get admin sockets."""
         self.system = system
         self.size = size
         self._admin = admin
         self._folder = folder
         self.context: ssl.SSLContext | None = None
-        self._tls_flags: list[str] = []
+        self._flags = list(flags)
         if tls:
             certificates = Certificates(folder)
             self.context = client_context(certificates)
-            self._tls_flags = tls_flags(certificates, certificates.server)
+            self._flags += tls_flags(certificates, certificates.server)
         scheme = "https" if tls else "http"
         urls = [f"{scheme}://127.0.0.1:{port}" for port in free_ports(2 * size)]
         self.urls, self._peer_urls = urls[:size], urls[size:]
@@ -112,7 +121,7 @@ class Members:
             *(f"--heartbeat-interval={HEARTBEAT_MS}", f"--election-timeout={ELECTION_MS}"),
             f"--log-level={LOG_LEVEL[self.system]}",
             f"--quota-backend-bytes={QUOTA_BYTES}",
-            *self._tls_flags,
+            *self._flags,
             *([f"--admin-socket={self.admin_path(number)}"] if self._admin else []),
         ]
 
@@ -239,11 +248,11 @@ def cpu_seconds(pids: list[int]) -> float:
 
 @contextlib.asynccontextmanager
 async def cluster(
-    system: str, *, size: int = 3, tls: bool = False, admin: bool = False
+    system: str, *, size: int = 3, tls: bool = False, admin: bool = False, flags: Sequence[str] = ()
 ) -> AsyncIterator[tuple[Members, int]]:
     """A fresh, settled cluster and its leader's number; no process and no file is left behind."""
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
-        members = Members(system, Path(folder), size=size, tls=tls, admin=admin)
+        members = Members(system, Path(folder), size=size, tls=tls, admin=admin, flags=flags)
         try:
             yield members, await members.start()
         finally:

@@ -240,6 +240,7 @@ def _make_ports(config: ServerConfig, server: "KvServer", front: str) -> "tuple[
         max_request_bytes=config.max_request_bytes,
         max_concurrent_streams=min(config.max_concurrent_streams, STREAMS_MAX),
         tls=tls,
+        relays=config.relays,
         measure_calls=config.measure_calls,
     )
     rpc = make_server(options, front)
@@ -299,6 +300,8 @@ async def _check_front(config: ServerConfig) -> str:
     if config.rpc:
         choose_front(config.rpc)
     front = default_front()
+    if front == "grpcio" and config.relays:
+        raise BootstrapError("--rpc=grpcio has no relays: leave out --relays, or use --rpc=nghttp2")
     if front == "grpcio" and not config.listen_client_http_urls:
         structlog.get_logger("kvstore").info(
             "--rpc=grpcio serves no HTTP/1.1 (/health, /version, /metrics) on the clients' port: "

@@ -143,6 +143,7 @@ LAYERS = [
             "no local clock, chance or thread may decide what every member must decide alike",
             only=(
                 "kvstore/mvcc/slices.py",  # the clock only says when to let the loop run, never what is done
+                "kvstore/mvcc/disk_threads.py",  # the same rows come, in the same order
             ),
         )
         for folder in ("kvstore/mvcc/", "kvstore/state/")
@@ -159,6 +160,7 @@ ENTRY_POINTS = {
     "kvstore/cli/commands.py": "the script `kvstore`",
     "kvstore/cli/etcd.py": "the script `kvstore-etcd`",
     "kvstore/kvctl/main.py": "the script `kvctl`",
+    "kvstore/rpc/relay/__main__.py": "kvstore/rpc/relay/pool.py runs it",
     "kvstore/testing/member.py": "kvstore/testing/cluster.py runs it",
     "kvstore/testing/plugin.py": "pytest finds it by its entry point",
 }

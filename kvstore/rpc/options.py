@@ -48,6 +48,7 @@ class ServerOptions:
     stream_queue_bytes_max: int = 256 * 1024 * 1024
     connection_queue_bytes_max: int = 512 * 1024 * 1024
     tls: ServerTls | None = None  # for https:// addresses
+    relays: int = 0  # processes that have the sockets and do TLS
     measure_calls: bool = False  # how long unary calls take, for /metrics
 
     @property

@@ -71,6 +71,7 @@ class ServerConfig:
     enable_grpc_reflection: bool = False
     cors: frozenset[str] = frozenset()  # origins whose web pages may use the HTTP API; "*" allows all
     host_whitelist: frozenset[str] = frozenset(("*",))  # Host headers that are answered without TLS
+    relays: int = 0
     rpc: str = ""  # one of kvstore.rpc.FRONTS; "": its default
     client_tls: TlsFiles | None = None
     peer_tls: TlsFiles | None = None
@@ -348,6 +349,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         enable_grpc_reflection=values.boolean("enable-grpc-reflection"),
         cors=frozenset(values.listed("cors")),
         host_whitelist=frozenset(values.listed("host-whitelist")),
+        relays=values.integer("relays", 0, 64),
         rpc=values.text("rpc"),
         client_tls=client_tls,
         peer_tls=peer_tls,

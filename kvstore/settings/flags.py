@@ -50,6 +50,7 @@ _SERVED: Final = [
         "The gRPC implementation. Default: nghttp2, or grpcio where that cannot be loaded.",
         MEMBER,
     ),
+    Setting("relays", "int", "0", "Processes that take over clients' sockets and TLS. Each needs a free core.", MEMBER),
     Setting("heartbeat-interval", "int", "100", "Milliseconds between two heartbeats of the leader.", MEMBER),
     Setting(
         "election-timeout",

@@ -38,7 +38,7 @@ def front_exists(name: str) -> bool:
     return True
 
 
-@pytest.fixture(params=FRONTS)
+@pytest.fixture(params=[*FRONTS, "relayed"])
 def front(request: pytest.FixtureRequest) -> str:
     if not front_exists(request.param):
         pytest.skip(f"{request.param} cannot be loaded")
@@ -55,6 +55,8 @@ def own(tmp_path: Path) -> Certificates:
 
 def flags_of(front: str) -> list[str]:
     """grpcio cannot ask whether a peer's certificate is of its address."""
+    if front == "relayed":
+        return ["--relays=1"]
     return [f"--rpc={front}", *(["--peer-skip-client-san-verification"] if front == "grpcio" else [])]
 
 

@@ -1,4 +1,4 @@
-"""grpc.aio's Server over libnghttp2: its ports, its methods, and an orderly end.
+"""grpc.aio's Server: its ports, its methods, and an orderly end.
 
 All connections share one flusher. A turn of the event loop that brought calls ends with their delivery, as one list for
 each hot method, and then with one write for each connection that has something to say.
@@ -19,6 +19,7 @@ from kvstore.rpc.nghttp2.handlers import HandlerMethod
 from kvstore.rpc.nghttp2.serving import Method, Shared
 from kvstore.rpc.options import ServerOptions
 from kvstore.rpc.presence import LOOK_SECONDS
+from kvstore.rpc.relay.pool import Port, Relays
 from kvstore.rpc.tls import RELOAD_SECONDS, LiveTls, ServerTls
 
 PATHS_MAX: Final = 1_000  # remembered, since a client may ask for any number of paths that nothing serves
@@ -44,6 +45,7 @@ class Server:
         self._generic: list[Any] = []
         self._sockets: list[tuple[socket.socket, ServerTls | None]] = []
         self._listeners: list[asyncio.Server] = []
+        self._relays: Relays | None = None  # listen in our place
         self._tls: dict[ServerTls, LiveTls] = {}
         self._tls_timer: asyncio.TimerHandle | None = None
         self._look_timer: asyncio.TimerHandle | None = None
@@ -73,18 +75,18 @@ class Server:
         return self.add_port(address, credentials)
 
     async def start(self) -> None:
-        for listening, tls in self._sockets:
-            live = self._live(tls) if tls is not None else None
-            self._listeners.append(
-                await serve(
-                    listening,
-                    partial(Acceptor, self.shared, live.admission if live is not None else None),
-                    backlog=BACKLOG,
-                    ssl=live.context if live is not None else None,
-                    ssl_handshake_timeout=self._options.handshake_timeout_ms / 1000 if live is not None else None,
-                )
-            )
-        self._sockets.clear()
+        seconds = self._options.handshake_timeout_ms / 1000
+        ports = [
+            Port(listening, tls, partial(Acceptor, self.shared, None if tls is None else self._live(tls).admission))
+            for listening, tls in self._sockets
+        ]
+        if self._options.relays:
+            self._relays = Relays(self._options.relays, ports, BACKLOG, seconds)
+        else:
+            for listening, tls, protocol in ports:
+                secure = {} if tls is None else {"ssl": self._live(tls).context, "ssl_handshake_timeout": seconds}
+                self._listeners.append(await serve(listening, protocol, backlog=BACKLOG, **secure))
+            self._sockets.clear()
         self._look_timer = self._loop.call_later(LOOK_SECONDS, self._look)
         if self._tls:
             self._tls_timer = self._loop.call_later(RELOAD_SECONDS, self._reload)
@@ -93,14 +95,7 @@ class Server:
         """No new connections and calls; calls under way have `grace` seconds, then they are cancelled."""
         shared = self.shared
         shared.is_stopping = True
-        for listener in self._listeners:
-            for served in listener.sockets:
-                remove_file(served)
-            listener.close()
-        for listening, _ in self._sockets:
-            remove_file(listening)
-            listening.close()
-        self._sockets.clear()
+        self._stop_listening()
         for timer in (self._tls_timer, self._look_timer):
             if timer is not None:
                 timer.cancel()
@@ -118,6 +113,8 @@ class Server:
             session.flush()
             session.close("the server has stopped")
         shared.deadlines.close()
+        if self._relays is not None:
+            await self._relays.stop()
         if not self._stopped.done():
             self._stopped.set_result(None)
 
@@ -142,6 +139,18 @@ class Server:
         self._methods[key] = method
 
     # Inside
+
+    def _stop_listening(self) -> None:
+        if self._relays is not None:
+            self._relays.stop_listening()
+        for listener in self._listeners:
+            for served in listener.sockets:
+                remove_file(served)
+            listener.close()
+        for listening, _ in self._sockets:
+            remove_file(listening)
+            listening.close()
+        self._sockets.clear()
 
     def _method(self, path: bytes) -> Method:
         return self._methods.get(path) or self._resolved.get(path) or self._resolve(path)

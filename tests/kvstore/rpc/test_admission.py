@@ -48,7 +48,15 @@ async def app(scope: Any, receive: Any, send: Any) -> None:
     await send({"type": "http.response.body", "body": b""})
 
 
-@pytest.fixture(params=["gRPC's port", "the peers' port", "HTTP on gRPC's port", "HTTP on a port of its own"])
+@pytest.fixture(
+    params=[
+        "gRPC's port",
+        "the peers' port",
+        "HTTP on gRPC's port",
+        "HTTP on a port of its own",
+        "gRPC's port, relayed",
+    ]
+)
 async def listener(request: pytest.FixtureRequest) -> AsyncIterator[Opened]:
     """`port, ask = await listener(tls)`; ask(port, own, pair) returns whether `pair` was let in."""
     closing: list[Any] = []
@@ -68,12 +76,12 @@ async def listener(request: pytest.FixtureRequest) -> AsyncIterator[Opened]:
             await server.start()
             closing.append(lambda: server.stop(0))
             return port, ask_grpc
-        rpc = make_server(ServerOptions(tls=tls), "nghttp2")
+        rpc = make_server(ServerOptions(tls=tls, relays=int("relayed" in request.param)), "nghttp2")
         health.register(rpc)
         rpc.http1 = Http1Handover(app)
         [url] = await rpc.start(["https://127.0.0.1:0"])
         closing.append(lambda: rpc.stop(0))
-        return int(url.rpartition(":")[2]), ask_grpc if request.param == "gRPC's port" else ask_http
+        return int(url.rpartition(":")[2]), ask_grpc if request.param.startswith("gRPC") else ask_http
 
     yield opened
     for one in reversed(closing):

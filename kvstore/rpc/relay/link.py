@@ -1,0 +1,72 @@
+"""The socket between a member and one of its relays. All notes of a turn of the event loop are one write."""
+
+import asyncio
+import marshal
+from dataclasses import dataclass
+from typing import Any, Final, TypeAlias, cast
+
+from kvstore.rpc.tls import ServerTls
+
+Note: TypeAlias = tuple[int, int, Any]  # kind, connection, value
+
+DATA: Final = 0  # both ways; bytes
+# From the relay
+OPENED: Final = 1  # the number of its port, and what is known about the connection
+WRITTEN: Final = 2  # so many bytes have gone on to the client
+LOST: Final = 3
+# From the member
+READING: Final = 4  # whether to read
+CLOSE: Final = 5
+ABORT: Final = 6
+STOP_LISTENING: Final = 7
+
+UNWRITTEN_BYTES_MAX: Final = 512 * 1024  # of a connection; then the member waits for WRITTEN
+_SIZE_BYTES: Final = 8
+
+
+@dataclass(frozen=True)
+class Orders:
+    """What a relay is told at its start."""
+
+    link: int  # a file descriptor
+    ports: list[tuple[int, ServerTls | None]]  # those of listening sockets
+    backlog: int
+    handshake_seconds: float
+
+
+class Link(asyncio.Protocol):
+    def __init__(self) -> None:
+        self.loop = asyncio.get_running_loop()
+        self._transport: asyncio.Transport
+        self._notes: list[Note] = []
+        self._received = bytearray()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's is one without being a subclass
+        self._transport.set_write_buffer_limits(high=8 * UNWRITTEN_BYTES_MAX)
+
+    def data_received(self, data: bytes) -> None:
+        received = self._received
+        received += data
+        while len(received) >= (end := _SIZE_BYTES + int.from_bytes(received[:_SIZE_BYTES], "big")):
+            notes = marshal.loads(received[_SIZE_BYTES:end])
+            del received[:end]
+            self.handle(notes)
+
+    def handle(self, notes: list[Note]) -> None:
+        raise NotImplementedError
+
+    def tell(self, kind: int, number: int, value: Any = None) -> None:
+        if not self._notes:
+            self.loop.call_soon(self._flush)
+        self._notes.append((kind, number, value))
+
+    def close(self) -> None:
+        self._flush()
+        self._transport.close()
+
+    def _flush(self) -> None:
+        notes, self._notes = self._notes, []
+        if notes and not self._transport.is_closing():
+            message = marshal.dumps(notes)
+            self._transport.write(len(message).to_bytes(_SIZE_BYTES, "big") + message)

@@ -1,0 +1,70 @@
+"""A member whose clients come through relays."""
+
+import socket
+import urllib.request
+
+import grpc
+import psutil
+import pytest
+
+from kvstore.pb import rpc_pb2 as pb
+from tests.e2e.cluster import Cluster, wait_for
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with Cluster(1, tmp_path, flags=["--relays=2"]) as cluster:
+        cluster.kv().Put(pb.PutRequest(key=b"k", value=b"v" * 1_000_000))
+        yield cluster
+
+
+def relays_of(member):
+    found = psutil.Process(member.pid).children()
+    assert len(found) == 2
+    return found
+
+
+def has_value(cluster):
+    try:
+        return cluster.kv().Range(pb.RangeRequest(key=b"k"), timeout=10).kvs[0].value == b"v" * 1_000_000
+    except grpc.RpcError:
+        return False
+
+
+def has_ended(process):
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+def test_grpc_and_http_are_served_and_killed_relays_replaced(cluster):
+    [member] = cluster.members
+    assert has_value(cluster)
+    for relay in relays_of(member):
+        relay.kill()
+    wait_for(lambda: member.log().count("a relay has ended") == 2, "the member has noticed")
+    wait_for(lambda: has_value(cluster), "served again")
+    with urllib.request.urlopen(f"http://{member.target}/health") as answer:
+        assert b"true" in answer.read()
+
+
+@pytest.mark.parametrize("how", ["kill", "stop"])
+def test_relays_end_with_their_member(cluster, how):
+    [member] = cluster.members
+    relays = relays_of(member)
+    getattr(member, how)()
+    wait_for(lambda: all(map(has_ended, relays)), "no relay is left")
+    assert "Traceback" not in member.log()
+
+
+def test_a_relay_stops_reading_while_its_member_stands_still(cluster):
+    [member] = cluster.members
+    process = psutil.Process(member.pid)
+    process.suspend()
+    try:
+        with socket.create_connection(member.target.split(":"), timeout=2) as client, pytest.raises(TimeoutError):
+            client.sendall(bytes(100 << 20))
+    finally:
+        process.resume()
+    assert has_value(cluster)

@@ -1,0 +1,25 @@
+"""What a relay must pass on beside bytes: who the client is, and that it does not read."""
+
+import struct
+
+from tests.kvstore.rpc.ends import until
+from tests.kvstore.rpc.raw import DATA, SETTINGS, WINDOW, Socket, call, frame
+
+
+async def test_what_a_client_does_not_read_waits_in_the_member(raw):
+    front = await raw(relays=1)
+    front.answers[b"large"] = bytes(64 << 20)
+    async with await Socket.open(front.port) as peer:
+        peer.send(frame(SETTINGS, 0, 0, struct.pack(">HI", 4, 1 << 30)), frame(WINDOW, 0, 0, b"\x40\0\0\0"))
+        peer.send(call(1, b"large"))
+        await until(lambda: front.batches)
+        [session] = front.server._shared.sessions
+        for _ in range(200):  # each would let another part through
+            assert await front.ask(b"other") == b"other"
+        assert session.outbox.queued_bytes > 32 << 20
+        assert session.peer.startswith("ipv4:127.0.0.1:")
+        size = 0
+        while size <= 64 << 20:
+            size += len((await peer.until(lambda found: found.kind == DATA)).payload)
+        assert size == (64 << 20) + 5
+    await until(lambda: session.is_closed)
