@@ -22,7 +22,7 @@ MODULES: Final = {
     "raft/storage": "base cache file_system record segment",
     "kvstore": "measure",
     "kvstore/mvcc": "encoding events history_records live range schema store transaction",
-    "kvstore/state": "applier checks command ledger subscriptions task_rows tasks txn",
+    "kvstore/state": "applier checks command ledger plain_puts subscriptions task_rows tasks txn",
     "kvstore/server": "leases lessor members/traffic",
     "kvstore/server/requests": "batcher entry_clock headers pacing proposal reads",
     "kvstore/services": "kv lease task_checks tasks workers",

@@ -38,6 +38,7 @@ from kvstore.services.permissions import check, is_only_learner
 from kvstore.state.applier import Result
 from kvstore.state.checks import check_compaction, check_delete_range, check_put, check_range, check_txn
 from kvstore.state.command import Op
+from kvstore.state.plain_puts import is_plain_put
 from kvstore.state.quota import put_cost, txn_cost
 from kvstore.state.txn import is_read_only, read_txn
 
@@ -67,20 +68,7 @@ Query = RangeRequest | TxnRequest
 Read = Query | bytes  # a key alone, as most reads are
 
 _KEY_TAG: Final = 0x0A
-_VALUE_TAG: Final = 0x12
 _SERIALIZABLE: Final = RangeRequest(serializable=True).SerializeToString()
-
-
-def is_key_and_value(raw: bytes) -> bool:
-    """Whether it is a PutRequest with a short key, a small value and nothing else. That is always valid."""
-    if len(raw) < 2 or raw[0] != _KEY_TAG or not 0 < raw[1] < 128:
-        return False
-    at = 2 + raw[1]
-    left = len(raw) - at
-    if left < 3 or raw[at] != _VALUE_TAG:
-        return False
-    low, high = raw[at + 1], raw[at + 2]
-    return left == 2 + low if low < 128 else high < 128 and left == 3 + low - 128 + high * 128
 
 
 def is_serializable(request: Query) -> bool:
@@ -116,7 +104,7 @@ class KvService:
     # Writes
 
     def put(self, calls: list[Call]) -> None:
-        if not self._server.quota.tight and all(is_key_and_value(call.request) for call in calls):
+        if not self._server.quota.tight and all(is_plain_put(call.request) for call in calls):
             self._propose(Op.PUT, calls)
             return
         puts = parsed(calls, PutRequest.FromString, check_put)

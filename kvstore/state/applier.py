@@ -29,6 +29,7 @@ from kvstore.state import alarms, auth, cluster, history, versions
 from kvstore.state.checks import check_delete_range, check_put, check_txn
 from kvstore.state.command import UnknownRequest, parse_batch
 from kvstore.state.leases import apply_checkpoint, apply_grant, leases_to_revoke
+from kvstore.state.plain_puts import Run, runs_of, time_of
 from kvstore.state.tasks import Tasks
 from kvstore.state.txn import AppliedResult, delete_range, is_plain, put, refuse_put, txn, txn_small
 
@@ -127,7 +128,12 @@ class Applier:
         for entry in entries:
             assert entry.index > self._store.applied_index, f"entry {entry.index} is applied already"
             if entry.kind == COMMAND:
-                results += await self._apply_batch(group, entry)
+                await fail_async("applyBeforeBatch")
+                runs = [] if self._alarms or group.auth.table.enabled else runs_of(entry.data)
+                if runs and _are_new(group, runs):
+                    results += await self._apply_puts(group, entry, runs)
+                else:
+                    results += await self._apply_batch(group, entry)
             elif entry.kind == CONFIGURATION:
                 joint, context = self._read_configuration(entry.data)
                 await fail_async("memberBeforeApply")
@@ -165,9 +171,29 @@ class Applier:
             sinks.results(results)
         sinks.applied(entry.index, entry.term)
 
+    async def _apply_puts(self, group: WriteGroup, entry: LogEntry, runs: list[Run]) -> list[tuple[int, Result]]:
+        """What `_apply_batch` does with an entry of plain puts, none of which can be refused."""
+        group.entry_time = max(group.entry_time, time_of(entry.data))
+        results: list[tuple[int, Result]] = []
+        origins: list[bytes] = []
+        budget = group.budget()
+        for run in runs:
+            author, ours = _author(run.member), run.member == self._member_id and run.boot == self._boot
+            for at, key in enumerate(run.keys):
+                if not at % READ_AHEAD:
+                    if origins:
+                        await budget.pause_if_spent()
+                    group.read_ahead(run.keys[at : at + READ_AHEAD])
+                revision = group.put_plain(key, run.values[at])
+                origins.append(_origin_of(group.revision_varint, len(origins), author))
+                if ours:
+                    results.append((run.sequences[at], AppliedResult(revision, b"")))
+            group.see(run.member, (run.boot, run.sequences[-1]))
+        group.put_record(_record(entry, group.entry_time, origins))
+        return results
+
     async def _apply_batch(self, group: WriteGroup, entry: LogEntry) -> list[tuple[int, Result]]:
         batch = parse_batch(entry.data)
-        await fail_async("applyBeforeBatch")
         group.entry_time = max(group.entry_time, batch.time)
         results: list[tuple[int, Result]] = []
         origins: list[bytes] = []
@@ -243,6 +269,16 @@ class Applier:
         if request.HasField("alarm"):
             self._alarms = alarms.raised(group)
         return result
+
+
+def _are_new(group: WriteGroup, runs: list[Run]) -> bool:
+    """Whether none of them has been applied, or overtaken by a later one."""
+    seen: dict[int, tuple[int, int]] = {}
+    for run in runs:
+        if (run.boot, run.sequences[0]) <= (seen.get(run.member) or group.seen(run.member)):
+            return False
+        seen[run.member] = (run.boot, run.sequences[-1])
+    return True
 
 
 async def _apply_op(group: WriteGroup, request: Request, term: int, answer: bool) -> Result:
@@ -332,6 +368,10 @@ def _origin(revision: bytes, position: int, author: bytes, request: Request) -> 
         author += field(b"\x22", user.encode())
     if request_id:
         author += field(b"\x2a", request_id.encode())
+    return _origin_of(revision, position, author)
+
+
+def _origin_of(revision: bytes, position: int, author: bytes) -> bytes:
     sub = varint(position)
     size = varint(2 + len(revision) + len(sub) + len(author))
     return b"".join((b"\x22", size, b"\x08", revision, b"\x10", sub, author))

@@ -1,0 +1,70 @@
+"""What is read without protobuf means the same as with it."""
+
+import random
+from collections import Counter
+from unittest.mock import Mock
+
+from kvstore.mvcc.store import MvccStore
+from kvstore.pb.command_pb2 import Request, RequestBatch
+from kvstore.pb.rpc_pb2 import PutRequest
+from kvstore.state.applier import Applier
+from kvstore.state.command import Op, encode_batch, encode_request
+from kvstore.state.plain_puts import is_plain_put, runs_of, time_of
+from kvstore.state.txn import is_plain
+from raft.types import Entry
+
+
+def test_whatever_passes_is_a_plain_put():
+    rng, passed = random.Random(1), 0
+    for _ in range(20_000):
+        key, value = rng.randbytes(rng.choice([0, 1, 127, 128])), bytes(rng.choice([0, 1, 127, 128, 16_383, 16_384]))
+        raw = bytearray(PutRequest(key=key, value=value, ignore_value=not rng.randrange(4)).SerializeToString())
+        at = rng.choice([0, len(key) + 2, len(raw)]) + rng.randrange(3)
+        raw[at : at + rng.randrange(2)] = rng.randbytes(rng.randrange(2))
+        if is_plain_put(bytes(raw)):
+            passed += 1
+            assert is_plain(PutRequest.FromString(bytes(raw)))
+    assert passed > 1000
+
+
+def batch_of(rng, sequences, most):
+    requests, member = [], 1
+    for _ in range(rng.randint(1, most)):
+        member = member if rng.randrange(most) else rng.choice([1, 2, 2**64 - 1])
+        sequences[member] += rng.choice([1, 1, 200]) if rng.randrange(3 * most) else 0
+        key, value = b"%d" % rng.randrange(50) * rng.choice([1, 1, 70]), rng.randbytes(rng.choice([1, 1, 128, 5000]))
+        raw = PutRequest(key=key, value=value).SerializeToString()
+        requests.append(encode_request(Op.PUT, raw, member, 1, sequences[member]))
+    return encode_batch(rng.getrandbits(60), requests)
+
+
+def test_runs_are_all_that_protobuf_finds_even_in_damaged_batches():
+    rng, read = random.Random(1), 0
+    for _ in range(30_000):
+        raw = bytearray(batch_of(rng, Counter(), 3))
+        at = rng.choice([rng.randrange(70), len(raw) - 1])
+        raw[at : at + rng.choice([0, 1, 1])] = rng.randbytes(rng.choice([0, 1, 1]))
+        if runs := runs_of(bytes(raw)):
+            read += 1
+            requests = [
+                Request(member=run.member, boot=run.boot, sequence=sequence, put=PutRequest(key=key, value=value))
+                for run in runs
+                for sequence, key, value in zip(run.sequences, run.keys, run.values, strict=True)
+            ]
+            assert RequestBatch.FromString(bytes(raw)) == RequestBatch(format=1, time=time_of(raw), requests=requests)
+    assert read > 3000
+
+
+async def test_both_ways_write_the_same_rows_and_give_the_same_results(tmp_path, monkeypatch):
+    rng, sequences = random.Random(1), Counter()
+    batches = [batch_of(rng, sequences, rng.choice([1, 5, 5, 600])) for _ in range(60)]
+    assert sum(bool(runs_of(one)) for one in batches) > 30
+    found = []
+    for name, reader in (("by hand", runs_of), ("by protobuf", lambda _: [])):
+        monkeypatch.setattr("kvstore.state.applier.runs_of", reader)
+        store, sinks = MvccStore.open(tmp_path / name), Mock()
+        entries = [Entry(index, 1, one) for index, one in enumerate([*batches, *batches[-5:]], 1)]
+        await Applier(store, 1, 1, sinks).apply(entries)
+        found.append((store.scan(b"\0", b"\xff").rest(), sinks.results.call_args_list))
+        store.close()
+    assert found[0] == found[1]
