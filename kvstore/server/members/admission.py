@@ -17,7 +17,7 @@ from typing import Final, final
 import structlog
 from google.protobuf.message import DecodeError
 
-from kvstore.errors import MALFORMED, NOT_LEADER, TOO_MANY_REQUESTS, Code, KvError
+from kvstore.errors import MALFORMED, NO_LEADER, NOT_LEADER, TOO_MANY_REQUESTS, Code, KvError
 from kvstore.pb.command_pb2 import Invitation
 from kvstore.pb.peer_pb2 import JoinRequest, JoinResponse, MemberView
 from kvstore.server.members.leader_calls import JOIN, LeaderCalls, ask_members
@@ -115,6 +115,8 @@ class Admission:
             return await self._calls.call(JOIN, asked.SerializeToString(), self._replica.config.request_timeout)
         except KvError as error:
             if error.code is Code.UNIMPLEMENTED:
+                if self._replica.leader_id not in self._transport.connected():
+                    raise NO_LEADER.fresh() from None  # it has lost its data, and waits at its old address to join
                 leader = self._peers.name_of(self._replica.leader_id)
                 raise _refused(
                     f"the leader {leader} is of a version without --join; upgrade it, or make another member the leader"
