@@ -3,8 +3,7 @@ for the headers of a call than a member for the whole call."""
 
 from typing import Final, final
 
-from hpack import HPACKError
-from hpack.huffman_table import decode_huffman
+from hpack.huffman_table import HUFFMAN_COMPLETE, HUFFMAN_EMIT_SYMBOL, HUFFMAN_FAIL, HUFFMAN_TABLE
 from hpack.table import HeaderTable
 
 from kvstore.rpc.http2.frames import Header, Headers, Reason, Violation
@@ -19,6 +18,7 @@ _STATIC: Final[list[Header]] = [(b"", b""), *HeaderTable.STATIC_TABLE]  # it cou
 _NEWEST: Final = len(_STATIC)
 _INDEXES: Final = {header: index for index, header in enumerate(_STATIC)}
 _NAMES: Final = {header[0]: index for index, header in enumerate(_STATIC)}
+_STEPS: Final[dict[int, tuple[int, bytes, bool]]] = {}  # results of _step, 65,536 at most
 
 
 def encode(headers: Headers) -> bytes:
@@ -48,6 +48,31 @@ def _invalid(what: str) -> Violation:
     return Violation(f"a header block has {what}", Reason.COMPRESSION_ERROR)
 
 
+def _plain(coded: bytes) -> bytes:
+    """Undoes Huffman's code a byte at a time. Raises Violation."""
+    state, may_end, parts = 0, True, []
+    for byte in coded:
+        key = state + byte
+        state, part, may_end = _STEPS[key] if key in _STEPS else _step(key)
+        parts.append(part)
+    if not may_end:
+        raise _invalid("a Huffman code that is cut off")
+    return b"".join(parts)
+
+
+def _step(key: int) -> tuple[int, bytes, bool]:
+    """Two steps of hpack's automaton, which reads four bits at a time. key: its state times 256, plus a byte."""
+    state, flags, part = key >> 8, 0, b""
+    for bits in (key >> 4 & 15, key & 15):
+        state, flags, symbol = HUFFMAN_TABLE[state * 16 + bits]
+        if flags & HUFFMAN_FAIL:
+            raise _invalid("an invalid Huffman code")
+        if flags & HUFFMAN_EMIT_SYMBOL:
+            part += bytes([symbol])
+    step = _STEPS[key] = (state << 8, part, bool(flags & HUFFMAN_COMPLETE))
+    return step
+
+
 @final
 class Decoder:
     """Reads all blocks of a connection, in order."""
@@ -70,16 +95,22 @@ class Decoder:
                 if 0x80 < first < 0xFF:
                     headers.append(table[first - 0x80])
                     at += 1
+                elif len(headers) > HEADERS_MAX:
+                    break
+                elif 0x40 < first < 0x7F and 0x80 < block[at + 1] < 0x90:  # a short new value, such as a timeout
+                    start = at + 2
+                    at = start + block[at + 1] - 0x80
+                    self._insert((table[first - 0x40][0], _plain(block[start:at])), headers)
                 else:
                     self._at = at
                     self._instruction(block, first, headers)
                     at = self._at
-                if len(headers) > HEADERS_MAX:
-                    raise Violation(f"more than {HEADERS_MAX} headers", Reason.ENHANCE_YOUR_CALM)
         except IndexError:
             raise _invalid("no end, or an index beyond the table") from None
-        except HPACKError:
-            raise _invalid("an invalid Huffman code") from None
+        if at > end:
+            raise _invalid("no end")
+        if len(headers) > HEADERS_MAX:
+            raise Violation(f"more than {HEADERS_MAX} headers", Reason.ENHANCE_YOUR_CALM)
         return headers
 
     def _instruction(self, block: bytes, first: int, headers: list[Header]) -> None:
@@ -88,11 +119,7 @@ class Decoder:
         if first & 0x80:
             headers.append(self._table[self._integer(block, 0x7F)])
         elif first & 0x40:
-            header = self._literal(block, 0x3F)
-            headers.append(header)
-            self._table.insert(_NEWEST, header)
-            self._bytes += len(header[0]) + len(header[1]) + ENTRY_BYTES
-            self._evict()
+            self._insert(self._literal(block, 0x3F), headers)
         elif first & 0x20:
             self._bytes_max = self._integer(block, 0x1F)
             if headers or self._bytes_max > TABLE_BYTES_MAX or self._at > _LONG_BYTES:
@@ -100,6 +127,12 @@ class Decoder:
             self._evict()
         else:
             headers.append(self._literal(block, 0x0F))
+
+    def _insert(self, header: Header, headers: list[Header]) -> None:
+        headers.append(header)
+        self._table.insert(_NEWEST, header)
+        self._bytes += len(header[0]) + len(header[1]) + ENTRY_BYTES
+        self._evict()
 
     def _evict(self) -> None:
         self.changes += 1
@@ -116,15 +149,13 @@ class Decoder:
         is_coded = block[self._at] & 0x80
         size = self._integer(block, 0x7F)
         raw = block[self._at : self._at + size]
-        if len(raw) < size:
-            raise _invalid("no end")
         self._at += size
         if not is_coded:
             return raw
         if not _LONG_BYTES <= size <= TABLE_BYTES_MAX:
-            return decode_huffman(raw)
+            return _plain(raw)
         if raw != self._long[0]:
-            self._long = (raw, decode_huffman(raw))
+            self._long = (raw, _plain(raw))
         return self._long[1]
 
     def _integer(self, block: bytes, mask: int) -> int:

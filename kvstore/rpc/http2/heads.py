@@ -79,6 +79,8 @@ class Heads:
         self._by_block: dict[bytes, Head] = {}
         self._fields: dict[tuple[Header, ...], Fields] = {}
         self._bytes = 0
+        self._last = Fields([])
+        self._timeout_at = 0  # where it was among the last headers
 
     def read(self, block: bytes) -> Head:
         """Raises Violation."""
@@ -97,16 +99,17 @@ class Heads:
         return head
 
     def _head_of(self, headers: list[Header]) -> Head:
-        timeout = None
-        for at in range(len(headers) - 1, -1, -1):
-            if headers[at][0] == _TIMEOUT:
-                timeout = headers[at][1]
-                if len(timeout) < ENTRY_BYTES:  # a longer one is invalid, and must count in the size
-                    del headers[at]
-                break
-        rest = tuple(headers)
-        fields = self._fields.get(rest)
-        if fields is None:
-            fields = self._fields[rest] = Fields(rest)
-            self._bytes += fields.size
-        return Head(fields, timeout)
+        timeout, at = None, self._timeout_at
+        if at >= len(headers) or headers[at][0] != _TIMEOUT:
+            at = self._timeout_at = [*[name for name, _ in headers], _TIMEOUT].index(_TIMEOUT)
+        if at < len(headers):
+            timeout = headers[at][1]
+            if len(timeout) < ENTRY_BYTES:  # a longer one is invalid, and must count in the size
+                del headers[at]
+        if headers != self._last.headers:
+            rest = tuple(headers)
+            if rest not in self._fields:
+                self._fields[rest] = Fields(headers)
+                self._bytes += self._fields[rest].size
+            self._last = self._fields[rest]
+        return Head(self._last, timeout)

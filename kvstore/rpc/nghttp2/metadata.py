@@ -32,6 +32,7 @@ _RESERVED: Final = frozenset(
 _NAME: Final = re.compile(r"[0-9a-z_.\-]+")
 _TEXT: Final = re.compile(r"[\x20-\x7e]*")
 _UNITS: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
+_UNIT_BYTES: Final = {ord(unit): seconds for unit, seconds in _UNITS.items()}
 _PLAIN: Final = frozenset(range(0x20, 0x7F)) - {0x25}
 _TIMEOUT_DIGITS: Final = 8
 
@@ -104,12 +105,10 @@ def encode_timeout(seconds: float) -> bytes:
 
 def decode_timeout(raw: bytes) -> float:
     """Seconds. Raises KvError."""
-    text = raw.decode("latin-1")
-    if not (
-        1 < len(text) <= _TIMEOUT_DIGITS + 1 and text[:-1].isascii() and text[:-1].isdigit() and text[-1] in _UNITS
-    ):
-        raise KvError(Code.INTERNAL, f"malformed grpc-timeout: {text[:40]!r}")
-    return int(text[:-1]) * _UNITS[text[-1]]
+    digits = raw[:-1]
+    if not (digits.isdigit() and len(digits) <= _TIMEOUT_DIGITS and raw[-1] in _UNIT_BYTES):
+        raise KvError(Code.INTERNAL, f"malformed grpc-timeout: {raw[:40].decode('latin-1')!r}")
+    return int(digits) * _UNIT_BYTES[raw[-1]]
 
 
 def status_headers(error: KvError) -> list[tuple[bytes, bytes]]:

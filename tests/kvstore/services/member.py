@@ -72,6 +72,7 @@ class FakeServer:
             max_request_bytes=1536 * 1024,
         )
         self.store = MvccStore.open(path)
+        self.headers = SimpleNamespace(encode=self.header)
         self.hub = WatchHub(self.store, WatchLimits(progress_seconds=progress_seconds), self.header)
         self.compactor = Compactor(self.store)
         self.leader_id = self.member_id
