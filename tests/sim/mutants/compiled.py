@@ -16,6 +16,13 @@ SWITCH = 'import os as _os\n_MUTANT = _os.environ.get("MUTANT", "")'
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
+class _Undeclared(ast.NodeTransformer):
+    """Only the first body may declare a variable's type."""
+
+    def visit_AnnAssign(self, node: ast.AnnAssign) -> ast.stmt:
+        return ast.Pass() if node.value is None else ast.Assign([node.target], node.value, lineno=0)
+
+
 def _functions(scope: ast.Module | ast.ClassDef, within: str = "") -> dict[str, Function]:
     found = {within + one.name: one for one in scope.body if isinstance(one, Function)}
     for one in scope.body:
@@ -34,7 +41,7 @@ def with_all(file: str, mutants: list[Mutant]) -> str:
         for name, one in _functions(changed).items():
             if ast.dump(one) != right[name]:
                 is_chosen = ast.parse(f"_MUTANT == {mutant.name!r}", mode="eval").body
-                functions[name].body = [ast.If(is_chosen, one.body, functions[name].body)]
+                functions[name].body = [ast.If(is_chosen, one.body, _Undeclared().visit(functions[name]).body)]
         known = {ast.dump(one) for one in module.body}
         module.body += [
             one for one in changed.body if not isinstance(one, Function | ast.ClassDef) and ast.dump(one) not in known
