@@ -4,12 +4,13 @@ Each function that a mutant changes gets its body beside the right one, and the 
 """
 
 import ast
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 from deploy.compiled import FILES, copy_checkout
-from tests.sim.mutants.mutant import ROOT, Mutant
+from tests.sim.mutants.mutant import ROOT, Mutant, simulate
 
 FOLDER = ROOT / "build" / "mutants"
 SWITCH = 'import os as _os\n_MUTANT = _os.environ.get("MUTANT", "")'
@@ -21,6 +22,15 @@ class _Undeclared(ast.NodeTransformer):
 
     def visit_AnnAssign(self, node: ast.AnnAssign) -> ast.stmt:
         return ast.Pass() if node.value is None else ast.Assign([node.target], node.value, lineno=0)
+
+
+class _Opaque(ast.NodeTransformer):
+    """mypyc cannot compile what follows `if False`."""
+
+    def visit_If(self, node: ast.If) -> ast.AST:
+        test = re.sub(r"(^|and |or )(True|False)\b", r"\1bool(\2)", ast.unparse(node.test))
+        node.test = ast.parse(test, mode="eval").body
+        return self.generic_visit(node)
 
 
 def _functions(scope: ast.Module | ast.ClassDef, within: str = "") -> dict[str, Function]:
@@ -41,14 +51,17 @@ def with_all(file: str, mutants: list[Mutant]) -> str:
         for name, one in _functions(changed).items():
             if ast.dump(one) != right[name]:
                 is_chosen = ast.parse(f"_MUTANT == {mutant.name!r}", mode="eval").body
-                functions[name].body = [ast.If(is_chosen, one.body, _Undeclared().visit(functions[name]).body)]
+                functions[name].body = [
+                    ast.If(is_chosen, _Opaque().visit(one).body, _Undeclared().visit(functions[name]).body)
+                ]
         known = {ast.dump(one) for one in module.body}
         module.body += [
             one for one in changed.body if not isinstance(one, Function | ast.ClassDef) and ast.dump(one) not in known
         ]
     # The build writes into empty lines. A mutant need not be well typed.
-    head = f'"""Mutants."""\n\n# mypy: ignore-errors\n{SWITCH}'
-    return "\n\n\n".join([head, *map(ast.unparse, module.body[1:])])
+    head = f'"""Mutants."""\n\n{SWITCH}'
+    parts = [re.sub(r"(?m)^ .*$", r"\g<0>  # type: ignore", ast.unparse(one)) for one in module.body[1:]]
+    return "\n\n\n".join([head, *parts])
 
 
 def build(mutants: list[Mutant]) -> Path:
@@ -57,6 +70,12 @@ def build(mutants: list[Mutant]) -> Path:
     for file in FILES:
         if here := [one for one in mutants if file in one.files]:
             (FOLDER / file).write_text(with_all(file, here))
+    project = FOLDER / "pyproject.toml"
+    project.write_text(project.read_text().replace("strict = true", "strict = true\nwarn_unused_ignores = false"))
     subprocess.run(["git", "init", "--quiet"], cwd=FOLDER, check=True)
     subprocess.run([sys.executable, "-m", "deploy.compiled"], cwd=FOLDER, check=True, stdout=subprocess.DEVNULL)
-    return FOLDER / "build" / "compiled"
+    built = FOLDER / "build" / "compiled"
+    for level, seeds in (("raft", "1..20"), ("member", "1..3")):
+        control = simulate(built, seeds, level=level)
+        assert control.returncode == 0, f"it fails without a mutant: {control.stdout}{control.stderr}"
+    return built
