@@ -219,7 +219,8 @@ class Connection:
             payload = unpadded(payload)
         if stream_id not in self._receiving:
             self._check_begun(stream_id)
-            self.reset(stream_id, Reason.STREAM_CLOSED)
+            if stream_id in self.outbox.windows:
+                self._refuse(stream_id, Reason.STREAM_CLOSED)
         elif self._missing and not self._keeps_length(stream_id, len(payload), is_last):
             self._refuse(stream_id, Reason.PROTOCOL_ERROR)
         elif is_last:

@@ -348,7 +348,10 @@ class ServerSession(Session):
         Unlike a flush this calls nobody back, so the session must be touched as well.
         """
         if not self.is_paused and self.outbox.framed_bytes:
-            self.write(self.connection.take())
+            try:
+                self.write(self.connection.take())
+            except (OSError, RuntimeError) as error:  # our caller may be applying an entry, which must not fail
+                self._loop.call_soon(self.abort, str(error))
 
     def watch_queue(self, stream_id: int, stream: ServerStream) -> None:
         """Call `stream.drained` once nothing is queued on it."""

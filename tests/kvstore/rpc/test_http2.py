@@ -168,6 +168,7 @@ def inflated(times):
 
 FLOODS = {
     "resets": lambda: headers(1) + frame(RST, 0, 1, bytes(4)) * 20_001,
+    "resets that we are made to send": lambda: b"".join(raw.call(n) + raw.data(n, b"") for n in range(1, 40_004, 2)),
     "settings": lambda: frame(SETTINGS) * 20_001,
     "unknown frames": lambda: frame(0x16) * 20_001,
     "continuations": lambda: frame(HEADERS, 0, 1) + frame(raw.CONTINUATION, 0, 1) * 65,
