@@ -51,6 +51,8 @@ from raft.types import Configuration, Index, SnapshotMeta, Term
 
 log = structlog.get_logger(__name__)
 
+FLUSHES_MAX: Final = 4
+UNFLUSHED_BYTES_MAX: Final = 512 * 1024
 ROOM_BYTES: Final = 64 << 20  # must stay free besides the snapshot, since the log grows meanwhile
 NO_CONFIGURATION: Final = (Configuration(()), b"")
 _HASH_BYTES: Final = 1 << 20
@@ -300,7 +302,11 @@ class Snapshots:
     async def take(self) -> FolderReader:
         """Take a snapshot of the present state. Raises StoreError, OSError."""
         await fail_async("snapshotBeforeCheckpoint")
-        await self._store.flush()
+        for _ in range(FLUSHES_MAX):  # the checkpoint stops the loop while it writes what has come during the last one
+            before = self._store.totals.rows_bytes
+            await self._store.flush()
+            if self._store.totals.rows_bytes - before <= UNFLUSHED_BYTES_MAX:
+                break
         self._taken += 1
         folder = self._folders.checkpoint(self._taken)
         # There is no `await` between the next two lines, so the checkpoint is exactly this state.

@@ -391,3 +391,15 @@ async def test_names_of_files_are_plain(leader: Side) -> None:
     reader = await leader.snapshots.take()
     assert all(isinstance(file, SnapshotFile) and "/" not in file.name for file in reader.files)
     reader.close()
+
+
+async def test_much_that_comes_during_the_flush_is_not_left_to_the_checkpoint(leader: Side, monkeypatch) -> None:
+    flush, sizes = leader.store.flush, [1_000_000, 10, 10]
+
+    async def beside_a_writer() -> None:
+        await flush()
+        await leader.fill([1], sizes.pop(0))
+
+    monkeypatch.setattr(leader.store, "flush", beside_a_writer)
+    (await leader.snapshots.take()).close()
+    assert sizes == [10]
