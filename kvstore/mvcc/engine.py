@@ -23,6 +23,7 @@ import asyncio
 import weakref
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from struct import error as StructError
 from typing import Final, cast, final
@@ -57,6 +58,7 @@ _FILES_MERGED: Final = 8  # files of level 0 that start a compaction
 _HOLD_SECONDS: Final = 5.0
 _LEVEL0_HELD_MAX: Final = 20  # with more files, compactions are not held; half of what slows writes down
 _CHUNK_BYTES: Final = 256 << 10  # at most so many bytes are read at once, since values may be large
+_CACHED_READS: Final = 8  # one in so many adds its blocks to the cache, which only pays for those that are read often
 _PUSH_SECONDS: Final = 0.01  # so often growing files are sent to the disk
 _WRITE_RATE_MAX: Final = 2400 << 20  # bytes a second. RocksDB begins at a twentieth, and doubles it in 7 s if it must
 _BLOBS_CHECKED: Final = 0.25  # of the blob files, the oldest: what is alive in them moves when a compaction meets it
@@ -162,6 +164,22 @@ def _options() -> Options:
     options.set_max_open_files(512)
     options.set_max_file_opening_threads(1)  # opening reads 16 files at most; 16 threads for that take longer to start
     return options
+
+
+def _past_cache(db: Rdict) -> Rdict:
+    """Another handle, whose reads add nothing to the cache. A `get` of a list ignores options of its own."""
+    options = ReadOptions()
+    options.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks it
+    handle = db.get_column_family("default")
+    handle.set_read_options(options)
+    return handle
+
+
+def _close(handle: Rdict, db: Rdict) -> None:
+    try:
+        handle.close()
+    finally:
+        db.close()
 
 
 @final
@@ -300,6 +318,9 @@ class Engine:
         self._db_get = self._db.get
         self._threads = DiskThreads(path)
         self._push_at = 0.0
+        self._reads = 0
+        self._past_cache = _past_cache(self._db)
+        self._close = partial(_close, self._past_cache, self._db)
         self._property = self._db.property_int_value
         self._holds = False  # whether new compactions are held
         self._hold_until = 0.0  # until this time of the loop
@@ -321,7 +342,8 @@ class Engine:
 
     def latest_rows(self, keys: list[bytes]) -> list[bytes | None]:
         """The rows of `latest` as they are stored. Together they take a third to two thirds of the time."""
-        get = cast("Callable[[list[bytes]], Rows]", self._db_get)
+        self._reads += 1
+        get = cast("Callable[[list[bytes]], Rows]", (self._past_cache if self._reads % _CACHED_READS else self._db).get)
         try:
             return self._threads.read(get, [b"l" + key for key in keys])
         except Exception as error:
@@ -484,7 +506,7 @@ class Engine:
 
     def close(self) -> None:
         self._threads.close()
-        self._db.close()
+        self._close()
 
     def on_unused(self, call: Callable[[Callable[[], None]], None]) -> None:
         """Run `call(close)` when nothing uses this object any more, neither a view nor a scan. It may be in any thread.
@@ -492,7 +514,7 @@ class Engine:
         `close` blocks, so `call` decides where to run it. Without this, Python would close the database at once, with
         the GIL held.
         """
-        weakref.finalize(self, call, self._db.close).atexit = False
+        weakref.finalize(self, call, self._close).atexit = False
 
 
 def open_read_only(path: Path) -> Engine:

@@ -45,7 +45,7 @@ from kvstore.state.txn import is_read_only, read_txn
 log = structlog.get_logger(__name__)
 
 LONG_READS_MAX: Final = 64  # at the same time: each holds a view, and its answer in memory
-FIRST_READS: Final = 3  # are answered one by one; then more and more keys are read together, while clients are busy
+FIRST_READS: Final = 10  # are read before the others, so that their clients are busy meanwhile
 COMPACTION_POLL_SECONDS: Final = 0.02
 REQUEST_ID: Final = "request-id"  # metadata with which a client can name a change; the history keeps it
 REQUEST_ID_LENGTH_MAX: Final = 128
@@ -250,10 +250,10 @@ class KvService:
         since = Histogram.now()
         together = len(reads)  # those measured together; the others are measured one by one
         ahead: dict[bytes, bytes | None] = {}
-        upto = FIRST_READS
+        upto = 0
         for at, (call, request) in enumerate(reads):
             if at == upto:
-                upto += min(2 * at, READ_AHEAD)
+                upto += READ_AHEAD if at else FIRST_READS
                 ahead = store.read_ahead([key for _, key in reads[at:upto] if isinstance(key, bytes)])
             if call.cancelled:
                 together -= 1

@@ -170,9 +170,7 @@ class UnaryCall(ServerStream):
         if session is not None:
             self._leave()
             session.outbox.answer(self._stream_id, response)
-            if not session.unanswered:
-                session.hurry()
-            session.touch()
+            session.answered(self._stream_id)
 
     def fail(self, error: KvError) -> None:
         session = self._session

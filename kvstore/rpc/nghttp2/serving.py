@@ -342,6 +342,17 @@ class ServerSession(Session):
             self._common_name = common_name(auth_context(self._transport))
         return self._common_name
 
+    def answered(self, stream_id: int) -> None:
+        """A hot unary call has its answer in the outbox."""
+        if not self.unanswered:
+            self.hurry()
+            closed = self.connection.closed
+            is_all = len(closed) == 1 and closed[0] == stream_id and not self.outbox.has_more
+            if is_all and not (self._waiting or self.connection.is_over):
+                self._close_streams()  # which is all that a flush would do
+                return
+        self.touch()
+
     def hurry(self) -> None:
         """The client has all that it waits for: it can read that while we answer the others.
 

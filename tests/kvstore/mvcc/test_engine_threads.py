@@ -41,3 +41,18 @@ def test_only_new_files_that_have_grown_are_written_back(tmp_path, monkeypatch):
     threads.write_back()
     threads.close()
     assert sizes == [2, 3, 4, 5, 9]
+
+
+async def test_only_rows_that_are_read_again_and_again_get_into_the_cache(tmp_path):
+    engine = Engine(tmp_path)
+    batch = engine.batch()
+    for key in KEYS:
+        batch.put(b"l" + key, bytes(1000))
+    engine.write(batch)
+    await engine.flush()
+    cached = []
+    for _ in range(8):
+        engine.latest_rows(KEYS)
+        cached.append(engine._property("rocksdb.block-cache-usage"))
+    engine.close()
+    assert cached[0] < 100_000 < cached[-1]
