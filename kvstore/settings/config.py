@@ -103,7 +103,7 @@ class ServerConfig:
     snapshot_catchup_entries: int = 5000  # the kept part of the log is within both limits
     snapshot_catchup_bytes: int = 64 << 20
     snapshot_bytes_per_second: int = 0  # 0: no limit
-    log_segment_bytes: int = 64 << 20  # the size of one file
+    log_segment_bytes: int = 8 << 20  # the size of one file
     sync: str = "inline"
     max_txn_ops: int = 128
     max_delete_keys: int = 0  # 0: no limit

@@ -86,7 +86,7 @@ _SERVED: Final = [
     Setting(
         "log-segment-bytes",
         "int",
-        str(64 << 20),
+        str(8 << 20),
         "Size of one file of the Raft log. Old entries are removed a file at a time.",
         MEMBER,
     ),

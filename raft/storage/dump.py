@@ -174,8 +174,11 @@ def _records(path: Path, data: bytes, read: OriginRead) -> Iterator[Record]:
 
 
 def _look_behind(image: LogImage, file: Path, data: bytes, end: int, read: OriginRead, *, is_last: bool) -> None:
-    """Look at what follows the last good record: zeros, the rest of a torn write, or damage."""
-    if not data[end:].strip(b"\0"):
+    """Look at what follows the last good record: zeros, the rest of a torn write, or damage.
+
+    Behind its zeros a reused file has the records of an earlier segment, with another tag.
+    """
+    if not any(data[end : end + HEAD_SIZE]) and data.find(read.origin.tag.to_bytes(8, "little"), end) < 0:
         return
     later = find_later_batch(data, end, read.origin.tag)
     if later is not None or not is_last:

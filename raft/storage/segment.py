@@ -37,7 +37,7 @@ class Segment:
         self.start = start  # the index of its first entry, or of the next one to come when it has none
         self.begin = end  # where its first record goes
         self.end = end  # where the next record goes
-        self.filled = filled  # the size of the file, which has zeros from `end` on
+        self.filled = filled  # there are zeros from `end` to here; a reused file has its old content behind them
         self.terms = array("Q")  # of entry start + i
         self.offsets = array("I")
         self.lengths = array("I")

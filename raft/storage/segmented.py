@@ -17,7 +17,7 @@ log could be newer than its node's term.
 import threading
 from itertools import pairwise
 from pathlib import Path
-from typing import Final, final
+from typing import Final
 from zlib import crc32
 
 from raft.errors import Compacted, Corrupt, StorageError, UnknownFormat
@@ -48,19 +48,24 @@ from raft.storage.record import (
 from raft.storage.segment import Segment, damaged
 from raft.types import NO_NODE, Configuration, Entry, EntryKind, HardState, Index, Term
 
-SEGMENT_BYTES: Final = 64 * 1024 * 1024
-CACHE_BYTES: Final = 64 * 1024 * 1024
+SEGMENT_BYTES: Final = 8 * 1024 * 1024
+CACHE_BYTES: Final = 16 * 1024 * 1024
 
 # The file grows in steps of this many zeros, written together with the batch that needs the room. So only about one in
-# a thousand small fsyncs also has to store a new file size. That costs less than a thread that fills the next 64 MiB
+# a thousand small fsyncs also has to store a new file size. That costs less than a thread that fills the next segment
 # and competes for the disk (bench/wal_sync.py measures both).
 _FILL: Final = memoryview(bytes(256 * 1024))
+_LARGE_BYTES: Final = 64 * 1024  # for such a batch, writing it twice costs more than a new file size
+_PAGE: Final = 4096  # zeros end with a page, so the kernel need not read the rest of it from a file that is reused
+
+# So many compacted segments are kept to be overwritten. That is up to three times as fast as a new file, and while a
+# disk frees a file, it may hold up every fsync.
+SPARES_MAX: Final = 8  # fewer of larger ones, so that they take no more space
 
 _LOG = ".log"
 _TEMPORARY = ".tmp"
 
 
-@final
 class SegmentedStorage(LogStorage):
     """After the first error of the disk every call raises StorageError: an fsync is never repeated.
 
@@ -83,6 +88,7 @@ class SegmentedStorage(LogStorage):
         self._writing = threading.Lock()
         self._broken: StorageError | None = None
         self._segments: list[Segment] = []  # oldest first; empty until the first reset
+        self._spares: list[Path] = []
         self._hard_state = HardState(0, NO_NODE, 0)
         self._compacted: tuple[Index, Term] = (0, 0)  # the log starts after it
         self._configuration = Configuration(())  # in force at _compacted
@@ -139,6 +145,8 @@ class SegmentedStorage(LogStorage):
         except OSError as error:
             raise self._fail(f"read of {segment.path}", error) from error
         except Corrupt as error:
+            if low < self.first_index:  # its file has been reused during the read
+                raise Compacted(f"entry {low} has just been compacted") from None
             self._broken = error
             raise
 
@@ -209,8 +217,8 @@ class SegmentedStorage(LogStorage):
     def _write(self, buffers: list[Buffer], must_sync: bool) -> None:
         segment = self._segments[-1]
         end = segment.end + sum([len(buffer) for buffer in buffers])
-        if end > segment.filled:
-            zeros = _FILL[: max(self._segment_bytes - end, 0)]
+        if buffers and end + HEAD_SIZE > segment.filled:
+            zeros = self._zeros(segment.end, end)
             buffers.append(zeros)
             segment.filled = end + len(zeros)
         fail("walBeforeWrite")
@@ -223,6 +231,11 @@ class SegmentedStorage(LogStorage):
             segment.file.fdatasync()
             self._batch = end
             fail("walAfterSync")
+
+    def _zeros(self, begin: int, end: int) -> memoryview:
+        """To follow what is written from `begin` to `end`."""
+        size = (2 * _PAGE if end - begin >= _LARGE_BYTES else len(_FILL)) - end % _PAGE
+        return _FILL[: min(size, max(self._segment_bytes - end, HEAD_SIZE))]
 
     def _publish(self, segment: Segment, entries: list[Entry], offsets: list[int]) -> None:
         first = entries[0].index
@@ -270,9 +283,13 @@ class SegmentedStorage(LogStorage):
         )
         chain, data = encode_origin(origin, self._chain)
         path = self._path / _file_name(segment_id)
-        temporary = path.with_suffix(_TEMPORARY)
-        file = self._file_system.create(temporary)
-        zeros = _FILL[: max(self._segment_bytes - len(data), 0)]
+        if self._spares:
+            temporary = self._spares.pop(0)
+            file = self._file_system.open(temporary)
+        else:
+            temporary = path.with_suffix(_TEMPORARY)
+            file = self._file_system.create(temporary)
+        zeros = self._zeros(0, len(data))
         file.pwritev([data, zeros], 0)
         file.fdatasync()
         fail("walBeforeSegment")
@@ -301,7 +318,7 @@ class SegmentedStorage(LogStorage):
                 raise self._fail("reset", error) from error
 
     def compact(self, index: Index, configuration: Configuration, context: bytes = b"") -> None:
-        """Delete the segments that hold no entry after `index`, if there are any."""
+        """Give up the segments that hold no entry after `index`, if there are any."""
         try:
             with self._writing:
                 self._check()
@@ -321,9 +338,20 @@ class SegmentedStorage(LogStorage):
                 self._segments = self._segments[len(old) :]
                 self._cache.compact(index)
             fail("walBeforeRemove")
-            self._remove(old)  # this takes long for a large file, and a save need not wait for it
+            self._retire(old)  # this may take long, and a save need not wait for it
         except OSError as error:
             raise self._fail("compact", error) from error
+
+    def _retire(self, paths: list[Path]) -> None:
+        """A spare may be overwritten only when no crash can make it a segment again."""
+        room = SPARES_MAX * SEGMENT_BYTES // max(self._segment_bytes, SEGMENT_BYTES) - len(self._spares)
+        spares = [path.with_suffix(_TEMPORARY) for path in paths[: max(room, 0)]]
+        for spare in spares:
+            self._file_system.rename(spare.with_suffix(_LOG), spare)
+        for path in paths[len(spares) :]:
+            self._file_system.unlink(path)
+        self._file_system.sync_directory(self._path)
+        self._spares.extend(spares)
 
     def _remove(self, paths: list[Path]) -> None:
         for path in paths:

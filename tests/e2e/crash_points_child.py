@@ -208,10 +208,10 @@ class CrashFileSystem(FileSystem):
             return CrashFile(self._real.create(path), "new segment", self._steps)
 
     def open(self, path: Path) -> File:
-        return CrashFile(self._real.open(path), "segment", self._steps)
+        return CrashFile(self._real.open(path), "segment" if path.suffix == ".log" else "new segment", self._steps)
 
     def rename(self, old: Path, new: Path) -> None:
-        with self._steps.disk("rename", "new segment"):
+        with self._steps.disk("rename", "segment" if old.suffix == ".log" else "new segment"):
             self._real.rename(old, new)
 
     def unlink(self, path: Path) -> None:
@@ -230,7 +230,7 @@ class CrashFileSystem(FileSystem):
         return self._real.random_tag()
 
 
-class CrashStorage(SegmentedStorage):  # type: ignore[misc]
+class CrashStorage(SegmentedStorage):
     """The log, whose steps are named after what it is doing."""
 
     def __init__(self, path: Path, steps: Steps) -> None:

@@ -69,7 +69,7 @@ HISTORY = workload()
 FLUSH = ["store: flush"]
 LOG_COMPACTION = [
     f"compact: {call}"
-    for call in ("all of it", "pwritev segment", "fdatasync segment", "unlink segment", "sync directory")
+    for call in ("all of it", "pwritev segment", "fdatasync segment", "rename segment", "sync directory")
 ]
 SEGMENT_CHANGE = [
     f"segment change: {call}"
@@ -344,8 +344,8 @@ def test_kill_at_every_step_of_flush_log_compaction_and_segment_change(children:
 def left_behind(names: list[str]) -> list[Point]:
     """Kills after which the next start has something to do: cut off, make again, remove, apply again."""
     compacted = names.index("compact: sync directory")
-    unlinks = names[:compacted].count("compact: unlink segment")
-    assert unlinks >= 2, "a compaction of several segments is wanted"
+    spares = names[:compacted].count("compact: rename segment")
+    assert spares >= 2, "a compaction of several segments is wanted"
     changes = names[:compacted].count("segment change: rename new segment")
     flushes = names[:compacted].count("store: flush")
     return [
@@ -357,8 +357,8 @@ def left_behind(names: list[str]) -> list[Point]:
         ("store: flush", flushes, "after"),
         ("compact: pwritev segment", 1, "torn"),
         ("compact: fdatasync segment", 1, "after"),
-        ("compact: unlink segment", 1, "after"),
-        ("compact: unlink segment", unlinks, "after"),
+        ("compact: rename segment", 1, "after"),
+        ("compact: rename segment", spares, "after"),
         ("reset: pwritev new segment", 1, "torn"),
         ("reset: sync directory", 1, "after"),
         ("member.json: write", 2, "before"),

@@ -1,5 +1,6 @@
 """SegmentedStorage on a real file system and with real processes: kill -9, two at once, permissions."""
 
+import gc
 import os
 import signal
 import stat
@@ -99,6 +100,7 @@ def test_nobody_else_may_read_the_log(tmp_path: Path) -> None:
 
 
 def test_closing_gives_back_all_descriptors(tmp_path: Path) -> None:
+    gc.collect()  # files of earlier tests
     before = len(os.listdir("/proc/self/fd"))
     storage = SegmentedStorage(tmp_path / "log", segment_bytes=300)
     storage.load()

@@ -1,0 +1,84 @@
+"""Compacted segments are overwritten by later ones. test_segmented_crash.py has the crashes meanwhile."""
+
+from pathlib import Path
+
+import pytest
+
+from raft.errors import Compacted
+from raft.storage.dump import read_log
+from raft.storage.segmented import SPARES_MAX, SegmentedStorage
+from raft.testing.disk import Fate, SimFile, SimFileSystem
+from raft.types import Configuration, Entry, HardState
+from tests.raft.segmented_model import PATH, SeededRng
+
+ALONE = Configuration((1,))
+SEGMENT = 1 << 20  # more than the zeros behind a save
+LARGE = b"x" * 300_000
+
+
+def opened(path: Path, disk: SimFileSystem | None = None) -> SegmentedStorage:
+    storage = SegmentedStorage(path, segment_bytes=SEGMENT, cache_bytes=0, file_system=disk)
+    storage.load()
+    if not storage.last_index:
+        storage.reset(0, 0, ALONE)
+    return storage
+
+
+def save(storage: SegmentedStorage, count: int, data: bytes = LARGE) -> None:
+    for _ in range(count):
+        storage.save(HardState(1, 1, 0), [Entry(storage.last_index + 1, 1, data)], True)
+
+
+def test_a_few_files_are_kept_and_reused(tmp_path: Path) -> None:
+    storage = opened(tmp_path)
+    save(storage, 45)
+    storage.compact(45, ALONE)
+    spares = {file.stat().st_ino for file in tmp_path.glob("*.tmp")}
+    assert len(spares) == SPARES_MAX
+    save(storage, 3 * SPARES_MAX)
+    assert spares < {file.stat().st_ino for file in tmp_path.glob("*.log")}
+    storage.close()
+
+
+def test_old_records_are_no_damage_but_a_torn_write_is_told(tmp_path: Path) -> None:
+    storage = opened(tmp_path)
+    save(storage, 6)
+    storage.compact(6, ALONE)
+    save(storage, 1, b"y" * len(LARGE))
+    storage.close()
+    last = max(tmp_path.glob("*.log"))
+    assert LARGE in last.read_bytes()
+    assert read_log(tmp_path).problems == []
+    last.write_bytes(last.read_bytes().replace(b"y" * 512, b"x" * 512, 1))
+    assert "torn" in read_log(tmp_path).problems[0]
+
+
+@pytest.mark.parametrize("fate", list(Fate))
+def test_old_records_do_not_come_back(fate: Fate) -> None:
+    disk = SimFileSystem(SeededRng(1))
+    storage = opened(PATH, disk)
+    save(storage, 9)
+    storage.compact(9, ALONE)
+    new = b"y" * 600_000
+    save(storage, 2, new)
+    storage.save(None, [Entry(12, 1, b"not synced")], False)
+    disk.power_cut(fate)
+    storage = opened(PATH, disk)
+    found = [entry.data for entry in storage.entries(storage.first_index, storage.last_index, 1 << 30)]
+    assert found in ([new, new], [new, new, b"not synced"])
+
+
+def test_a_read_whose_file_is_reused_meanwhile_is_no_damage(monkeypatch: pytest.MonkeyPatch) -> None:
+    storage = opened(PATH, SimFileSystem(SeededRng(1)))
+    save(storage, 6)
+
+    def overtaken(file: SimFile, length: int, offset: int) -> bytes:
+        monkeypatch.undo()
+        storage.compact(6, ALONE)
+        save(storage, 1)
+        return file.pread(length, offset)
+
+    monkeypatch.setattr(SimFile, "pread", overtaken)
+    with pytest.raises(Compacted):
+        storage.entries(1, 1, SEGMENT)
+    assert storage.entries(7, 7, SEGMENT) == [Entry(7, 1, LARGE)]
