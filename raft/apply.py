@@ -3,28 +3,45 @@
 A long apply must not hold back heartbeats and acknowledgements, so it runs in a task of its own behind
 this queue. The queue is bounded by the core: it hands out no more than Config.apply_bytes_max ahead of
 what `RawNode.applied` has reported, and reads the rest from the log once the state machine has caught up.
+
+Applying one small entry costs nearly as much as applying ten. So where no client waits for them, entries that follow
+each other closely are gathered for a moment. The first one after a quiet time never waits.
 """
 
 import asyncio
+from typing import Final
 
 from raft.types import Entry
+
+GATHERED_BYTES_MAX: Final = 8 * 1024
 
 
 class CommittedQueue:
     """The driver puts entries in, the apply task takes all of them out."""
 
-    def __init__(self) -> None:
+    def __init__(self, gather_seconds: float) -> None:
+        self._gather_seconds = gather_seconds
+        self._is_gathering = False
         self.bytes_ahead = 0  # of entries that are not applied yet
         self._entries_ahead = 0
         self._entries: list[Entry] = []
         self._waiter: asyncio.Future[None] | None = None
         self._closed = False
 
-    def put(self, entries: list[Entry]) -> None:
+    def put(self, entries: list[Entry], is_awaited: bool) -> None:
         self._entries += entries
         self.bytes_ahead += _size(entries)
         self._entries_ahead += len(entries)
-        self._wake()
+        if is_awaited or not self._gather_seconds or self.bytes_ahead > GATHERED_BYTES_MAX:
+            self.hurry()
+        elif not self._is_gathering:
+            self._hand_over()
+
+    def _hand_over(self) -> None:
+        self._is_gathering = bool(self._entries) and not self._closed
+        if self._is_gathering:
+            self.hurry()
+            asyncio.get_running_loop().call_later(self._gather_seconds, self._hand_over)
 
     async def take(self) -> list[Entry]:
         """Wait for entries and return all there are; [] once the queue is closed."""
@@ -49,9 +66,10 @@ class CommittedQueue:
     def close(self) -> None:
         """Let take() return []."""
         self._closed = True
-        self._wake()
+        self.hurry()
 
-    def _wake(self) -> None:
+    def hurry(self) -> None:
+        """Let take() return what there is."""
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 

@@ -62,6 +62,7 @@ class NodeConfig:
     # loop free.
     sync: Literal["inline", "thread"] = "inline"
     # Members that no majority needs get their entries together, so much later at most (raft/thrift.py); 0: at once.
+    # For as long, followers may gather entries before they apply them (raft/apply.py).
     thrift_seconds: float = 0.0
     proposal_bytes_max: int = 512 * 1024  # of proposals taken in one turn; a larger one is taken alone
     inbox_bytes_max: int = 64 * MIB  # of messages that wait to be handled; more are dropped, and Raft sends them again

@@ -97,7 +97,8 @@ class Node:
         self._loaded = loaded
 
         self._raw: RawNode | None = None
-        self._committed = CommittedQueue()
+        self._committed = CommittedQueue(config.thrift_seconds)
+        self._awaited_until = -1  # the last tick in which clients of this node are taken to wait for entries
         self._applied: Index = 0
         self._unsaved: HardState | None = None  # a new commit index, to be saved with the next fsync
         self._inbox: list[Message] = []
@@ -246,6 +247,8 @@ class Node:
         """Return once the state machine has applied `index`. Raises Stopped."""
         self._running()
         if index > self._applied:
+            self._awaited_until = self._ticks + 1
+            self._committed.hurry()
             await self._applied_waiters.wait(index)
 
     async def transfer_leadership(self, to: NodeId = NO_NODE) -> bool:
@@ -428,6 +431,7 @@ class Node:
                 return
         else:
             self._forwards.append(Forward(leader_id, self._config.core.node_id, raw.term, data))
+            self._awaited_until = self._ticks + 1
         if self._proposals.has_more:
             self.wake()  # the rest is taken in the next turn
 
@@ -458,7 +462,7 @@ class Node:
             await fail_async("raftBeforeFollowerSend")
             self._transport.send(ready.messages_after_save)
         if ready.committed:
-            self._committed.put(ready.committed)
+            self._committed.put(ready.committed, raw.role is Role.LEADER or self._ticks <= self._awaited_until)
 
     async def _save(self, ready: Ready, has_sent: bool) -> None:
         hard_state = ready.hard_state or self._unsaved
