@@ -45,6 +45,7 @@ LEASES_MAX: Final = 1_000_000  # they take about 190 MB of memory; more are refu
 QUEUED_BYTES_MAX: Final = 4 << 20  # of answers that a stream's client has not read
 CHECKING_MAX: Final = 1000  # lists of one stream that wait while permissions for keys are checked
 LISTED_MAX: Final = 4000  # leases encoded in one step
+_ID_BYTES: Final = 11  # of a request that has nothing else
 UNSIGNED: Final = 1 << 64  # added to a negative id, which is how protobuf encodes it
 
 
@@ -190,10 +191,13 @@ class KeepAliveHandler:
         self._background = background
         self._waiting = 0  # lists of keep-alives without an answer
         self._half_closed = False
+        # Most streams ask the same each time and get the same answers, so the last ones are kept.
+        self._request = (b"", 0)  # and its id
+        self._answer = (0, 0, b"")  # id, TTL, and both encoded
 
     def received(self, messages: list[bytes]) -> None:
         try:
-            ids = [LeaseKeepAliveRequest.FromString(message).ID for message in messages]
+            ids = [self._id_in(message) for message in messages]
         except DecodeError:
             self._stream.close(MALFORMED_MESSAGE)
             return
@@ -205,6 +209,19 @@ class KeepAliveHandler:
             self._check_first(ids)
         else:
             self._keep_alive(ids)
+
+    def _id_in(self, message: bytes) -> int:
+        if message == self._request[0]:
+            return self._request[1]
+        id_ = LeaseKeepAliveRequest.FromString(message).ID
+        if len(message) <= _ID_BYTES:
+            self._request = (message, id_)
+        return id_
+
+    def _encoded(self, id_: int, ttl: int) -> bytes:
+        if id_ != self._answer[0] or ttl != self._answer[1]:
+            self._answer = (id_, ttl, LeaseKeepAliveResponse(ID=id_, TTL=ttl).SerializeToString())
+        return self._answer[2]
 
     def _keep_alive(self, ids: list[int]) -> None:
         head = self._headers.encode(self._store.current_revision)
@@ -240,9 +257,7 @@ class KeepAliveHandler:
         if isinstance(ttls, KvError):
             self._stream.close(ttls)
             return
-        self._stream.send(
-            [head + LeaseKeepAliveResponse(ID=id_, TTL=ttls[at]).SerializeToString() for at, id_ in enumerate(ids)]
-        )
+        self._stream.send([head + self._encoded(id_, ttls[at]) for at, id_ in enumerate(ids)])
         if self._waiting:
             return
         self._stream.hurry()
