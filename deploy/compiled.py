@@ -19,9 +19,9 @@ MODULES: Final = {
     "raft": "apply changes codec commit_news compaction failpoints messages node proposals ready thrift types waiters",
     "raft/core": "election following log membership progress quorum raw_node reads replication roles snapshots state "
     "step transfer ports",
-    "raft/storage": "base cache file_system record segment",
+    "raft/storage": "base cache file_system record segment segmented",
     "kvstore": "measure",
-    "kvstore/mvcc": "encoding events history_records live range schema store transaction",
+    "kvstore/mvcc": "encoding events history_records live range scans schema store transaction",
     "kvstore/state": "applier checks command ledger plain_puts subscriptions task_rows tasks txn",
     "kvstore/server": "leases lessor members/traffic",
     "kvstore/server/requests": "batcher entry_clock headers pacing proposal reads",
@@ -55,7 +55,7 @@ def decorators(class_: ast.ClassDef) -> list[str]:
     bases = {ast.unparse(base) for base in class_.bases}
     if any(base.endswith(_ERRORS) for base in bases):
         return ["mypyc_attr(native_class=False)"]
-    if bases & {"ABC", "LogReader"}:  # others implement these, such as the simulator
+    if bases & {"ABC", "LogReader", "LogStorage"}:  # others extend these, such as the simulator
         return ["mypyc_attr(allow_interpreted_subclasses=True)"]
     return []
 

@@ -48,23 +48,21 @@ from kvstore.measure import COMMITS
 from kvstore.mvcc import schema
 from kvstore.mvcc.blob_files import damaged_blob
 from kvstore.mvcc.disk_threads import DiskThreads, Rows
-from kvstore.mvcc.encoding import event_kv
+from kvstore.mvcc.scans import LARGE, Scan, ScanBack, large_kv
 from kvstore.mvcc.slices import Budget, in_thread
 
-_BUFFER_BYTES: Final = 32 << 20
+BUFFER_BYTES: Final = 32 << 20  # of a memtable
 _BUFFERS_MAX: Final = 3  # one being written, two being flushed
 _CACHE_BYTES: Final = 32 << 20
 _FILES_MERGED: Final = 8  # files of level 0 that start a compaction
 _HOLD_SECONDS: Final = 5.0
 _LEVEL0_HELD_MAX: Final = 20  # with more files, compactions are not held; half of what slows writes down
-_CHUNK_BYTES: Final = 256 << 10  # at most so many bytes are read at once, since values may be large
 _CACHED_READS: Final = 8  # one in so many adds its blocks to the cache, which only pays for those that are read often
 _PUSH_SECONDS: Final = 0.01  # so often growing files are sent to the disk
-_WRITE_RATE_MAX: Final = 2400 << 20  # bytes a second. RocksDB begins at a twentieth, and doubles it in 7 s if it must
+_WRITE_RATE_MAX: Final = 3200 << 20  # bytes a second. RocksDB begins at a twentieth, and doubles it in 7 s if it must
 _BLOBS_CHECKED: Final = 0.25  # of the blob files, the oldest: what is alive in them moves when a compaction meets it
 _GARBAGE_MAX: Final = 0.5  # of these files; with more, a compaction begins
 _SIZES: Final = ("rocksdb.cur-size-all-mem-tables", "rocksdb.total-sst-files-size", "rocksdb.total-blob-file-size")
-LARGE: Final = schema.EVENT[0]  # the first byte of a row of `latest` that names an event instead of having the KeyValue
 
 
 class StoreError(Exception):
@@ -107,28 +105,6 @@ def _unreadable(path: Path, what: object) -> StoreError:
     )
 
 
-def large_kv(engine: "Engine", event_row: bytes, iterator: RdictIter | None = None) -> bytes:
-    """The KeyValue of a row of `latest` that only names the event that has it. Raises StoreDamaged.
-
-    iterator: where the row of `latest` comes from. It may be old, and the event forgotten since then.
-    """
-    event = engine.get(event_row)
-    if event is None and iterator is not None:
-        at = iterator.key()
-        event = value_in(iterator, event_row)
-        iterator.seek(at)
-    if event is None:
-        raise engine.unreadable(f"the event of a live key is missing: {event_row!r}")
-    return event_kv(event)
-
-
-def value_in(iterator: RdictIter, row: bytes) -> bytes | None:
-    """The row as it was when the iterator was made."""
-    iterator.seek(row)
-    value: bytes | None = iterator.value() if iterator.key() == row else None
-    return value
-
-
 def _options() -> Options:
     table = BlockBasedOptions()
     table.set_block_cache(Cache(_CACHE_BYTES))
@@ -138,10 +114,10 @@ def _options() -> Options:
     options = Options(raw_mode=True)
     options.create_if_missing(True)
     options.set_block_based_table_factory(table)
-    options.set_write_buffer_size(_BUFFER_BYTES)
+    options.set_write_buffer_size(BUFFER_BYTES)
     options.set_max_write_buffer_number(_BUFFERS_MAX)
     options.set_max_background_jobs(2)
-    options.set_memtable_prefix_bloom_ratio(0.05)
+    options.set_memtable_prefix_bloom_ratio(0.01)  # 20 bits for each row of 256 B; it should fit into a CPU's cache
     options.set_memtable_whole_key_filtering(True)  # a get of a key that does not exist does not search the memtables
     # Compactions share the cores with the event loops. With zstd and the default files they take a third of a put's CPU
     # time, with lz4 and twice as many files of twice the size a tenth. The first two levels are rewritten so soon that
@@ -149,10 +125,10 @@ def _options() -> Options:
     options.set_compression_per_level([DBCompressionType.none()] * 2 + [DBCompressionType.lz4()] * 5)
     options.set_level_zero_file_num_compaction_trigger(_FILES_MERGED)
     # Large values are in blob files, which compactions do not rewrite. They belong to events, which are forgotten in
-    # the order in which they came. So garbage is in the oldest files, and only these are cleaned.
+    # the order in which they came. So garbage is in the oldest files, and only these are cleaned
+    # (`Engine._clean_blobs`).
     options.set_enable_blob_files(True)
     options.set_min_blob_size(schema.LARGE_BYTES)
-    options.set_enable_blob_gc(True)
     options.set_blob_gc_age_cutoff(_BLOBS_CHECKED)
     options.set_blob_gc_force_threshold(_GARBAGE_MAX)
     # High, because RocksDB would hold the GIL while it slows down a write; `settle` slows writers down instead.
@@ -180,111 +156,6 @@ def _close(handle: Rdict, db: Rdict) -> None:
         handle.close()
     finally:
         db.close()
-
-
-@final
-class Scan:
-    """Rows of [low, high) in key order, some at a time, as of the moment when the iterator was made.
-
-    They must be of one kind. Rows of `latest` come with their KeyValue, even if it is large and stored with its event.
-    """
-
-    __slots__ = ("_at", "_engine", "_high", "_iterator", "_of_latest", "done")
-
-    def __init__(self, engine: "Engine", iterator: RdictIter, low: bytes, high: bytes) -> None:
-        self._engine = engine
-        self._iterator = iterator
-        self._at = low
-        self._high = high
-        self._of_latest = low[:1] == schema.LATEST
-        self.done = low >= high  # there are no more rows
-
-    def rows(self, count: int) -> list[tuple[bytes, bytes]]:
-        """The next rows, at most `count` and about 256 KiB. There are none only at the end."""
-        found: list[tuple[bytes, bytes]] = []
-        if self.done:
-            return found
-        iterator, high, of_latest = self._iterator, self._high, self._of_latest
-        key_of, value_of, move = iterator.key, iterator.value, iterator.next
-        iterator.seek(self._at)
-        size = 0
-        while len(found) < count and size < _CHUNK_BYTES:
-            key = key_of()
-            if key is None or key >= high:  # None: after the last row
-                break
-            value = value_of()
-            if of_latest and value[0] == LARGE:
-                value = large_kv(self._engine, value, iterator)
-            found.append((key, value))
-            size += len(value)
-            move()
-        self._advance(found[-1][0] if found else None, len(found) == count or size >= _CHUNK_BYTES)
-        return found
-
-    def rest(self) -> list[tuple[bytes, bytes]]:
-        """All remaining rows at once, for kinds of which there are few."""
-        found: list[tuple[bytes, bytes]] = []
-        while rows := self.rows(1024):
-            found += rows
-        return found
-
-    def keys(self, count: int) -> list[bytes]:
-        """Like `rows`, but only the keys, which is much cheaper."""
-        found: list[bytes] = []
-        if self.done:
-            return found
-        iterator, high = self._iterator, self._high
-        key_of, move = iterator.key, iterator.next
-        iterator.seek(self._at)
-        while len(found) < count:
-            key = key_of()
-            if key is None or key >= high:
-                break
-            found.append(key)
-            move()
-        self._advance(found[-1] if found else None, len(found) == count)
-        return found
-
-    def skip_to(self, row: bytes) -> None:
-        """Leave out the rows before this one, which must be after the last one that was read."""
-        self._at = row
-
-    def _advance(self, last: bytes | None, more: bool) -> None:
-        # Every call seeks to where the last one ended, because several scans of a view share its iterator.
-        if last is not None:
-            self._at = last + b"\0"
-        if not more:
-            self.done = True
-            self._engine.check(self._iterator, self._at)
-
-
-@final
-class ScanBack:
-    """Rows of [low, high) in reverse order, some at a time. Not for rows of `latest`."""
-
-    __slots__ = ("_engine", "_iterator", "_low")
-
-    def __init__(self, engine: "Engine", iterator: RdictIter, low: bytes, high: bytes) -> None:
-        self._engine = engine
-        self._iterator = iterator
-        self._low = low
-        iterator.seek_for_prev(high)
-        if iterator.key() == high:
-            iterator.prev()
-
-    def rows(self, count: int) -> list[tuple[bytes, bytes]]:
-        """The next rows, at most `count` and about 256 KiB. There are none only at the end."""
-        found: list[tuple[bytes, bytes]] = []
-        iterator, size = self._iterator, 0
-        while len(found) < count and size < _CHUNK_BYTES:
-            key = iterator.key()
-            if key is None or key < self._low:
-                self._engine.check(iterator)
-                break
-            found.append((key, iterator.value()))
-            size += len(found[-1][1])
-            iterator.prev()
-        return found
 
 
 @final
@@ -322,6 +193,7 @@ class Engine:
         self._past_cache = _past_cache(self._db)
         self._close = partial(_close, self._past_cache, self._db)
         self._property = self._db.property_int_value
+        self._cleans_blobs = False
         self._holds = False  # whether new compactions are held
         self._hold_until = 0.0  # until this time of the loop
 
@@ -447,12 +319,12 @@ class Engine:
             self._release()
 
     def _set_holding(self, hold: bool) -> None:
-        with suppress(DbClosedError):
-            self._db.set_options({"disable_auto_compactions": "true" if hold else "false"})
+        self._set({"disable_auto_compactions": "true" if hold else "false"})
 
     @asynccontextmanager
     async def merging(self) -> AsyncIterator[None]:
         """Inside, RocksDB merges files without waiting for more of them, which removes deleted rows. Writes go on."""
+        await self._clean_blobs()
         await in_thread(lambda: self._set_merging(1, 1.0))
         try:
             # RocksDB looks for something to merge only when there is a new file.
@@ -469,8 +341,7 @@ class Engine:
             "level0_file_num_compaction_trigger": str(files),
             "blob_garbage_collection_age_cutoff": str(blobs_checked),
         }
-        with suppress(DbClosedError):
-            self._db.set_options(options)
+        self._set(options)
 
     @property
     def merges_left(self) -> bool:
@@ -482,8 +353,20 @@ class Engine:
             await fail_async("flushBefore")
             await in_thread(self._db.flush)
             await fail_async("flushAfter")
+            if self._property("rocksdb.live-blob-file-garbage-size"):
+                await self._clean_blobs()
         except Exception as error:
             raise self._failed(error) from error
+
+    async def _clean_blobs(self) -> None:
+        """From now on. Before there is garbage, RocksDB would copy the oldest files again and again for nothing."""
+        if not self._cleans_blobs:
+            await in_thread(lambda: self._set({"enable_blob_garbage_collection": "true"}))
+            self._cleans_blobs = True
+
+    def _set(self, options: dict[str, str]) -> None:
+        with suppress(DbClosedError):
+            self._db.set_options(options)
 
     def checkpoint(self, path: Path) -> None:
         """Make a database of everything written so far in the new folder `path`, which must be on the same disk.

@@ -4,7 +4,8 @@ from abc import ABC, abstractmethod
 from typing import final
 
 from kvstore.mvcc import schema
-from kvstore.mvcc.engine import Engine, Scan
+from kvstore.mvcc.engine import Engine
+from kvstore.mvcc.scans import Scan
 from kvstore.pb.kv_pb2 import KeyValue
 
 # Leases whose keys are gone although their rows may still be there (leases.py): lease -> revision of the revoke, or

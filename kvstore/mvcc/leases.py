@@ -26,8 +26,8 @@ from typing import Final, NamedTuple, final
 from rocksdict import WriteBatch
 
 from kvstore.mvcc import schema
-from kvstore.mvcc.engine import Scan
 from kvstore.mvcc.latest import Ended
+from kvstore.mvcc.scans import Scan
 from kvstore.mvcc.store import MvccStore, Reader
 from kvstore.pb.kv_pb2 import KeyValue
 

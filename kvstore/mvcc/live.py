@@ -25,7 +25,8 @@ from typing import Final, NamedTuple
 from rocksdict import WriteBatch
 
 from kvstore.mvcc import schema
-from kvstore.mvcc.engine import Engine, Scan
+from kvstore.mvcc.engine import Engine
+from kvstore.mvcc.scans import Scan
 
 KEY_BYTES: Final = 64  # of a live key, beside its KeyValue: for the keys of its rows
 LEASE_BYTES: Final = 64

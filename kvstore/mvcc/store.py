@@ -23,21 +23,11 @@ from rocksdict import RdictIter, WriteBatch
 from kvstore.auth.table import AuthTable
 from kvstore.mvcc import schema
 from kvstore.mvcc.counts import COUNTS_MAX, WALKED_MIN, KeyCounts
-from kvstore.mvcc.engine import (
-    LARGE,
-    Engine,
-    Scan,
-    ScanBack,
-    StoreDamaged,
-    StoreError,
-    StoreInUse,
-    UnknownStoreFormat,
-    open_read_only,
-    value_in,
-)
+from kvstore.mvcc.engine import Engine, StoreDamaged, StoreError, StoreInUse, UnknownStoreFormat, open_read_only
 from kvstore.mvcc.horizon import Horizon
 from kvstore.mvcc.latest import Ended, LatestScan, hides, latest_scan, load_ended
 from kvstore.mvcc.live import load_live
+from kvstore.mvcc.scans import LARGE, Scan, ScanBack, value_in
 from kvstore.mvcc.slices import (
     BACKGROUND_REST,
     BACKGROUND_SLICE_NS,

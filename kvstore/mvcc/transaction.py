@@ -21,12 +21,12 @@ from kvstore.auth.changes import AuthChanges
 from kvstore.failpoints import fail_async
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import delete_event, key_of, key_value, put_event, varint
-from kvstore.mvcc.engine import Scan
 from kvstore.mvcc.events import AppliedEvent, RevisionEvents
 from kvstore.mvcc.latest import LatestScan, hides, latest_scan
 from kvstore.mvcc.leases import LeaseOverlay, lease_of
 from kvstore.mvcc.live import KEY_BYTES, LEASE_BYTES, mark_at, rows_bytes
 from kvstore.mvcc.overlay import OverlayScan
+from kvstore.mvcc.scans import Scan
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore, Reader, StateRow, Totals, history_state
 from kvstore.pb.kv_pb2 import KeyValue

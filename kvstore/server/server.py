@@ -317,6 +317,7 @@ class KvServer:
         """Join the cluster. Returns once everything known to be committed has been applied again."""
         await fail_async("startBeforeReplay")
         await self.leases.load()
+        self.housekeeper.stagger(self.member_id, [one.id for one in self.cluster.members()])
         await self.node.start()
         self._spawn(self._watch_node())
         self._spawn(self.leases.run_keep_alives())

@@ -18,6 +18,7 @@ import structlog
 
 from kvstore.measure import APPLIES, COMPACTIONS
 from kvstore.mvcc.compaction import Compactor
+from kvstore.mvcc.engine import BUFFER_BYTES
 from kvstore.mvcc.leases import LeaseSweeper
 from kvstore.mvcc.store import MvccStore
 from kvstore.server.data.snapshots import Snapshots
@@ -51,6 +52,7 @@ class Housekeeper:
         self._sweeper = LeaseSweeper(store)
         self._entries_max = entries_max
         self._bytes_max = bytes_max
+        self._bytes_due = bytes_max
         self._entries = 0  # applied since the last flush began
         self._bytes = 0
         self._seconds = 0.0
@@ -58,6 +60,16 @@ class Housekeeper:
         self.compacted_at = 0.0  # seconds since 1970, for /metrics; 0 if not since the start
         self._hidden = asyncio.Event()  # set while rows that no read can reach wait to be removed
         self.visible()
+
+    def stagger(self, member_id: int, members: list[int]) -> None:
+        """Flush once early, by this member's place among all.
+
+        Members that start together would fill and flush each memtable at the same moment, so no majority would have a
+        free disk meanwhile.
+        """
+        place = sum(other < member_id for other in members)
+        if place:
+            self._bytes_due = BUFFER_BYTES * place // len(members)
 
     def visible(self) -> None:
         """A batch has become visible. It may have hidden some rows."""
@@ -69,7 +81,10 @@ class Housekeeper:
         self._entries += len(entries)
         self._bytes += sum([len(entry.data) for entry in entries])
         self._seconds += seconds
-        if self._entries >= self._entries_max or self._bytes >= self._bytes_max or self._seconds >= APPLIED_SECONDS_MAX:
+        if self._bytes >= self._bytes_due:
+            self._bytes_due = self._bytes_max
+            self._due.set()
+        elif self._entries >= self._entries_max or self._seconds >= APPLIED_SECONDS_MAX:
             self._due.set()
 
     def installed(self) -> None:

@@ -21,7 +21,7 @@ from kvstore.errors import TOO_MANY_REQUESTS, KvError
 from kvstore.mvcc import schema as rows
 from kvstore.mvcc.compaction import Compactor
 from kvstore.mvcc.encoding import delete_event
-from kvstore.mvcc.engine import Scan
+from kvstore.mvcc.scans import Scan
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb

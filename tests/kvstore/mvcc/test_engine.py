@@ -81,4 +81,4 @@ def test_each_start_uses_the_options_of_this_build(tmp_path: Path) -> None:
         Engine(tmp_path).close()
         used = options_in_use(tmp_path)
         assert used["filter_policy"].startswith("bloomfilter")
-        assert used["write_buffer_size"] == str(engines._BUFFER_BYTES)
+        assert used["write_buffer_size"] == str(engines.BUFFER_BYTES)

@@ -69,5 +69,31 @@ async def test_forgotten_values_give_their_space_back(tmp_path: Path) -> None:
     state.close()
 
 
+async def test_blob_files_are_rewritten_only_once_there_is_garbage(tmp_path: Path) -> None:
+    state = State(tmp_path / "s")
+
+    async def add_files() -> None:
+        for _ in range(9):
+            await state.put(b"overwritten", os.urandom(20_000))
+            await state.store.flush()
+        while state.store.engine.merges_left:
+            await asyncio.sleep(0.01)
+
+    await state.put(b"stays", bytes(5000))
+    await state.put(b"overwritten", os.urandom(20_000))
+    await state.store.flush()
+    [oldest] = (tmp_path / "s").glob("*.blob")
+    await add_files()
+    assert oldest.exists()
+    await state.forget(state.store.current_revision)
+    await Compactor(state.store).run()
+    await add_files()  # their compaction finds the garbage
+    await add_files()
+    await add_files()
+    assert not oldest.exists()
+    assert state.store.get_latest(b"stays").endswith(bytes(5000))
+    state.close()
+
+
 def _on_disk(path: Path) -> int:
     return sum([file.stat().st_size for file in path.iterdir() if file.suffix in (".sst", ".blob")])

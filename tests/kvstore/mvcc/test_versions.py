@@ -6,8 +6,8 @@ from random import Random
 import pytest
 
 from kvstore.mvcc import schema, versions
-from kvstore.mvcc.engine import Scan
 from kvstore.mvcc.hash import damaged_key, hash_kv
+from kvstore.mvcc.scans import Scan
 from kvstore.mvcc.versions import Versions
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.state.support import State

@@ -103,3 +103,18 @@ async def test_what_a_compact_request_has_hidden_is_removed_in_the_background() 
     await settle()
     assert compactor.runs == 1
     task.cancel()
+
+
+async def test_members_that_start_together_flush_apart_and_equally_often() -> None:
+    flushes: dict[int, list[int]] = {5: [], 7: [], 9: []}
+    for member, found in flushes.items():
+        housekeeper, store, _, task = await started(entries_max=1000)
+        housekeeper.stagger(member, list(flushes))
+        for mib in range(1, 130):
+            housekeeper.applied([Entry(mib, 1, bytes(1 << 20))], 0)
+            await settle()
+            if len(store.flushing) > len(found):
+                found.append(mib)
+                store.flushing[-1].set_result(mib)
+        task.cancel()
+    assert flushes == {5: [64, 128], 7: [11, 75], 9: [22, 86]}

@@ -8,11 +8,11 @@ from typing import final
 from google.protobuf.message import Message
 
 from kvstore.mvcc import schema
-from kvstore.mvcc.engine import LARGE, large_kv
 from kvstore.mvcc.events import RevisionEvents
 from kvstore.mvcc.latest import hides
 from kvstore.mvcc.leases import lease_of
 from kvstore.mvcc.live import KEY_BYTES, LEASE_BYTES
+from kvstore.mvcc.scans import LARGE, large_kv
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import ClusterVersion, HistoryCommand, LeaseCheckpoints, LeaseRevoke

@@ -17,7 +17,8 @@ from pathlib import Path
 from struct import Struct
 from typing import Any, Final, TypeAlias, final
 
-from kvstore.mvcc.engine import LARGE, Scan, StoreError, StoreInUse, damaged, large_kv
+from kvstore.mvcc.engine import StoreError, StoreInUse, damaged
+from kvstore.mvcc.scans import LARGE, Scan, large_kv
 from kvstore.mvcc.slices import Budget, in_thread
 from raft.testing.sim.rng import SimRng
 from tests.sim.member.loop import Process

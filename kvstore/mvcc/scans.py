@@ -1,0 +1,141 @@
+"""Rows in the order of their keys, some at a time, and the large values that rows of `latest` only name."""
+
+from typing import TYPE_CHECKING, Final, final
+
+from rocksdict import RdictIter
+
+from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import event_kv
+
+if TYPE_CHECKING:
+    from kvstore.mvcc.engine import Engine
+
+_CHUNK_BYTES: Final = 256 << 10  # at most so many bytes are read at once, since values may be large
+LARGE: Final = schema.EVENT[0]  # the first byte of a row of `latest` that names an event instead of having the KeyValue
+
+
+def large_kv(engine: "Engine", event_row: bytes, iterator: RdictIter | None = None) -> bytes:
+    """The KeyValue of a row of `latest` that only names the event that has it. Raises StoreDamaged.
+
+    iterator: where the row of `latest` comes from. It may be old, and the event forgotten since then.
+    """
+    event = engine.get(event_row)
+    if event is None and iterator is not None:
+        at = iterator.key()
+        event = value_in(iterator, event_row)
+        iterator.seek(at)
+    if event is None:
+        raise engine.unreadable(f"the event of a live key is missing: {event_row!r}")
+    return event_kv(event)
+
+
+def value_in(iterator: RdictIter, row: bytes) -> bytes | None:
+    """The row as it was when the iterator was made."""
+    iterator.seek(row)
+    value: bytes | None = iterator.value() if iterator.key() == row else None
+    return value
+
+
+@final
+class Scan:
+    """Rows of [low, high) in key order, some at a time, as of the moment when the iterator was made.
+
+    They must be of one kind. Rows of `latest` come with their KeyValue, even if it is large and stored with its event.
+    """
+
+    __slots__ = ("_at", "_engine", "_high", "_iterator", "_of_latest", "done")
+
+    def __init__(self, engine: "Engine", iterator: RdictIter, low: bytes, high: bytes) -> None:
+        self._engine = engine
+        self._iterator = iterator
+        self._at = low
+        self._high = high
+        self._of_latest = low[:1] == schema.LATEST
+        self.done = low >= high  # there are no more rows
+
+    def rows(self, count: int) -> list[tuple[bytes, bytes]]:
+        """The next rows, at most `count` and about 256 KiB. There are none only at the end."""
+        found: list[tuple[bytes, bytes]] = []
+        if self.done:
+            return found
+        iterator, high, of_latest = self._iterator, self._high, self._of_latest
+        key_of, value_of, move = iterator.key, iterator.value, iterator.next
+        iterator.seek(self._at)
+        size = 0
+        while len(found) < count and size < _CHUNK_BYTES:
+            key = key_of()
+            if key is None or key >= high:  # None: after the last row
+                break
+            value = value_of()
+            if of_latest and value[0] == LARGE:
+                value = large_kv(self._engine, value, iterator)
+            found.append((key, value))
+            size += len(value)
+            move()
+        self._advance(found[-1][0] if found else None, len(found) == count or size >= _CHUNK_BYTES)
+        return found
+
+    def rest(self) -> list[tuple[bytes, bytes]]:
+        """All remaining rows at once, for kinds of which there are few."""
+        found: list[tuple[bytes, bytes]] = []
+        while rows := self.rows(1024):
+            found += rows
+        return found
+
+    def keys(self, count: int) -> list[bytes]:
+        """Like `rows`, but only the keys, which is much cheaper."""
+        found: list[bytes] = []
+        if self.done:
+            return found
+        iterator, high = self._iterator, self._high
+        key_of, move = iterator.key, iterator.next
+        iterator.seek(self._at)
+        while len(found) < count:
+            key = key_of()
+            if key is None or key >= high:
+                break
+            found.append(key)
+            move()
+        self._advance(found[-1] if found else None, len(found) == count)
+        return found
+
+    def skip_to(self, row: bytes) -> None:
+        """Leave out the rows before this one, which must be after the last one that was read."""
+        self._at = row
+
+    def _advance(self, last: bytes | None, more: bool) -> None:
+        # Every call seeks to where the last one ended, because several scans of a view share its iterator.
+        if last is not None:
+            self._at = last + b"\0"
+        if not more:
+            self.done = True
+            self._engine.check(self._iterator, self._at)
+
+
+@final
+class ScanBack:
+    """Rows of [low, high) in reverse order, some at a time. Not for rows of `latest`."""
+
+    __slots__ = ("_engine", "_iterator", "_low")
+
+    def __init__(self, engine: "Engine", iterator: RdictIter, low: bytes, high: bytes) -> None:
+        self._engine = engine
+        self._iterator = iterator
+        self._low = low
+        iterator.seek_for_prev(high)
+        if iterator.key() == high:
+            iterator.prev()
+
+    def rows(self, count: int) -> list[tuple[bytes, bytes]]:
+        """The next rows, at most `count` and about 256 KiB. There are none only at the end."""
+        found: list[tuple[bytes, bytes]] = []
+        iterator, size = self._iterator, 0
+        while len(found) < count and size < _CHUNK_BYTES:
+            key = iterator.key()
+            if key is None or key < self._low:
+                self._engine.check(iterator)
+                break
+            found.append((key, iterator.value()))
+            size += len(found[-1][1])
+            iterator.prev()
+        return found
