@@ -112,6 +112,10 @@ jepsen-mutants: $(DEV_READY) ## known bugs in real members, one by one: make jep
 bench: $(DEV_READY) ## every row of docs/BENCHMARK.md beside etcd's (ETCD=PROGRAM; ROW=put-50 or a list; ARGS="--quick", "--readme")
 	ETCD="$(ETCD)" $(BIN)/python -m bench --row "$(ROW)" $(ARGS)
 
+.PHONY: bench-compiled
+bench-compiled: build ## the same with the compiled modules; results are in build/compiled until the next build
+	cd build/compiled && ETCD="$(ETCD)" ../../$(BIN)/python -m bench --row "$(ROW)" $(ARGS)
+
 bench-growth: $(DEV_READY) ## puts/s and p99 by keys, members and connections, plotted beside etcd's (ARGS="--quick")
 	ETCD="$(ETCD)" $(BIN)/python -m bench.growth $(ARGS)
 

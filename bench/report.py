@@ -30,11 +30,11 @@ Result = dict[str, Any]
 
 
 def commit() -> str:
-    """The current commit, with `-dirty` if files have changed since."""
+    """The current commit, with `-dirty` if files have changed since, and `-compiled` in that build."""
     done = subprocess.run(
         ["git", "describe", "--always", "--dirty"], capture_output=True, text=True, check=False, cwd=RESULTS.parent
     )
-    return done.stdout.strip() or "unknown"
+    return (done.stdout.strip() or "unknown") + ("-compiled" if any(ROOT.glob("*__mypyc.*")) else "")
 
 
 def append(rows: Iterable[Result], name: str) -> Path:

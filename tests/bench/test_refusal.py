@@ -91,7 +91,9 @@ async def test_systems_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_a_refused_round_is_recorded_and_the_rest_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
     fake_clusters(monkeypatch, {"etcd": FakeMember(), "kvstore": broken(each=30)})
     results = await played(2)
-    assert ["refused" in one for one in results] == [False, True, False, True]
+    assert (
+        sorted((one["system"], "refused" in one) for one in results) == [("etcd", False)] * 2 + [("kvstore", True)] * 2
+    )
     assert report.lines(results, chosen("put-50"))[0].met == "refused"
 
 
