@@ -1,20 +1,25 @@
 """Rows in the order of their keys, some at a time, and the large values that rows of `latest` only name."""
 
-from typing import TYPE_CHECKING, Final, final
+from typing import Final, Protocol, final
 
 from rocksdict import RdictIter
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_kv
 
-if TYPE_CHECKING:
-    from kvstore.mvcc.engine import Engine
-
 _CHUNK_BYTES: Final = 256 << 10  # at most so many bytes are read at once, since values may be large
 LARGE: Final = schema.EVENT[0]  # the first byte of a row of `latest` that names an event instead of having the KeyValue
 
 
-def large_kv(engine: "Engine", event_row: bytes, iterator: RdictIter | None = None) -> bytes:
+class Database(Protocol):
+    """What scans need of an Engine."""
+
+    def get(self, row: bytes) -> bytes | None: ...
+    def check(self, iterator: RdictIter, row: bytes = b"") -> None: ...
+    def unreadable(self, what: object) -> Exception: ...
+
+
+def large_kv(engine: Database, event_row: bytes, iterator: RdictIter | None = None) -> bytes:
     """The KeyValue of a row of `latest` that only names the event that has it. Raises StoreDamaged.
 
     iterator: where the row of `latest` comes from. It may be old, and the event forgotten since then.
@@ -45,7 +50,7 @@ class Scan:
 
     __slots__ = ("_at", "_engine", "_high", "_iterator", "_of_latest", "done")
 
-    def __init__(self, engine: "Engine", iterator: RdictIter, low: bytes, high: bytes) -> None:
+    def __init__(self, engine: Database, iterator: RdictIter, low: bytes, high: bytes) -> None:
         self._engine = engine
         self._iterator = iterator
         self._at = low
@@ -118,7 +123,7 @@ class ScanBack:
 
     __slots__ = ("_engine", "_iterator", "_low")
 
-    def __init__(self, engine: "Engine", iterator: RdictIter, low: bytes, high: bytes) -> None:
+    def __init__(self, engine: Database, iterator: RdictIter, low: bytes, high: bytes) -> None:
         self._engine = engine
         self._iterator = iterator
         self._low = low
