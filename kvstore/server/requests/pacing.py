@@ -15,6 +15,8 @@ from collections.abc import Callable
 from typing import Final, final
 
 WAIT_SECONDS: Final = 0.003  # about as long as an entry takes on a fast disk; uvloop's timers may be 1 ms early
+FEW: Final = 4  # for more clients the wait is twice as long: on a slow machine it would end just before they are back
+ENOUGH: Final = 100  # requests, beside which the batch itself costs little
 VAIN_MAX: Final = 64  # the most batches that leave at once before another wait is tried
 Later = Callable[[float, Callable[[], None]], asyncio.TimerHandle]
 
@@ -37,8 +39,8 @@ class Company:
         if self._skips:
             self._skips -= 1
             return
-        self._wanted = waiting + count - count // 4  # some clients may have left or do something else now
-        self._timer = self._later(WAIT_SECONDS, self._give_up)
+        self._wanted = min(waiting + count - count // 4, ENOUGH)  # some may have left or do something else now
+        self._timer = self._later(WAIT_SECONDS * (2 if count > FEW else 1), self._give_up)
 
     def is_expected(self, waiting: int) -> bool:
         """Whether a batch with so many requests should wait for more."""

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 
-from kvstore.server.requests.pacing import VAIN_MAX, WAIT_SECONDS, Company
+from kvstore.server.requests.pacing import ENOUGH, VAIN_MAX, WAIT_SECONDS, Company
 
 
 class Timer(asyncio.TimerHandle):
@@ -23,7 +23,7 @@ class World:
         self.company = Company(self._later, self._wake)
 
     def _later(self, seconds: float, callback: Callable[[], None]) -> Timer:
-        assert seconds == WAIT_SECONDS
+        self.seconds = seconds
         self.timers.append(Timer(callback))
         return self.timers[-1]
 
@@ -44,6 +44,7 @@ def test_the_next_batch_waits_for_all_who_were_answered_beside_those_who_wait() 
     world = World()
     assert not world.company.is_expected(1), "nobody was answered yet"
     world.company.answered(3, waiting=4)
+    assert world.seconds == WAIT_SECONDS
     assert world.company.is_expected(6)
     assert not world.company.has_come(6)
     assert world.company.has_come(7)
@@ -58,6 +59,14 @@ def test_of_many_some_may_have_left() -> None:
     world.company.answered(40, waiting=10)
     assert world.company.is_expected(39)
     assert not world.company.is_expected(40)
+    assert world.seconds == 2 * WAIT_SECONDS
+
+
+def test_a_large_batch_waits_for_nobody() -> None:
+    world = World()
+    world.company.answered(900, waiting=10)
+    assert world.company.is_expected(ENOUGH - 1)
+    assert not world.company.is_expected(ENOUGH)
 
 
 def test_who_is_alone_waits_for_nobody() -> None:
