@@ -15,6 +15,7 @@ log could be newer than its node's term.
 """
 
 import threading
+from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import Final
@@ -283,12 +284,7 @@ class SegmentedStorage(LogStorage):
         )
         chain, data = encode_origin(origin, self._chain)
         path = self._path / _file_name(segment_id)
-        if self._spares:
-            temporary = self._spares.pop(0)
-            file = self._file_system.open(temporary)
-        else:
-            temporary = path.with_suffix(_TEMPORARY)
-            file = self._file_system.create(temporary)
+        temporary, file = self._file_for(path)
         zeros = self._zeros(0, len(data))
         file.pwritev([data, zeros], 0)
         file.fdatasync()
@@ -299,6 +295,15 @@ class SegmentedStorage(LogStorage):
         self._chain = chain
         self._batch = len(data)
         return Segment(segment_id, tag, path, file, base[0] + 1, len(data), len(data) + len(zeros))
+
+    def _file_for(self, path: Path) -> tuple[Path, File]:
+        """A spare or a new one, and its name until it becomes the segment `path`."""
+        while self._spares:
+            spare = self._spares.pop(0)
+            with suppress(FileNotFoundError):  # somebody may have removed it to make room
+                return spare, self._file_system.open(spare)
+        temporary = path.with_suffix(_TEMPORARY)
+        return temporary, self._file_system.create(temporary)
 
     def reset(self, index: Index, term: Term, configuration: Configuration, context: bytes = b"") -> None:
         with self._writing:

@@ -82,3 +82,14 @@ def test_a_read_whose_file_is_reused_meanwhile_is_no_damage(monkeypatch: pytest.
     with pytest.raises(Compacted):
         storage.entries(1, 1, SEGMENT)
     assert storage.entries(7, 7, SEGMENT) == [Entry(7, 1, LARGE)]
+
+
+def test_spares_may_be_removed_by_hand(tmp_path: Path) -> None:
+    storage = opened(tmp_path)
+    save(storage, 6)
+    storage.compact(6, ALONE)
+    [spare] = tmp_path.glob("*.tmp")
+    spare.unlink()
+    save(storage, 1)
+    assert storage.entries(7, 7, SEGMENT) == [Entry(7, 1, LARGE)]
+    storage.close()
