@@ -8,15 +8,23 @@ from struct import Struct
 from typing import Final
 
 # In format 1 every row of `latest` has its KeyValue, in format 2 large ones have not, format 3 has tasks, in format 4
-# events may be missing, format 5 has subscriptions, and in format 6 the history of some keys begins later than that of
-# others. A store stays at the lowest format that has what is in it, so that older versions can still open it.
+# events may be missing, format 5 has subscriptions, in format 6 the history of some keys begins later than that of
+# others, and format 7 has a feature level. A store stays at the lowest format that has what is in it, so that older
+# versions can still open it.
 FORMAT_1: Final = 1
 FORMAT_2: Final = 2
 FORMAT_3: Final = 3
 FORMAT_4: Final = 4
 FORMAT_5: Final = 5
 FORMAT_6: Final = 6
-FORMATS: Final = (FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, FORMAT_6)
+FORMAT_7: Final = 7
+FORMATS: Final = (FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, FORMAT_6, FORMAT_7)
+
+# Feature levels (kvstore/state/features.py). From LEVEL_GUARDED on, the work of an entry is limited, queues are
+# isolated from each other, and the cluster's time can be corrected.
+LEVEL_GUARDED: Final = 1
+LEVEL_NEWEST: Final = LEVEL_GUARDED
+
 REVISION_MAX: Final = 2**63 - 1
 _SUB_MAX: Final = 2**32 - 1
 
@@ -33,6 +41,7 @@ LEASED: Final = b"k"  # + id + key: the key may be bound to the lease; its KeyVa
 
 TASK: Final = b"q"  # + a row of kvstore/state/ledger.py or tasks.py
 HISTORY: Final = CLUSTER + b"history"  # a HistoryState: what is forgotten, and the budget (kvstore/state/history.py)
+FEATURE_LEVEL: Final = CLUSTER + b"features"
 
 TOMBSTONE: Final = b"t"  # the value of a `versions` row for a deletion; for a put it is empty
 

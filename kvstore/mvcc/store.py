@@ -307,6 +307,7 @@ class MvccStore(EngineReader):
                 f"{schema.FORMATS[-1]}: start it with the version that wrote it, or a newer one"
             )
         self.format = schema.FORMAT_1 if found is None else int.from_bytes(found, "big")
+        self.feature_level = int.from_bytes(engine.get(schema.FEATURE_LEVEL) or b"", "big")
         row = engine.get(schema.META_STATE)
         try:
             self._show(StateRow() if row is None else _decode_state(row))
@@ -428,6 +429,7 @@ class MvccStore(EngineReader):
         self.writes += 1  # earlier views no longer show the current state
         self.drop_counts()
         self.format = other.format
+        self.feature_level = other.feature_level
         self.seen = other.seen
         self.ended = other.ended
         self.live = other.live

@@ -71,6 +71,7 @@ class WriteGroup(Reader):
         self.current_revision = store.current_revision
         self.compact_revision = store.compact_revision
         self.entry_time = store.last_entry_time
+        self.feature_level = store.feature_level
         self.events: list[RevisionEvents] = []
         # Of the request that is under way: its changes, how many, and whether it has a put or a big delete.
         self._changes: list[AppliedEvent] = []
@@ -135,6 +136,10 @@ class WriteGroup(Reader):
         return self._seen.get(member) or self._store.seen.get(member) or _NEVER_SEEN
 
     # -- writing -------------------------------------------------------------------------------------
+
+    def begin_entry(self, time: int) -> None:
+        """The requests of another entry follow. time: of that entry, in nanoseconds since 1970."""
+        self.entry_time = max(self.entry_time, time)
 
     def see(self, member: int, identity: tuple[int, int]) -> None:
         self._seen[member] = identity
@@ -426,6 +431,8 @@ class WriteGroup(Reader):
             needed = schema.FORMAT_5
         if schema.HISTORY in self._cluster and history_state(self._cluster[schema.HISTORY]).budget.prefixes:
             needed = schema.FORMAT_6
+        if schema.FEATURE_LEVEL in self._cluster:
+            needed = schema.FORMAT_7
         if needed > self._store.format:
             batch.put(schema.META_FORMAT, schema.pack_u64(needed))
             self._store.format = needed
@@ -480,5 +487,6 @@ class WriteGroup(Reader):
         if schema.HISTORY in self._cluster:
             self._store.load_history()
         self._store.live = live
+        self._store.feature_level = self.feature_level
         self._store.auth = self.auth.table
         self._store.seen.update(self._seen)

@@ -25,7 +25,7 @@ from kvstore.mvcc.store import READ_AHEAD, MvccStore
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.state import alarms, auth, cluster, history, versions
+from kvstore.state import alarms, auth, cluster, features, history, versions
 from kvstore.state.checks import check_delete_range, check_put, check_txn
 from kvstore.state.command import UnknownRequest, parse_batch
 from kvstore.state.leases import apply_checkpoint, apply_grant, leases_to_revoke
@@ -173,7 +173,7 @@ class Applier:
 
     async def _apply_puts(self, group: WriteGroup, entry: LogEntry, runs: list[Run]) -> list[tuple[int, Result]]:
         """What `_apply_batch` does with an entry of plain puts, none of which can be refused."""
-        group.entry_time = max(group.entry_time, time_of(entry.data))
+        group.begin_entry(time_of(entry.data))
         results: list[tuple[int, Result]] = []
         origins: list[bytes] = []
         budget = group.budget()
@@ -194,7 +194,7 @@ class Applier:
 
     async def _apply_batch(self, group: WriteGroup, entry: LogEntry) -> list[tuple[int, Result]]:
         batch = parse_batch(entry.data)
-        group.entry_time = max(group.entry_time, batch.time)
+        group.begin_entry(batch.time)
         results: list[tuple[int, Result]] = []
         origins: list[bytes] = []
         budget = group.budget()
@@ -259,7 +259,7 @@ class Applier:
             return AppliedResult(group.current_revision, b"")
         if request.WhichOneof("op") in ("task", "ack"):
             try:
-                result: Result = await self.tasks.apply(group, request)
+                result: Result = await self.tasks.apply(group, request, answer)
             except KvError as error:
                 result = error.with_traceback(None)
         else:
@@ -288,7 +288,7 @@ async def _apply_op(group: WriteGroup, request: Request, term: int, answer: bool
             return _apply_put(group, request.put, answer)
         if op == "txn":
             check_txn(request.txn, None)
-            return await txn(group, request.txn, answer)
+            return (await txn(group, request.txn, answer)).result
         if op == "delete_range":
             check_delete_range(request.delete_range)
             body = await delete_range(group, request.delete_range, answer)
@@ -349,6 +349,7 @@ _SHORT_OPS: Final[dict[str, Callable[[WriteGroup, Request, int], Result]]] = {
     "alarm": lambda group, request, _: alarms.apply_alarm(group, request.alarm),
     "downgrade": lambda group, request, _: versions.apply_downgrade(group, request.downgrade),
     "cluster_version": lambda group, request, _: versions.apply_cluster_version(group, request.cluster_version),
+    "feature_level": lambda group, request, _: features.apply_feature_level(group, request.feature_level),
     "history": lambda group, request, _: history.apply_history(group, request.history),
     "member_publish": lambda group, request, _: cluster.apply_publish(group, request.member_publish),
     "member_update": lambda group, request, _: cluster.apply_update(group, request.member_update),

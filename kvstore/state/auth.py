@@ -70,6 +70,7 @@ _RULES: Final[dict[str, Rule]] = {
     "alarm": _members,
     "downgrade": _members,
     "cluster_version": _members,
+    "feature_level": _members,
     "auth_enable": _root,
     "auth_disable": _root,
     "auth_user_add": _root,

@@ -50,6 +50,7 @@ class Op(IntEnum):
     TASK = 48
     HISTORY = 49
     ACK = 50
+    FEATURE_LEVEL = 51
 
 
 _OP_TAGS: Final = {op: varint(op << 3 | 2) for op in Op}

@@ -17,10 +17,11 @@ from kvstore import errors
 from kvstore.auth.table import Identity
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import field
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
-from kvstore.pb.rpc_pb2 import TxnRequest, TxnResponse
+from kvstore.pb.rpc_pb2 import TxnResponse
 from kvstore.pb.tasks_pb2 import (
     CANCELLED,
     DELAYED,
@@ -88,6 +89,7 @@ _UNIQUE: Final = b"u"
 _FORGET: Final = b"f"  # kinds of timers, beside the ledger's
 _LATE: Final = b"l"
 _IN_VAIN: Final = b"v"  # a task that a group's last one waits for is dead
+_TXN_TAG: Final = b"\x22"  # in TaskSubmitResponse and TaskCompleteResponse
 _COMPLETED: Final = TaskCompleteResponse(completed=True).SerializeToString()
 
 
@@ -183,8 +185,8 @@ class Tasks:
         self._match(now)
         return AppliedResult(group.latest_revision, _COMPLETED)
 
-    async def apply(self, group: WriteGroup, request: Request) -> AppliedResult:
-        """Raises KvError, and then has changed nothing."""
+    async def apply(self, group: WriteGroup, request: Request, answer: bool) -> AppliedResult | KvError:
+        """answer: whether a caller waits here. Raises KvError if it is refused, and then has changed nothing."""
         command, now = request.task, group.entry_time
         who = Identity(request.user, request.auth_revision)
         if request.HasField("ack"):
@@ -194,11 +196,11 @@ class Tasks:
             refused = refuse(group.auth.table, command, who, self._rows, self.ledger)
             if refused is not None:
                 raise refused.fresh()
-        body: bytes | None = None
+        body: bytes | KvError | None = None
         if kind == "submit":
-            body = await self._submit(group, command.submit, now)
+            body = await self._submit(group, command.submit, answer)
         elif kind == "complete":
-            body = await self._complete(group, command.complete, now)
+            body = await self._complete(group, command.complete, answer)
         elif kind == "work":
             self._work(group, command.work)
         elif kind == "set_subscription":
@@ -208,7 +210,7 @@ class Tasks:
         else:
             raise UnknownRequest("a request about tasks that this member does not know: upgrade this member")
         self._match(now)
-        return AppliedResult(group.latest_revision, body or b"")
+        return body if isinstance(body, KvError) else AppliedResult(group.latest_revision, body or b"")
 
     def _acknowledge(self, group: WriteGroup, attempts: Sequence[TaskCompleteRequest], who: Identity) -> AppliedResult:
         """End attempts of which nobody will ask again. Nothing stays of the messages of a subscription."""
@@ -252,7 +254,7 @@ class Tasks:
 
     # -- making --------------------------------------------------------------------------------------
 
-    async def _submit(self, group: WriteGroup, wanted: TaskSubmitRequest, now: int) -> bytes:
+    async def _submit(self, group: WriteGroup, wanted: TaskSubmitRequest, answer: bool) -> bytes | KvError:
         if wanted.tasks and self._is_known(wanted.tasks[0].id):
             ids = [task.id for task in wanted.tasks]
             return TaskSubmitResponse(ids=ids, repeated=True).SerializeToString()
@@ -260,17 +262,9 @@ class Tasks:
             # The task would not be made, so nothing would tell a repetition of this request, which writes keys again.
             return TaskSubmitResponse(txn=TxnResponse()).SerializeToString()
         self._groups.check(wanted.tasks)
-        done = await self._run_txn(group, wanted.txn) if wanted.HasField("txn") else None
-        if done is not None and not done.succeeded:
-            return TaskSubmitResponse(txn=done).SerializeToString()
-        return TaskSubmitResponse(ids=self._create_all(wanted.tasks, now), txn=done).SerializeToString()
-
-    async def _run_txn(self, group: WriteGroup, wanted: TxnRequest) -> TxnResponse:
-        check_txn(wanted, None)
-        result = await txn(group, wanted, answer=True)  # also where nobody waits: whether it succeeded decides
-        if isinstance(result, KvError):
-            raise result.fresh()
-        return TxnResponse.FromString(result.body)
+        succeeded, done = await _run_txn(group, wanted, answer)
+        ids = self._create_all(wanted.tasks, group.entry_time) if succeeded else []
+        return _with_txn(TaskSubmitResponse(ids=ids), done)
 
     def _is_known(self, id_: str) -> bool:
         return self._rows.get(TASKS + id_.encode()) is not None
@@ -353,19 +347,18 @@ class Tasks:
         delivery = self.ledger.held.get(token)
         return delivery if delivery is not None and delivery.item == id_ else None
 
-    async def _complete(self, group: WriteGroup, wanted: TaskCompleteRequest, now: int) -> bytes:
+    async def _complete(self, group: WriteGroup, wanted: TaskCompleteRequest, answer: bool) -> bytes | KvError:
         if self._held(wanted.id, wanted.token) is None:
             end = read_end(self._rows, wanted.id)
             if end is None or end.token != wanted.token or end.state != DONE:
                 raise NOT_YOURS.fresh()
             return TaskCompleteResponse(completed=True, repeated=True).SerializeToString()
         self._groups.check(wanted.tasks)
-        done = await self._run_txn(group, wanted.txn) if wanted.HasField("txn") else None
-        if done is not None and not done.succeeded:
-            return TaskCompleteResponse(txn=done).SerializeToString()
-        self._done(wanted, now)
-        self._create_all(wanted.tasks, now)
-        return TaskCompleteResponse(completed=True, txn=done).SerializeToString()
+        succeeded, done = await _run_txn(group, wanted, answer)
+        if succeeded:
+            self._done(wanted, group.entry_time)
+            self._create_all(wanted.tasks, group.entry_time)
+        return _with_txn(TaskCompleteResponse(completed=succeeded), done)
 
     def _done(self, wanted: TaskCompleteRequest, now: int) -> None:
         delivery = self.ledger.settle(wanted.token)
@@ -612,6 +605,25 @@ class Tasks:
 
     def _mark(self, wanted: TasksMark, _now: int) -> None:
         self.mark = wanted.id
+
+
+async def _run_txn(
+    group: WriteGroup, wanted: TaskSubmitRequest | TaskCompleteRequest, answer: bool
+) -> tuple[bool, AppliedResult | KvError | None]:
+    """Carry out the txn of a request. Returns whether its compares held, and its result if there is a txn."""
+    if not wanted.HasField("txn"):
+        return True, None
+    check_txn(wanted.txn, None)
+    return await txn(group, wanted.txn, answer)
+
+
+def _with_txn(
+    response: TaskSubmitResponse | TaskCompleteResponse, done: AppliedResult | KvError | None
+) -> bytes | KvError:
+    """Encode a response. That of its txn may be large, so it is appended without being parsed."""
+    if isinstance(done, KvError):
+        return done
+    return response.SerializeToString() + (b"" if done is None else field(_TXN_TAG, done.body))
 
 
 def _delivery(task: Task) -> Delivery:

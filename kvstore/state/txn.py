@@ -9,7 +9,7 @@ out, so a refused txn changes nothing. A range in the txn sees the changes of th
 """
 
 from collections.abc import Iterator
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 from kvstore import errors
 from kvstore.errors import KvError
@@ -235,15 +235,22 @@ def _refuse_revision(reader: Reader, revision: int) -> KvError | None:
     return errors.COMPACTED if revision and revision < (reader.compact_revision or -1) else None
 
 
-async def txn(group: WriteGroup, request: TxnRequest, answer: bool) -> AppliedResult | KvError:
-    """Carry out a txn that `check_txn` has passed. If it is refused, nothing is changed."""
+class TxnOutcome(NamedTuple):
+    """A txn that has been carried out."""
+
+    succeeded: bool  # its compares held; the same on every member
+    result: AppliedResult | KvError  # an error if this member cannot send the response; that must decide nothing
+
+
+async def txn(group: WriteGroup, request: TxnRequest, answer: bool) -> TxnOutcome:
+    """Carry out a txn that `check_txn` has passed. Raises KvError if it is refused, and then nothing is changed."""
     path = await choose_path(group, request)
     refused = refuse_txn(group, request, path)
     if refused is not None:
-        return refused
+        raise refused.fresh()
     group.txns += 1
     body = await _run(group, group, request, iter(path), answer)
-    return AppliedResult(group.latest_revision, body)
+    return TxnOutcome(path[0], AppliedResult(group.latest_revision, body))
 
 
 def txn_small(group: WriteGroup, request: TxnRequest, answer: bool) -> AppliedResult | None:

@@ -373,6 +373,7 @@ class Peers:
             has_subscriptions=True,
             has_prefix_ages=True,
             has_acks=True,
+            feature_level=schema.LEVEL_NEWEST,
             has_history_state=self._replica.store.get(schema.HISTORY) is not None,
             zone=self._replica.config.zone,
             vote_after_ms=round(self._replica.config.vote_after * 1000),

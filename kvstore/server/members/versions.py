@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 
 from kvstore.errors import CLUSTER_VERSION_UNAVAILABLE, NO_INFLIGHT_DOWNGRADE, NOT_CAPABLE, Code, KvError
 from kvstore.mvcc import schema
-from kvstore.pb.command_pb2 import ClusterVersion
+from kvstore.pb.command_pb2 import ClusterVersion, FeatureLevel
 from kvstore.pb.peer_pb2 import MembersRequest, MemberView
 from kvstore.pb.rpc_pb2 import DowngradeInfo, DowngradeRequest, DowngradeResponse
 from kvstore.server.background import Background
@@ -44,6 +44,8 @@ class ClusterVersions:
         self._has_tasks = self._has_history = self._has_subscriptions = False  # all members know them
         self._has_acks = False
         self._ask_acks_at = 0.0
+        self._raising: asyncio.Future[None] | None = None  # the first attempt to raise the feature level
+        self._raise_at = 0.0  # when to try again
         self._asking = Background()
         self._changed = asyncio.Event()
         self._decided = asyncio.Event()
@@ -116,6 +118,8 @@ class ClusterVersions:
                 continue
 
     async def _decide(self) -> None:
+        if self._replica.store.task_bytes:  # timers and subscriptions go on without any request of a client
+            await self.prefer_level()
         found = await self._ask_all()
         if found is None:
             return
@@ -130,16 +134,57 @@ class ClusterVersions:
             await self._replica.propose_one(Op.DOWNGRADE, over.SerializeToString())
             log.info("the downgrade is done", version=long(state.target))
 
+    # The feature level is raised by the first request that needs it, so that a cluster without such requests can still
+    # go back to an earlier version.
+
+    async def require_level(self, what: str) -> None:
+        """Raise the feature level for a request that older versions do not know. Raises KvError."""
+        if self._replica.store.feature_level >= schema.LEVEL_NEWEST:
+            return
+        for member in self._peers.table():
+            if not member.name:
+                reason = f"{member.id:x} has not started yet"
+                raise KvError(Code.UNAVAILABLE, f"kvstore: {what} needs all members; {reason}")
+        await self._check_all(what, "it", lambda view: view.feature_level >= schema.LEVEL_NEWEST)
+        level = FeatureLevel(level=schema.LEVEL_NEWEST)
+        await self._replica.propose_one(Op.FEATURE_LEVEL, level.SerializeToString())
+        log.info("raised the feature level", level=level.level)
+
+    async def prefer_level(self) -> None:
+        """Try to raise it for a request that is safer at the newest level, and works at any.
+
+        Only the first attempt is awaited. So a member that is old or down does not slow such requests down.
+        """
+        if self._replica.store.feature_level >= schema.LEVEL_NEWEST:
+            return
+        if self._raising is None:
+            self._raising = asyncio.get_running_loop().create_future()
+        if self._replica.now() >= self._raise_at:
+            self._raise_at = self._replica.now() + LOOK_SECONDS
+            self._asking.start(self._try_level(self._raising))
+        await asyncio.shield(self._raising)
+
+    async def _try_level(self, tried: "asyncio.Future[None]") -> None:
+        try:
+            await self.require_level("the newest feature level")
+        except KvError as error:
+            log.info("the feature level stays as it is for now", reason=error.message)
+        finally:
+            if not tried.done():
+                tried.set_result(None)
+
     def with_tasks(self, go_on: Callable[[], None], refuse: Callable[[KvError], None]) -> None:
         """Before anything about tasks is proposed. Once the store has had one, no older version can open it; until then
         every member has to say that it knows them, for it would have to stop otherwise."""
-        if self._has_tasks or self._replica.store.format >= schema.FORMAT_3:
+        if self._replica.store.feature_level >= schema.LEVEL_NEWEST:
             go_on()
             return
 
         async def ask() -> None:
             try:
-                await self._check_tasks()
+                await self.prefer_level()
+                if not self._has_tasks and self._replica.store.format < schema.FORMAT_3:
+                    await self._check_tasks()
             except KvError as error:
                 refuse(error)
             else:
@@ -163,6 +208,7 @@ class ClusterVersions:
 
     async def check_subscriptions(self) -> None:
         """The same for subscriptions that are queues. Raises KvError."""
+        await self.prefer_level()
         if not self._has_subscriptions and self._replica.store.format < schema.FORMAT_5:
             what = "a cluster's first subscription with many readers"
             await self._check_all(what, "them", lambda view: view.has_subscriptions)

@@ -92,7 +92,7 @@ class FakeServer:
         self.cluster = SimpleNamespace(
             members=lambda: [Member(id=self.member_id, peer_urls=("http://p:1",), name="m1", client_urls=(self.url,))]
         )
-        self.peers: Any = SimpleNamespace(listed=self.cluster.members, table=list)
+        self.peers: Any = SimpleNamespace(listed=self.cluster.members, table=list, name_of=str)
         self.versions = ClusterVersions(self, self.leader_calls, self.peers)  # type: ignore[arg-type]
         self.overview = SimpleNamespace(look=AsyncMock(return_value=[]))
         self.alarms = Alarms(self, self.versions)  # type: ignore[arg-type]

@@ -15,7 +15,7 @@ from kvstore.mvcc.live import KEY_BYTES, LEASE_BYTES
 from kvstore.mvcc.scans import LARGE, large_kv
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.pb.command_pb2 import ClusterVersion, HistoryCommand, LeaseCheckpoints, LeaseRevoke
+from kvstore.pb.command_pb2 import ClusterVersion, FeatureLevel, HistoryCommand, LeaseCheckpoints, LeaseRevoke
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteManyRequest
 from kvstore.state.applier import AppliedResult, Applier, LogEntry, Result
 from kvstore.state.command import Op, encode_batch, encode_request
@@ -33,6 +33,7 @@ OPS: dict[type[Message], Op] = {
     pb.AlarmRequest: Op.ALARM,
     pb.DowngradeRequest: Op.DOWNGRADE,
     ClusterVersion: Op.CLUSTER_VERSION,
+    FeatureLevel: Op.FEATURE_LEVEL,
     TaskCommand: Op.TASK,
     TaskCompleteManyRequest: Op.ACK,
     HistoryCommand: Op.HISTORY,
