@@ -58,7 +58,7 @@ test: $(DEV_READY) ## the whole suite, WORKERS at a time; what is skipped is nam
 test-fast: $(DEV_READY) ## what takes seconds, for the edit loop
 	$(PYTEST) -m "not slow and not long" -x $(ARGS)
 
-test-all: $(DEV_READY) ## the whole suite with many more random cases
+test-all: $(DEV_READY) ## the whole suite with many more random cases, and new seeds
 	JEPSEN_SECONDS=$${JEPSEN_SECONDS:-140} $(PYTEST) --durations=20 --timeout=1800 --hypothesis-profile=thorough $(ARGS)
 
 lint: $(DEV_READY) ## ruff (style and format) and mypy --strict

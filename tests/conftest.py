@@ -10,14 +10,20 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
+
+from tests.seed import tries_all
 
 if TYPE_CHECKING:
     from tests.certificates import Certificates
 
-# No deadline: a time limit per example fails on a busy machine and finds nothing.
-settings.register_profile("default", deadline=None)
-settings.register_profile("thorough", deadline=None, max_examples=2000)  # make test-all
+pytest_plugins = ["tests.ci_rules"]
+
+# A time limit for an example fails on a busy machine and finds nothing.
+UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], database=None)
+settings.register_profile("default", UNTIMED, derandomize=True)
+settings.register_profile("thorough", UNTIMED, derandomize=False, max_examples=2000)  # make test-all
 settings.load_profile("default")
 
 # A shell without job control makes its background jobs ignore Ctrl-C, and so would every process that a test starts.
@@ -45,6 +51,15 @@ LONGEST = (
     "clients/test_go.py",
     "fuzz/test_fuzz.py",
 )
+
+
+@pytest.fixture(scope="session", autouse=True)
+def repeatable_examples() -> Iterator[None]:
+    """Hypothesis also draws literals from the modules that are imported, which depend on the tests that ran before."""
+    with pytest.MonkeyPatch.context() as patch:
+        if not tries_all():
+            patch.setattr(providers, "is_local_module_file", lambda path: False)
+        yield
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -1,37 +1,37 @@
-"""What a run tries of things of which there are many: another share for each commit, the same for all who test it.
-
-`make test-all` tries them all.
-"""
+"""The seeds of random tests. `make test` and CI use fixed ones, and `make test-all` adds a new one in each run."""
 
 import os
 import random
-import subprocess
 from collections.abc import Sequence
-from pathlib import Path
 from typing import TypeVar
 
 from hypothesis import settings
 
 T = TypeVar("T")
 
-
-def commit_seed(variable: str) -> int:
-    """variable: of the environment, sets it. A test that fails prints what to set."""
-    head = subprocess.run(
-        ["git", "rev-parse", "HEAD"], capture_output=True, text=True, check=False, cwd=Path(__file__).parent
-    )
-    seed = int(os.environ.get(variable) or int(head.stdout[:6] or "1", 16))
-    print(f"{variable}={seed} repeats what this run has chosen")
-    return seed
+FIXED = 1
+# Seeds that have found a bug, by variable, each with a comment that names the bug. Every run uses them too.
+PINNED: dict[str, list[int]] = {}
+# The workers of a parallel run must collect the same tests, so they derive the seed from the run's id.
+NEW = random.Random(os.environ.get("PYTEST_XDIST_TESTRUNUID")).randrange(1_000, 2**24)
 
 
 def tries_all() -> bool:
+    """True in `make test-all`."""
     return settings.get_current_profile_name() == "thorough"
 
 
+def seeds(variable: str) -> list[int]:
+    """The seeds for one test. If the environment variable is set, its value is the only seed."""
+    if chosen := os.environ.get(variable):
+        return [int(chosen)]
+    return [FIXED, *PINNED.get(variable, []), *([NEW] if tries_all() else [])]
+
+
 def share(things: Sequence[T], count: int, variable: str) -> list[T]:
-    """So many of them, in their order."""
+    """A sample of `count` things for each seed, in their original order. `make test-all` gets all of them."""
     if tries_all():
         return list(things)
-    chosen = random.Random(commit_seed(variable)).sample(range(len(things)), min(count, len(things)))
+    count = min(count, len(things))
+    chosen = {at for seed in seeds(variable) for at in random.Random(seed).sample(range(len(things)), count)}
     return [things[at] for at in sorted(chosen)]

@@ -33,7 +33,7 @@ MANY_SMALL, MEDIUM, LARGE = (1500, 2000), (60, 60_000), (10, 1_000_000)
 def test_data(check: str, shape: tuple[int, int], how: dict[str, int], servers: Servers, data: Data) -> None:
     """What is there. On one member, so that one connection carries it all."""
     if check == "stream" and not servers.range_stream:
-        pytest.skip("this etcd is older than RangeStream")
+        pytest.skip("not applicable: this etcd is older than RangeStream")
     assert judge("go", check, servers.endpoints[:1], **data(*shape), **how)["done"]
 
 

@@ -127,6 +127,7 @@ def is_gone(kv: rpc_pb2_grpc.KVStub) -> bool:
 @pytest.mark.alone
 @pytest.mark.slow
 @pytest.mark.timeout(500)
+@pytest.mark.load_sensitive
 def test_big_delete_stalls_nobody(make_cluster: Callable[..., Cluster]) -> None:
     with make_cluster(3, environment={VARIABLE: "1"}) as cluster:
         leader = cluster.wait_leader()

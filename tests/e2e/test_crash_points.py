@@ -10,7 +10,7 @@ for each step dies there, before the call, half way or after it, and the member 
   hash is that of a store to which the same requests were applied without any crash;
 - term, vote and commit index are possible ones, and the member takes a write.
 
-A run of the suite tries a fifth of the steps, other ones for each commit (CRASH_SEED repeats a choice); `make test-all`
+A run of the suite tries a fifth of the steps, always the same ones (CRASH_SEED chooses others); `make test-all`
 tries them all.
 
 A kill loses nothing that the kernel has: lost and torn writes of a power cut are in tests/raft/test_segmented_crash.py.
@@ -57,7 +57,7 @@ from tests.e2e.crash_points_child import (
     workload,
 )
 from tests.kvstore.state.support import State
-from tests.seed import commit_seed, tries_all
+from tests.seed import share
 
 SEED = 20261122
 SAMPLED = 60  # of the steps outside of the windows
@@ -293,13 +293,10 @@ def recorded(children: Children, start: Path | None = None) -> list[str]:
 
 def chosen(jobs: list[Job]) -> list[Job]:
     """A fifth of them, and at least two of each name."""
-    if tries_all():
-        return jobs
-    rng = random.Random(commit_seed("CRASH_SEED"))
     names: dict[str, list[Job]] = {}
     for job in jobs:
         names.setdefault(job[1][0] if job[1] else "", []).append(job)
-    return [job for one in names.values() for job in rng.sample(one, max(-(-len(one) // 5), min(2, len(one))))]
+    return [job for one in names.values() for job in share(one, max(-(-len(one) // 5), 2), "CRASH_SEED")]
 
 
 def check_all(children: Children, jobs: list[Job], hashes: list[int]) -> set[str]:

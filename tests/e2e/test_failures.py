@@ -154,6 +154,7 @@ def test_a_single_member_dies_and_keeps_what_it_acknowledged(make_cluster: MakeC
         assert {key: found.get(key) for key in recorder.acknowledged} == recorder.acknowledged
 
 
+@pytest.mark.load_sensitive
 def test_sigterm_hands_leadership_over_and_exits_cleanly(make_cluster: MakeCluster) -> None:
     # With an election timeout this long, a leader that merely vanished would be missed for 10 s at least.
     with make_cluster(3, flags=["--election-timeout=10000"]) as cluster:

@@ -32,6 +32,7 @@ def all_of(call: Any, requests: Iterator[Any]) -> list[Any]:
 
 
 @pytest.mark.alone
+@pytest.mark.load_sensitive
 def test_leases_end_together_and_not_early(tmp_path: Path) -> None:
     """The leader is killed, so its successor gives all of them the same full TTL: then they are all due at once."""
     with Cluster(3, tmp_path) as cluster:

@@ -83,6 +83,7 @@ async def flood(url: str, sent: Callable[[], None]) -> Counter[int]:
 
 
 @pytest.mark.alone
+@pytest.mark.load_sensitive
 def test_s66_overload_is_refused_and_passes(tmp_path: Path) -> None:
     with Cluster(3, tmp_path, admin=True) as cluster:
         leader = cluster.wait_leader()

@@ -219,6 +219,7 @@ def test_the_programs_of_etcd_3_4(small: Cluster, tmp_path: Path) -> None:
         assert etcdctl(old.client_url, "put", "more", "1").stdout == "OK\n"
 
 
+@pytest.mark.long  # no package has these programs, and `make etcd` takes ten minutes to build them
 @pytest.mark.skipif(not ETCD_NEWER, reason="ETCD_NEWER names no folder with programs of etcd 3.6 or newer")
 def test_the_programs_of_a_newer_etcd(small: Cluster, make_cluster: MakeCluster, tmp_path: Path) -> None:
     """Both ways; and what a file says of its version, which 3.5 does not ask for."""

@@ -230,7 +230,7 @@ def test_members_of_an_earlier_build_get_and_give_snapshots(make_cluster: MakeCl
     try:
         build = build_of(commit_of("59e664d"))
     except OSError as error:
-        pytest.skip(str(error))
+        pytest.skip(f"machine limit: {error}")
     cluster = make_cluster(3, flags=FLAGS)
     new, *old = cluster.members
     for member in old:

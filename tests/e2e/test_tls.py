@@ -298,7 +298,7 @@ def test_kvctl_believes_any_server_when_it_is_told_to(
     one_secure: Callable[[str], Member], certificates: Certificates
 ) -> None:
     if not front_exists("nghttp2"):
-        pytest.skip("grpcio always checks a server's certificate")
+        pytest.skip("not applicable: grpcio always checks a server's certificate")
     member = one_secure("grpcio")
     pair = certificates.client
     flags = [f"--cert={pair.cert}", f"--key={pair.key}", "--insecure-skip-tls-verify"]

@@ -100,7 +100,7 @@ def test_an_upgrade_loses_nothing(make_cluster: Callable[..., Cluster]) -> None:
     try:
         build = build_of(commit_of(BEFORE))
     except OSError as error:
-        pytest.skip(str(error))
+        pytest.skip(f"machine limit: {error}")
     cluster = make_cluster(3)
     for member in cluster.members:
         member.wrapper = ["env", f"--chdir={build}"]

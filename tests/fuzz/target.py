@@ -83,13 +83,13 @@ def fuzz(
     """For so long, from this seed on. Returns the number of executions; a finding raises, made small by hypothesis."""
     end, executions, number = time.monotonic() + seconds, 0, first
     while time.monotonic() < end:
-        executions += _batch(target, inputs, send, number)
+        executions += send_batch(target, inputs, send, number)
         number += 1
     target.check_leaks()
     return executions
 
 
-def _batch(target: Target, inputs: "SearchStrategy[object]", send: Callable[[object], None], number: int) -> int:
+def send_batch(target: Target, inputs: "SearchStrategy[object]", send: Callable[[object], None], number: int) -> int:
     count = 0
 
     @seed(number)

@@ -1,4 +1,4 @@
-"""A slice of the fuzzers, with other inputs for each commit. A finding becomes a test beside these."""
+"""A slice of the fuzzers. A finding becomes a test beside these."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 
 from tests.fuzz.peer import PeerPort
 from tests.fuzz.ports import PORTS
-from tests.fuzz.target import Target, fuzz, running_target
-from tests.seed import commit_seed
+from tests.fuzz.target import Target, fuzz, running_target, send_batch
+from tests.seed import seeds
 
-SECONDS = 4.0
+BATCHES = 2  # a count and not a time, so that the inputs do not depend on the machine's speed
 
 
 @pytest.fixture(scope="module")
@@ -20,10 +20,13 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
         yield target
 
 
+@pytest.mark.parametrize("seed", seeds("FUZZ_SEED"))
 @pytest.mark.parametrize("name", PORTS)
-def test_a_port_survives_anything(target: Target, name: str) -> None:
+def test_a_port_survives_anything(target: Target, name: str, seed: int) -> None:
     port = PORTS[name](target)
-    print(f"{name}: {fuzz(target, port.inputs(), port.send, commit_seed('FUZZ_SEED'), SECONDS)} executions")
+    for number in range(seed, seed + BATCHES):
+        send_batch(target, port.inputs(), port.send, number)
+    target.check_leaks()
     port.close()
 
 

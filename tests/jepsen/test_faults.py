@@ -15,6 +15,7 @@ import pytest
 from tests.e2e.cluster import Member, wait_for
 from tests.jepsen import guard
 from tests.jepsen.backends import BACKENDS
+from tests.jepsen.conftest import require
 from tests.jepsen.faults import FAULTS, System
 from tests.jepsen.faults.clocks import CLOCKS
 from tests.jepsen.faults.disks import DISKS
@@ -55,8 +56,7 @@ def test_every_other_link_bites_and_heals(netns: dict[str, str], tmp_path: Path)
     with network_of(3) as network:
         system = make_system(network, 3, tmp_path)
         for name, fault in LINKS.items():
-            if missing(fault.needs, netns):
-                pytest.skip(missing(fault.needs, netns))
+            require(fault.needs, netns)
             assert show(fault(system, random.Random(1))) == [], name
 
 
@@ -104,8 +104,7 @@ def test_every_scenario_bites_and_heals(netns: dict[str, str], tmp_path: Path) -
 @pytest.mark.timeout(BEGIN_SECONDS + 150)
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_every_disk_fault_bites_and_heals(netns: dict[str, str], tmp_path: Path, backend: str) -> None:
-    if why := missing(NEEDS[backend], netns):
-        pytest.skip(f"backend {backend}: {why}")
+    require(NEEDS[backend], netns)
     with network_of(3, backend) as network:
         system = make_system(network, 3, tmp_path, disks=not netns["disk image"])
         with system:
@@ -194,8 +193,7 @@ def test_nothing_is_left_of_an_interrupted_run(
     tmp_path: Path, backend: str, number: signal.Signals, nemesis: str
 ) -> None:
     """Interrupted in the middle of a fault, with members and clients at work."""
-    if why := missing((*NEEDS[backend], *FAULTS[nemesis].needs), probe()):
-        pytest.skip(f"backend {backend}: {why}")
+    require((*NEEDS[backend], *FAULTS[nemesis].needs), probe())
     command = ["--members=3", f"--nemesis={nemesis}", "--time=60", f"--backend={backend}", f"--out={tmp_path}"]
     with (tmp_path / "out.txt").open("wb") as out:
         harness = subprocess.Popen(

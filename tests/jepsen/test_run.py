@@ -11,7 +11,7 @@ from tests.jepsen.faults import FAULTS
 from tests.jepsen.record import read
 from tests.jepsen.run import Options, Run, possible
 from tests.jepsen.workloads import WORKLOADS
-from tests.seed import commit_seed
+from tests.seed import seeds
 
 SECONDS = 10.0
 SLICES = {
@@ -28,9 +28,9 @@ WORKLOAD_SECONDS, CI_FAULTS = 30.0, 3
 
 @pytest.mark.slow
 @pytest.mark.timeout(CI_SECONDS + 300)
-def test_a_few_at_random(netns: dict[str, str], tmp_path: Path) -> None:
+@pytest.mark.parametrize("seed", seeds("JEPSEN_SEED"))
+def test_a_few_at_random(netns: dict[str, str], tmp_path: Path, seed: int) -> None:
     """JEPSEN_SECONDS and JEPSEN_SEED make it longer, and do it again."""
-    seed = commit_seed("JEPSEN_SEED")
     rng = random.Random(seed)
     backend = choose(AUTO, netns)
     assert backend is not None

@@ -57,7 +57,7 @@ def test_a_port_that_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_member_that_fails_ends_without_the_program() -> None:
     with Member() as member, SyncClient(member.address, timeout=0.5) as client:
-        client.put("a", "1")
+        client.put("a", "1", timeout=30)
         member._runner.get_loop().call_soon_threadsafe(_fail, OSError("the disk is gone"))
         wait_for(lambda: member.error, "it has ended")
         assert isinstance(member.error, MemberFailed)

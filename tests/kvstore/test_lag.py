@@ -17,6 +17,7 @@ async def worst(lag: LoopLag) -> float:
     return float(logs[0]["stall_ms"])
 
 
+@pytest.mark.load_sensitive
 async def test_sees_a_blocked_loop_and_begins_anew() -> None:
     lag = LoopLag()
     try:

@@ -20,7 +20,7 @@ from tests.seed import share
 STEPS = 600
 SEEDS = 400
 SEEDS_PER_TEST = 50
-TESTS = 3  # of 8: other ones for each commit
+TESTS = 3  # of 8; `make test-all` runs all
 
 
 class World:

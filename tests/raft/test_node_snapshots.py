@@ -183,6 +183,7 @@ async def test_a_snapshot_that_cannot_be_taken_disturbs_nobody_and_is_tried_agai
     assert leader.node.status().term == term
 
 
+@pytest.mark.load_sensitive
 async def test_a_slow_disk_over_there_holds_back_neither_heartbeats_nor_writes(cluster: Cluster) -> None:
     commands = numbers(50)
     leader, lost = await leave_behind(cluster, commands)

@@ -1,7 +1,4 @@
-"""The simulation of whole members: some seeds, and tests of the simulator itself.
-
-In CI the first seed depends on the commit, so that every commit tries others.
-"""
+"""The simulation of whole members: some seeds, and tests of the simulator itself."""
 
 import asyncio
 import gc
@@ -21,6 +18,7 @@ from kvstore.pb import rpc_pb2 as pb
 from raft.testing.sim.rng import SimRng
 from tests.kvstore.state.support import State, state_hash
 from tests.kvstore.state.workload import a_write
+from tests.seed import seeds
 from tests.sim.member.checks import Truth
 from tests.sim.member.cli import chosen, shrink
 from tests.sim.member.engine import MemoryBatch, MemoryEngine, RowsOnDisk
@@ -32,19 +30,14 @@ from tests.sim.member.plan import Plan, run
 from tests.sim.member.records import LeaseLog
 from tests.sim.member.world import World
 from tests.sim.mutants.mutant import ROOT, load_all, mutated, simulate
-from tests.sim.test_sim import first_seed
 
 SLICE = 8
 GROUP = 4
-FIRST = first_seed()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", range(FIRST, FIRST + SLICE, GROUP))
-def test_slice(first: int, capsys: pytest.CaptureFixture[str]) -> None:
-    if first == FIRST and FIRST != 1:
-        with capsys.disabled():
-            print(f"\nthis commit's slice: make sim LEVEL=member FIRST={FIRST} N={SLICE}")
+@pytest.mark.parametrize("first", [seed + at for seed in seeds("MEMBER_SEED") for at in range(0, SLICE, GROUP)])
+def test_slice(first: int) -> None:
     commits = 0
     for seed in range(first, first + GROUP):
         outcome = run(Plan.of(seed))
@@ -54,7 +47,8 @@ def test_slice(first: int, capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.skipif(
-    bool(find_spec("kvstore_compiled__mypyc")), reason="mypyc keeps the error of a coroutine that is closed"
+    bool(find_spec("kvstore_compiled__mypyc")),
+    reason="not applicable: mypyc keeps the error of a coroutine that is closed",
 )
 def test_nothing_of_a_run_is_left() -> None:
     """If a shared error object is raised, its traceback keeps a whole world alive."""

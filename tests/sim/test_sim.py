@@ -1,7 +1,4 @@
-"""The simulation of Raft: some seeds, and tests of the simulator itself.
-
-In CI the first seed depends on the commit, so that every commit tries others.
-"""
+"""The simulation of Raft: some seeds, and tests of the simulator itself."""
 
 import os
 import re
@@ -16,27 +13,15 @@ from raft.testing.sim.marks import MARKS, Marks
 from raft.testing.sim.options import SWITCHES
 from raft.testing.sim.shrink import chosen, read_numbers, replay_arguments, write_numbers
 from raft.testing.sim.trace import Trace
+from tests.seed import seeds
 from tests.sim.mutants.mutant import ROOT, load_all, mutated, simulate
 
 SLICE = 12
 GROUP = 4
 
 
-def first_seed() -> int:
-    if not os.environ.get("CI"):
-        return 1
-    done = subprocess.run(["git", "rev-parse", "HEAD"], cwd=ROOT, capture_output=True, text=True, check=False)
-    return int(done.stdout[:6], 16) if done.returncode == 0 else 1
-
-
-FIRST = first_seed()
-
-
-@pytest.mark.parametrize("first", range(FIRST, FIRST + SLICE, GROUP))
-def test_slice(first: int, capsys: pytest.CaptureFixture[str]) -> None:
-    if first == FIRST and FIRST != 1:
-        with capsys.disabled():
-            print(f"\nthis commit's slice: make sim FIRST={FIRST} N={SLICE}")
+@pytest.mark.parametrize("first", [seed + at for seed in seeds("SIM_SEED") for at in range(0, SLICE, GROUP)])
+def test_slice(first: int) -> None:
     commits = 0
     for seed in range(first, first + GROUP):
         outcome = run(Plan.of(seed))
@@ -47,8 +32,7 @@ def test_slice(first: int, capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_remembered_seeds() -> None:
     lines = (Path(__file__).parent / "seeds.txt").read_text().splitlines()
-    seeds = [int(line.split("#")[0]) for line in lines if line.split("#")[0].strip()]
-    for seed in seeds:
+    for seed in [int(line.split("#")[0]) for line in lines if line.split("#")[0].strip()]:
         outcome = run(Plan.of(seed))
         assert outcome.ok, f"{outcome.violation}\nrepro: python -m tests.sim {seed}"
 

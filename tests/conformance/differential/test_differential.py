@@ -24,7 +24,7 @@ from tests.conformance.differential.shrink import report, shrink
 from tests.seed import share
 
 SEEDS = {("3.5.1", 1): range(60), ("3.4.23", 1): range(60, 100), ("3.5.1", 3): range(100, 130)}
-TRIED = 8  # of each: other ones for each commit
+TRIED = 8  # of each; `make test-all` tries all
 
 
 def put(key: bytes, value: bytes = b"") -> pb.RequestOp:
@@ -183,7 +183,7 @@ def pair(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
 @pytest.mark.parametrize("name", FOUND)
 def test_what_once_differed(pair: Pair, name: str) -> None:
     if pair.members > 1 and name in OF_ONE_MEMBER:
-        pytest.skip("members are compared between clusters of one")
+        pytest.skip("not applicable: members are compared between clusters of one")
     pair.play(FOUND[name])
 
 

@@ -33,16 +33,18 @@ class Answer:
 class HttpSide:
     """One server; one connection, kept."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, *, is_etcd: bool = False) -> None:
         self.url = url
-        self._connection = http.client.HTTPConnection(urlsplit(url).netloc, timeout=5)
+        self._is_etcd = is_etcd
+        self._connection = http.client.HTTPConnection(urlsplit(url).netloc)
 
     def ask(self, request: Request) -> Answer:
-        """A change of members is asked again: etcd 3.5.1 now and then loses one, and never answers."""
-        attempts = 4 if "/member/" in request.path else 1
+        """etcd 3.5.1 sometimes never answers a membership change, so that is retried. No request to kvstore is."""
+        attempts, seconds = (4, 5) if self._is_etcd and "/member/" in request.path else (1, 30)
         for attempt in range(attempts):
             try:
                 self._connection.request(request.method, request.path, request.body, request.headers)
+                self._connection.sock.settimeout(seconds)
                 answer = self._connection.getresponse()
                 return Answer(answer.status, answer.getheader("content-type", ""), answer.read())
             except TimeoutError:

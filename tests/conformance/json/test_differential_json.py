@@ -33,7 +33,7 @@ def sides(
     with contextlib.ExitStack() as stack:
         etcd = stack.enter_context(Members(folder / "etcd", 1, program=ETCD))
         ours = stack.enter_context(serving(folder / "ours", request.param))
-        found = HttpSide(etcd.client_urls[0]), HttpSide(ours)
+        found = HttpSide(etcd.client_urls[0], is_etcd=True), HttpSide(ours)
         for side in found:
             stack.callback(side.close)
         yield found

@@ -134,7 +134,7 @@ def test_members_that_are_gone_and_those_without_certificates_are_not_asked() ->
 
 async def test_history_goes_back_behind_the_compaction(cluster: Cluster) -> None:
     if cluster.kind == "etcd":
-        pytest.skip("etcd has no history")
+        pytest.skip("not applicable: etcd has no history")
     async with Client(cluster.endpoints) as client:
         first = (await client.put("h/a", "1")).header.revision
         await client.put("h/b", "2")

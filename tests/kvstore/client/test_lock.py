@@ -57,6 +57,7 @@ async def test_one_holder_at_a_time_in_the_order_of_their_coming(cluster: Cluste
         assert await queued(client, "l/one/", 0) == []
 
 
+@pytest.mark.load_sensitive
 async def test_a_waiter_that_gives_up_leaves_the_queue(cluster: Cluster) -> None:
     async with Client(cluster.endpoints) as client, client.session() as session:
         async with client.lock("l/two"):
@@ -213,7 +214,7 @@ async def until(watched: list[bytes], last: bytes) -> None:
 
 
 async def test_a_leader_whose_key_was_taken_is_told(cluster: Cluster) -> None:
-    async with Client(cluster.endpoints) as client, client.election("f", ttl=3) as election:
+    async with Client(cluster.endpoints) as client, client.election("f") as election:
         await election.campaign("one")
         await client.delete(election.key)
         with pytest.raises(errors.NotLeader):

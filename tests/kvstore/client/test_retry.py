@@ -82,6 +82,7 @@ async def test_a_task_is_submitted_again_elsewhere() -> None:
 
 
 @pytest.mark.parametrize("script", [hang, refuse(grpc.StatusCode.FAILED_PRECONDITION, "no")], ids=["silent", "no"])
+@pytest.mark.load_sensitive
 async def test_after_a_lost_answer_nobody_knows_whether_there_is_a_task(script: Any) -> None:
     async with FakeMember(die) as first, FakeMember(script) as second, Client([first.url, second.url]) as client:
         with pytest.raises(ClientError) as caught:
@@ -115,6 +116,7 @@ async def test_attempts_that_end_together_are_told_in_one_request(is_old: bool) 
         assert sorted(one.token for one in alone) == ([1, 2, 3] if is_old else [2])
 
 
+@pytest.mark.load_sensitive
 async def test_a_read_leaves_a_member_that_does_not_answer() -> None:
     async with FakeMember(hang) as first, FakeMember() as second:
         async with Client([first.url, second.url], timeout=1.0) as client:
@@ -122,6 +124,7 @@ async def test_a_read_leaves_a_member_that_does_not_answer() -> None:
         assert (len(first.arrived), len(second.arrived)) == (1, 1)
 
 
+@pytest.mark.load_sensitive
 async def test_a_mutation_without_an_answer_ends_at_its_deadline() -> None:
     async with FakeMember(hang) as first, FakeMember() as second, Client([first.url, second.url]) as client:
         with pytest.raises(errors.DeadlineExceeded) as caught:
@@ -151,6 +154,7 @@ async def test_a_mutation_goes_on_from_a_port_that_hangs_up() -> None:
         assert len(second.arrived) == 1
 
 
+@pytest.mark.load_sensitive
 async def test_a_mutation_goes_on_from_a_port_that_never_accepts() -> None:
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))

@@ -99,6 +99,7 @@ async def test_an_end_that_arrives_after_its_repetition_does_nothing(
     assert (found.value, found.version) == (b"12", 2)
 
 
+@pytest.mark.load_sensitive
 async def test_many_acknowledgements_store_the_place_once(client: Client) -> None:
     await client.txn(then=[txn.put(f"orders/{number}", str(number)) for number in range(9)])
     async with client.subscribe("totals", "orders/", prefix=True) as orders:

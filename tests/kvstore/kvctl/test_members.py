@@ -115,7 +115,7 @@ def test_a_change_of_the_leader_does_not_end_a_removal() -> None:
 
 def test_peers_tells_who_reaches_whom(cluster: Cluster) -> None:
     if cluster.kind == "etcd":
-        pytest.skip("etcd has no such call")
+        pytest.skip("not applicable: etcd has no such call")
     found = json.loads(kvctl(cluster, "peers", "-w", "json").ok())["peers"]
     assert {peer["name"] for peer in found} == {"m1", "m2", "m3"}
     assert [peer["role"] for peer in found].count("leader") == 1
@@ -127,7 +127,7 @@ def test_peers_tells_who_reaches_whom(cluster: Cluster) -> None:
 
 def test_a_number_of_voters_is_wanted(cluster: Cluster) -> None:
     if cluster.kind == "etcd":
-        pytest.skip("etcd has no such call")
+        pytest.skip("not applicable: etcd has no such call")
     assert kvctl(cluster, "member", "voters").ok() == b"wanted: any, now: 3\n"
     assert kvctl(cluster, "member", "voters", "3").ok() == b"wanted: 3, now: 3\n"
     assert json.loads(kvctl(cluster, "member", "voters", "any", "-w", "json").ok()) == {"wanted": None, "voters": 3}
@@ -138,7 +138,7 @@ def test_a_number_of_voters_is_wanted(cluster: Cluster) -> None:
 
 def test_peers_goes_on_and_prints_what_changes(cluster: Cluster) -> None:
     if cluster.kind == "etcd":
-        pytest.skip("etcd has no such call")
+        pytest.skip("not applicable: etcd has no such call")
     command = [program("kvctl"), f"--endpoints={','.join(cluster.endpoints)}", "peers", "--watch", "-w", "json"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment()) as process:
         assert process.stdout is not None

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import time
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -28,7 +29,7 @@ def source(tmp_path: Path) -> Path:
     for number in range(40):
         file = root / f"d{number % 3}" / f"f{number}.bin"
         file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_bytes(os.urandom(number * 100))
+        file.write_bytes(Random(number).randbytes(number * 100))
     (root / "odd \u20ac name").write_bytes(b"\xff\x00")
     (root / "empty").write_bytes(b"")
     return root

@@ -91,6 +91,7 @@ def test_errors_of_the_server_are_1(cluster: Cluster) -> None:
     kvctl(cluster, "get", "k", "--endpoints=ftp://127.0.0.1:1").failed(1, "only http://")
 
 
+@pytest.mark.load_sensitive
 def test_an_unhealthy_endpoint_is_told_beside_the_healthy(cluster: Cluster) -> None:
     [port] = free_ports(1)
     both = f"--endpoints={cluster.endpoints[0]},127.0.0.1:{port}"

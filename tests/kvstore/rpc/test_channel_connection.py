@@ -152,6 +152,7 @@ async def test_close_waits_for_calls_as_long_as_it_was_told() -> None:
         assert await call == b"done"
 
 
+@pytest.mark.load_sensitive
 async def test_silence_is_noticed_while_there_are_calls() -> None:
     options = ChannelOptions(keepalive_time_ms=20, keepalive_timeout_ms=20)
     async with scripted(silent) as server, Channel(server.target, options) as channel:
@@ -163,6 +164,7 @@ async def test_silence_is_noticed_while_there_are_calls() -> None:
         assert "keepalive" in error.details()
 
 
+@pytest.mark.load_sensitive
 async def test_an_answered_ping_keeps_the_connection_and_nobody_pings_for_nothing() -> None:
     options = ChannelOptions(keepalive_time_ms=20, keepalive_timeout_ms=20)
     async with scripted(echo) as server, Channel(server.target, options) as channel:

@@ -290,9 +290,9 @@ async def test_a_server_that_vanishes_is_noticed_by_pings(ends: Ends) -> None:
         writer.close()
 
     if ends.pair.tls:
-        pytest.skip("what is silent below TLS is the same")
+        pytest.skip("not applicable: what is silent below TLS is the same")
     if ends.pair.client == GRPCIO:
-        pytest.skip("grpcio leaves it to TCP_USER_TIMEOUT: a kernel that acknowledges counts as alive")
+        pytest.skip("not applicable: grpcio leaves it to TCP_USER_TIMEOUT: a kernel that acknowledges counts as alive")
     swallowing = await asyncio.start_server(silent, "127.0.0.1", 0)
     port = swallowing.sockets[0].getsockname()[1]
     channel = ends.channel([("grpc.keepalive_time_ms", 1000), ("grpc.keepalive_timeout_ms", 500)], port=port)

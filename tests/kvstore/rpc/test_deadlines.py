@@ -67,6 +67,7 @@ class Witness:
 
 
 @pytest.mark.also_tls
+@pytest.mark.load_sensitive
 async def test_a_deadline_passes(ends: Ends) -> None:
     """Both ends stop: the client gets DEADLINE_EXCEEDED, and the handler is cancelled."""
     witness = Witness()
@@ -96,6 +97,7 @@ async def test_a_deadline_in_the_past(ends: Ends) -> None:
         assert is_deadline(status)
 
 
+@pytest.mark.load_sensitive
 async def test_the_server_sees_the_deadline(ends: Ends) -> None:
     seen: list[float | None] = []
 
@@ -239,6 +241,7 @@ async def test_a_generator_is_closed_when_its_client_goes(ends: Ends) -> None:
     await soon(closed.wait())
 
 
+@pytest.mark.load_sensitive
 async def test_a_deadline_while_writing(ends: Ends) -> None:
     """The deadline also ends a call whose client does not read."""
     cancelled = asyncio.Event()
@@ -258,6 +261,7 @@ async def test_a_deadline_while_writing(ends: Ends) -> None:
     assert await method(channel, "unary_unary")(b"next") == b"next"
 
 
+@pytest.mark.load_sensitive
 async def test_no_task_is_left(ends: Ends) -> None:
     """After cancellations, deadlines and errors, the loop has as many tasks as before."""
     witness = Witness()

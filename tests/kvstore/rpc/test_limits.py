@@ -79,6 +79,7 @@ async def test_connections_of_a_server(raw: Raw) -> None:
 
 
 @pytest.mark.parametrize("hello", [b"", PREFACE[:10], PREFACE[:-1]], ids=["nothing", "a part", "all but one byte"])
+@pytest.mark.load_sensitive
 async def test_a_slow_preface(raw: Raw, hello: bytes) -> None:
     """A connection without a whole preface is closed after a while."""
     front = await raw(handshake_timeout_ms=150)
@@ -97,6 +98,7 @@ async def test_many_idle_sockets(raw: Raw) -> None:
         writer.close()
 
 
+@pytest.mark.load_sensitive
 async def test_a_slow_tls_handshake(certificates: Certificates) -> None:
     """The client sends a ClientHello that never ends."""
     from tests.kvstore.rpc.pairs import GRPCIO, NGHTTP2, Pair

@@ -74,6 +74,7 @@ async def test_a_cancelled_call_is_known_and_its_answer_goes_nowhere(front: Fron
     assert await front.ask(b"next") == b"next"
 
 
+@pytest.mark.load_sensitive
 async def test_a_call_whose_deadline_passes_is_cancelled(front: Front) -> None:
     assert (
         await front.ask(b"first") == b"first"

@@ -89,6 +89,7 @@ async def put(client: InnerClient, key: bytes, value: bytes = b"") -> None:
 
 
 @pytest.mark.parametrize("way", ["cancel", "deadline"])
+@pytest.mark.load_sensitive
 async def test_who_goes_takes_the_key_away(peer: Peer, way: str) -> None:
     await peer.grant(1, 2, 3)
     await peer.lock(1)

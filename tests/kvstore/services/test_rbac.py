@@ -228,7 +228,7 @@ EXPIRED = {case.id for case in share(CASES, 40, "RBAC_SEED")}
 def is_sample(case: Case, caller: Caller) -> bool:
     """The cells of a quick run: callers that differ only in their ranges are tried with some of the nestings.
 
-    When a token expires, all do, and everybody logs in again: that is tried with some cases, others for each commit.
+    When a token expires, all do, and everybody logs in again: that is tried with a sample of the cases.
     """
     if caller.proof == "expired" and case.id not in EXPIRED:
         return False

@@ -111,6 +111,7 @@ async def test_what_history_has_forgotten_is_missed_and_told(member: RunningMemb
         assert [one.missed_revision for one in await client.tasks.subscriptions()] == [7]
 
 
+@pytest.mark.load_sensitive
 async def test_all_members_have_to_know_subscriptions(member: RunningMember, monkeypatch: pytest.MonkeyPatch) -> None:
     """Others would hand out messages in another order."""
     views = [None, MemberView(has_tasks=True), MemberView(has_tasks=True, has_subscriptions=True)]
