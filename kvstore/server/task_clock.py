@@ -11,11 +11,11 @@ from kvstore.mvcc import schema
 from kvstore.pb.tasks_pb2 import TaskCommand, TasksDue
 from kvstore.server.replica import Replica
 from kvstore.server.requests.proposal import Proposal
-from kvstore.server.task_calendar import next_time
+from kvstore.server.task_calendar import next_time, too_long
 from kvstore.state import schedules
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
-from kvstore.state.ledger import MILLISECOND, TIMERS, timer_row, timers_until
+from kvstore.state.ledger import MILLISECOND, timers_until
 from kvstore.state.schedules import read_schedule
 from kvstore.state.task_rows import TaskRows
 from kvstore.state.tasks import Tasks
@@ -23,6 +23,7 @@ from kvstore.state.tasks import Tasks
 LOOK_SECONDS: Final = 0.1  # how much later than its time a task may start
 REFUSED_SECONDS: Final = 1.0
 TIMERS_MAX: Final = 500  # in one proposal
+CALENDAR_SECONDS: Final = 0.02  # once a look has spent this on schedules, it leaves the rest to the next one
 POSTPONED_MS: Final = 3_600_000
 
 log = structlog.get_logger(__name__)
@@ -35,13 +36,8 @@ class TaskClock:
         self._replica = replica
         self._entry_time = entry_time
         self._tasks = tasks
-        self._low = TIMERS  # no timer lies before it: a scan from the start would pass everything that has been deleted
         self._proposing = False
-        self._has_more = False  # the last proposal was full
-        replica.store.on_swap.append(self._restart)
-
-    def _restart(self) -> None:
-        self._low = TIMERS
+        self._has_more = False  # the last proposal has left timers that are due
 
     async def run(self) -> None:
         while True:
@@ -51,33 +47,49 @@ class TaskClock:
     def _look(self) -> None:
         if self._proposing or not self._replica.leads or self._replica.store.format < schema.FORMAT_3:
             return
-        now, ledger = self._entry_time(), self._tasks.ledger
-        due = TasksDue(tokens=ledger.overdue(now)[:TIMERS_MAX], queues=ledger.opened(now))
-        for timer, value in self._timers(now):
-            due.timers.append(timer)
-            if value.startswith(schedules.TIMER):
-                name = value[1:].decode()
-                due.next[name] = self._next_time(name, now // MILLISECOND)
-        self._has_more = len(due.timers) == TIMERS_MAX
+        try:
+            due = self._due(self._entry_time())
+        except Exception:  # every leader would meet the same state, so stopping the member would stop the cluster
+            log.exception("could not find the timers that are due")
+            self._proposing = True
+            asyncio.get_running_loop().call_later(REFUSED_SECONDS, self._look_again)
+            return
         if due.ByteSize():
             self._proposing = True
             self._replica.propose([Proposal(Op.TASK, TaskCommand(due=due).SerializeToString(), self._proposed)])
 
+    def _due(self, now: int) -> TasksDue:
+        ledger, timers = self._tasks.ledger, self._timers(now)
+        due = TasksDue(tokens=ledger.overdue(now)[:TIMERS_MAX], queues=ledger.opened(now))
+        deadline = self._replica.now() + CALENDAR_SECONDS
+        for timer, value in timers:
+            due.timers.append(timer)
+            if value.startswith(schedules.TIMER):
+                name = value[1:].decode()
+                due.next[name] = self._next_time(name, now // MILLISECOND)
+                if self._replica.now() >= deadline:
+                    break
+        self._has_more = len(timers) == TIMERS_MAX or len(due.timers) < len(timers)
+        return due
+
     def _next_time(self, name: str, now_ms: int) -> int:
+        """Return the time after the run that is due, or 0 if there is none."""
         schedule = read_schedule(TaskRows(self._replica.store), name)
         if schedule is None:
             return 0  # apply will find that it is gone
         try:
             return next_time(schedule, now_ms)
-        except KvError as error:  # it was fine when it was set, at a member that knows more time zones
+        except KvError as error:
             log.error("a schedule cannot go on", schedule=name, reason=error.message)
-            return now_ms + POSTPONED_MS
+            # The next leader may know a time zone that this one lacks, but no member parses what is too long.
+            return 0 if too_long(schedule) else now_ms + POSTPONED_MS
 
     def _timers(self, now: int) -> list[tuple[bytes, bytes]]:
-        store = self._replica.store
-        found = store.scan(schema.TASK + self._low, schema.TASK + timers_until(now)).rows(TIMERS_MAX)
-        # What is applied from now on sets timers behind the newest entry's time only.
-        self._low = found[0][0][1:] if found else max(self._low, timer_row(min(now, store.last_entry_time), 0))
+        tasks, end = self._tasks, timers_until(now)
+        if tasks.timers_from >= end:
+            return []
+        found = self._replica.store.scan(schema.TASK + tasks.timers_from, schema.TASK + end).rows(TIMERS_MAX)
+        tasks.timers_from = found[0][0][1:] if found else end
         return [(row[1:], value) for row, value in found]
 
     def _proposed(self, result: Result) -> None:

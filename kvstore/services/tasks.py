@@ -20,7 +20,7 @@ from kvstore.rpc.server import RpcServer
 from kvstore.server.background import Background
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
-from kvstore.server.task_calendar import next_time
+from kvstore.server.task_calendar import first_time
 from kvstore.services.delete_limit import DeleteLimit, deletes_in
 from kvstore.services.kv import parsed, request_id_of
 from kvstore.services.permissions import check
@@ -95,10 +95,10 @@ class TaskService:
 
         def scheduled(request: pb.TaskSetScheduleRequest) -> None:
             wanted, store = request.schedule, self._server.store
-            is_new = read_schedule(TaskRows(store), wanted.name) is None
-            fill_in_schedule(wanted, self._server.tasks.ledger.totals.schedules, is_new)
+            stored = read_schedule(TaskRows(store), wanted.name)
+            fill_in_schedule(wanted, self._server.tasks.ledger.totals.schedules, stored is None)
             self._check_queues([wanted.task.queue])
-            wanted.next_ms = next_time(wanted, self._server.wall_clock() // MILLISECOND)
+            wanted.next_ms = first_time(wanted, stored, self._server.wall_clock() // MILLISECOND)
 
         for name, message, check_ in (
             ("submit", pb.TaskSubmitRequest, submitted),

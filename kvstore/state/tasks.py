@@ -57,7 +57,7 @@ from kvstore.pb.tasks_pb2 import (
 from kvstore.state import schedules
 from kvstore.state.checks import check_txn
 from kvstore.state.command import UnknownRequest
-from kvstore.state.ledger import DELIVERY, MILLISECOND, Ledger, timer_number, timer_row, timer_time
+from kvstore.state.ledger import DELIVERY, MILLISECOND, TIMERS, Ledger, timer_number, timer_row, timer_time
 from kvstore.state.schedules import Schedules
 from kvstore.state.subscriptions import (
     FORGET_MS,
@@ -128,12 +128,15 @@ class Tasks:
         }
         self.mark = 0  # that the entry under way has; then its group ends with it
         self.on_mark: list[Callable[[int], None]] = []  # called when just that entry is in the store; must not raise
+        # No stored timer lies before this row. The task clock raises it, so that its scans skip the deleted timers.
+        self.timers_from = TIMERS
         self._store = store
         self._count()
         store.on_swap.append(self._reload)
 
     def _reload(self) -> None:
         self.ledger.load()
+        self.timers_from = TIMERS
         self._count()
 
     def _count(self) -> None:
@@ -160,6 +163,8 @@ class Tasks:
                 marked(mark)
         if not self._rows.changes:
             return
+        earlier = [row for row, value in self._rows.changes.items() if value and TIMERS < row < self.timers_from]
+        self.timers_from = min(earlier, default=self.timers_from)
         self._rows.changes, self._rows.size_bytes = {}, 0
         self._count()
         # What has ended in the same group may be forgotten by now.

@@ -1,9 +1,13 @@
 """When schedules make their tasks: through changes of the clocks, and after a pause."""
 
-from datetime import datetime
+from datetime import UTC, datetime
 from zoneinfo import ZoneInfo
 
+import pytest
+
+from kvstore.errors import Code, KvError
 from kvstore.pb.tasks_pb2 import TaskSchedule
+from kvstore.server import task_calendar
 from kvstore.server.task_calendar import next_time
 
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -36,3 +40,52 @@ def test_an_interval_keeps_its_beat_after_a_pause() -> None:
     assert next_time(every, 13_000) == 23_000
     assert next_time(every, 13_100) == 23_000
     assert next_time(every, 57_000) == 63_000
+
+
+@pytest.mark.parametrize("zone", ["Europe/Berlin", "Australia/Lord_Howe", "America/Havana"])
+@pytest.mark.parametrize("cron", ["0,59 0-3 * * *", "0-59 0-2 * * *", "30 2 * * *", "*/7 * * * *", "* 1 * * *"])
+def test_the_next_time_is_in_the_future_when_the_clocks_change(zone: str, cron: str) -> None:
+    schedule, quarter = TaskSchedule(cron=cron, time_zone=zone), 900
+    begin = int(datetime(2027, 1, 1, tzinfo=UTC).timestamp())
+    hours = range(begin, begin + 365 * 86_400, 3600)
+    offsets = [datetime.fromtimestamp(hour, ZoneInfo(zone)).utcoffset() for hour in hours]
+    changes = [hour for hour, before, after in zip(hours[1:], offsets, offsets[1:], strict=False) if before != after]
+    assert len(changes) == 2
+    for change in changes:
+        for second in range(change - 8 * quarter, change + 8 * quarter, quarter):
+            assert 0 < next_time(schedule, second * 1000) - second * 1000 <= 25 * 3_600_000
+
+
+@pytest.mark.parametrize(
+    ("cron", "zone"),
+    [
+        ("0 3 * * *", "__init__/x"),
+        ("0 3 * * *", "a/" * 100 + "b"),
+        ("0 3 * * *", "Europe"),
+        ("0 3 * * *", "\0"),
+        ("0 3 * * 1#2/2", ""),
+        ("0 3 * * ²L", ""),
+        ("*/" + "9" * 5000 + " * * * *", ""),
+    ],
+    ids=lambda text: repr(text[:16]),
+)
+def test_nonsense_is_an_invalid_argument(cron: str, zone: str) -> None:
+    with pytest.raises(KvError) as refused:
+        next_time(TaskSchedule(cron=cron, time_zone=zone), 0)
+    assert refused.value.code is Code.INVALID_ARGUMENT
+
+
+@pytest.mark.parametrize(
+    "schedule",
+    [
+        TaskSchedule(cron="0," * 508 + "0 * * * *"),
+        TaskSchedule(cron="* * * * *", time_zone="a" * 256),
+        TaskSchedule(every_ms=1000, time_zone="a" * 256),
+    ],
+    ids=["cron", "zone", "zone of an interval"],
+)
+def test_what_is_too_long_is_not_parsed(schedule: TaskSchedule, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(task_calendar, "CronSim")
+    monkeypatch.delattr(task_calendar, "ZoneInfo")
+    with pytest.raises(KvError, match="bytes at most"):
+        next_time(schedule, 0)

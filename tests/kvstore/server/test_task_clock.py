@@ -1,20 +1,114 @@
-"""The leader's clock keeps up, however many timers are due."""
+"""The leader's clock finds every timer, keeps up however many are due, and survives any schedule."""
 
 import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from structlog.testing import capture_logs
 
 from kvstore.client import Client
-from kvstore.pb.tasks_pb2 import Task
-from kvstore.server import task_clock
-from tests.kvstore.services.member import RunningMember
+from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskSchedule
+from kvstore.server import task_calendar, task_clock
+from kvstore.state.command import Op
+from tests.kvstore.services.member import FakeServer, RunningMember
 
 
-async def test_one_look_goes_on_until_nothing_is_due(tmp_path, monkeypatch):
-    monkeypatch.setattr(task_clock, "TIMERS_MAX", 2)
+class Rig:
+    """A member whose task clock polls only when the test says so."""
+
+    def __init__(self, server: FakeServer, client: Client) -> None:
+        self.server = server
+        self.tasks = client.tasks
+        self.clock = task_clock.TaskClock(server, server.tasks, server.wall_clock)  # type: ignore[arg-type]
+
+    async def poll(self) -> None:
+        self.clock._look()
+        while self.clock._proposing:
+            await asyncio.sleep(0)
+
+    async def store(self, name: str, **fields: object) -> None:
+        """Store a schedule without any check, as an earlier version may have done."""
+        schedule = TaskSchedule(name=name, task=Task(queue="default"), may_overlap=True, **fields)  # type: ignore[arg-type]
+        await self.server.propose_one(Op.TASK, TaskCommand(set_schedule={"schedule": schedule}).SerializeToString())
+
+    async def runs(self) -> list[str]:
+        return [task.id for task in (await self.tasks.find())[0] if "@" in task.id]
+
+
+@pytest.fixture
+async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
     monkeypatch.setattr(task_clock, "LOOK_SECONDS", 3600)
-    async with RunningMember(tmp_path / "state") as member, Client(member.url) as client, asyncio.timeout(30):
-        await client.tasks.submit([Task(delay_ms=1000) for _ in range(7)])
-        member.server.clock += 2
-        task_clock.TaskClock(member.server, member.server.tasks, member.server.wall_clock)._look()
-        while (queue := (await client.tasks.queues())[0]).delayed:
+    async with RunningMember(tmp_path / "state") as member, Client(member.url) as client:
+        await client.tasks.submit([Task()])
+        yield Rig(member.server, client)
+
+
+async def test_one_look_goes_on_until_nothing_is_due(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(task_clock, "TIMERS_MAX", 2)
+    await rig.tasks.submit([Task(delay_ms=1000) for _ in range(7)])
+    rig.server.clock += 2
+    rig.clock._look()
+    async with asyncio.timeout(30):
+        while (queue := (await rig.tasks.queues())[0]).delayed:
             pass
-        assert queue.waiting == 7
+    assert queue.waiting == 8
+
+
+async def test_a_timer_that_is_set_in_the_past_fires(rig: Rig) -> None:
+    await rig.poll()
+    await rig.store("late", cron="* * * * *", next_ms=60_000)
+    await rig.poll()
+    assert await rig.runs() == ["late@1970-01-01T00:01:00Z"]
+    assert (await rig.tasks.schedules())[0].next_ms == 1_020_000
+
+
+async def test_setting_a_schedule_again_keeps_the_run_that_is_due(rig: Rig) -> None:
+    await rig.tasks.set_schedule("job", Task(), cron="0 * * * *")
+    rig.server.clock = 3601
+    await rig.tasks.set_schedule("job", Task(), cron="0 * * * *")
+    await rig.poll()
+    assert await rig.runs() == ["job@1970-01-01T01:00:00Z"]
+
+
+async def test_a_stored_line_that_is_too_long_is_not_parsed(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("deleted", "replaced"):
+        await rig.store(name, cron="0-59," * 50_000 + "0 * * * *", next_ms=60_000)
+    with monkeypatch.context() as patch, capture_logs() as logged:
+        patch.setattr(task_calendar, "CronSim", lambda *_: pytest.fail("the line was parsed"))
+        await rig.poll()
+    assert {line["schedule"] for line in logged if "1024 bytes" in line.get("reason", "")} == {"deleted", "replaced"}
+    assert [one.next_ms for one in await rig.tasks.schedules()] == [0, 0]
+    await rig.tasks.delete_schedule("deleted")
+    await rig.tasks.set_schedule("replaced", Task(), cron="* * * * *")
+    assert [one.next_ms for one in await rig.tasks.schedules()] == [1_020_000]
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{"cron": "0 3 * * 1#2/2"}, {"cron": "* * * * *", "time_zone": "__init__/x"}, {"every_ms": 2**63 - 1}, {}],
+    ids=str,
+)
+async def test_a_broken_schedule_holds_up_no_other(rig: Rig, fields: dict[str, object]) -> None:
+    await rig.store("broken", next_ms=1000, **fields)
+    await rig.store("good", next_ms=2000, every_ms=1000)
+    await rig.poll()
+    assert "good@1970-01-01T00:00:02Z" in await rig.runs()
+
+
+async def test_the_calendar_work_of_one_look_is_bounded(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    computed = []
+
+    def slow(schedule: TaskSchedule, after_ms: int) -> int:
+        computed.append(schedule.name)
+        rig.server.clock += task_clock.CALENDAR_SECONDS * 0.6
+        return after_ms + 3_600_000
+
+    monkeypatch.setattr(task_clock, "next_time", slow)
+    for name in "abcdefg":
+        await rig.store(name, cron="* * * * *", next_ms=60_000)
+    rig.clock._look()
+    assert computed == ["a", "b"]
+    async with asyncio.timeout(30):
+        while len(await rig.runs()) < 7:
+            pass
