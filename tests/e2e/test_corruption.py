@@ -191,7 +191,7 @@ def test_a_check_names_the_member_and_its_keys_and_has_it_repaired(tmp_path: Pat
         maintenance(damaged).Alarm(raised, timeout=5)
         found = kvctl(cluster, "check")
         assert found.returncode == 1
-        assert [line[:10] for line in found.stdout.splitlines() if b'wrong: "k0"' in line] == [b"member: m2"]
+        assert [line[:10] for line in found.stdout.splitlines() if b'wrong: "k0"' in line] == [b"member: m2"], found
         assert b"wrong" not in found.stdout.replace(b'wrong: "k0"', b"", 1)
         assert kvctl(cluster, "job", "run", "check").stdout == found.stdout
         assert kvctl(cluster, "check", "--repair").returncode == 0

@@ -16,7 +16,7 @@ from zlib import crc32
 
 from google.protobuf.message import DecodeError
 
-from kvstore.errors import COMPACTED, MALFORMED, KvError
+from kvstore.errors import COMPACTED, MALFORMED, TIMEOUT_CONNECTION_LOST, KvError
 from kvstore.mvcc.range_hash import hash_keys, hash_ranges
 from kvstore.mvcc.store import ReadView
 from kvstore.pb.peer_pb2 import HashRangesRequest, HashRangesResponse, RangeHash
@@ -31,6 +31,9 @@ KEYS_BYTES_MAX: Final = 1 << 20
 WRONG_MAX: Final = 10  # keys that are named
 ANSWER_SECONDS: Final = 60.0
 ATTEMPTS: Final = 5  # when compactions come in between
+# The channel to a member that has just restarted fails every call until its back-off ends, which takes up to 1.2 s.
+RECONNECT_ATTEMPTS: Final = 12
+RECONNECT_PAUSE_SECONDS: Final = 0.25
 NOBODY: Final = 0  # the member when nobody can tell which one is damaged
 
 
@@ -122,7 +125,9 @@ class Comparison:
     async def _others(self, wanted: HashRangesRequest, found: Found) -> dict[int, HashRangesResponse]:
         """The answers of all other members. Raises COMPACTED."""
         members = [member.id for member in self._peers.table() if member.id != self._replica.member_id]
-        answers = await asyncio.gather(*[self._ask(member, wanted) for member in members])
+        # Only the first request waits for a connection, or a member that is down would delay every part.
+        ask = self._ask if wanted.key or wanted.by_key else self._ask_until_connected
+        answers = await asyncio.gather(*[ask(member, wanted) for member in members])
         given: dict[int, HashRangesResponse] = {}
         for member, answer in zip(members, answers, strict=True):
             if isinstance(answer, HashRangesResponse):
@@ -132,6 +137,14 @@ class Comparison:
             else:
                 found.errors[member] = answer
         return given
+
+    async def _ask_until_connected(self, member: int, wanted: HashRangesRequest) -> HashRangesResponse | KvError:
+        for _ in range(RECONNECT_ATTEMPTS):
+            answer = await self._ask(member, wanted)
+            if answer != TIMEOUT_CONNECTION_LOST:
+                return answer
+            await asyncio.sleep(RECONNECT_PAUSE_SECONDS)
+        return await self._ask(member, wanted)
 
     async def _ask(self, member: int, wanted: HashRangesRequest) -> HashRangesResponse | KvError:
         try:

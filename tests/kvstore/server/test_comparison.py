@@ -1,0 +1,58 @@
+"""A comparison of the members' keys, while the channel to one member is not connected."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from kvstore.errors import TIMEOUT_CONNECTION_LOST
+from kvstore.server.members.leader_calls import HASH_RANGES
+from kvstore.server.upkeep import comparison
+from kvstore.server.upkeep.comparison import Comparison
+from tests.kvstore.state.support import State
+
+DAMAGED = 2
+
+
+class Members:
+    """Three members. The first `failures` calls to the damaged one fail, as they do during a channel's back-off."""
+
+    def __init__(self, states: dict[int, State]) -> None:
+        self.failures = 0
+        self._calls: dict[int, Any] = {member: SimpleNamespace(methods={}, ask=self._ask) for member in states}
+        peers: Any = SimpleNamespace(table=lambda: [SimpleNamespace(id=member) for member in states])
+        replicas: Any = {member: SimpleNamespace(member_id=member, store=one.store) for member, one in states.items()}
+        self.first, *_ = [Comparison(replicas[member], self._calls[member], peers) for member in states]
+
+    async def _ask(self, member: int, method: str, request: bytes, timeout: float) -> bytes:
+        if member == DAMAGED and self.failures:
+            self.failures -= 1
+            raise TIMEOUT_CONNECTION_LOST.fresh()
+        return await self._calls[member].methods[HASH_RANGES](request)
+
+
+@pytest.fixture
+async def members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Members]:
+    monkeypatch.setattr(comparison, "RECONNECT_PAUSE_SECONDS", 0)
+    states = {member: State(tmp_path / str(member)) for member in (1, 2, 3)}
+    for member, state in states.items():
+        await state.put(b"k", b"wrong" if member == DAMAGED else b"right")
+    yield Members(states)
+    for state in states.values():
+        state.store.close()
+
+
+async def test_a_member_that_has_just_restarted_is_compared(members: Members) -> None:
+    members.failures = 6
+    found = await members.first.part(b"", 0)
+    assert (found.wrong, found.errors) == ({DAMAGED: [b"k"]}, {})
+
+
+async def test_a_member_that_is_down_is_reported_and_delays_only_the_first_part(members: Members) -> None:
+    members.failures = 1000
+    assert (await members.first.part(b"", 0)).errors == {DAMAGED: TIMEOUT_CONNECTION_LOST}
+    members.failures = 1000
+    assert (await members.first.part(b"k", 0)).errors == {DAMAGED: TIMEOUT_CONNECTION_LOST}
+    assert members.failures == 999
