@@ -21,6 +21,7 @@ from typing import Final
 
 from bench.channel import CallFailedError, Channel, dial
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.rpc import tls as rpc_tls
 from tests.certificates import Certificates, tls_flags
 from tests.ports import free_ports
 
@@ -65,7 +66,7 @@ class State:
 
 def client_context(certificates: Certificates) -> ssl.SSLContext:
     """For HTTP/2, with a certificate: members ask for one."""
-    context = ssl.create_default_context(cafile=certificates.ca)
+    context = rpc_tls.client_context(certificates.ca)
     context.load_cert_chain(certificates.client.cert, certificates.client.key)
     context.set_alpn_protocols(["h2"])
     return context

@@ -43,6 +43,7 @@ def channel_tls(files: TlsFiles | None) -> ChannelTls | None:
         ca_file=files.ca_file,
         cert_file=files.dialing_cert_file or files.cert_file,
         key_file=files.dialing_key_file or files.key_file,
+        crl_file=files.crl_file,
         verify=not files.generated_years,
         allowed=Allowed(names=files.allowed_names, hosts=files.allowed_hosts),
         versions=TlsVersions(minimum=files.minimum, maximum=files.maximum, ciphers=files.ciphers),

@@ -46,17 +46,18 @@ def serial_of(pem: str) -> int:
 
 
 class Authority:
-    """Signs. `path` is its certificate."""
+    """A CA, self-signed unless it has a parent. `path` is its certificate."""
 
-    def __init__(self, folder: Path, name: str) -> None:
+    def __init__(self, folder: Path, name: str, parent: "Authority | None" = None) -> None:
         self._folder = folder
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = _name(name)
         self.path = folder / f"{name}.pem"
+        issuer = parent or self
         authority = (
-            _builder(self._name, self._name, self._key.public_key())
+            _builder(self._name, issuer._name, self._key.public_key())
             .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-            .sign(self._key, hashes.SHA256())
+            .sign(issuer._key, hashes.SHA256())
         )
         self.path.write_bytes(_pem(authority))
 

@@ -3,12 +3,16 @@
 TLS itself does not check this, so it is done after the handshake, by every listener and by whoever connects to a peer.
 A certificate is revoked when its serial number is in the list, whatever the list's date is, as at etcd. At the peers'
 port the certificate must also belong to the machine that shows it, which may have to be looked up (client_address.py).
+
+Open connections are checked again when the files change. Python 3.11 does not tell which CA a connection's chain ends
+at, so the removal of any CA closes all connections that were verified before it. Trusted clients reconnect.
 """
 
 import ssl
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, final
+from weakref import WeakSet
 
 import structlog
 
@@ -62,22 +66,40 @@ def read_revoked(file: Path) -> frozenset[int]:
 
 @final
 class Admission:
-    """Decides for one listener. `revoked` is replaced when its file changes."""
+    """Decides for one listener or channel, and closes the connections that it no longer trusts."""
 
-    def __init__(self, allowed: Allowed, revoked: frozenset[int], *, of_its_address: bool = False) -> None:
+    def __init__(self, allowed: Allowed, *, of_its_address: bool = False) -> None:
         """of_its_address: after `admits`, a connection must pass `admits_address` too."""
         self._allowed = allowed
-        self.revoked = revoked
         self.of_its_address = of_its_address
+        self._revoked: frozenset[int] = frozenset()
+        self._trusted: frozenset[bytes] = frozenset()
+        self._contexts: WeakSet[ssl.SSLContext] = WeakSet()  # those that were made since a CA was last removed
+        self._watched: list[Any] = []  # transports
 
-    @property
-    def is_open(self) -> bool:
-        """Everybody who has passed the handshake is let in."""
-        return not (self.revoked or self._allowed.names or self._allowed.hosts)
+    def update(self, context: ssl.SSLContext, trusted: frozenset[bytes], revoked: frozenset[int]) -> None:
+        """New connections are made with `context`, which trusts the CAs in `trusted`."""
+        if not self._trusted <= trusted:
+            self._contexts.clear()
+        self._contexts.add(context)
+        self._trusted, self._revoked = trusted, revoked
+        self.forget_closed()
+        for transport in self._watched:
+            if self.refusal(transport):
+                transport.abort()
+
+    def watch(self, transport: Any) -> None:
+        """Close this connection when its certificate is no longer trusted."""
+        if _certificate(transport):
+            self._watched.append(transport)
+
+    def forget_closed(self) -> None:
+        self._watched = [transport for transport in self._watched if not transport.is_closing()]
 
     def admits(self, transport: Any) -> bool:
-        """Whether the connection may stay. A refusal is logged, since an authority of ours signed the certificate."""
-        return self.is_open or _is_admitted(transport, self.refusal(transport))
+        """Whether the connection may stay; it is watched from now on. A refusal is logged, since our CA signed it."""
+        self.watch(transport)
+        return _is_admitted(transport, self.refusal(transport))
 
     async def admits_address(self, transport: Any) -> bool:
         """Whether the certificate belongs to the machine that has shown it. This may take seconds."""
@@ -87,14 +109,16 @@ class Admission:
     def refusal(self, transport: Any) -> str:
         """Why a connection is not let in after its handshake; "" when it is."""
         certificate = _certificate(transport)
-        if certificate and self.revoked and int(str(certificate["serialNumber"]), 16) in self.revoked:
+        if certificate and self._revoked and int(str(certificate["serialNumber"]), 16) in self._revoked:
             return f"its certificate {certificate['serialNumber']} is revoked"
+        secure = transport.get_extra_info("ssl_object")  # a relay checks the CA of its connections itself
+        if certificate and isinstance(secure, ssl.SSLObject) and secure.context not in self._contexts:
+            return "a CA has been removed since its certificate was verified"
         return self._allowed.refusal(certificate)
 
 
 def _certificate(transport: Any) -> Any:
-    secure: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
-    return secure.getpeercert() if secure is not None else None
+    return transport.get_extra_info("peercert")
 
 
 def _is_admitted(transport: Any, reason: str) -> bool:

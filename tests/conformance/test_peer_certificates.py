@@ -2,12 +2,12 @@
 
 import ipaddress
 import socket
-import ssl
 from pathlib import Path
 
 import pytest
 from cryptography import x509
 
+from kvstore.rpc.tls import client_context
 from tests.certificates import Certificates, Pair
 from tests.conformance.etcd import ETCD
 from tests.e2e.cluster import Cluster
@@ -40,7 +40,7 @@ CASES: dict[str, tuple[list[x509.GeneralName], bool, bool]] = {
 
 
 def is_let_in(own: Certificates, pair: Pair, port: int, source: str) -> bool:
-    context = ssl.create_default_context(cafile=own.ca)
+    context = client_context(own.ca)
     context.load_cert_chain(pair.cert, pair.key)
     with (
         socket.create_connection((HERE, port), timeout=30, source_address=(source, 0)) as plain,

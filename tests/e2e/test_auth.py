@@ -4,7 +4,6 @@ S-61, S-63, S-75; CVE-2018-16886.
 """
 
 import json
-import ssl
 import urllib.error
 import urllib.request
 from base64 import b64encode
@@ -20,6 +19,7 @@ from kvstore.client.errors import InvalidRequest, PermissionDenied
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import rpc_pb2_grpc
 from kvstore.rpc import FRONTS, ChannelTls
+from kvstore.rpc.tls import client_context
 from tests.certificates import Certificates
 from tests.e2e.cluster import Cluster, Member, wait_for
 from tests.e2e.test_snapshots import FLAGS
@@ -222,7 +222,7 @@ async def test_a_certificate_names_its_user(make_cluster: MakeCluster, tmp_path:
 
 def _the_gateway_takes_no_certificate(member: Member, own: Certificates, pair: Any) -> None:
     """CVE-2018-16886: whose certificate is it that comes with a request over HTTP? Not even root's."""
-    context = ssl.create_default_context(cafile=own.ca)
+    context = client_context(own.ca)
     context.load_cert_chain(pair.cert, pair.key)
     body = json.dumps({"key": b64encode(b"a/1").decode()}).encode()
     with pytest.raises(urllib.error.HTTPError) as caught:

@@ -9,6 +9,7 @@ import subprocess
 import urllib.error
 import urllib.request
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from cryptography import x509
 
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from kvstore.rpc import FRONTS
+from kvstore.rpc.tls import client_context
 from tests import nursery
 from tests.certificates import Certificates, Pair, serial_of, tls_flags
 from tests.e2e.cluster import READY, Cluster, Member, clean_environment, wait_for
@@ -76,7 +78,7 @@ def show(certificates: Certificates, who: str = "client") -> list[str]:
 
 def get(url: str, certificates: Certificates, who: str | Pair | None = "client") -> tuple[int, str]:
     """By HTTP/1.1: status and body. Raises OSError."""
-    context = ssl.create_default_context(cafile=certificates.ca)
+    context = client_context(certificates.ca)
     if who is not None:
         pair = getattr(certificates, who) if isinstance(who, str) else who
         context.load_cert_chain(pair.cert, pair.key)
@@ -323,30 +325,45 @@ def test_a_renewed_certificate_is_shown_without_a_restart(
         assert member.running
 
 
+def test_the_ca_is_replaced_without_a_restart(
+    front: str, make_cluster: Callable[..., Cluster], own: Certificates
+) -> None:
+    with make_cluster(3, tls=own, flags=flags_of(front)) as cluster:
+        cluster.wait_leader()
+        own.other_authority.sign("server")
+        own.ca.write_bytes(own.other_ca.read_bytes())
+        for member in cluster.members:
+            put = partial(tool, "kvctl", f"--endpoints={member.client_url}", *show(own, "other"), "put", "k", "v")
+            wait_for(lambda put=put: put().returncode == 0, f"{member.name} accepts the new CA")
+            assert not accepts(member.client_port, own, own.client)
+            wait_for(partial(accepts, member.peer_port, own, own.other), f"{member.name} accepts new peers")
+            assert not accepts(member.peer_port, own, own.client)
+
+
+def accepts(port: int, certificates: Certificates, pair: Pair) -> bool:
+    """Whether the port speaks HTTP/2 with a client that shows this certificate."""
+    context = client_context(certificates.ca)
+    context.load_cert_chain(pair.cert, pair.key)
+    context.set_alpn_protocols(["h2"])
+    try:
+        with (
+            socket.create_connection(("127.0.0.1", port), timeout=30) as plain,
+            context.wrap_socket(plain, server_hostname="127.0.0.1") as secure,
+        ):
+            secure.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0")
+            return secure.recv(9) != b""  # the server's own SETTINGS
+    except (ssl.SSLError, ConnectionError):
+        return False
+
+
 def test_s74_a_clients_certificate_does_not_speak_raft(
     make_cluster: Callable[..., Cluster], certificates: Certificates
 ) -> None:
     """The authority is the same one, and has signed it; its name is no member's."""
     with make_cluster(3, tls=certificates, flags=["--peer-cert-allowed-cn=server"]) as cluster:
         member = cluster.wait_leader()
-
-        def let_in(who: str) -> bool:
-            pair = getattr(certificates, who)
-            context = ssl.create_default_context(cafile=certificates.ca)
-            context.load_cert_chain(pair.cert, pair.key)
-            context.set_alpn_protocols(["h2"])
-            with (
-                socket.create_connection(("127.0.0.1", member.peer_port), timeout=10) as plain,
-                context.wrap_socket(plain, server_hostname="127.0.0.1") as secure,
-            ):
-                secure.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0")
-                try:
-                    return secure.recv(9) != b""  # the server's own SETTINGS
-                except OSError:
-                    return False
-
-        assert let_in("server")
-        assert not let_in("client")
+        assert accepts(member.peer_port, certificates, certificates.server)
+        assert not accepts(member.peer_port, certificates, certificates.client)
         assert "has none of the allowed names" in member.log()
         cluster.kv(member).Put(rpc_pb2.PutRequest(key=b"k"), timeout=10)
 
@@ -367,8 +384,7 @@ def test_s76_a_certificate_is_revoked_under_traffic(make_cluster: Callable[..., 
 
         assert let_in(revoked)
         own.revoke(revoked)
-        wait_for(lambda: "certificates read again" in leader.log(), "the list is read")
-        assert not let_in(revoked)
+        wait_for(lambda: not let_in(revoked), "the list is read")
         assert let_in(own.client)
         stub.Put(rpc_pb2.PutRequest(key=b"k", value=b"2"), timeout=10)
         assert "is revoked" in leader.log()

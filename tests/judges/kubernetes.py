@@ -24,6 +24,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from kvstore.rpc.tls import client_context
 from tests.certificates import Certificates
 from tests.clients.servers import Servers, etcds, ours
 from tests.e2e.cluster import wait_for
@@ -280,7 +281,7 @@ def api_server(program: Path, folder: Path, servers: Servers, compaction: int) -
         "ValidatingAdmissionPolicy,ValidatingAdmissionWebhook",
         "--enable-priority-and-fairness=false",
     ]
-    tls = ssl.create_default_context(cafile=str(certificates.ca))
+    tls = client_context(certificates.ca)
     tls.load_cert_chain(admin.cert, admin.key)
     api = Api(port, tls)
     with (folder / "apiserver.log").open("wb") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:

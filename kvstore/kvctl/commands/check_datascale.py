@@ -75,7 +75,9 @@ def resident_bytes(settings: Settings) -> float:
     url = endpoint if "://" in endpoint else f"http{'s' if settings.asks_for_tls else ''}://{endpoint}"
     context = None
     if url.startswith("https://"):
-        context = ssl.create_default_context(cafile=settings.cacert)
+        from kvstore.rpc.tls import client_context
+
+        context = client_context(settings.cacert)
         if settings.cert is not None:
             context.load_cert_chain(settings.cert, settings.key)
         if settings.insecure_skip_tls_verify:

@@ -30,7 +30,7 @@ from kvstore.rpc.nghttp2.framing import ACCEPTED
 from kvstore.rpc.nghttp2.metadata import CONTENT_TYPE
 from kvstore.rpc.nghttp2.session import Flusher
 from kvstore.rpc.options import ChannelOptions
-from kvstore.rpc.tls import tls_for
+from kvstore.rpc.tls import RELOAD_SECONDS, ChannelTls, LiveTls, tls_for
 
 BACKOFF_FACTOR: Final = 1.6  # gRPC's connection back-off
 BACKOFF_JITTER: Final = 0.2
@@ -53,6 +53,8 @@ class Connector:
         self._address = host_port(target)
         self._authority = "localhost" if is_unix(self._address) else self._address  # as gRPC's clients do
         self._tls = tls_for(target, options.tls)
+        self._live: LiveTls | None = None  # from the first attempt on
+        self._reload_timer: asyncio.TimerHandle | None = None
         self._session: ClientSession | None = None  # the one that takes calls
         self._sessions: set[ClientSession] = set()  # all, also those that take no more
         self._watchers: list[asyncio.Future[None]] = []  # of the state
@@ -137,8 +139,9 @@ class Connector:
         for stream in self._streams():
             stream.cancel()
         self._session = None
-        if self._retry is not None:
-            self._retry.cancel()
+        for timer in (self._retry, self._reload_timer):
+            if timer is not None:
+                timer.cancel()
         if self._dialing is not None:
             self._dialing.cancel()
         for session in list(self._sessions):
@@ -192,7 +195,7 @@ class Connector:
 
     async def _connected(self) -> ClientSession:
         tls = self._tls
-        context = None if tls is None else tls.context()
+        live = None if tls is None else self._load(tls)
         name = None if tls is None else tls.server_name or host_of(self._address)
         made: list[ClientSession] = []
 
@@ -204,7 +207,7 @@ class Connector:
             await connect(
                 self._address,
                 make,
-                ssl=context,
+                ssl=None if live is None else live.context.current,
                 server_hostname=name,
                 ssl_shutdown_timeout=None if tls is None else TLS_END_SECONDS,
             )
@@ -214,17 +217,36 @@ class Connector:
                 session.abort("the attempt to connect is over")
             raise
         session = made[-1]
-        if tls is not None:
+        if live is not None:
             assert session.transport is not None
             secure = cast(ssl.SSLObject, session.transport.get_extra_info("ssl_object"))
             if secure.selected_alpn_protocol() != "h2":
                 session.abort("no HTTP/2")
                 raise ConnectionError("the server did not agree to speak HTTP/2 (ALPN h2)")
-            refusal = tls.allowed.refusal(secure.getpeercert())
+            refusal = live.admission.refusal(session.transport)
             if refusal:
                 session.abort(refusal)
                 raise ConnectionError(f"the server is not let in: {refusal}")
+            live.admission.watch(session.transport)
+            if self._reload_timer is None:
+                self._reload_timer = self._loop.call_later(RELOAD_SECONDS, self._reload, live)
         return session
+
+    def _load(self, tls: ChannelTls) -> LiveTls:
+        """Read the files for an attempt. If they have become unusable, the last good ones stay in use."""
+        if self._live is None:
+            self._live = LiveTls(tls)
+        else:
+            with suppress(OSError, ValueError):
+                self._live.load()  # even if no file has changed, since the system's CAs may have
+        return self._live
+
+    def _reload(self, live: LiveTls) -> None:
+        """Close the connections to a server that is no longer trusted."""
+        is_in_use = self._sessions or self._dialing is not None
+        self._reload_timer = self._loop.call_later(RELOAD_SECONDS, self._reload, live) if is_in_use else None
+        with suppress(OSError, ValueError):
+            live.load_if_changed()
 
     def _succeeded(self, session: ClientSession) -> None:
         if session.is_closed or session.is_draining:

@@ -12,6 +12,7 @@ from typing import Final, cast, final
 
 from kvstore.event_loop import loop_factory
 from kvstore.rpc.address import serve
+from kvstore.rpc.admission import Admission
 from kvstore.rpc.presence import LOOK_SECONDS, Presence
 from kvstore.rpc.relay import link
 from kvstore.rpc.relay.link import DATA, Link, Note, Orders
@@ -22,12 +23,13 @@ TOLD_BYTES: Final = link.UNWRITTEN_BYTES_MAX // 8  # fewer are not worth a note
 
 @final
 class Client(asyncio.Protocol):
-    def __init__(self, member: "Member", port: int) -> None:
+    def __init__(self, member: "Member", port: int, admission: Admission | None) -> None:
         self.transport: asyncio.Transport
         self.is_wanted = True  # the member reads
         self.presence = Presence()
         self._member = member
         self._port = port
+        self._admission = admission
         self._number = next(member.numbers)
         self._written = 0  # and not yet told
         self._is_slow = False
@@ -39,6 +41,9 @@ class Client(asyncio.Protocol):
             known["alpn"] = tls.selected_alpn_protocol()
         self._member.clients[self._number] = self
         self._member.tell(link.OPENED, self._number, (self._port, known))
+        # The member checks the certificate too, and logs a refusal. Only the relay knows which CAs the handshake used.
+        if self._admission is not None and not self._admission.admits(transport):
+            self.transport.abort()
 
     def data_received(self, data: bytes) -> None:
         self._member.tell(DATA, self._number, data)
@@ -132,7 +137,8 @@ async def relay(orders: Orders) -> None:
     for port, (descriptor, tls) in enumerate(orders.ports):
         secure = {} if tls is None else {"ssl": live[tls].context, "ssl_handshake_timeout": orders.handshake_seconds}
         listening = socket.socket(fileno=descriptor)
-        member.listeners.append(await serve(listening, partial(Client, member, port), backlog=orders.backlog, **secure))
+        client = partial(Client, member, port, None if tls is None else live[tls].admission)
+        member.listeners.append(await serve(listening, client, backlog=orders.backlog, **secure))
     member.look()
     while not member.gone.done():
         await asyncio.wait([member.gone], timeout=RELOAD_SECONDS)

@@ -24,7 +24,7 @@ from kvstore.rpc import (
 from kvstore.rpc.admission import Allowed, read_revoked
 from kvstore.rpc.base import Call
 from kvstore.rpc.http1 import Http1Handover, Http1Listener
-from kvstore.rpc.tls import TlsVersions
+from kvstore.rpc.tls import TlsVersions, client_context
 from kvstore.services import health
 from tests.certificates import Certificates, Pair
 
@@ -109,7 +109,7 @@ async def ask_grpc(port: int, own: Certificates, pair: Pair) -> bool:
 
 
 async def ask_http(port: int, own: Certificates, pair: Pair) -> bool:
-    context = ssl.create_default_context(cafile=own.ca)
+    context = client_context(own.ca)
     context.load_cert_chain(pair.cert, pair.key)
     context.set_alpn_protocols(["http/1.1"])
     try:
@@ -261,7 +261,7 @@ async def test_versions_and_suites(
     listener: Opened, own: Certificates, versions: TlsVersions, offered: ssl.TLSVersion, admitted: bool
 ) -> None:
     port, _ = await listener(tls_of(own, versions=versions))
-    context = ssl.create_default_context(cafile=own.ca)
+    context = client_context(own.ca)
     context.load_cert_chain(own.client.cert, own.client.key)
     context.minimum_version = context.maximum_version = offered
     context.set_alpn_protocols(["h2", "http/1.1"])

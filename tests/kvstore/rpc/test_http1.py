@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import socket
-import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
@@ -13,7 +12,7 @@ import pytest
 import uvloop
 
 from kvstore.rpc.http1 import Http1Handover, Http1Limits, Http1Listener
-from kvstore.rpc.tls import ServerTls
+from kvstore.rpc.tls import ServerTls, client_context
 from tests.certificates import Certificates
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -141,7 +140,7 @@ async def connect(
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     context = None
     if certificates is not None:
-        context = ssl.create_default_context(cafile=certificates.ca)
+        context = client_context(certificates.ca)
         context.set_alpn_protocols(list(alpn))
     return await asyncio.open_connection("127.0.0.1", number, ssl=context)
 
@@ -338,7 +337,7 @@ def test_an_answer_is_read_when_its_reader_likes(
         """With a plain socket, because asyncio's streams read ahead."""
         sender = socket.create_connection(("127.0.0.1", number))
         if tls:
-            context = ssl.create_default_context(cafile=certificates.ca)
+            context = client_context(certificates.ca)
             sender = context.wrap_socket(sender, server_hostname="127.0.0.1")
         sender.sendall(b"GET /big HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n")
         return sender

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import json
-import ssl
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -19,6 +18,7 @@ from kvstore.rpc.http1 import Http1Handover
 from kvstore.rpc.nghttp2 import engine
 from kvstore.rpc.nghttp2.deadlines import GRAIN_SECONDS
 from kvstore.rpc.nghttp2.pages import REQUEST_SECONDS
+from kvstore.rpc.tls import client_context
 from tests.certificates import Certificates
 from tests.kvstore.rpc.ends import until
 
@@ -136,7 +136,7 @@ class Port:
     async def connect(self) -> Client:
         context = None
         if self.secure:
-            context = ssl.create_default_context(cafile=self.certificates.ca)
+            context = client_context(self.certificates.ca)
             context.set_alpn_protocols(["h2", "http/1.1"])
         port = int(self.url.rpartition(":")[2])
         _, client = await asyncio.get_running_loop().create_connection(Client, "127.0.0.1", port, ssl=context)

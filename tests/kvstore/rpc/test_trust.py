@@ -1,0 +1,200 @@
+"""Which certificates listeners and channels trust, also after a CA is removed or a certificate is revoked."""
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from pathlib import Path
+
+import grpc
+import pytest
+
+from kvstore.rpc import ChannelOptions, ChannelTls, ServerOptions, make_channel, make_server
+from kvstore.rpc.http2.frames import PREFACE
+from kvstore.rpc.tls import LiveTls
+from kvstore.services import health
+from tests.certificates import Authority, Certificates, Pair
+from tests.kvstore.rpc import test_admission
+from tests.kvstore.rpc.test_admission import CHECK, Opened, ask_grpc, tls_of
+
+SECONDS = 60.0
+VERSIONS = [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3]
+SETTINGS = b"\0\0\0\4\0\0\0\0\0"
+
+listener, own = test_admission.listener, test_admission.own  # fixtures
+
+
+@pytest.fixture(autouse=True)
+def quick_reloads(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("nghttp2.server", "nghttp2.client_connector", "http1"):
+        monkeypatch.setattr(f"kvstore.rpc.{module}.RELOAD_SECONDS", 0.02)
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as stack:
+        yield stack
+
+
+def trust(own: Certificates, *authorities: Path) -> Path:
+    """Replace the file of trusted CAs atomically."""
+    new = own.ca.with_name("trusted.new")
+    new.write_bytes(b"".join(path.read_bytes() for path in authorities))
+    return new.replace(own.ca.with_name("trusted.pem"))
+
+
+class Caller:
+    """A blocking TLS client that resumes its last session when the server allows it."""
+
+    def __init__(self, stack: ExitStack, ca: Path, pair: Pair, *, http2: bool) -> None:
+        self.context = ChannelTls(ca_file=ca, cert_file=pair.cert, key_file=pair.key).context()
+        self.context.set_alpn_protocols(["h2" if http2 else "http/1.1"])
+        self._request = PREFACE + SETTINGS if http2 else b"GET / HTTP/1.1\r\nhost: a\r\n\r\n"
+        self._stack = stack
+        self._session: ssl.SSLSession | None = None
+
+    async def connect(self, port: int) -> ssl.SSLSocket | None:
+        """A connection on which the server has responded; None if it was refused."""
+        return await asyncio.to_thread(self._connect, port)
+
+    def _connect(self, port: int) -> ssl.SSLSocket | None:
+        with socket.create_connection(("127.0.0.1", port), SECONDS) as plain, suppress(ssl.SSLError, ConnectionError):
+            secure = self.context.wrap_socket(plain, server_hostname="127.0.0.1", session=self._session)
+            self._stack.enter_context(secure).sendall(self._request)
+            if secure.recv(1):
+                self._session = secure.session
+                return secure
+        return None
+
+    async def until(self, port: int, *, accepted: bool) -> None:
+        async with asyncio.timeout(SECONDS):
+            while bool(await self.connect(port)) != accepted:
+                await asyncio.sleep(0.05)
+
+
+async def closed(secure: ssl.SSLSocket | None) -> None:
+    """Wait until the server closes the connection."""
+
+    def drain(secure: ssl.SSLSocket) -> None:
+        with suppress(ssl.SSLError, ConnectionError):
+            while secure.recv(4096):
+                pass
+
+    assert secure is not None
+    await asyncio.to_thread(drain, secure)
+
+
+@pytest.mark.parametrize("version", VERSIONS, ids=lambda version: version.name)
+async def test_a_removed_ca_is_refused_on_new_resumed_and_open_connections(
+    listener: Opened, own: Certificates, stack: ExitStack, version: ssl.TLSVersion
+) -> None:
+    port, ask = await listener(replace(tls_of(own), client_ca_file=trust(own, own.ca)))
+    old, new = (Caller(stack, own.ca, pair, http2=ask is ask_grpc) for pair in (own.client, own.other))
+    old.context.maximum_version = version
+    assert await old.connect(port)
+    resumed = await old.connect(port)
+    assert resumed is not None
+    assert resumed.session_reused
+    trust(own, own.other_ca)
+    await new.until(port, accepted=True)
+    assert not await old.connect(port)
+    await closed(resumed)
+
+
+async def test_a_revoked_certificate_loses_its_connection(
+    listener: Opened, own: Certificates, stack: ExitStack
+) -> None:
+    port, ask = await listener(tls_of(own, crl_file=own.revoke()))
+    caller = Caller(stack, own.ca, own.client, http2=ask is ask_grpc)
+    connection = await caller.connect(port)
+    own.revoke(own.client)
+    await closed(connection)
+    assert not await caller.connect(port)
+
+
+@pytest.mark.parametrize("version", VERSIONS, ids=lambda version: version.name)
+async def test_grpcio_refuses_a_removed_ca(own: Certificates, stack: ExitStack, version: ssl.TLSVersion) -> None:
+    server = make_server(ServerOptions(tls=replace(tls_of(own), client_ca_file=trust(own, own.ca))), "grpcio")
+    [url] = await server.start(["https://127.0.0.1:0"])
+    port = int(url.rpartition(":")[2])
+    old, new = (Caller(stack, own.ca, pair, http2=True) for pair in (own.client, own.other))
+    old.context.maximum_version = version
+    try:
+        assert await old.connect(port)
+        trust(own, own.other_ca)
+        await new.until(port, accepted=True)
+        assert not await old.connect(port)
+    finally:
+        await server.stop(0)
+
+
+async def test_only_a_removal_closes_connections_and_handshakes_under_way(own: Certificates) -> None:
+    live = LiveTls(replace(tls_of(own), client_ca_file=trust(own, own.ca)))
+    accepted: asyncio.Queue[asyncio.StreamWriter] = asyncio.Queue()
+    server = await asyncio.start_server(lambda _, writer: accepted.put_nowait(writer), "127.0.0.1", ssl=live.context)
+    context = ChannelTls(ca_file=own.ca, cert_file=own.client.cert, key_file=own.client.key).context()
+    clients = [await asyncio.open_connection(*server.sockets[0].getsockname(), ssl=context) for _ in range(2)]
+    writers = [await accepted.get() for _ in clients]  # a writer closes its connection when it is collected
+    early, late = [writer.transport for writer in writers]
+    assert live.admission.admits(early)
+
+    trust(own, own.ca, own.other_ca)
+    own.renew_server()
+    live.refresh()
+    trust(own)  # an empty file cannot be used
+    live.refresh()
+    assert not early.is_closing()
+
+    trust(own, own.other_ca)
+    live.refresh()
+    assert early.is_closing()
+    assert not live.admission.admits(late)
+    for _, writer in clients:
+        writer.transport.abort()
+    late.abort()
+    server.close()
+
+
+@pytest.mark.parametrize(
+    "distrust",
+    [lambda own: trust(own, own.other_ca), lambda own: own.revoke(own.server)],
+    ids=["removed CA", "revoked"],
+)
+async def test_a_channel_leaves_a_server_that_is_no_longer_trusted(
+    own: Certificates, distrust: Callable[[Certificates], Path]
+) -> None:
+    server = make_server(ServerOptions(tls=tls_of(own)), "nghttp2")
+    health.register(server)
+    [url] = await server.start(["https://127.0.0.1:0"])
+    tls = ChannelTls(
+        ca_file=trust(own, own.ca), crl_file=own.revoke(), cert_file=own.client.cert, key_file=own.client.key
+    )
+    async with make_channel(url, ChannelOptions(tls=tls), "nghttp2") as channel, asyncio.timeout(SECONDS):
+        await channel.unary_unary(CHECK)(b"")
+        distrust(own)
+        while await channel.unary_unary(CHECK)(b"").code() is grpc.StatusCode.OK:
+            await asyncio.sleep(0.01)
+        with pytest.raises(grpc.aio.AioRpcError, match=r"certificate verify failed|is revoked"):
+            await channel.unary_unary(CHECK)(b"")
+        trust(own, own.ca)
+        own.revoke()
+        await channel.unary_unary(CHECK)(b"", wait_for_ready=True)
+    await server.stop(0)
+
+
+async def test_every_python_accepts_the_same_chains(own: Certificates, tmp_path: Path, stack: ExitStack) -> None:
+    """These certificates lack extensions that Python 3.13 demands by default. It would also accept a partial chain."""
+    intermediate = Authority(tmp_path, "intermediate", own.authority)
+    pair = intermediate.sign("leaf")
+    pair.cert.write_bytes(pair.cert.read_bytes() + intermediate.path.read_bytes())
+    server = make_server(ServerOptions(tls=replace(tls_of(own), cert_file=pair.cert, key_file=pair.key)), "nghttp2")
+    [url] = await server.start(["https://127.0.0.1:0"])
+    port = int(url.rpartition(":")[2])
+    try:
+        assert await Caller(stack, own.ca, pair, http2=True).connect(port)
+        assert not await Caller(stack, intermediate.path, pair, http2=True).connect(port)
+        assert not await Caller(stack, own.other_ca, pair, http2=True).connect(port)
+    finally:
+        await server.stop(0)
