@@ -414,7 +414,7 @@ def explain(error: BaseException) -> str:
     """One line for the operator that says what to do next. Errors about damage already say it themselves."""
     from raft.errors import StorageError
 
-    text = " ".join(str(error).split()) or repr(error)
+    text = "; ".join([" ".join(str(error).split()) or repr(error), *getattr(error, "__notes__", ())])
     if type(error) is StorageError or (isinstance(error, OSError) and error.errno in DISK_ERRORS):
         return f"the disk failed: {text}; free space or replace it, then start this member again"
     return text

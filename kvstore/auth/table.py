@@ -51,6 +51,8 @@ class Identity(NamedTuple):
 
 
 NOBODY: Final = Identity()
+# For what members do by themselves. The user root exists while authentication is on, and this revision is never old.
+MEMBER: Final = Identity(ROOT, 2**62)
 
 
 class _Allowed(NamedTuple):

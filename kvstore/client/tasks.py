@@ -53,6 +53,7 @@ class TaskInfo:
     error: str
     result: bytes
     time_ms: int  # since 1970: until when it waits, or when it ended
+    then: str = ""  # the id of the last task of its group
 
     @staticmethod
     def of(message: pb.TaskStatus) -> "TaskInfo":
@@ -70,6 +71,7 @@ class TaskInfo:
             error=message.error,
             result=message.result,
             time_ms=message.time_ms,
+            then=task.then,
         )
 
 

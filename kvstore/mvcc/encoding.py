@@ -70,7 +70,7 @@ def is_delete(event: bytes) -> bool:
     return event[0] == 0x08
 
 
-def _varint_at(data: bytes, at: int) -> tuple[int, int]:
+def varint_at(data: bytes, at: int) -> tuple[int, int]:
     value = shift = 0
     while True:
         byte = data[at]
@@ -83,13 +83,13 @@ def _varint_at(data: bytes, at: int) -> tuple[int, int]:
 
 def event_kv(event: bytes) -> bytes:
     """The encoded KeyValue in an event that this module has written."""
-    _, at = _varint_at(event, 3 if event[0] == 0x08 else 1)
+    _, at = varint_at(event, 3 if event[0] == 0x08 else 1)
     return event[at:]
 
 
 def event_key(event: bytes) -> bytes:
     """The key in an event that this module has written."""
-    _, at = _varint_at(event, 3 if event[0] == 0x08 else 1)
+    _, at = varint_at(event, 3 if event[0] == 0x08 else 1)
     return key_of(event, at)
 
 
@@ -98,7 +98,7 @@ def key_of(kv: bytes, at: int = 0) -> bytes:
     size = kv[at + 1]
     at += 2
     if size >= 128:
-        size, at = _varint_at(kv, at - 1)
+        size, at = varint_at(kv, at - 1)
     return kv[at : at + size]
 
 

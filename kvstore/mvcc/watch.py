@@ -517,12 +517,13 @@ class WatchStream:
             progress_notify=request.progress_notify,
         )
 
-    def cancel(self, watch_id: int) -> None:
+    def cancel(self, watch_id: int, reason: str = "") -> None:
         """Answers `canceled`. As at etcd, there is no answer for an unknown id."""
         watcher = self.watchers.pop(watch_id, None)
         if watcher is not None:
             self.hub.remove(watcher)
-            self._sink.send([self.hub.header(self.hub.store.current_revision) + watcher.id_field + wire.CANCELED])
+            canceled = wire.CANCELED + (wire.cancel_reason_field(reason) if reason else b"")
+            self._sink.send([self.hub.header(self.hub.store.current_revision) + watcher.id_field + canceled])
 
     def cancel_compacted(self, watcher: Watcher) -> None:
         """The watcher's next event is compacted. Answers with the compact revision; the client must list again."""

@@ -53,6 +53,34 @@ class RequestBatch(_message.Message):
 Global___RequestBatch: _TypeAlias = RequestBatch  # noqa: Y015
 
 @_typing.final
+class EncodedBatch(_message.Message):
+    """The same bytes, with each request left encoded: for an entry of which protobuf cannot read every request."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FORMAT_FIELD_NUMBER: _builtins.int
+    TIME_FIELD_NUMBER: _builtins.int
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    format: _builtins.int
+    time: _builtins.int
+    @_builtins.property
+    def requests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        format: _builtins.int = ...,
+        time: _builtins.int = ...,
+        requests: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "requests", b"requests", "time", b"time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EncodedBatch: _TypeAlias = EncodedBatch  # noqa: Y015
+
+@_typing.final
 class Request(_message.Message):
     """One client's request. (member, boot, sequence) is used once in the life of the cluster."""
 

@@ -80,6 +80,7 @@ class Task(_message.Message):
     WAITS_FOR_FIELD_NUMBER: _builtins.int
     THEN_FIELD_NUMBER: _builtins.int
     ORDER_FIELD_NUMBER: _builtins.int
+    THEN_QUEUE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """chosen by the client, so that a repeated Submit does no harm; empty: drawn"""
     queue: _builtins.str
@@ -116,6 +117,8 @@ class Task(_message.Message):
     """the id of such a task, which has to be there"""
     order: _builtins.bytes
     """set by the cluster: those of a queue that have the same one run one after the other"""
+    then_queue: _builtins.str
+    """set by the cluster while authentication is on: the queue of the task `then`"""
     def __init__(
         self,
         *,
@@ -137,10 +140,11 @@ class Task(_message.Message):
         waits_for: _builtins.int = ...,
         then: _builtins.str = ...,
         order: _builtins.bytes = ...,
+        then_queue: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "retries", b"retries"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "backoff_max_ms", b"backoff_max_ms", "backoff_ms", b"backoff_ms", "delay_ms", b"delay_ms", "heartbeat_timeout_ms", b"heartbeat_timeout_ms", "id", b"id", "keep_ms", b"keep_ms", "name", b"name", "order", b"order", "payload", b"payload", "priority", b"priority", "queue", b"queue", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "start_time_ms", b"start_time_ms", "start_timeout_ms", b"start_timeout_ms", "then", b"then", "unique_key", b"unique_key", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "backoff_max_ms", b"backoff_max_ms", "backoff_ms", b"backoff_ms", "delay_ms", b"delay_ms", "heartbeat_timeout_ms", b"heartbeat_timeout_ms", "id", b"id", "keep_ms", b"keep_ms", "name", b"name", "order", b"order", "payload", b"payload", "priority", b"priority", "queue", b"queue", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "start_time_ms", b"start_time_ms", "start_timeout_ms", b"start_timeout_ms", "then", b"then", "then_queue", b"then_queue", "unique_key", b"unique_key", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__retries: _TypeAlias = _typing.Literal["retries"]  # noqa: Y015
     _WhichOneofArgType__retries: _TypeAlias = _typing.Literal["_retries", b"_retries"]  # noqa: Y015
@@ -188,7 +192,7 @@ class TaskSubmitResponse(_message.Message):
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """in the order of the request; of a unique key's earlier task, if there is one"""
+        """in the order of the request; another one where a unique key or the id was taken"""
 
     @_builtins.property
     def txn(self) -> _rpc_pb2.TxnResponse: ...
@@ -1655,6 +1659,7 @@ class TaskDelivery(_message.Message):
     IS_CANCELLED_FIELD_NUMBER: _builtins.int
     THEN_FIELD_NUMBER: _builtins.int
     LATE_FIELD_NUMBER: _builtins.int
+    THEN_QUEUE_FIELD_NUMBER: _builtins.int
     heartbeat_ms: _builtins.int
     keep_ms: _builtins.int
     unique_key: _builtins.str
@@ -1667,6 +1672,7 @@ class TaskDelivery(_message.Message):
     """the last task of its group"""
     late: _builtins.int
     """number of the timer by which it has to start"""
+    then_queue: _builtins.str
     def __init__(
         self,
         *,
@@ -1678,10 +1684,11 @@ class TaskDelivery(_message.Message):
         is_cancelled: _builtins.bool = ...,
         then: _builtins.str = ...,
         late: _builtins.int = ...,
+        then_queue: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "keep_ms", b"keep_ms", "late", b"late", "progress", b"progress", "then", b"then", "unique_key", b"unique_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "keep_ms", b"keep_ms", "late", b"late", "progress", b"progress", "then", b"then", "then_queue", b"then_queue", "unique_key", b"unique_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1695,11 +1702,14 @@ class LedgerHolder(_message.Message):
     CAPACITY_FIELD_NUMBER: _builtins.int
     LAST_FIELD_NUMBER: _builtins.int
     STREAM_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
     capacity: _builtins.int
     last: _builtins.int
     """token of its newest delivery"""
     stream: _builtins.int
     """on which it said so last"""
+    user: _builtins.str
+    """who owns it; empty: authentication was off"""
     @_builtins.property
     def queues(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -1709,10 +1719,11 @@ class LedgerHolder(_message.Message):
         capacity: _builtins.int = ...,
         last: _builtins.int = ...,
         stream: _builtins.int = ...,
+        user: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "last", b"last", "queues", b"queues", "stream", b"stream"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "last", b"last", "queues", b"queues", "stream", b"stream", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -74,7 +74,10 @@ class Auth:
         self.passwords = Passwords(settings.bcrypt_cost)
         self._waiting = 0  # callers whose token this member may know later
         self._background = Background()
-        self._store.on_swap.append(self.forget)
+        # Called when users or roles have changed, before anything newer is delivered. Must not raise.
+        self.on_change: list[Callable[[], None]] = []
+        self._announced = self.table
+        self._store.on_swap += (self.forget, self._announce)
 
     @property
     def table(self) -> AuthTable:
@@ -232,6 +235,13 @@ class Auth:
 
     def changed(self, changes: list[TokenChange]) -> None:
         self._simple.changed(changes, self._replica.now())
+        self._announce()
+
+    def _announce(self) -> None:
+        before, self._announced = self._announced, self.table
+        if self.is_on and self.table is not before:
+            for changed in self.on_change:
+                changed()
 
     def forget(self) -> None:
         """Drop all simple tokens, because nobody knows whether they are still valid."""

@@ -20,7 +20,7 @@ from kvstore.measure import APPLIES, COMPACTIONS
 from kvstore.mvcc.compaction import Compactor
 from kvstore.mvcc.engine import BUFFER_BYTES
 from kvstore.mvcc.leases import LeaseSweeper
-from kvstore.mvcc.store import MvccStore
+from kvstore.mvcc.store import MvccStore, StoreError
 from kvstore.server.data.snapshots import Snapshots
 from kvstore.state.applier import Applier
 from raft.core.membership import decode_configuration
@@ -34,6 +34,8 @@ log = structlog.get_logger(__name__)
 # fails again before it is through would begin anew each time.
 APPLIED_BYTES_MAX: Final = 64 * 1024 * 1024
 APPLIED_SECONDS_MAX: Final = 5.0
+
+RECOVERY_PAGE: Final = '"A log entry stops members" in docs/OPERATING.md'
 
 
 class LogCompactor(Protocol):
@@ -138,7 +140,13 @@ class Machine(StateMachine):
 
     async def apply(self, entries: list[Entry]) -> None:
         began = self._now()
-        await self._applier.apply(list(entries))
+        try:
+            await self._applier.apply(list(entries))
+        except (OSError, StoreError):
+            raise  # the disk is at fault, not the entry
+        except Exception as error:
+            error.add_note(f"while applying log entry {self._applier.current_index}: see {RECOVERY_PAGE}")
+            raise
         seconds = self._now() - began
         APPLIES.observe(seconds)
         self._housekeeper.applied(entries, seconds)

@@ -10,7 +10,7 @@ from typing import Any, Final
 from google.protobuf.message import Message
 
 from kvstore import errors
-from kvstore.auth.table import ROOT
+from kvstore.auth.table import ROOT, AuthTable
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.rpc_pb2_grpc import AuthServicer
@@ -21,6 +21,23 @@ from kvstore.state.command import Op
 # What RoleGet shows for the role root: permission for everything.
 ROOT_PERMISSION: Final = Permission(permType=Permission.READWRITE, key=b"", range_end=b"\0")
 
+# Every member has all users and roles in memory, and each change of a role writes all of its permissions.
+TABLE_BYTES_MAX: Final = 16 << 20
+PERMISSIONS_MAX: Final = 10_000  # of one role
+_GROWING: Final = (Op.AUTH_USER_ADD, Op.AUTH_USER_GRANT_ROLE, Op.AUTH_ROLE_ADD, Op.AUTH_ROLE_GRANT_PERMISSION)
+
+
+def _check_room(table: AuthTable, request: Message) -> None:
+    """Raises KvError if the request would make the users and roles too large."""
+    role = table.roles.get(request.name) if isinstance(request, pb.AuthRoleGrantPermissionRequest) else None
+    if role is not None and len(role.keyPermission) >= PERMISSIONS_MAX:
+        reason = f"a role has {PERMISSIONS_MAX} permissions at most; use prefixes, or another role"
+    elif sum([one.ByteSize() for one in (request, *table.users.values(), *table.roles.values())]) > TABLE_BYTES_MAX:
+        reason = f"users and roles may take {TABLE_BYTES_MAX >> 20} MiB together; delete some first"
+    else:
+        return
+    raise errors.KvError(errors.Code.RESOURCE_EXHAUSTED, f"kvstore: {reason}")
+
 
 class AuthService(AuthServicer):
     def __init__(self, server: KvServer) -> None:
@@ -28,6 +45,8 @@ class AuthService(AuthServicer):
 
     async def _change(self, op: Op, request: Message, context: Any) -> pb.ResponseHeader:
         who = identify(self._server, context)
+        if op in _GROWING:
+            _check_room(self._server.auth.table, request)
         result = await self._server.propose_one(op, request.SerializeToString(), who.user, who.revision)
         return self._server.header_message(result.revision)
 

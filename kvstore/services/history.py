@@ -25,7 +25,7 @@ from kvstore.pb.history_pb2_grpc import HistoryServicer
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.server.server import KvServer
 from kvstore.services.history_follow import follow
-from kvstore.services.permissions import check, identify
+from kvstore.services.permissions import check, identify, may_read_range, while_allowed
 
 T = TypeVar("T")
 
@@ -56,6 +56,7 @@ class HistoryService(HistoryServicer):
         self._followers = Slots(FOLLOWERS_MAX)
         self._searches = Slots(SEARCHES_MAX)
 
+    @while_allowed(may_read_range)
     async def Read(self, request: pb.ReadHistoryRequest, context: Any) -> AsyncIterator[pb.ReadHistoryResponse]:
         store = await self._store(request, context, serializable=request.serializable)
         last = store.current_revision
@@ -71,6 +72,7 @@ class HistoryService(HistoryServicer):
             async for changes in lists:
                 yield pb.ReadHistoryResponse(header=header, changes=changes or (), last_revision=last)
 
+    @while_allowed(may_read_range)
     async def StateAt(self, request: pb.StateAtRequest, context: Any) -> AsyncIterator[pb.StateAtResponse]:
         store = await self._store(request, context, serializable=request.serializable)
         revision = _point(store, request, request.revision, request.time)
@@ -87,6 +89,7 @@ class HistoryService(HistoryServicer):
                 shown = map(without_value, kvs) if request.keys_only else kvs
                 yield answer(kvs=map(KeyValue.FromString, shown), more=more)
 
+    @while_allowed(may_read_range)
     async def Diff(self, request: pb.DiffRequest, context: Any) -> AsyncIterator[pb.DiffResponse]:
         if not request.from_revision and not request.from_time:
             raise _bad("a difference needs from_revision or from_time")
@@ -109,6 +112,7 @@ class HistoryService(HistoryServicer):
                     sides = pairs if old <= new else [(after, before) for before, after in pairs]
                     yield answer(differences=starmap(_difference, sides), more=more)
 
+    @while_allowed(may_read_range)
     async def Follow(self, request: pb.FollowRequest, context: Any) -> AsyncIterator[pb.FollowResponse]:
         store = await self._store(request, context)
         if request.from_time:
@@ -156,7 +160,7 @@ class HistoryService(HistoryServicer):
         return pb.HistoryDigestResponse(header=server.header_message(store.current_revision), sha256=found)
 
     async def _store(self, request: Any, context: Any, *, serializable: bool = False) -> MvccStore:
-        """The store, when the caller may read these keys in it. As in etcd, a stream goes on if it no longer may."""
+        """The store, when the caller may read these keys in it."""
         if not request.key:
             raise KEY_NOT_PROVIDED.fresh()
         if getattr(request, "kind", pb.Change.ANY) not in pb.Change.Kind.values():

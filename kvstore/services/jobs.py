@@ -5,7 +5,7 @@
                           such a folder
 
 They are ordinary tasks, so they are tried again when a member dies, can be scheduled, and are seen as all others are. A
-member is a worker only while something waits for it.
+member is a worker only while something waits for it. Only root may use these queues.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ from typing import Any, Final, final
 
 import structlog
 
-from kvstore.auth.table import NOBODY, Identity
+from kvstore.auth.table import MEMBER
 from kvstore.backup import bucket
 from kvstore.backup.save import blobs
 from kvstore.errors import KvError
@@ -36,12 +36,11 @@ from kvstore.server.requests.proposal import Answer
 from kvstore.server.server import KvServer
 from kvstore.state.command import Op
 from kvstore.state.task_reads import read_raw_task
+from kvstore.state.task_rights import BACKUP_QUEUE, MEMBER_QUEUE
 from kvstore.state.tasks import TaskNews
 
 log = structlog.get_logger(__name__)
 
-MEMBER_QUEUE: Final = "kvstore/member/"  # + id
-BACKUP_QUEUE: Final = "kvstore/backup"
 LOOK_SECONDS: Final = 0.5
 IDLE_SECONDS: Final = 5.0  # until it is no worker any more
 TTL_SECONDS: Final = 10
@@ -88,9 +87,7 @@ class MemberJobs:
 
     async def _propose(self, op: Op, raw: bytes) -> None:
         """Members may do what root may. Raises KvError."""
-        table = self._server.store.auth
-        who = Identity("root", table.revision) if table.enabled else NOBODY
-        await self._server.propose_one(op, raw, who.user, who.revision)
+        await self._server.propose_one(op, raw, MEMBER.user, MEMBER.revision)
 
     async def _task(self, **command: Any) -> None:
         await self._propose(Op.TASK, pb.TaskCommand(**command).SerializeToString())

@@ -29,6 +29,7 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.pb.rpc_pb2_grpc import MaintenanceServicer
 from kvstore.server.server import KvServer
 from kvstore.server.upkeep.alarms import text_of
+from kvstore.services.permissions import while_allowed
 from kvstore.version import ETCD_VERSION
 
 
@@ -99,6 +100,7 @@ class MaintenanceService(MaintenanceServicer):
         await self._server.move_leader(request.targetID)
         return MoveLeaderResponse()
 
+    @while_allowed(lambda table, who, _: table.refuse_root(who))
     async def Snapshot(self, request: SnapshotRequest, context: Any) -> AsyncIterator[SnapshotResponse]:
         async with self._server.snapshot_files.file() as file:
             async for blob, remaining in blobs(file):

@@ -10,7 +10,7 @@ from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.rpc.generated import one_stream
 from kvstore.rpc.server import RpcServer
 from kvstore.server.server import KvServer
-from kvstore.services.permissions import check, identify
+from kvstore.services.permissions import check, identify, may_read_range, while_allowed
 from kvstore.state.checks import check_range
 
 
@@ -23,6 +23,7 @@ class RangeStreamService:
         add_range_stream = one_stream("etcdserverpb.KV", "RangeStream", RangeRequest.FromString)
         rpc.add_servicer(add_range_stream, self)
 
+    @while_allowed(may_read_range)
     async def RangeStream(self, request: RangeRequest, context: Any) -> AsyncIterator[bytes]:
         check_range(request)
         check_range_stream(request)

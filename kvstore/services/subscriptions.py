@@ -7,6 +7,7 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any, Final, final
 
+from kvstore.auth.table import Identity
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
@@ -22,16 +23,18 @@ from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.server.server import KvServer
 from kvstore.services.feeding import WINDOW, Feeders, fed, is_wanted, pattern_of
 from kvstore.services.permissions import check
-from kvstore.services.task_checks import NAME_BYTES_MAX, TIME_MS_MAX, bad_request, check_name, check_queues
+from kvstore.services.task_checks import NAME_BYTES_MAX, TIME_MS_MAX, bad_request, check_early, check_name, check_size
 from kvstore.services.tasks import TaskService, queue_info
 from kvstore.state.applier import AppliedResult
 from kvstore.state.command import Op
 from kvstore.state.subscriptions import QUEUE
+from kvstore.state.task_ids import qualified
 from kvstore.state.task_reads import list_tasks
 from kvstore.state.task_rights import SUBSCRIPTION_RIGHTS
 from kvstore.topics import PREFIX
 
 SUBSCRIPTION_NAME_BYTES_MAX: Final = NAME_BYTES_MAX - len(QUEUE)  # it is part of the name of a queue
+KEY_BYTES_MAX: Final = 4096  # every member has all subscriptions in memory
 PAGE: Final = 500  # subscriptions in an answer; tasks that are cancelled at a time
 UNREAD_MAX: Final = 10_000  # changes that are counted
 _KNOWN: Final = ("place", "id", "missed_revision", "queue", "unread")  # by the cluster
@@ -71,31 +74,34 @@ class SubscriptionService:
 
     async def _set(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
         fill_in(request.subscription)
-        known = self._server.tasks.ledger.queues
-        check_queues(known, len(known), [QUEUE + request.subscription.name])
         await self._server.versions.check_subscriptions()
         if request.from_time:
             await self._server.linearizable()
             request.from_revision = revision_since(self._server.store, request.from_time)
-        await self._propose(call, TaskCommand(set_subscription=request))
+        command = TaskCommand(set_subscription=request)
+        check_early(self._server.store, self._server.tasks.ledger, command, self._tasks.identify(call))
+        await self._propose(call, command)
         self._tasks.reply(call, pb.TaskSetSubscriptionResponse())
 
     async def _delete(self, call: Call, request: pb.TaskDeleteSubscriptionRequest) -> None:
         """And what is in its queue, parked changes too."""
+        check_size("the name of a subscription", request.name, NAME_BYTES_MAX)
         await self._server.versions.check_subscriptions()
         await self._propose(call, TaskCommand(delete_subscription=request))
-        after, prefix = "", f"{request.name}/"
-        while page := list_tasks(self._server.store, after, PAGE, prefix):
-            ids = [status.task.id for status in page if status.task.queue == QUEUE + request.name]
-            await self._propose(call, *[TaskCommand(cancel=pb.TaskCancelRequest(id=id_)) for id_ in ids])
-            after = page[-1].task.id
+        store, queue = self._server.store, QUEUE + request.name
+        budget = store.budget()
+        for prefix in (f"{request.name}/", qualified(queue, f"{request.name}/")):
+            after = ""
+            while page := list_tasks(store, after, PAGE, prefix):
+                ids = [status.task.id for status in page if status.task.queue == queue]
+                await self._propose(call, *[TaskCommand(cancel=pb.TaskCancelRequest(id=id_)) for id_ in ids])
+                await budget.pause_if_spent()
+                after = page[-1].task.id
         self._tasks.reply(call, pb.TaskDeleteSubscriptionResponse())
 
     async def _list(self, call: Call, request: pb.TaskSubscriptionsRequest) -> None:
         await self._server.linearizable()
-        if self._server.store.auth.enabled:
-            end = schema.after(SUBSCRIPTION_RIGHTS)
-            check(self._server.auth.table.refuse_read(self._tasks.identify(call), SUBSCRIPTION_RIGHTS, end))
+        self._may_list(call)
         sources = self._server.tasks.ledger.sources
         names = sorted([source.name for source in sources.values() if source.name > request.after])
         found = []
@@ -106,7 +112,16 @@ class SubscriptionService:
             found.append(one)
         for one in found:
             one.unread = await self._unread(one)
+        who, table = self._may_list(call), self._server.store.auth  # again, since counting takes time
+        for one in found:
+            if table.refuse_read(who, one.key, one.range_end) is not None:
+                one.key, one.range_end, one.pattern, one.unread = b"", b"", "", 0
         self._tasks.reply(call, pb.TaskSubscriptionsResponse(subscriptions=found, more=len(names) > PAGE))
+
+    def _may_list(self, call: Call) -> Identity:
+        who = self._tasks.identify(call)
+        check(self._server.store.auth.refuse_read(who, SUBSCRIPTION_RIGHTS, schema.after(SUBSCRIPTION_RIGHTS)))
+        return who
 
     async def _unread(self, source: Subscription) -> int:
         """Where the queue is not full, all that there is to read is in it."""
@@ -135,11 +150,16 @@ def fill_in(wanted: Subscription) -> None:
     for name in ("backoff_ms", "backoff_max_ms", "run_timeout_ms"):
         if not 0 <= getattr(wanted, name) <= TIME_MS_MAX:
             raise bad_request(f"{name} is {getattr(wanted, name)}: it must be from 0 to 100 years")
+    check_size("the key of a subscription", wanted.key, KEY_BYTES_MAX)
+    check_size("the range end of a subscription", wanted.range_end, KEY_BYTES_MAX)
+    wanted.DiscardUnknownFields()
     for known in _KNOWN:
         wanted.ClearField(known)
     if wanted.pattern:
         if not _PATTERN.fullmatch(wanted.pattern) or len(wanted.pattern.encode()) > NAME_BYTES_MAX:
-            raise bad_request(f"not a topic's name, nor a pattern of names with * and ?: {wanted.pattern!r}")
+            raise bad_request(
+                f"not a topic's name, nor a pattern of names with * and ?: {wanted.pattern[:NAME_BYTES_MAX]!r}"
+            )
         start = re.split(r"[*?]", wanted.pattern)[0]
         is_name = start == wanted.pattern
         wanted.key = PREFIX + start.encode() + (b"/" if is_name else b"")

@@ -1,19 +1,27 @@
 """What a request about tasks must look like; what is left out is filled in, so that every member applies the same."""
 
 import secrets
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
+from kvstore.auth.table import Identity
 from kvstore.errors import Code, KvError
-from kvstore.pb.tasks_pb2 import Task, TaskSchedule, TaskWorkRequest
+from kvstore.mvcc import schema
+from kvstore.mvcc.store import MvccStore
+from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskSchedule, TaskWorkRequest
+from kvstore.state.ledger import Ledger
 from kvstore.state.subscriptions import is_subscription
+from kvstore.state.task_ids import QUALIFIED
+from kvstore.state.task_limits import check_room
+from kvstore.state.task_rights import refuse_guarded
+from kvstore.state.task_rows import TaskRows
 
 DEFAULT_QUEUE: Final = "default"
 NAME_BYTES_MAX: Final = 128  # of a queue, a task's id, a unique key
 TASKS_MAX: Final = 1000  # in one request
-QUEUES_ALL_MAX: Final = 10_000
+ANY_ID_BYTES_MAX: Final = 256  # of the id of any task; those that the cluster makes are longer than a client's
+FUNCTION_BYTES_MAX: Final = 1024  # of Task.name
 GROUP_MAX: Final = 100_000  # tasks that one waits for
-SCHEDULES_MAX: Final = 10_000
 SCHEDULE_NAME_BYTES_MAX: Final = 100  # the ids of its tasks have the time too
 QUEUES_MAX: Final = 64  # that one worker takes from
 CAPACITY_MAX: Final = 1000  # tasks of one worker at once
@@ -36,6 +44,27 @@ def check_name(what: str, name: str) -> None:
         )
 
 
+def check_size(what: str, value: str | bytes, bytes_max: int) -> None:
+    size = len(value.encode() if isinstance(value, str) else value)
+    if size > bytes_max:
+        raise bad_request(f"{what} has {size} bytes; {bytes_max} are allowed")
+
+
+def check_id(id_: str) -> None:
+    """Check the id with which a request names an existing task."""
+    check_size("a task's id", id_, ANY_ID_BYTES_MAX)
+
+
+def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Identity) -> None:
+    """Make the checks that apply lacks below LEVEL_GUARDED, on this member's state. Raises KvError."""
+    if store.feature_level < schema.LEVEL_GUARDED:
+        rows = TaskRows(store)
+        refused = refuse_guarded(store.auth, command, who, rows, ledger) if store.auth.enabled else None
+        if refused is not None:
+            raise refused.fresh()
+        check_room(command, rows, ledger)
+
+
 def fill_in(tasks: Sequence[Task]) -> None:
     """Put into new tasks what their client has left out. Raises KvError where one makes no sense."""
     if len(tasks) > TASKS_MAX:
@@ -47,7 +76,13 @@ def fill_in(tasks: Sequence[Task]) -> None:
         check_name("the name of a queue", task.queue)
         if is_subscription(task.queue):
             raise bad_request(f"the cluster fills the queues of subscriptions itself, so no task goes to {task.queue}")
+        if task.id.startswith(QUALIFIED):
+            raise bad_request(f"ids that begin with {QUALIFIED} are chosen by the cluster")
+        check_size("a task's name", task.name, FUNCTION_BYTES_MAX)
+        check_id(task.then)
+        task.DiscardUnknownFields()
         task.ClearField("order")
+        task.ClearField("then_queue")
         if task.unique_key:
             check_name("a unique key", task.unique_key)
         if task.unique_key and (task.then or task.waits_for):
@@ -65,13 +100,12 @@ def fill_in(tasks: Sequence[Task]) -> None:
         raise bad_request("two tasks of one request have the same id")
 
 
-def fill_in_schedule(schedule: TaskSchedule, count: int, is_new: bool) -> None:
-    """The same for a schedule. count: of those that there are. Raises KvError."""
+def fill_in_schedule(schedule: TaskSchedule) -> None:
+    """The same for a schedule. Raises KvError."""
+    schedule.DiscardUnknownFields()
     check_name("the name of a schedule", schedule.name)
     if len(schedule.name.encode()) > SCHEDULE_NAME_BYTES_MAX:
         raise bad_request(f"the name of a schedule has {SCHEDULE_NAME_BYTES_MAX} bytes at most")
-    if is_new and count >= SCHEDULES_MAX:
-        raise bad_request(f"there are {count} schedules, and no more are allowed")
     if schedule.every_ms > TIME_MS_MAX:
         raise bad_request(f"every_ms is {schedule.every_ms}: it must be 100 years at most")
     schedule.next_ms, schedule.last_id, schedule.skipped = 0, "", 0  # only the cluster knows these
@@ -80,12 +114,6 @@ def fill_in_schedule(schedule: TaskSchedule, count: int, is_new: bool) -> None:
         raise bad_request("the task of a schedule has no id, no unique key, no start time and no group")
     fill_in([task])
     task.id = ""
-
-
-def check_queues(known: Container[str], count: int, names: Iterable[str]) -> None:
-    """Whether there is room for those that are new. Raises KvError."""
-    if count >= QUEUES_ALL_MAX and any(name not in known for name in names):
-        raise bad_request(f"there are {count} queues, and no more are allowed")
 
 
 def check_work(request: TaskWorkRequest) -> None:

@@ -1,7 +1,7 @@
 """kvstore.v1.Tasks: changes go through the log, questions are answered from the store. Workers: workers.py."""
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
 from typing import Any, Final, final
 
@@ -9,7 +9,7 @@ import structlog
 from google.protobuf.message import Message
 
 from kvstore.auth.table import NOBODY, Identity
-from kvstore.errors import TOO_MANY_REQUESTS, KvError
+from kvstore.errors import AUTH_OLD_REVISION, TOO_MANY_REQUESTS, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import field
 from kvstore.pb import tasks_pb2 as pb
@@ -24,7 +24,17 @@ from kvstore.server.task_calendar import first_time
 from kvstore.services.delete_limit import DeleteLimit, deletes_in
 from kvstore.services.kv import parsed, request_id_of
 from kvstore.services.permissions import check
-from kvstore.services.task_checks import TASKS_MAX, bad_request, check_name, check_queues, fill_in, fill_in_schedule
+from kvstore.services.task_checks import (
+    NAME_BYTES_MAX,
+    TASKS_MAX,
+    bad_request,
+    check_early,
+    check_id,
+    check_name,
+    check_size,
+    fill_in,
+    fill_in_schedule,
+)
 from kvstore.services.workers import Workers
 from kvstore.state.applier import AppliedResult, Result
 from kvstore.state.checks import check_txn
@@ -32,8 +42,8 @@ from kvstore.state.command import Op
 from kvstore.state.ledger import MILLISECOND, Ledger
 from kvstore.state.quota import task_cost
 from kvstore.state.schedules import list_schedules, read_schedule
-from kvstore.state.task_reads import list_tasks, read_status
-from kvstore.state.task_rights import RIGHTS, rights_key
+from kvstore.state.task_reads import PAGE_BYTES, list_tasks, read_status
+from kvstore.state.task_rights import RIGHTS, refuse_queue, refuse_task
 from kvstore.state.task_rows import TaskRows
 from kvstore.state.tasks import NO_TASK, TaskNews
 
@@ -43,7 +53,6 @@ RATE_MIN: Final = 0.001  # starts in a second
 RATE_MAX: Final = 1_000_000
 WAITING_MAX: Final = 20_000  # calls that wait for a task's end
 LISTED_MAX: Final = 1000  # tasks on a page
-PAGE_BYTES: Final = 1 << 20  # a page ends behind it
 PAGE_TASKS: Final = 100  # read at a time
 LOOKED_MAX: Final = 20_000  # tasks that one request for a page passes
 WAIT_SECONDS: Final = 10.0  # until such a call is answered all the same, and asks again
@@ -69,12 +78,13 @@ class TaskService:
         def submitted(request: pb.TaskSubmitRequest) -> None:
             if not request.tasks:
                 raise bad_request("no task is given; KV.Txn changes keys alone")
-            self._check_tasks(request.tasks)
+            fill_in(request.tasks)
             check_txn(request.txn, max_ops)
 
         def completed(request: pb.TaskCompleteRequest) -> None:
+            check_id(request.id)
             if request.tasks:
-                self._check_tasks(request.tasks)
+                fill_in(request.tasks)
             if request.HasField("txn"):
                 check_txn(request.txn, max_ops)
 
@@ -82,34 +92,37 @@ class TaskService:
             if not 0 < len(request.attempts) <= TASKS_MAX:
                 raise bad_request(f"a request ends 1 to {TASKS_MAX} attempts, not {len(request.attempts)}")
             for attempt in request.attempts:
-                if not request.is_ack:
-                    completed(attempt)
-                elif attempt.result or attempt.tasks or attempt.HasField("txn"):
+                if request.is_ack and (attempt.result or attempt.tasks or attempt.HasField("txn")):
                     raise bad_request("with is_ack, attempts have no result, transaction or tasks")
+                completed(attempt)
+
+        def identified(request: pb.TaskFailRequest | pb.TaskCancelRequest | pb.TaskRetryRequest) -> None:
+            check_id(request.id)
 
         def named(request: pb.TaskSetQueueRequest) -> None:
             check_name("the name of a queue", request.name)
-            self._check_queues([request.name])
             if request.rate and not RATE_MIN <= request.rate <= RATE_MAX:
                 raise bad_request(f"a rate is {RATE_MIN} to {RATE_MAX} starts in a second, or 0, not {request.rate}")
 
         def scheduled(request: pb.TaskSetScheduleRequest) -> None:
-            wanted, store = request.schedule, self._server.store
-            stored = read_schedule(TaskRows(store), wanted.name)
-            fill_in_schedule(wanted, self._server.tasks.ledger.totals.schedules, stored is None)
-            self._check_queues([wanted.task.queue])
+            wanted = request.schedule
+            fill_in_schedule(wanted)
+            stored = read_schedule(TaskRows(self._server.store), wanted.name)
             wanted.next_ms = first_time(wanted, stored, self._server.wall_clock() // MILLISECOND)
+
+        def unscheduled(request: pb.TaskDeleteScheduleRequest) -> None:
+            check_size("the name of a schedule", request.name, NAME_BYTES_MAX)
 
         for name, message, check_ in (
             ("submit", pb.TaskSubmitRequest, submitted),
             ("complete", pb.TaskCompleteRequest, completed),
             ("complete_many", pb.TaskCompleteManyRequest, completed_many),
-            ("fail", pb.TaskFailRequest, _anything),
-            ("cancel", pb.TaskCancelRequest, _anything),
-            ("retry", pb.TaskRetryRequest, _anything),
+            ("fail", pb.TaskFailRequest, identified),
+            ("cancel", pb.TaskCancelRequest, identified),
+            ("retry", pb.TaskRetryRequest, identified),
             ("set_queue", pb.TaskSetQueueRequest, named),
             ("set_schedule", pb.TaskSetScheduleRequest, scheduled),
-            ("delete_schedule", pb.TaskDeleteScheduleRequest, _anything),
+            ("delete_schedule", pb.TaskDeleteScheduleRequest, unscheduled),
         ):
             method = "".join([part.title() for part in name.split("_")])
             handler = partial(self._change, name, message.FromString, check_)
@@ -120,14 +133,6 @@ class TaskService:
         listed = partial(self.read, pb.TaskSchedulesRequest.FromString, self._schedules)
         rpc.add_calls("/kvstore.v1.Tasks/Schedules", listed)
         rpc.add_stream("/kvstore.v1.Tasks/Work", self._workers.open)
-
-    def _check_tasks(self, tasks: Sequence[Task]) -> None:
-        fill_in(tasks)
-        self._check_queues([task.queue for task in tasks])
-
-    def _check_queues(self, names: Sequence[str]) -> None:
-        known = self._server.tasks.ledger.queues
-        check_queues(known, len(known), names)
 
     def start(self) -> None:
         self._background.start(self._tick())
@@ -161,6 +166,12 @@ class TaskService:
                 proposals.append(Proposal(Op.ACK, call.request, partial(self._changed, call), who.user, who.revision))
                 continue
             commands = _commands(name, request)
+            try:
+                for command in commands:
+                    check_early(self._server.store, self._server.tasks.ledger, command, who)
+            except KvError as error:
+                call.fail(error)
+                continue
             answers = [partial(self._changed, call)]
             if isinstance(request, pb.TaskCompleteManyRequest):
                 answers = Completions(len(commands), partial(self._changed, call)).answers
@@ -197,11 +208,14 @@ class TaskService:
             log.exception("a question about tasks failed")
             call.fail(UNEXPECTED)
 
-    def may_read(self, call: Call, queue: str) -> None:
-        """queue: "" for all of them. Raises KvError."""
-        if self._server.store.auth.enabled:
-            key, end = (rights_key(queue), b"") if queue else (RIGHTS, schema.after(RIGHTS))
-            check(self._server.auth.table.refuse_read(self.identify(call), key, end))
+    def _may_list_all(self, call: Call) -> Identity:
+        """Check that the caller may see all queues but those of subscriptions and jobs. Raises KvError."""
+        who = self.identify(call)
+        check(self._server.store.auth.refuse_read(who, RIGHTS, schema.after(RIGHTS)))
+        return who
+
+    def _may_see(self, who: Identity, task: Task) -> KvError | None:
+        return refuse_task(self._server.store.auth, who, task, self._server.store)
 
     def reply(self, call: Call, response: Message) -> None:
         call.reply(self._server.header(self._server.store.current_revision) + response.SerializeToString())
@@ -211,7 +225,7 @@ class TaskService:
         status = read_status(self._server.store, request.id)
         if status is None:
             raise NO_TASK.fresh()
-        self.may_read(call, status.task.queue)
+        check(self._may_see(self.identify(call), status.task))
         if status.state in _ENDED or not request.wait:
             self.reply(call, pb.TaskGetResponse(status=status))
         elif len(self._waiting) >= WAITING_MAX:
@@ -220,67 +234,87 @@ class TaskService:
             self._waiting.setdefault(request.id, []).append((call, asyncio.get_running_loop().time()))
 
     async def _list(self, call: Call, request: pb.TaskListRequest) -> None:
+        """Tasks that the caller may not see are left out, and a page never ends at one: `after` would tell its id."""
         await self._server.linearizable()
-        self.may_read(call, request.queue)
+        store = self._server.store
+        if request.queue:
+            check(refuse_queue(store.auth, self.identify(call), request.queue))
+        elif not request.prefix:
+            self._may_list_all(call)
         wanted = min(request.limit or 100, LISTED_MAX)
         found: list[pb.TaskStatus] = []
-        after, looked, size, store = request.after, 0, 0, self._server.store
-        budget, is_full = store.budget(), False
+        after, seen, looked, size = request.after, request.after, 0, 0
+        budget, is_full, auth = store.budget(), False, store.auth
         following = partial(list_tasks, store, prefix=request.prefix, state=request.state)
-        while not is_full and looked < LOOKED_MAX and (page := following(after, PAGE_TASKS)):
+        page = following(after, PAGE_TASKS)
+        who = self.identify(call)
+        while page and not is_full and not call.cancelled:
             for status in page:
                 after, looked = status.task.id, looked + 1
+                if auth.enabled and self._may_see(who, status.task) is not None:
+                    continue
+                seen = after
                 if request.queue in ("", status.task.queue) and request.state in (TaskState.UNKNOWN, status.state):
                     found.append(status)
                     size += status.ByteSize()
-                    is_full = len(found) == wanted or size >= PAGE_BYTES
+                is_full = len(found) == wanted or size >= PAGE_BYTES or looked >= LOOKED_MAX
                 if is_full:
                     break
-            if len(page) < PAGE_TASKS:
-                break  # that was all, so a short list is of one moment
-            await budget.pause_if_spent()
-        more = bool(following(after, 1))
-        self.reply(call, pb.TaskListResponse(tasks=found, more=more, after=after))
+            # The next page is read before the pause, so that a short list is of one moment.
+            page = following(after, 1 if is_full else PAGE_TASKS)
+            if page and not is_full:
+                await budget.pause_if_spent()
+            if store.auth is not auth:
+                raise AUTH_OLD_REVISION.fresh()  # what was found so far may be forbidden by now; clients ask again
+        self.reply(call, pb.TaskListResponse(tasks=found, more=bool(page), after=seen))
 
     async def _schedules(self, call: Call, request: pb.TaskSchedulesRequest) -> None:
         await self._server.linearizable()
-        self.may_read(call, "")
+        who, store = self._may_list_all(call), self._server.store
         found: list[pb.TaskSchedule] = []
-        after, size, more = request.after, 0, True
-        while more and size < PAGE_BYTES:
-            page = list_schedules(self._server.store, after, PAGE_TASKS)
-            more = len(page) == PAGE_TASKS
-            found += page
-            size += sum([schedule.ByteSize() for schedule in page])
-            after = page[-1].name if page else after
-        self.reply(call, pb.TaskSchedulesResponse(schedules=found, more=more))
+        after, size = request.after, 0
+        while (page := list_schedules(store, after, PAGE_TASKS)) and size < PAGE_BYTES:
+            visible = [one for one in page if refuse_queue(store.auth, who, one.task.queue) is None]
+            found += visible
+            size += sum([schedule.ByteSize() for schedule in visible])
+            after = page[-1].name
+        self.reply(call, pb.TaskSchedulesResponse(schedules=found, more=bool(page)))
 
     async def _queues(self, call: Call, _: pb.TaskQueuesRequest) -> None:
         await self._server.linearizable()
-        self.may_read(call, "")
-        self.reply(call, pb.TaskQueuesResponse(queues=queues(self._server)))
+        who, table, ledger = self._may_list_all(call), self._server.store.auth, self._server.tasks.ledger
+        names = [name for name in sorted(ledger.queues) if refuse_queue(table, who, name) is None]
+        self.reply(call, pb.TaskQueuesResponse(queues=[queue_info(ledger, name) for name in names]))
 
     # -- news ---------------------------------------------------------------------------------------
 
     def _news(self, news: TaskNews) -> None:
         if self._waiting:
             for id_ in news.ended:
-                for call, _ in self._waiting.pop(id_, ()):
-                    self._tell(call, read_status(self._server.store, id_))
+                if id_ in self._waiting:
+                    self._tell([call for call, _ in self._waiting.pop(id_)], read_status(self._server.store, id_))
 
-    def _tell(self, call: Call, status: pb.TaskStatus | None) -> None:
+    def _tell(self, calls: list[Call], status: pb.TaskStatus | None) -> None:
+        """Answer calls that have waited. Meanwhile permissions may have changed, and even which task has the id."""
         if status is None:
-            call.fail(NO_TASK)
-        else:
-            self.reply(call, pb.TaskGetResponse(status=status))
+            _refuse(calls, NO_TASK)
+            return
+        header = self._server.header(self._server.store.current_revision)
+        response = header + pb.TaskGetResponse(status=status).SerializeToString()
+        for call in calls:
+            try:
+                check(self._may_see(self.identify(call), status.task))
+            except KvError as error:
+                call.fail(error)
+            else:
+                call.reply(response)
 
     def _swapped(self) -> None:
         """Another state has taken the place of ours, with ends that nobody was told of."""
         for id_ in list(self._waiting):
             status = read_status(self._server.store, id_)
             if status is None or status.state in _ENDED:
-                for call, _ in self._waiting.pop(id_):
-                    self._tell(call, status)
+                self._tell([call for call, _ in self._waiting.pop(id_)], status)
 
     async def _tick(self) -> None:
         loop = asyncio.get_running_loop()
@@ -289,9 +323,8 @@ class TaskService:
             self._workers.tick(loop.time())
             late = loop.time() - WAIT_SECONDS
             for id_, waiting in list(self._waiting.items()):
-                for call, since in waiting:
-                    if since < late:
-                        self._tell(call, read_status(self._server.store, id_))
+                if waiting[0][1] < late:
+                    self._tell([call for call, since in waiting if since < late], read_status(self._server.store, id_))
                 waiting[:] = [one for one in waiting if one[1] >= late and not one[0].cancelled]
                 if not waiting:
                     del self._waiting[id_]
@@ -341,11 +374,6 @@ def _refuse(calls: list[Call], error: KvError) -> None:
 
 def _anything(_: object) -> None:
     """Apply judges."""
-
-
-def queues(server: KvServer) -> list[pb.TaskQueue]:
-    ledger = server.tasks.ledger
-    return [queue_info(ledger, name) for name in sorted(ledger.queues)]
 
 
 def queue_info(ledger: Ledger, name: str) -> pb.TaskQueue:

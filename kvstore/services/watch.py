@@ -6,6 +6,7 @@ that require a leader when there is none (leader_streams.py).
 """
 
 import asyncio
+from collections.abc import Callable
 from typing import Final, final
 
 import structlog
@@ -19,6 +20,7 @@ from kvstore.rpc.base import Stream
 from kvstore.rpc.server import RpcServer
 from kvstore.server.server import KvServer
 from kvstore.services.leader_streams import LeaderStreams
+from kvstore.services.permissions import LOGGED_OUT, Login, check
 
 log = structlog.get_logger(__name__)
 
@@ -35,6 +37,8 @@ class WatchService:
         self._hub.wake = self._wakeup.set
         self._tasks: list[asyncio.Task[None]] = []
         self._leader_streams = LeaderStreams(server)
+        self._handlers: dict[WatchHandler, None] = {}
+        server.auth.on_change.append(self._check_again)
 
     def register(self, rpc: RpcServer) -> None:
         rpc.add_stream("/etcdserverpb.Watch/Watch", self.open)
@@ -48,9 +52,18 @@ class WatchService:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def open(self, stream: Stream) -> "WatchHandler":
-        handler = WatchHandler(stream, self._hub.open_stream(stream), self._leader_streams, self._server)
+        handler = WatchHandler(stream, self._hub.open_stream(stream), self._closed, self._server)
+        self._handlers[handler] = None
         self._leader_streams.opened(stream)
         return handler
+
+    def _closed(self, handler: "WatchHandler") -> None:
+        self._handlers.pop(handler, None)
+        self._leader_streams.closed(handler.stream)
+
+    def _check_again(self) -> None:
+        for handler in list(self._handlers):
+            handler.check_again()
 
     async def _catch_up(self) -> None:
         while True:
@@ -78,11 +91,14 @@ class WatchService:
 class WatchHandler:
     """One stream: parses its messages and calls the hub."""
 
-    def __init__(self, stream: Stream, watches: WatchStream, leader_streams: LeaderStreams, server: KvServer) -> None:
+    def __init__(
+        self, stream: Stream, watches: WatchStream, on_closed: "Callable[[WatchHandler], None]", server: KvServer
+    ) -> None:
         self.stream = stream
         self._server = server
         self._watches = watches
-        self._leader_streams = leader_streams
+        self._on_closed = on_closed
+        self._login = Login(server.auth, stream)
         # The hub does not limit answers, since they are small. This stops a client that sends requests and never reads.
         self._queued_bytes_max = 4 * watches.hub.limits.stream_bytes_max
 
@@ -108,16 +124,29 @@ class WatchHandler:
             self._watches.progress()
 
     def _refusal(self, request: WatchCreateRequest) -> str:
-        """Why the caller may not watch these keys, in the words of etcd's cancel reason; "" if it may.
-
-        As in etcd, a watch goes on when the permission is revoked later.
-        """
+        """Why the caller may not watch these keys, in the words of etcd's cancel reason; "" if it may."""
         try:
             who = self._server.auth.identify(self.stream)
+            check(self._server.auth.table.refuse_read(who, request.key or b"\0", request.range_end))
+            self._login.identity()
         except KvError as error:
             return _reason(error)
-        refused = self._server.auth.table.refuse_read(who, request.key or b"\0", request.range_end)
-        return "" if refused is None else _reason(refused)
+        return ""
+
+    def check_again(self) -> None:
+        """Users or roles have changed. Unlike at etcd, a watch ends when its user may no longer read its keys."""
+        if not self._watches.watchers:
+            return
+        try:
+            who = self._login.identity()
+        except KvError:
+            self._watches.close()
+            self.stream.close(LOGGED_OUT)
+            return
+        for watcher in list(self._watches.watchers.values()):
+            refused = self._server.auth.table.refuse_read(who, watcher.key, watcher.range_end)
+            if refused is not None:
+                self._watches.cancel(watcher.watch_id, _reason(refused))
 
     def drained(self) -> None:
         self._watches.drained()
@@ -127,7 +156,7 @@ class WatchHandler:
 
     def closed(self) -> None:
         self._watches.close()
-        self._leader_streams.closed(self.stream)
+        self._on_closed(self)
 
 
 def _reason(error: KvError) -> str:

@@ -2,17 +2,20 @@
 
 A worker's stream may be at any member, and may come back at another one: it is told again what it holds. While it is
 connected nowhere it gets nothing new, and when its lease ends, its tasks go to others.
+
+Each task is checked against the stream's user when it is sent, and the whole stream whenever users or roles change.
 """
 
 import asyncio
 import secrets
+from collections import deque
 from collections.abc import Sequence
 from typing import Final, final
 
 from google.protobuf.message import DecodeError
 
-from kvstore.auth.table import NOBODY
-from kvstore.errors import TOO_MANY_REQUESTS, KvError
+from kvstore.auth.table import Identity
+from kvstore.errors import PERMISSION_DENIED, TOO_MANY_REQUESTS, KvError
 from kvstore.mvcc.encoding import field, varint
 from kvstore.mvcc.history_records import Records
 from kvstore.pb import tasks_pb2 as pb
@@ -20,18 +23,21 @@ from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.rpc.base import Stream
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
-from kvstore.services.task_checks import DEFAULT_QUEUE, bad_request, check_queues, check_work
+from kvstore.services.permissions import LOGGED_OUT, Login
+from kvstore.services.task_checks import CAPACITY_MAX, DEFAULT_QUEUE, bad_request, check_early, check_work
 from kvstore.services.watch import MALFORMED_MESSAGE
+from kvstore.services.worker_cleanup import WorkerCleanup, propose_as_member
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
 from kvstore.state.subscriptions import is_subscription, read_change
-from kvstore.state.task_reads import read_raw_task
+from kvstore.state.task_reads import read_options, read_raw_task
+from kvstore.state.task_rights import refuse_task, refuse_work_guarded
+from kvstore.state.task_rows import TaskRows
 from kvstore.state.tasks import TaskNews
 
-WORKERS_MAX: Final = 10_000
 PROGRESS_LENGTH_MAX: Final = 128
-QUEUED_BYTES_MAX: Final = 256 << 20  # of a worker that does not read
-GONE_SECONDS: Final = 2.0  # from the end of a worker's stream until its tasks go to others; it may connect elsewhere
+MESSAGE_BYTES: Final = 1 << 20  # a message ends with the task that fills it; none is made while as much is unread
+QUEUED_BYTES_MAX: Final = 16 << 20  # of a worker that does not read
 PROGRESS_SECONDS: Final = 1.0  # how often what a worker tells of its progress goes into the log
 
 
@@ -40,6 +46,8 @@ class Workers:
     def __init__(self, server: KvServer) -> None:
         self._server = server
         self._streams: dict[int, WorkerStream] = {}  # by lease; the newest stream of each
+        self.cleanup = WorkerCleanup(server)
+        server.auth.on_change.append(self._check_again)
         server.tasks.on_news.append(self._news)
         server.store.on_swap.append(self._swapped)
 
@@ -64,7 +72,8 @@ class Workers:
             if delivery.holder in self._streams:
                 handed.setdefault(delivery.holder, []).append(delivery)
         for worker, deliveries in handed.items():
-            self._streams[worker].hand_out(deliveries)
+            if worker in self._streams:
+                self._streams[worker].hand_out(deliveries)
         for worker, token in news.cancelled:
             if worker in self._streams:
                 self._streams[worker].cancel([token])
@@ -74,7 +83,12 @@ class Workers:
         for stream in list(self._streams.values()):
             stream.stream.close()
 
+    def _check_again(self) -> None:
+        for stream in list(self._streams.values()):
+            stream.check_again()
+
     def tick(self, now: float) -> None:
+        self.cleanup.check_all()
         for stream in list(self._streams.values()):
             stream.tick(now)
 
@@ -88,8 +102,12 @@ class WorkerStream:
         self._workers = workers
         self._server = server
         self._number = secrets.randbits(64)
+        self._login = Login(server.auth, stream)
         self._worker = 0
-        self._is_leaving = self._is_closed = False
+        self._is_proposed = False  # the log may know the stream
+        self._is_dropped = False  # it is sent nothing more, and its worker is being cleaned up after
+        self._unsent: deque[int] = deque()  # tokens of attempts that wait until the worker has read the earlier ones
+        self._is_leaving = False
         self._is_told = False  # the worker knows what it holds; from then on it hears what is new
         self._beats: dict[int, float] = {}  # by token: the last sign of life
         self._progress: dict[int, str] = {}  # by token: what is not in the log yet
@@ -102,7 +120,7 @@ class WorkerStream:
             try:
                 request = pb.TaskWorkRequest.FromString(message)
             except DecodeError:
-                self.stream.close(MALFORMED_MESSAGE)
+                self._close(MALFORMED_MESSAGE)
                 return
             if request.beats:
                 self._beat(request.beats)
@@ -123,73 +141,115 @@ class WorkerStream:
             if self._worker and request.worker != self._worker:
                 raise bad_request("a stream is of one worker")
             check_work(request)
-            known = self._server.tasks.ledger.queues
-            check_queues(known, len(known), request.queues)
-            if len(self._server.tasks.ledger.holders) >= WORKERS_MAX and not self._worker:
-                raise bad_request(f"there are {WORKERS_MAX} workers, and no more are allowed")
         except KvError as error:
-            self.stream.close(error)
+            self._close(error)
             return
         if not self._worker and not request.queues:
             request.queues.append(DEFAULT_QUEUE)
         self._worker = request.worker
+        request.DiscardUnknownFields()
         request.ClearField("beats")
         request.stream, request.is_closed, request.is_gone = self._number, False, False
         self._server.versions.with_tasks(lambda: self._tell(request), self._registered)
 
     def _tell(self, request: pb.TaskWorkRequest) -> None:
         """Put what the worker said into the log."""
+        if self._is_dropped:
+            return
+        command = pb.TaskCommand(work=request)
         try:
-            who = self._server.auth.identify(self.stream) if self._server.store.auth.enabled else NOBODY
+            who = self._login.identity()
+            check_early(self._server.store, self._server.tasks.ledger, command, who)
         except KvError as error:
             self._registered(error)
             return
-        raw = pb.TaskCommand(work=request).SerializeToString()
-        self._server.propose([Proposal(Op.TASK, raw, self._registered, who.user, who.revision)])
+        self._is_proposed = True
+        self._server.propose([Proposal(Op.TASK, command.SerializeToString(), self._registered, who.user, who.revision)])
 
     def _registered(self, result: Result) -> None:
-        if self._is_closed:
-            self._leave()
-        elif isinstance(result, KvError):
-            self.stream.close(result)
-        elif not self._is_told:
+        if isinstance(result, KvError):
+            self._close(result)
+            return
+        self.check_again()  # permissions may have changed in the same batch of entries
+        if not (self._is_told or self._is_dropped):
             self._is_told = True
             self._workers.connected(self._worker, self)
-            holder = self._server.tasks.ledger.holders.get(self._worker)
-            self.hand_out(list(holder.held.values()) if holder is not None else [])
-            self.cancel([one.number for one in self._held() if one.task.is_cancelled])
-            if self._is_leaving:
-                self.stream.close()
+            if self._held():
+                self.hand_out(self._held())
+            else:  # the first message tells the worker that it is known
+                self.stream.send([self._server.header(self._server.store.current_revision)])
+                self._send_unsent()
 
     def _held(self) -> list[Delivery]:
         holder = self._server.tasks.ledger.holders.get(self._worker)
         return [] if holder is None else list(holder.held.values())
 
+    # Permissions
+
+    def check_again(self) -> None:
+        """Close the stream if its user is gone, or may no longer work on its queues."""
+        table, ledger = self._server.store.auth, self._server.tasks.ledger
+        if not table.enabled:
+            return
+        try:
+            who = self._login.identity()
+        except KvError:
+            # A worker that logs in again keeps its tasks, unless its user is gone.
+            self._close(LOGGED_OUT, is_denied=bool(self._login.user) and self._login.user not in table.users)
+            return
+        holder = ledger.holders.get(self._worker)
+        if holder is not None and refuse_work_guarded(table, holder.all_queues, who, ledger) is not None:
+            self._close(PERMISSION_DENIED, is_denied=True)
+
+    def _may_have(self, who: Identity, delivery: Delivery) -> bool:
+        store = self._server.store
+        return refuse_task(store.auth, who, read_options(TaskRows(store), delivery.item), store) is None
+
     # To the worker
 
     def hand_out(self, deliveries: list[Delivery]) -> None:
-        """Also none: the first message tells the worker that it is known."""
-        store = self._server.store
+        self._unsent.extend([delivery.number for delivery in deliveries])
+        if len(self._unsent) > 2 * CAPACITY_MAX:  # most of them are over, since the worker does not read
+            self._unsent = deque([token for token in self._unsent if token in self._server.tasks.ledger.held])
+        self._send_unsent()
+
+    def _send_unsent(self) -> None:
+        while self._unsent and self.stream.queued_bytes < MESSAGE_BYTES:
+            self._send_some()
+        if self._is_leaving and not self._unsent:
+            self.stream.close()
+
+    def _send_some(self) -> None:
+        store, held = self._server.store, self._server.tasks.ledger.held
         records = Records(store)
+        who = self._login.identity()  # it cannot fail, since `check_again` has dropped such a stream
         parts = [self._server.header(store.current_revision)]
-        for delivery in deliveries:
+        cancelled: list[int] = []
+        size = 0
+        while self._unsent and size < MESSAGE_BYTES:
+            delivery = held.get(self._unsent.popleft())
+            if delivery is None:
+                continue
+            if store.auth.enabled and not self._may_have(who, delivery):
+                self._close(PERMISSION_DENIED, is_denied=True)
+                return
             task = field(b"\x0a", read_raw_task(store, delivery.item))
             attempt = b"%b\x10%b\x18%b" % (task, varint(delivery.number), varint(delivery.attempt))
             change = read_change(store, records, delivery.item) if is_subscription(delivery.queue) else None
             if change is not None:
                 attempt += field(b"\x22", change)
             parts.append(field(b"\x12", attempt))
-        self._send(b"".join(parts))
+            size += len(attempt)
+            if delivery.task.is_cancelled:
+                cancelled.append(delivery.number)
+        self.stream.send([b"".join(parts)])
+        self.cancel(cancelled)
 
     def cancel(self, tokens: list[int]) -> None:
-        if tokens:
-            self._send(pb.TaskWorkResponse(cancelled=tokens).SerializeToString())
-
-    def _send(self, message: bytes) -> None:
         if self.stream.queued_bytes > QUEUED_BYTES_MAX:
-            self.stream.close(TOO_MANY_REQUESTS)
-        else:
-            self.stream.send([message])
+            self._close(TOO_MANY_REQUESTS)
+        elif tokens:
+            self.stream.send([pb.TaskWorkResponse(cancelled=tokens).SerializeToString()])
 
     # Time
 
@@ -214,40 +274,35 @@ class WorkerStream:
                 self._propose(pb.TaskCommand(work=pb.TaskWorkRequest(worker=self._worker, beats=beats, is_beat=True)))
 
     def _propose(self, command: pb.TaskCommand) -> None:
-        who = NOBODY
-        if self._server.store.auth.enabled:
-            try:
-                who = self._server.auth.identify(self.stream)
-            except KvError:
-                return  # its next word will tell it; its tasks go on until its lease ends
-        self._server.propose([Proposal(Op.TASK, command.SerializeToString(), _told, who.user, who.revision)])
+        """What is lost on its way is seen again by a later tick."""
+        propose_as_member(self._server, command, lambda _: None)
 
     # The stream
 
     def drained(self) -> None:
-        pass
+        if self._is_told:
+            self._send_unsent()
 
     def half_closed(self) -> None:
         """It says nothing more, so it does not work any more; it may still wait for an answer."""
         self._is_leaving = True
         if self._is_told or not self._worker:
-            self.stream.close()
+            self._send_unsent()
 
     def closed(self) -> None:
-        self._is_closed = True
-        if self._is_told:
-            self._workers.gone(self._worker, self)
-            self._leave()
+        self._drop(is_denied=False)
 
-    def _leave(self) -> None:
-        """Nothing more for this worker; and unless it soon comes back, here or elsewhere, others get what it has."""
-        closed = pb.TaskWorkRequest(worker=self._worker, stream=self._number, is_closed=True)
-        self._propose(pb.TaskCommand(work=closed))
-        if self._held():
-            gone = pb.TaskWorkRequest(worker=self._worker, stream=self._number, is_closed=True, is_gone=True)
-            loop = asyncio.get_running_loop()
-            loop.call_later(GONE_SECONDS, self._propose, pb.TaskCommand(work=gone))
+    def _close(self, error: KvError, *, is_denied: bool = False) -> None:
+        """Clean up at once, since the client may never read the end of the stream."""
+        self._drop(is_denied=is_denied)
+        self.stream.close(error)
 
-
-def _told(_: Result) -> None:
-    """What was not done is seen again: by the next tick, or by the end of the lease."""
+    def _drop(self, *, is_denied: bool) -> None:
+        if self._is_dropped:
+            return
+        self._is_dropped = True
+        self._unsent.clear()
+        self._workers.gone(self._worker, self)
+        if self._is_proposed:
+            cleanup = self._workers.cleanup
+            (cleanup.denied if is_denied else cleanup.closed)(self._worker, self._number)

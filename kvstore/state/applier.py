@@ -44,7 +44,7 @@ GROUP_BYTES: Final = 256 << 10  # a group ends after the entry that brings it to
 _NOBODY: Final = -1  # no member has this id
 _UNTOLD: Final = AppliedResult(0, b"")  # the result of a request that another member answers
 
-_PAUSE_MASK: Final = 15  # checks the time only every 16 requests; long requests pause by themselves
+_PAUSE_MASK: Final = 15  # among small requests, checks the time only every 16
 
 _FIXED64: Final = Struct("<Q")
 _SFIXED64: Final = Struct("<q")
@@ -103,7 +103,10 @@ class Applier:
         lease_sink: Callable[[list[LeaseChange]], None] | None = None,
         token_sink: Callable[[list[TokenChange]], None] | None = None,
     ) -> None:
-        """lease_sink, token_sink: get the changes of leases and of tokens, before the sinks are called."""
+        """lease_sink, token_sink: get the changes of leases and of tokens, before the sinks are called.
+
+        token_sink is also called when only users or roles have changed.
+        """
         self._store = store
         self._member_id = member_id
         self._boot = boot
@@ -112,6 +115,7 @@ class Applier:
         self._lease_sink = lease_sink
         self._token_sink = token_sink
         self.tasks = Tasks(store)
+        self.current_index = 0  # of the entry that is being applied, or was last
         self._read_alarms()
         store.on_swap.append(self._read_alarms)
 
@@ -127,6 +131,7 @@ class Applier:
         group, results = WriteGroup(self._store, tells=self._sinks.watched), []
         for entry in entries:
             assert entry.index > self._store.applied_index, f"entry {entry.index} is applied already"
+            self.current_index = entry.index
             if entry.kind == COMMAND:
                 await fail_async("applyBeforeBatch")
                 runs = [] if self._alarms or group.auth.table.enabled else runs_of(entry.data)
@@ -157,11 +162,11 @@ class Applier:
             results = []
         group.commit(entry.index, entry.term)
         await fail_async("applyAfterCommit")
+        if (group.auth.tokens or group.auth.rows) and self._token_sink is not None:
+            self._token_sink(group.auth.tokens)  # first, so that nothing is delivered to a user who has lost access
         self.tasks.committed()
         if group.leases.changes and self._lease_sink is not None:
             self._lease_sink(group.leases.changes)
-        if group.auth.tokens and self._token_sink is not None:
-            self._token_sink(group.auth.tokens)
         sinks = self._sinks
         if group.has_cluster_rows:
             sinks.members()
@@ -195,6 +200,7 @@ class Applier:
     async def _apply_batch(self, group: WriteGroup, entry: LogEntry) -> list[tuple[int, Result]]:
         batch = parse_batch(entry.data)
         group.begin_entry(batch.time)
+        self.tasks.begin_entry(group)
         results: list[tuple[int, Result]] = []
         origins: list[bytes] = []
         budget = group.budget()
@@ -222,6 +228,7 @@ class Applier:
             if result is None:
                 result = await self._apply_request(group, request, entry.term, position, ours, origins)
                 calm = not (self._alarms or group.auth.table.enabled)
+                await budget.pause_if_spent()
             elif group.current_revision > revision:
                 origins.append(_origin(group.revision_varint, position, author, request))
             if ours:
@@ -239,7 +246,7 @@ class Applier:
     ) -> Result:
         """Apply any request, with all checks, and end its revision."""
         if group.auth.table.enabled:
-            denied = await auth.refuse(group, request, request.WhichOneof("op"))
+            denied = await auth.refuse(group, request, request.WhichOneof("op"), self.tasks.ledger)
             if denied is not None:
                 return denied
         author = _author(request.member)
@@ -247,16 +254,7 @@ class Applier:
         if refused is not None:
             return refused
         if request.HasField("lease_revoke"):
-            # The only request that may make several revisions: one for the keys of each lease.
-            leases = leases_to_revoke(group, request, term)
-            if isinstance(leases, KvError):
-                return leases
-            for lease in leases:
-                await group.revoke(lease)
-                self.tasks.worker_gone(lease, group.entry_time)
-                if group.end_request():
-                    origins.append(_origin(group.revision_varint, position, author, request))
-            return AppliedResult(group.current_revision, b"")
+            return await self._revoke(group, request, term, position, origins)
         if request.WhichOneof("op") in ("task", "ack"):
             try:
                 result: Result = await self.tasks.apply(group, request, answer)
@@ -268,7 +266,23 @@ class Applier:
             origins.append(_origin(group.revision_varint, position, author, request))
         if request.HasField("alarm"):
             self._alarms = alarms.raised(group)
+        elif request.HasField("feature_level"):
+            self.tasks.ledger.forget_unused()
         return result
+
+    async def _revoke(
+        self, group: WriteGroup, request: Request, term: int, position: int, origins: list[bytes]
+    ) -> Result:
+        """The only request that may make several revisions: one for the keys of each lease."""
+        leases = leases_to_revoke(group, request, term)
+        if isinstance(leases, KvError):
+            return leases
+        for lease in leases:
+            await group.revoke(lease)
+            await self.tasks.worker_gone(group, lease)
+            if group.end_request():
+                origins.append(_origin(group.revision_varint, position, _author(request.member), request))
+        return AppliedResult(group.current_revision, b"")
 
 
 def _are_new(group: WriteGroup, runs: list[Run]) -> bool:

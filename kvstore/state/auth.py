@@ -14,10 +14,13 @@ from kvstore.auth import manage, requests
 from kvstore.auth.changes import AuthChanges, TokenChange
 from kvstore.auth.table import AuthTable, Identity
 from kvstore.errors import KvError
+from kvstore.mvcc import schema
 from kvstore.mvcc.leases import lease_of
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.pb.rpc_pb2 import TxnRequest
+from kvstore.state.ledger import Ledger
+from kvstore.state.task_rights import refuse_worker
 from kvstore.state.txn import AppliedResult
 
 Rule = Callable[[AuthTable, Identity, Request], KvError | None]
@@ -89,7 +92,7 @@ _RULES: Final[dict[str, Rule]] = {
 }
 
 
-async def refuse(group: WriteGroup, request: Request, op: str | None) -> KvError | None:
+async def refuse(group: WriteGroup, request: Request, op: str | None, ledger: Ledger) -> KvError | None:
     """Why the request may not be carried out, or None. Call it only while authentication is on. Works in slices."""
     table, who = group.auth.table, Identity(request.user, request.auth_revision)
     if op is None:
@@ -100,8 +103,13 @@ async def refuse(group: WriteGroup, request: Request, op: str | None) -> KvError
     refused = rule(table, who, request)
     if refused is not None or table.may_write_everything(who.user):
         return refused
-    for lease in _leases(request, op):
-        refused = await _refuse_lease(group, table, who, lease)
+    is_guarded = group.feature_level >= schema.LEVEL_GUARDED
+    leases = list(_leases(request, op))
+    if is_guarded and request.task.HasField("work"):
+        leases.append(request.task.work.worker)  # it becomes the user's, so it must not hold the keys of others
+    for lease in leases:
+        refused = refuse_worker(table, who, lease, ledger) if is_guarded else None
+        refused = refused or await _refuse_lease(group, table, who, lease)
         if refused is not None:
             return refused
     return None

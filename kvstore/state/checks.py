@@ -23,6 +23,8 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.urls import url_problem
 
 LEASE_TTL_MAX: Final = 9_000_000_000  # seconds; etcd's
+PEER_URLS_MAX: Final = 64  # of one member
+URL_LENGTH_MAX: Final = 1024
 
 _SORT_ORDERS: Final = frozenset(RangeRequest.SortOrder.values())
 _SORT_TARGETS: Final = frozenset(RangeRequest.SortTarget.values())
@@ -31,7 +33,9 @@ _SORT_TARGETS: Final = frozenset(RangeRequest.SortTarget.values())
 def good_peer_urls(urls: Iterable[str]) -> list[str]:
     """The URLs, sorted. As in etcd there must be at least one, each of the form http://host:port. Raises KvError."""
     found = sorted([url.strip() for url in urls])
-    if not found or any(url_problem(url) or url.endswith("/") for url in found):
+    if not 0 < len(found) <= PEER_URLS_MAX or any(
+        len(url) > URL_LENGTH_MAX or url_problem(url) or url.endswith("/") for url in found
+    ):
         raise errors.MEMBER_BAD_URLS.fresh()
     return found
 

@@ -8,10 +8,13 @@ from enum import IntEnum
 from struct import Struct
 from typing import Final
 
+import structlog
 from google.protobuf.message import DecodeError
 
 from kvstore.mvcc.encoding import field, varint
-from kvstore.pb.command_pb2 import RequestBatch
+from kvstore.pb.command_pb2 import EncodedBatch, RequestBatch
+
+log = structlog.get_logger(__name__)
 
 FORMAT: Final = 1
 
@@ -137,12 +140,28 @@ def parse_batch(data: bytes) -> RequestBatch:
     """Like `decode_batch`, but does not check the types of the requests, since apply does that anyway."""
     try:
         batch = RequestBatch.FromString(data)
+    except DecodeError:
+        batch = _readable_part(data)
+    if batch.format != FORMAT:
+        raise UnknownFormat(f"an entry of format {batch.format}, this member knows {FORMAT}: upgrade this member")
+    return batch
+
+
+def _readable_part(data: bytes) -> RequestBatch:
+    """The batch without the requests that protobuf cannot read, which no member can have applied.
+
+    Members refuse such requests, but earlier versions put txns into the log that were nested too deeply.
+    """
+    try:
+        encoded = EncodedBatch.FromString(data)
     except DecodeError as error:
         if data[:1] == b"\x08" and not data.startswith(_FORMAT_HEAD):
             raise UnknownFormat("an entry of a newer format: upgrade this member") from error
         raise MalformedBatch(f"not a request batch: {len(data)} bytes") from error
-    if batch.format != FORMAT:
-        raise UnknownFormat(f"an entry of format {batch.format}, this member knows {FORMAT}: upgrade this member")
+    readable = [request for request in encoded.requests if is_readable(encode_batch(0, [request]))]
+    log.warning("skipped requests that cannot be read", count=len(encoded.requests) - len(readable))
+    batch = RequestBatch.FromString(encode_batch(encoded.time, readable))
+    batch.format = encoded.format
     return batch
 
 

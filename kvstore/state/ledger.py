@@ -6,7 +6,8 @@
 
 An *item* waits in a queue until a *holder* that listens to the queue has room. Each hand-out draws a new *token*, and
 only the newest one settles: a holder that was given up can do no harm, however late it comes back. Whenever a request
-has been applied, nothing waits that could be handed out (`match`), so nobody has to ask for work.
+has been applied, nothing waits that could be handed out (`match`), so nobody has to ask for work. Only where `limit`
+has stopped that, `opened` names the queues that need another request.
 
 Items of a queue may have an *order*: those with the same one are held one after the other, as they came. Each knows the
 next one, whose turn comes when it is gone for good.
@@ -48,6 +49,11 @@ _ID: Final = Struct(">q")
 _RANK: Final = Struct(">BQ")
 _TIMER: Final = Struct(">cQQ")
 _PRIORITY_MAX: Final = 255
+_NO_LIMIT: Final = 2**60
+_OPENED_MAX: Final = 1000  # queues that are named at once
+# Logs of earlier versions may hold times and rates that are refused now. They must not overflow.
+_TIME_MAX: Final = 2**64 - 1
+_RATE_MIN: Final = 1e-9
 
 
 class Rows(Protocol):
@@ -76,7 +82,7 @@ def _holder_row(holder: int) -> bytes:
 
 
 def timer_row(time: int, number: int) -> bytes:
-    return _TIMER.pack(TIMERS, time, number)
+    return _TIMER.pack(TIMERS, max(0, min(time, _TIME_MAX)), number)
 
 
 def timer_time(row: bytes) -> int:
@@ -122,7 +128,13 @@ class Queue:
         row = self.row
         if row.paused or (row.concurrency and self.running >= row.concurrency):
             return False
-        return not row.rate or row.next <= now + max(0, SECOND - int(SECOND / row.rate))
+        return not row.rate or row.next <= now + max(0, SECOND - self.interval)
+
+    @property
+    def interval(self) -> int:
+        """Nanoseconds between two starts, if it has a rate."""
+        rate = self.row.rate
+        return int(SECOND / (rate if rate > _RATE_MIN else _RATE_MIN))  # NaN counts as the least
 
     @property
     def is_forgettable(self) -> bool:
@@ -146,12 +158,28 @@ class Holder:
     def has_room(self) -> bool:
         return len(self.held) < self.row.capacity
 
+    @property
+    def all_queues(self) -> list[str]:
+        """Those that it listens to, and those of what it holds."""
+        return [*self.queues, *[delivery.queue for delivery in self.held.values()]]
+
 
 @final
 class Ledger:
     def __init__(self, rows: Rows) -> None:
         self._rows = rows
+        self._starts_left = self._held_max = _NO_LIMIT
         self.load()
+
+    def limit(self, starts: int, held: int) -> None:
+        """From now on hand out at most `starts` items, and only while fewer than `held` are held."""
+        self._starts_left, self._held_max = starts, held
+
+    def _may_start(self) -> bool:
+        if self._starts_left and len(self.held) < self._held_max:
+            return True
+        self._is_behind = True
+        return False
 
     def load(self) -> None:
         """From the rows, as at the start."""
@@ -165,6 +193,7 @@ class Ledger:
         self._freed: dict[int, Holder] = {}  # holders that it may have given room
         self._dirty_queues: set[str] = set()  # rows to be written by `flush`
         self._dirty_holders: set[int] = set()
+        self._is_behind = True  # `limit` may have kept something from being handed out; only for `opened`
         self.sources: dict[str, Subscription] = {}  # by queue
         for row, value in _all(self._rows, b"q"):
             name = row[1:].decode()
@@ -181,13 +210,14 @@ class Ledger:
             found = self.read(self._rows, row[1:].decode())
             assert found is not None, f"what is held has no delivery: {row!r}"
             self.held[found.number] = self.holders[found.holder].held[found.number] = found
-            self.queue(found.queue).running += 1
+            self._queue(found.queue).running += 1
         for holder in self.holders.values():
             for name in holder.queues:
-                self.queue(name).listeners += 1
+                self._queue(name).listeners += 1
             self._list(holder)
 
-    def queue(self, name: str) -> Queue:
+    def _queue(self, name: str) -> Queue:
+        """Private, since a queue that is made without being touched would stay in the memory of some members only."""
         found = self.queues.get(name)
         if found is None:
             found = self.queues[name] = Queue(name, LedgerQueue())
@@ -228,7 +258,7 @@ class Ledger:
             self.write(delivery)
             return
         delivery.at, delivery.since = 0, now
-        if not queue.row.waiting and queue.is_open(now):
+        if not queue.row.waiting and queue.is_open(now) and self._may_start():
             holder = self._next_holder(queue)
             if holder is not None:
                 self._hold(delivery, queue, holder, now)
@@ -307,14 +337,20 @@ class Ledger:
 
     # -- who holds it --------------------------------------------------------------------------------
 
-    def join(self, id_: int, queues: Iterable[str], capacity: int, stream: int = 0) -> None:
-        """A holder is there, or has changed what it can take. stream: over which connection it said so."""
+    def join(self, id_: int, queues: Iterable[str], capacity: int, stream: int = 0, user: str = "") -> None:
+        """A holder is there, or has changed what it can take.
+
+        stream: over which connection it said so. user: its owner; empty: the same as before.
+        """
         holder = self.holders.get(id_)
         if holder is None:
             holder = self.holders[id_] = Holder(id_, LedgerHolder(last=self.next_number()))
         for name in holder.queues:
             self._touch(name).listeners -= 1
-        holder.row = LedgerHolder(queues=queues, capacity=capacity, last=holder.row.last, stream=stream)
+        before = holder.row
+        holder.row = LedgerHolder(
+            queues=queues, capacity=capacity, last=before.last, stream=stream, user=user or before.user
+        )
         holder.queues = tuple(holder.row.queues)
         for name in holder.queues:
             self._touch(name).listeners += 1
@@ -353,12 +389,18 @@ class Ledger:
         return [token for token, delivery in self.held.items() if 0 < delivery.at <= now]
 
     def opened(self, now: int) -> list[str]:
-        """Queues that time alone has opened: their rate allows another start, and somebody has room for it."""
-        limited = [queue for queue in self._limited.values() if queue.row.rate and queue.row.waiting]
-        return [queue.name for queue in limited if queue.is_open(now) and self._next_holder(queue) is not None]
+        """Queues that can hand something out though no request has touched them, by their rate or after a `limit`."""
+        if len(self.held) >= self._held_max:
+            return []
+        queues = self.queues if self._is_behind else self._limited
+        waiting = [queue for queue in queues.values() if queue.row.waiting and queue.is_open(now)]
+        found = [queue.name for queue in waiting if self._next_holder(queue) is not None]
+        self._is_behind = self._is_behind and bool(found)
+        return found[:_OPENED_MAX]
 
     def _hold(self, delivery: Delivery, queue: Queue, holder: Holder, now: int) -> None:
         token = delivery.number = self.next_number()
+        self._starts_left -= 1
         delivery.attempt += 1
         delivery.holder = holder.id
         delivery.at = now + delivery.hold_ms * MILLISECOND if delivery.hold_ms else 0
@@ -369,7 +411,7 @@ class Ledger:
         self._dirty_holders.add(holder.id)
         queue.running += 1
         if queue.row.rate:
-            queue.row.next = max(queue.row.next, now) + int(SECOND / queue.row.rate)
+            queue.row.next = max(queue.row.next, now) + queue.interval
         self.handed.append(delivery)
 
     # -- who gets what -------------------------------------------------------------------------------
@@ -392,13 +434,13 @@ class Ledger:
     def match(self, now: int) -> None:
         """At the end of each request: whoever has got room is served, and whatever may go on."""
         for holder in self._freed.values():
-            while holder.has_room:
+            while holder.has_room and self._may_start():
                 queue = self._next_queue(holder, now)
                 if queue is None:
                     break
                 self._hold_first(queue, holder, now)
         for name, queue in list(self._touched.items()):
-            while queue.row.waiting and queue.is_open(now):
+            while queue.row.waiting and queue.is_open(now) and self._may_start():
                 found = self._next_holder(queue)
                 if found is None:
                     break
@@ -411,6 +453,12 @@ class Ledger:
                 del self.queues[name]
         self._dirty_queues.update(self._touched)
         self._touched, self._freed = {}, {}
+
+    def forget_unused(self) -> None:
+        """Remove the rows of queues that have nothing. Earlier versions left such rows, and not on every member."""
+        for name in [name for name, queue in self.queues.items() if queue.is_forgettable]:
+            del self.queues[name]
+            self._dirty_queues.add(name)
 
     def _hold_first(self, queue: Queue, holder: Holder, now: int) -> None:
         row, item = self._first(queue)
@@ -434,7 +482,7 @@ class Ledger:
         """Each queue knows who might have room. An entry stays until it is met and is wrong."""
         if holder.has_room:
             for name in holder.queues:
-                queue = self.queue(name)
+                queue = self.queues[name]
                 if holder.id not in queue.listed:
                     queue.listed.add(holder.id)
                     heappush(queue.free, (holder.row.last, holder.id))
@@ -455,7 +503,7 @@ class Ledger:
         return None
 
     def _touch(self, name: str) -> Queue:
-        queue = self._touched[name] = self.queue(name)
+        queue = self._touched[name] = self._queue(name)
         return queue
 
     # -- rows ----------------------------------------------------------------------------------------

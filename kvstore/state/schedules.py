@@ -13,11 +13,13 @@ from kvstore.errors import Code, KvError
 from kvstore.mvcc.store import EngineReader
 from kvstore.pb.tasks_pb2 import LedgerTotals, Task, TaskSchedule
 from kvstore.state.ledger import MILLISECOND, timer_row, timer_time
+from kvstore.state.task_reads import PAGE_BYTES
 from kvstore.state.task_rows import TaskRows
 
 NO_SCHEDULE: Final = KvError(Code.NOT_FOUND, "kvstore: there is no such schedule")
 TIMER: Final = b"s"  # the kind of its timers
 _SCHEDULE: Final = b"s"
+_COUNT_MAX: Final = 2**64 - 1  # earlier versions let a client choose where `skipped` begins
 
 
 def _row(name: str) -> bytes:
@@ -29,11 +31,19 @@ def read_schedule(rows: TaskRows, name: str) -> TaskSchedule | None:
     return None if raw is None else TaskSchedule.FromString(raw)
 
 
+def has_schedule(rows: TaskRows, name: str) -> bool:
+    return rows.get(_row(name)) is not None
+
+
 def list_schedules(store: EngineReader, after: str, count: int) -> list[TaskSchedule]:
-    """The next ones in the order of their names."""
+    """The next ones in the order of their names, at most `count` and about PAGE_BYTES."""
     rows = TaskRows(store)
-    found = rows.scan(_row(after) + b"\0", _SCHEDULE + b"\xff", count)
-    return [TaskSchedule.FromString(rows.get_large(row) or b"") for row, _ in found]
+    found: list[TaskSchedule] = []
+    for row, _ in rows.scan(_row(after) + b"\0", _SCHEDULE + b"\xff", count):
+        found.append(TaskSchedule.FromString(rows.get_large(row) or b""))
+        if rows.large_bytes >= PAGE_BYTES:
+            break
+    return found
 
 
 @final
@@ -78,7 +88,7 @@ class Schedules:
         if id_ == task.id:
             schedule.last_id = id_
         else:
-            schedule.skipped += 1
+            schedule.skipped = min(schedule.skipped + 1, _COUNT_MAX)
         totals.bytes -= self._rows.delete_large(_row(schedule.name))
         self._write(schedule, totals, number)
 

@@ -12,7 +12,7 @@ from typing import Final
 
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import field
+from kvstore.mvcc.encoding import event_key, field
 from kvstore.mvcc.history import about
 from kvstore.mvcc.history_records import Records
 from kvstore.mvcc.store import EngineReader
@@ -88,9 +88,20 @@ def take_feed(ledger: Ledger, found: TasksFeed) -> Task:
 
 def read_change(store: EngineReader, records: Records, id_: str) -> bytes | None:
     """The encoded Change of a task. None: the history has forgotten it, or the task is another one."""
-    place = _PLACE.search(id_)
+    place = _place_of(id_)
     if place is None:
         return None
-    revision, sub = int(place[1]), int(place[2])
-    event = store.get(schema.event_row(revision, sub))
-    return None if event is None else field(b"\x0a", event) + about(records, revision, sub).SerializeToString()
+    event = store.get(schema.event_row(*place))
+    return None if event is None else field(b"\x0a", event) + about(records, *place).SerializeToString()
+
+
+def message_key(store: EngineReader, task: Task) -> bytes:
+    """The key whose change a subscription's task is. The task itself has only the beginning of a long key."""
+    place = _place_of(task.id)
+    event = None if place is None else store.get(schema.event_row(*place))
+    return task.payload if event is None else event_key(event)
+
+
+def _place_of(id_: str) -> tuple[int, int] | None:
+    found = _PLACE.search(id_)
+    return None if found is None else (int(found[1]), int(found[2]))

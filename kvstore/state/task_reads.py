@@ -2,15 +2,20 @@
 
 from typing import Final
 
+from kvstore.mvcc.encoding import varint_at
 from kvstore.mvcc.store import EngineReader
 from kvstore.pb.tasks_pb2 import Delivery, Task, TaskEnd, TaskState, TaskStatus
 from kvstore.state.ledger import DELIVERIES, HELD, MILLISECOND, Ledger
 from kvstore.state.task_groups import GROUPS, Groups
-from kvstore.state.task_rows import TaskRows
+from kvstore.state.task_rows import PIECE_BYTES, TaskRows
 
 TASKS: Final = b"i"  # how the rows of each kind begin; the id follows
 ENDS: Final = b"e"
 DEAD: Final = b"x"
+PAGE_BYTES: Final = 1 << 20  # a list of tasks or schedules ends with the one that brings it to this size
+
+_ID, _QUEUE, _NAME, _PAYLOAD = 0x0A, 0x12, 0x1A, 0x22  # the tags of the first fields of a Task
+_FIELD_HEAD_BYTES: Final = 6  # a tag and a length
 
 # Rows that have all the tasks in a state, and few others; where none is named, all tasks are looked at.
 _LISTED: Final = {
@@ -26,6 +31,27 @@ _LISTED: Final = {
 def read_task(rows: TaskRows, id_: str) -> Task:
     """One that is there."""
     return Task.FromString(_definition(rows, id_))
+
+
+def read_options(rows: TaskRows, id_: str) -> Task:
+    """A task that is there, without its name and payload if these are large. So the cost does not depend on them."""
+    row = TASKS + id_.encode()
+    first = rows.get(row)
+    assert first is not None, f"task {id_} has no definition"
+    if len(first) < PIECE_BYTES:
+        return Task.FromString(first)
+    kept, at = b"", 0
+    while (head := rows.get_part(row, at, _FIELD_HEAD_BYTES)) and head[0] in (_ID, _QUEUE, _NAME, _PAYLOAD):
+        size, start = varint_at(head, 1)
+        if head[0] in (_ID, _QUEUE):
+            kept += rows.get_part(row, at, start + size)
+        at += start + size
+    return Task.FromString(kept + rows.get_part(row, at))
+
+
+def queue_of(rows: TaskRows, id_: str) -> str | None:
+    """None if there is no such task."""
+    return None if rows.get(TASKS + id_.encode()) is None else read_options(rows, id_).queue
 
 
 def read_end(rows: TaskRows, id_: str) -> TaskEnd | None:
@@ -53,11 +79,18 @@ def read_status(store: EngineReader, id_: str) -> TaskStatus | None:
 def list_tasks(
     store: EngineReader, after: str, count: int, prefix: str = "", state: "TaskState.ValueType" = TaskState.UNKNOWN
 ) -> list[TaskStatus]:
-    """The next tasks in the order of their ids. state: all that are in it are among them, but maybe others as well."""
+    """The next tasks in the order of their ids, at most `count` and about PAGE_BYTES. There are none only at the end.
+
+    state: all that are in it are among them, but maybe others as well.
+    """
     rows, kind = TaskRows(store), _LISTED.get(state, TASKS)
     low = max(after.encode() + b"\0", prefix.encode())
-    found = rows.scan(kind + low, kind + prefix.encode() + b"\xff", count)
-    return [_status(rows, row[1:].decode()) for row, _ in found]
+    found: list[TaskStatus] = []
+    for row, _ in rows.scan(kind + low, kind + prefix.encode() + b"\xff", count):
+        found.append(_status(rows, row[1:].decode()))
+        if rows.large_bytes >= PAGE_BYTES:
+            break
+    return found
 
 
 def _status(rows: TaskRows, id_: str) -> TaskStatus:

@@ -18,6 +18,7 @@ class TaskRows:
         self._store = store
         self.changes: dict[bytes, bytes | None] = {}  # of the group under way; None: deleted
         self.size_bytes = 0  # of these, about
+        self.large_bytes = 0  # of all values in pieces that were read or written
 
     def get(self, row: bytes) -> bytes | None:
         return self.changes[row] if row in self.changes else self._store.get(schema.TASK + row)
@@ -51,6 +52,7 @@ class TaskRows:
         if len(value) < PIECE_BYTES:
             self.put(row, value)
             return
+        self.large_bytes += len(value)
         self.put(row, value[:PIECE_BYTES])
         for index in range(1, len(value) // PIECE_BYTES + 1):
             self.put(_piece(row, index), value[index * PIECE_BYTES : (index + 1) * PIECE_BYTES])
@@ -59,12 +61,21 @@ class TaskRows:
         piece = self.get(row)
         if piece is None or len(piece) < PIECE_BYTES:
             return piece
-        pieces = [piece]
-        while len(pieces[-1]) == PIECE_BYTES:
-            found = self.get(_piece(row, len(pieces)))
+        value = self.get_part(row, 0)
+        self.large_bytes += len(value)
+        return value
+
+    def get_part(self, row: bytes, start: int, size: int | None = None) -> bytes:
+        """Part of a large value that exists: `size` bytes from `start` on, or all the rest."""
+        index, skipped = divmod(start, PIECE_BYTES)
+        end = None if size is None else skipped + size
+        pieces: list[bytes] = []
+        while not pieces or (len(pieces[-1]) == PIECE_BYTES and (end is None or len(pieces) * PIECE_BYTES < end)):
+            found = self.get(_piece(row, index) if index else row)
             assert found is not None, f"a piece of {row!r} is gone"
             pieces.append(found)
-        return b"".join(pieces)
+            index += 1
+        return b"".join(pieces)[skipped:end]
 
     def delete_large(self, row: bytes, size: int | None = None) -> int:
         """size: how large it is, if that is known. Returns it."""

@@ -39,7 +39,6 @@ from kvstore.pb.tasks_pb2 import (
     TaskCompleteResponse,
     TaskDeleteScheduleRequest,
     TaskDeleteSubscriptionRequest,
-    TaskDelivery,
     TaskEnd,
     TaskFailRequest,
     TaskFailResponse,
@@ -67,15 +66,22 @@ from kvstore.state.subscriptions import (
     take_feed,
 )
 from kvstore.state.task_groups import Groups
+from kvstore.state.task_ids import id_in_queue, isolate
+from kvstore.state.task_limits import check_room, has_room_later
 from kvstore.state.task_options import backoff_ms, keep_ms, retries
-from kvstore.state.task_reads import DEAD, ENDS, TASKS, read_end, read_task
-from kvstore.state.task_rights import refuse, refuse_work
+from kvstore.state.task_reads import DEAD, ENDS, TASKS, queue_of, read_end, read_options, read_task
+from kvstore.state.task_rights import refuse, refuse_guarded, refuse_work, refuse_work_guarded
 from kvstore.state.task_rows import TaskRows
 from kvstore.state.txn import AppliedResult, txn
 
 KEEP_LONGER_MS: Final = 3_600_000  # at a time, while the rest of its group is not done
 ERROR_LENGTH_MAX: Final = 4_000  # characters
 TASK_BYTES: Final = 300  # of a task's rows beside what its client has written
+
+# From LEVEL_GUARDED on. What exceeds them waits, and the leader's clock proposes it again (server/task_clock.py).
+STARTS_MAX: Final = 10_000  # attempts that one entry starts
+RUNNING_MAX: Final = 100_000  # attempts at a time; every member has them in memory
+DUE_BYTES_MAX: Final = 16 << 20  # of payloads and results that the timers of one request read and write
 
 NO_TASK: Final = KvError(Code.NOT_FOUND, "kvstore: there is no such task")
 NOT_YOURS: Final = KvError(
@@ -131,6 +137,7 @@ class Tasks:
         # No stored timer lies before this row. The task clock raises it, so that its scans skip the deleted timers.
         self.timers_from = TIMERS
         self._store = store
+        self._is_guarded = False  # the entry under way is applied by the rules of LEVEL_GUARDED
         self._count()
         store.on_swap.append(self._reload)
 
@@ -143,6 +150,11 @@ class Tasks:
         self._store.task_bytes = self.ledger.totals.bytes
 
     # -- of a group ----------------------------------------------------------------------------------
+
+    def begin_entry(self, group: WriteGroup) -> None:
+        self._is_guarded = group.feature_level >= schema.LEVEL_GUARDED
+        if self._is_guarded:
+            self.ledger.limit(STARTS_MAX, RUNNING_MAX)
 
     @property
     def changed_bytes(self) -> int:
@@ -197,17 +209,15 @@ class Tasks:
         if request.HasField("ack"):
             return self._acknowledge(group, request.ack.attempts, who)
         kind = command.WhichOneof("command")
-        if group.auth.table.enabled and kind not in ("due", "mark", "feed"):
-            refused = refuse(group.auth.table, command, who, self._rows, self.ledger)
-            if refused is not None:
-                raise refused.fresh()
+        if kind not in ("due", "mark", "feed"):
+            self._check(group, command, who)
         body: bytes | KvError | None = None
         if kind == "submit":
             body = await self._submit(group, command.submit, answer)
         elif kind == "complete":
             body = await self._complete(group, command.complete, answer)
         elif kind == "work":
-            self._work(group, command.work)
+            await self._work(group, command.work, who)
         elif kind == "set_subscription":
             set_subscription(self.ledger, command.set_subscription, group.current_revision)
         elif kind in self._changes:
@@ -217,18 +227,33 @@ class Tasks:
         self._match(now)
         return body if isinstance(body, KvError) else AppliedResult(group.latest_revision, body or b"")
 
+    def _check(self, group: WriteGroup, command: TaskCommand, who: Identity) -> None:
+        """Check the permissions and the limits for a client's command. Raises KvError."""
+        table = group.auth.table
+        if table.enabled:
+            refused = (refuse_guarded if self._is_guarded else refuse)(table, command, who, self._rows, self.ledger)
+            if refused is not None:
+                raise refused.fresh()
+        if self._is_guarded:
+            check_room(command, self._rows, self.ledger)
+
+    def _isolates(self, group: WriteGroup) -> bool:
+        """Whether queues may belong to different users, which ids and workers must respect."""
+        return self._is_guarded and group.auth.table.enabled
+
     def _acknowledge(self, group: WriteGroup, attempts: Sequence[TaskCompleteRequest], who: Identity) -> AppliedResult:
         """End attempts of which nobody will ask again. Nothing stays of the messages of a subscription."""
         now, ledger = group.entry_time, self.ledger
         held = {one.token: found for one in attempts if (found := self._held(one.id, one.token))}
         if group.auth.table.enabled:
-            refused = refuse_work(group.auth.table, [one.queue for one in held.values()], who, ledger)
+            rule = refuse_work_guarded if self._is_guarded else refuse_work
+            refused = rule(group.auth.table, [one.queue for one in held.values()], who, ledger)
             if refused is not None:
                 raise refused.fresh()
         for token, delivery in held.items():
             ledger.settle(token)
             queue, id_ = delivery.queue, delivery.item
-            ledger.queue(queue).completed += 1
+            ledger.queues[queue].completed += 1
             if not is_subscription(queue):
                 self._end(delivery, DONE, now)
                 continue
@@ -239,12 +264,14 @@ class Tasks:
         self._match(now)
         return AppliedResult(group.latest_revision, b"")
 
-    def worker_gone(self, lease: int, now: int) -> None:
-        """A lease has ended."""
+    async def worker_gone(self, group: WriteGroup, lease: int) -> None:
+        """A lease has ended. Works in slices."""
         if lease in self.ledger.holders:
+            budget = group.budget()
             for delivery in self.ledger.leave(lease):
-                self._attempt_failed(delivery, "the worker is gone", now)
-            self._match(now)
+                self._attempt_failed(delivery, "the worker is gone", group.entry_time)
+                await budget.pause_if_spent()
+            self._match(group.entry_time)
 
     def _match(self, now: int) -> None:
         for delivery in self._gone:  # which grows where the next one was cancelled meanwhile
@@ -260,6 +287,8 @@ class Tasks:
     # -- making --------------------------------------------------------------------------------------
 
     async def _submit(self, group: WriteGroup, wanted: TaskSubmitRequest, answer: bool) -> bytes | KvError:
+        if self._isolates(group):
+            isolate(self._rows, wanted.tasks)
         if wanted.tasks and self._is_known(wanted.tasks[0].id):
             ids = [task.id for task in wanted.tasks]
             return TaskSubmitResponse(ids=ids, repeated=True).SerializeToString()
@@ -295,7 +324,8 @@ class Tasks:
             self._groups.open(task)
         else:
             self._begin(task, now)
-        self.ledger.queue(task.queue).submitted += 1
+        if task.queue in self.ledger.queues:  # a task that waits for its group is in no queue yet
+            self.ledger.queues[task.queue].submitted += 1
         return task.id
 
     def _begin(self, task: Task, now: int) -> None:
@@ -322,7 +352,7 @@ class Tasks:
 
     # -- working -------------------------------------------------------------------------------------
 
-    def _work(self, group: WriteGroup, wanted: TaskWorkRequest) -> None:
+    async def _work(self, group: WriteGroup, wanted: TaskWorkRequest, who: Identity) -> None:
         if wanted.is_beat:
             self._progress(wanted.beats)
             return
@@ -332,14 +362,16 @@ class Tasks:
             if known is None or known.row.stream != wanted.stream:
                 return
             if wanted.is_gone:
-                self.worker_gone(wanted.worker, group.entry_time)
+                await self.worker_gone(group, wanted.worker)
             else:
                 self.ledger.join(wanted.worker, known.queues, 0, wanted.stream)
             return
         if not group.has_lease(wanted.worker):
             raise errors.LEASE_NOT_FOUND.fresh()
         queues = dict.fromkeys(wanted.queues) or (known.queues if known is not None else ())
-        self.ledger.join(wanted.worker, queues, wanted.capacity, wanted.stream)
+        self.ledger.join(
+            wanted.worker, queues, wanted.capacity, wanted.stream, who.user if self._isolates(group) else ""
+        )
 
     def _progress(self, beats: Sequence[TaskBeat]) -> None:
         for beat in beats:
@@ -358,6 +390,8 @@ class Tasks:
             if end is None or end.token != wanted.token or end.state != DONE:
                 raise NOT_YOURS.fresh()
             return TaskCompleteResponse(completed=True, repeated=True).SerializeToString()
+        if self._isolates(group):
+            isolate(self._rows, wanted.tasks)
         self._groups.check(wanted.tasks)
         succeeded, done = await _run_txn(group, wanted, answer)
         if succeeded:
@@ -367,7 +401,7 @@ class Tasks:
 
     def _done(self, wanted: TaskCompleteRequest, now: int) -> None:
         delivery = self.ledger.settle(wanted.token)
-        self.ledger.queue(delivery.queue).completed += 1
+        self.ledger.queues[delivery.queue].completed += 1
         self._end(delivery, DONE, now, result=wanted.result)
 
     def _fail(self, wanted: TaskFailRequest, now: int) -> bytes:
@@ -390,10 +424,10 @@ class Tasks:
         self, delivery: Delivery, error: str, now: int, *, is_final: bool = False
     ) -> "TaskState.ValueType":
         """It has been settled."""
-        task = read_task(self._rows, delivery.item)
+        task = read_options(self._rows, delivery.item)
         if delivery.task.is_cancelled:
             return self._end(delivery, CANCELLED, now, error=error)
-        self.ledger.queue(delivery.queue).failed += 1
+        self.ledger.queues[delivery.queue].failed += 1
         if is_final or delivery.attempt > retries(task):
             return self._end(delivery, FAILED, now, error=error)
         delivery.task.error = error
@@ -429,9 +463,13 @@ class Tasks:
         if state != DONE:
             self._rows.put(DEAD + delivery.item.encode(), b"")
         self._ended.append(delivery.item)
-        if note.then:
+        if note.then and self._is_same_group(note.then, note.then_queue):
             self._one_ended(delivery.item, note.then, state, now)
         return state
+
+    def _is_same_group(self, then: str, then_queue: str) -> bool:
+        """False if the group's last task is gone, and a task of another queue has its id now."""
+        return not then_queue or queue_of(self._rows, then) == then_queue
 
     def _one_ended(self, id_: str, then: str, state: "TaskState.ValueType", now: int) -> None:
         """Of the tasks that the last one of a group waits for."""
@@ -439,18 +477,31 @@ class Tasks:
             # By a timer, for the last one may be one of another group, and so on: that would have no end here.
             self._set_timer(now, _IN_VAIN, f"{then}\0{id_}")
         elif self._groups.one_done(then):
-            task, end = read_task(self._rows, then), read_end(self._rows, then)
+            task, end = read_options(self._rows, then), read_end(self._rows, then)
             if end is None or end.state == FAILED:
                 if end is not None:
                     self._forget_end(task, end)
-                self._begin(task, now)
+                if not self._cancel_if_no_room(task, now):
+                    self._begin(task, now)
 
     def _waited_in_vain(self, then: str, id_: str, now: int) -> None:
         end = read_end(self._rows, id_)
         is_dead = end is not None and end.state != DONE
-        if is_dead and self._groups.left(then) is not None and read_end(self._rows, then) is None:
+        if not is_dead or self._groups.left(then) is None or read_end(self._rows, then) is not None:
+            return
+        dead, last = read_options(self._rows, id_), read_options(self._rows, then)
+        if self._is_guarded and not (dead.then == then and self._is_same_group(then, dead.then_queue)):
+            return  # one of the ids was taken by another task before this timer came
+        if not self._cancel_if_no_room(last, now):
             error = f"the task {id_} of its group is dead; retry that one, and this one follows"
-            self._end(_delivery(read_task(self._rows, then)), FAILED, now, error=error)
+            self._end(_delivery(last), FAILED, now, error=error)
+
+    def _cancel_if_no_room(self, last: Task, now: int) -> bool:
+        """Cancel the last task of a group if its queue would be one too many. Returns whether it was cancelled."""
+        if not self._is_guarded or has_room_later(self.ledger, last.queue):
+            return False
+        self._end(_delivery(last), CANCELLED, now, error="there are too many queues; retry it when there are fewer")
+        return True
 
     def _cancel(self, wanted: TaskCancelRequest, now: int) -> bytes:
         id_ = wanted.id
@@ -458,13 +509,13 @@ class Tasks:
         if delivery is None:
             end = read_end(self._rows, id_)
             if end is not None:
-                if end.state == FAILED and is_subscription(read_task(self._rows, id_).queue):
+                if end.state == FAILED and is_subscription(read_options(self._rows, id_).queue):
                     self._remove(read_task(self._rows, id_), end)
                     end.state = CANCELLED
                 return TaskCancelResponse(state=end.state).SerializeToString()
             if self._groups.left(id_) is None:
                 raise NO_TASK.fresh()
-            state = self._end(_delivery(read_task(self._rows, id_)), CANCELLED, now)
+            state = self._end(_delivery(read_options(self._rows, id_)), CANCELLED, now)
             return TaskCancelResponse(state=state).SerializeToString()
         if delivery.holder or delivery.is_behind:
             delivery.task.is_cancelled = True
@@ -485,7 +536,7 @@ class Tasks:
             raise NO_TASK.fresh()
         if end.state == DONE:
             raise NOT_DEAD.fresh()
-        task = read_task(self._rows, id_)
+        task = read_options(self._rows, id_)
         self._forget_end(task, end)
         if task.unique_key:
             if self._other(task) is None:
@@ -506,7 +557,10 @@ class Tasks:
     # -- time ----------------------------------------------------------------------------------------
 
     def _due(self, found: TasksDue, now: int) -> None:
+        enough = self._rows.large_bytes + DUE_BYTES_MAX
         for timer in found.timers:
+            if self._is_guarded and self._rows.large_bytes >= enough:
+                break
             value = self._rows.get(timer)
             if value is None or timer_time(timer) > now:
                 continue
@@ -536,6 +590,8 @@ class Tasks:
         found = self._schedules.due(timer, name, next_ms)
         if found is not None:
             schedule, task = found
+            if self._is_guarded:
+                task.id = id_in_queue(self._rows, task.queue, task.id)
             id_ = self._create_all([task], now)[0]
             self._schedules.made(schedule, id_, task, self.ledger.totals, self.ledger.next_number())
 
@@ -597,7 +653,9 @@ class Tasks:
             place, order = change.place, change.order
             id_ = f"{prefix}{place.revision}.{place.sub}"
             if self._is_known(id_):
-                continue
+                id_ = id_in_queue(self._rows, found.queue, id_) if self._is_guarded else id_
+                if self._is_known(id_):
+                    continue
             task.id, task.payload, task.order = id_, change.key, order
             definition = task.SerializeToString()
             self._rows.put_large(TASKS + id_.encode(), definition)
@@ -606,7 +664,7 @@ class Tasks:
             delivery.item, delivery.order, delivery.at = id_, order, now
             self._enter(delivery, now)
         self.ledger.totals.bytes += size + count * TASK_BYTES
-        self.ledger.queue(found.queue).submitted += count
+        self.ledger.queues[found.queue].submitted += count
 
     def _mark(self, wanted: TasksMark, _now: int) -> None:
         self.mark = wanted.id
@@ -636,10 +694,9 @@ def _delivery(task: Task) -> Delivery:
         queue=task.queue, item=task.id, priority=task.priority, hold_ms=task.run_timeout_ms, order=task.order
     )
     if task.heartbeat_timeout_ms or task.keep_ms or task.unique_key or task.then:
-        note = TaskDelivery(
-            heartbeat_ms=task.heartbeat_timeout_ms, keep_ms=task.keep_ms, unique_key=task.unique_key, then=task.then
-        )
-        delivery.task.CopyFrom(note)
+        note = delivery.task
+        note.heartbeat_ms, note.keep_ms, note.unique_key = task.heartbeat_timeout_ms, task.keep_ms, task.unique_key
+        note.then, note.then_queue = task.then, task.then_queue
     return delivery
 
 

@@ -22,6 +22,11 @@ ASK_SECONDS: Final = 30.0  # for a result at a time
 GROUP_TASKS: Final = 500  # of a group in one request
 
 
+def group_task_id(last_id: str, number: int) -> str:
+    """The ids of a group's tasks sort in their order, and begin with that of its last task."""
+    return f"{last_id}/{number:06}"
+
+
 class ClientOptions(TypedDict, total=False):
     """As Client's."""
 
@@ -162,7 +167,7 @@ class App:
         last = function.task(*args, **kwargs)
         last.waits_for = len(tasks)
         for number, task in enumerate(tasks):
-            task.id, task.then = f"{last.id}/{number:06}", last.id
+            task.id, task.then = group_task_id(last.id, number), last.id
         everything = [last, *tasks]
         for at in range(0, len(everything), GROUP_TASKS):
             await self.client.tasks.submit(everything[at : at + GROUP_TASKS])

@@ -10,15 +10,23 @@ import traceback
 from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
+from itertools import count
 from typing import Any, Final, final
 
 import structlog
 
-from kvstore.client.errors import ClientError, NotFound, PreconditionFailed, SessionExpired, Unavailable
+from kvstore.client.errors import (
+    ClientError,
+    NotFound,
+    PermissionDenied,
+    PreconditionFailed,
+    SessionExpired,
+    Unavailable,
+)
 from kvstore.client.session import Session
 from kvstore.client.tasks import WorkStream
 from kvstore.pb.tasks_pb2 import Task, TaskAttempt, TaskWorkResponse
-from kvstore.tasks.app import App
+from kvstore.tasks.app import App, group_task_id
 from kvstore.tasks.change import Attempt, running
 from kvstore.tasks.child import Child, ChildFailed
 from kvstore.tasks.function import TaskFunction, arguments, encode_result
@@ -191,12 +199,23 @@ class Worker:
 
     async def _results(self, task: Task) -> list[Any]:
         """Of the other tasks of its group."""
-        found: list[Any] = []
+        found: dict[str, bytes] = {}
         after = prefix = f"{task.id}/"
         while after:
             page, after = await self._app.client.tasks.find(prefix=prefix, after=after, limit=RESULTS_MAX)
-            found += [json.loads(one.result) if one.result else None for one in page]
-        return found
+            found |= {one.id: one.result for one in page if one.then == task.id}
+        if len(found) < task.waits_for:
+            # A list leaves out what its user may not see. NotFound: the group's tasks have ids of their own.
+            missing = next(id_ for number in count() if (id_ := group_task_id(task.id, number)) not in found)
+            try:
+                await self._app.client.tasks.get(missing)
+            except PermissionDenied:
+                raise PermissionError(
+                    f"the results of the group need read permission on the queue of {missing}"
+                ) from None
+            except NotFound:
+                pass
+        return [json.loads(result) if result else None for result in found.values()]
 
     async def _call_in_turn(self, task: Task, attempt: Attempt) -> bytes:
         is_ahead = self._turns.locked()

@@ -4,11 +4,11 @@
 """
 
 from collections.abc import Callable
-from typing import final
+from typing import Final, final
 
 import structlog
 
-from kvstore.errors import KvError
+from kvstore.errors import Code, KvError
 from kvstore.pb.rpc_pb2 import AlarmMember, AlarmRequest, AlarmResponse, AlarmType
 from kvstore.server.members.versions import ClusterVersions
 from kvstore.server.replica import Replica
@@ -18,6 +18,8 @@ from kvstore.state.applier import Result
 from kvstore.state.command import Op
 
 log = structlog.get_logger(__name__)
+
+ALARMS_MAX: Final = 1000  # a client may raise them for any member id, and each change reads them all
 
 
 @final
@@ -49,6 +51,9 @@ class Alarms:
         if request.action == AlarmRequest.GET:
             await self._replica.linearizable()
             return AlarmResponse(alarms=of_type(self.active, request.alarm))
+        is_new = AlarmMember(memberID=request.memberID, alarm=request.alarm) not in self.active
+        if request.action == AlarmRequest.ACTIVATE and is_new and len(self.active) >= ALARMS_MAX:
+            raise KvError(Code.RESOURCE_EXHAUSTED, f"kvstore: {ALARMS_MAX} alarms are active; disarm some first")
         await self._versions.wait_decided()
         result = await self._replica.propose_one(Op.ALARM, request.SerializeToString())
         return AlarmResponse.FromString(result.body)

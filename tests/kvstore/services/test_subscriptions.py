@@ -114,7 +114,8 @@ async def test_what_history_has_forgotten_is_missed_and_told(member: RunningMemb
 @pytest.mark.load_sensitive
 async def test_all_members_have_to_know_subscriptions(member: RunningMember, monkeypatch: pytest.MonkeyPatch) -> None:
     """Others would hand out messages in another order."""
-    views = [None, MemberView(has_tasks=True), MemberView(has_tasks=True, has_subscriptions=True)]
+    # The first two queries are for the feature level and for the first attempt.
+    views = [None, None, MemberView(has_tasks=True), MemberView(has_tasks=True, has_subscriptions=True)]
 
     async def ask(*_: object) -> bytes:
         view = views.pop(0)

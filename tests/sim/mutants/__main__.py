@@ -20,8 +20,10 @@ FOLDERS = {  # what a result depends on, by level
     "raft": ["raft"],
     "member": ["raft", "kvstore", "tests/sim/member"],
     "gossip": ["raft/testing/sim", "kvstore/gossip", "tests/sim/gossip"],
+    "apply": ["kvstore", "tests/properties/apply"],
+    "isolation": ["kvstore", "tests/properties/isolation"],
 }
-LAST = {"raft": 200, "member": 60, "gossip": 60}
+LAST = {"raft": 200, "member": 60, "gossip": 60, "apply": 60, "isolation": 60}
 
 
 def source_of(level: str) -> str:

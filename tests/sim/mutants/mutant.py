@@ -1,7 +1,7 @@
 """One mutant: reads its file, applies it to a copy of the code, and searches a seed that finds it.
 
 `level` is the simulator that must find it: "raft" for Raft alone, which is the default, "member" for whole members, or
-"gossip".
+"gossip". With "apply" or "isolation" it is that test of tests/properties.
 """
 
 import os
@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 ROOT = Path(__file__).parents[3]
 FOLDER = Path(__file__).parent
+MODULES = {"raft": "tests.sim", "apply": "tests.properties.apply", "isolation": "tests.properties.isolation"}
 
 
 class Found(NamedTuple):
@@ -105,7 +106,7 @@ def mutated(mutant: Mutant, built: Path | None = None) -> Iterator[Path]:
 def simulate(root: Path, *arguments: str, level: str = "raft", mutant: str = "") -> subprocess.CompletedProcess[str]:
     """`python -m tests.sim`, or of another level, with the code of `root`."""
     return subprocess.run(
-        [sys.executable, "-m", "tests.sim" if level == "raft" else f"tests.sim.{level}", *arguments],
+        [sys.executable, "-m", MODULES.get(level, f"tests.sim.{level}"), *arguments],
         cwd=root,
         env={**os.environ, "PYTHONPATH": str(root), "PYTHONDONTWRITEBYTECODE": "1", "MUTANT": mutant},
         capture_output=True,
