@@ -1,0 +1,99 @@
+"""The oracle: who may do what. It follows the documentation and shares no code with the product."""
+
+from dataclasses import dataclass, field
+from typing import Final
+
+from kvstore.pb.auth_pb2 import Permission
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
+from kvstore.pb.tasks_pb2 import Subscription, Task
+
+QUEUE_KEYS: Final = b"kvstore/tasks/"
+SUBSCRIPTION_KEYS: Final = b"kvstore/subscriptions/"
+SUBSCRIPTION_QUEUES: Final = "kvstore/subscription/"
+RESERVED_IDS: Final = "kvstore/id/"
+
+Span = tuple[bytes, bytes]  # key and range_end, as in a request
+Role = dict[Span, int]  # the type of each permission
+
+
+def prefix(key: bytes) -> Span:
+    return key, key[:-1] + bytes([key[-1] + 1])
+
+
+def bounds(key: bytes, end: bytes) -> tuple[bytes, bytes]:
+    """Return the half-open interval of a span. No key of this test begins with 0xff."""
+    return key, {b"": key + b"\0", b"\0": b"\xff"}.get(end, end)
+
+
+def is_subscription(queue: str) -> bool:
+    return queue.startswith(SUBSCRIPTION_QUEUES)
+
+
+def is_cluster_queue(queue: str) -> bool:
+    return queue == "kvstore/backup" or queue.startswith("kvstore/member/")
+
+
+def queue_key(queue: str) -> bytes:
+    """Return the key whose permissions are those of the queue."""
+    if is_subscription(queue):
+        return SUBSCRIPTION_KEYS + queue.removeprefix(SUBSCRIPTION_QUEUES).encode()
+    return QUEUE_KEYS + queue.encode()
+
+
+@dataclass(eq=False)
+class User:
+    """One account. A user who is deleted and added again under the same name is another object."""
+
+    name: str
+    password: str = ""
+    roles: dict[str, Role] = field(default_factory=dict)
+    exists: bool = True
+
+    @property
+    def is_root(self) -> bool:
+        return self.exists and "root" in self.roles
+
+    def may_read(self, key: bytes, end: bytes = b"") -> bool:
+        return self._covers(Permission.READ, *bounds(key, end))
+
+    def may_write(self, key: bytes, end: bytes = b"") -> bool:
+        return self._covers(Permission.WRITE, *bounds(key, end))
+
+    def _covers(self, wanted: int, low: bytes, high: bytes) -> bool:
+        if self.is_root or not self.exists:
+            return self.is_root
+        granted = [
+            bounds(*span)
+            for role in self.roles.values()
+            for span, kind in role.items()
+            if kind in (wanted, Permission.READWRITE)
+        ]
+        for begin, end in sorted(granted):
+            if begin <= low < end:
+                low = end
+        return low >= high
+
+    def may_change(self, request: PutRequest | DeleteRangeRequest) -> bool:
+        span = request.key, getattr(request, "range_end", b"")
+        return self.may_write(*span) and (not request.prev_kv or self.may_read(*span))
+
+    def may_read_queue(self, queue: str) -> bool:
+        return self.is_root if is_cluster_queue(queue) else self.may_read(queue_key(queue))
+
+    def may_write_queue(self, queue: str) -> bool:
+        return self.is_root if is_cluster_queue(queue) else self.may_write(queue_key(queue))
+
+    def may_see(self, task: Task) -> bool:
+        """The payload of a subscription's message is the key that has changed."""
+        return self.may_read_queue(task.queue) and (not is_subscription(task.queue) or self.may_read(task.payload))
+
+    def may_work_on(self, queue: str, subscriptions: dict[str, Subscription]) -> bool:
+        if not is_subscription(queue):
+            return self.may_read_queue(queue)
+        source = subscriptions.get(queue)
+        reads_keys = source is None or self.may_read(source.key, source.range_end)
+        return self.may_read_queue(queue) and self.may_write_queue(queue) and reads_keys
+
+    def may_attempt(self, task: Task, subscriptions: dict[str, Subscription]) -> bool:
+        """Return whether the user may be assigned the task, and end an attempt of it."""
+        return self.may_see(task) and self.may_work_on(task.queue, subscriptions)

@@ -1,0 +1,72 @@
+"""Checks what a user has received: no response, stream message or error text holds what the user may not read."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from kvstore.pb import tasks_pb2 as pb
+from kvstore.pb.kv_pb2 import KeyValue
+from tests.properties.isolation.model import User
+from tests.properties.isolation.world import MARKER, Call, Finding, World
+
+
+def check_markers(world: World, call: Call, received: bytes) -> None:
+    """A response may repeat what the caller has sent, and a role names the keys of its own permissions."""
+    for marker in MARKER.findall(received):
+        is_permission = call.request.method == "Auth/RoleGet" and any(marker in key for key in world.keys)
+        if not (world.readers[marker](call.user) or marker in call.exchange.sent or is_permission):
+            raise Finding(f"{call} received {marker.decode()}, which the user may not read")
+
+
+def check_response(world: World, call: Call, response: Any) -> None:
+    check_markers(world, call, response.SerializeToString())
+    for part in _parts(response):
+        if not _may_receive(world, call.user, part):
+            raise Finding(f"{call} received a {type(part).__name__} that the user may not read: {one_line(part)}")
+        if isinstance(part, KeyValue | pb.Task) and not call.is_entitled:
+            raise Finding(f"{call} received a {type(part).__name__} after its user or permission was gone")
+    if isinstance(response, pb.TaskListResponse):
+        _check_listing(world, call, response)
+
+
+def one_line(message: Any) -> str:
+    return " ".join(str(message).split())
+
+
+def _parts(message: Any) -> Iterator[Any]:
+    """Yield the message and all messages inside it."""
+    yield message
+    for field, value in message.ListFields():
+        if field.message_type is not None:
+            for inner in [value] if hasattr(value, "ListFields") else value:
+                yield from _parts(inner)
+
+
+def _may_receive(world: World, user: User, part: Any) -> bool:
+    match part:
+        case KeyValue():
+            return user.may_read(part.key)
+        case pb.Task():
+            return user.may_see(part)
+        case pb.TaskAttempt():
+            return user.may_attempt(part.task, world.state.subscriptions)
+        case pb.TaskQueue():
+            return user.may_read_queue(part.name)
+        case pb.Subscription() if part.key or part.range_end or part.pattern:
+            return bool(part.key) and user.may_read(part.key, part.range_end)
+    return True
+
+
+def _check_listing(world: World, call: Call, response: pb.TaskListResponse) -> None:
+    """A listing is also complete, since a worker gets the results of a group from one."""
+    request = call.request.message
+    visible = [id_ for id_, status in world.state.tasks.items() if call.user.may_see(status.task)]
+    if response.after and response.after not in visible:
+        raise Finding(f"{call} received the cursor {response.after}, a task that the user may not see")
+    expected = [
+        id_
+        for id_ in visible
+        if id_.startswith(request.prefix) and request.queue in ("", world.state.tasks[id_].task.queue)
+    ]
+    listed = [status.task.id for status in response.tasks]
+    if listed != expected[: request.limit]:
+        raise Finding(f"{call} listed {listed} instead of {expected[: request.limit]}")

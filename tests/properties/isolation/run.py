@@ -1,0 +1,295 @@
+"""The steps of one seed. A step is one call, or some virtual time, and is followed by all checks."""
+
+import random
+import tempfile
+import zlib
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+from unittest.mock import patch
+
+import structlog
+
+from kvstore import errors
+from kvstore.pb import rpc_pb2 as rpc
+from kvstore.rpc.base import UNEXPECTED
+from kvstore.rpc.local import Origin
+from tests.properties.isolation import admin_requests, key_requests, reads, task_requests
+from tests.properties.isolation.member import AS_ROOT, PATHS, Exchange, Member
+from tests.properties.isolation.model import User
+from tests.properties.isolation.obligations import GRACE_SECONDS, Obligations
+from tests.properties.isolation.world import Attempt, Call, Finding, Request, State, World
+from tests.properties.isolation.writes import Writes
+from tests.sim.member.loop import SECOND, SimLoop, Stuck
+
+STEPS: Final = 500
+OPEN_CALLS_MAX: Final = 25
+EXCUSED: Final = {
+    "ServerReflection/ServerReflectionInfo": "serves only the proto files, to anybody",
+    **dict.fromkeys(["Health/Check", "Health/List", "Health/Watch"], "gives a constant response, to anybody"),
+}
+_WEIGHTS: Final = {**key_requests.WEIGHTS, **task_requests.WEIGHTS, **admin_requests.WEIGHTS}
+_DENIALS: Final = (errors.PERMISSION_DENIED, errors.INVALID_AUTH_TOKEN, errors.USER_EMPTY, errors.AUTH_OLD_REVISION)
+
+
+@dataclass
+class Outcome:
+    seed: int
+    finding: str = ""
+    trace: list[str] = field(default_factory=list)
+    accepted: Counter[str] = field(default_factory=Counter)  # calls by method
+    refused: Counter[str] = field(default_factory=Counter)
+
+    def __str__(self) -> str:
+        digest = zlib.crc32("\n".join(self.trace).encode())
+        return f"seed {self.seed} events {len(self.trace)} hash {digest:08x} {self.finding or 'ok'}"
+
+
+def uncalled(outcomes: list[Outcome]) -> list[str]:
+    """Return the methods of the product that were neither called nor excused."""
+    called = {method for outcome in outcomes for method in outcome.accepted + outcome.refused}
+    return sorted(set(PATHS) - called - set(EXCUSED))
+
+
+def run(seed: int) -> Outcome:
+    outcome, loop = Outcome(seed), SimLoop()
+    with tempfile.TemporaryDirectory(prefix="isolation-") as folder, _patched(seed), _logged_errors() as logged:
+        member = Member(loop, Path(folder), seed, uses_jwt=seed % 4 == 0)
+        try:
+            loop.run_until_complete(Steps(World(member, random.Random(seed)), outcome, logged).run())
+        except (Finding, Stuck) as finding:
+            outcome.finding = " ".join(str(finding).split())
+        finally:
+            loop.bury()
+            member.release()
+    return outcome
+
+
+@contextmanager
+def _patched(seed: int) -> Iterator[None]:
+    """Seed the member's tokens and task ids, so that a seed replays, and switch the batch linger off.
+
+    Then a call takes no virtual time, so its effects are not mixed with those of timers.
+    """
+    rng = random.Random(f"secrets {seed}")
+    with (
+        patch("secrets.randbits", rng.getrandbits),
+        patch("secrets.token_bytes", rng.randbytes),
+        patch("kvstore.server.requests.pacing.WAIT_SECONDS", 0),
+    ):
+        yield
+
+
+@contextmanager
+def _logged_errors() -> Iterator[list[str]]:
+    logged: list[str] = []
+
+    def collect(_: Any, level: str, event: Any) -> Any:
+        if level in ("error", "critical", "exception"):
+            logged.append(str(structlog.processors.format_exc_info(None, level, event)))
+        raise structlog.DropEvent
+
+    previous = structlog.get_config()
+    structlog.configure(processors=[collect], cache_logger_on_first_use=False)
+    try:
+        yield logged
+    finally:
+        structlog.configure(**previous)
+
+
+def _is_denial(error: errors.KvError | None) -> bool:
+    """Lock, Election and Watch report a denial with another code, so the text decides as well."""
+    if error is None:
+        return False
+    return error.code == errors.Code.PERMISSION_DENIED or any(one.message in error.message for one in _DENIALS)
+
+
+class Steps:
+    def __init__(self, world: World, outcome: Outcome, logged: list[str]) -> None:
+        self._world = world
+        self._member = world.member
+        self._outcome = outcome
+        self._logged = logged
+        self._writes = Writes(world)
+        self._obligations = Obligations(world)
+        self._logins: dict[User, Origin] = {}  # that are certainly still valid
+        self._old_logins: list[tuple[User, str, Origin]] = []  # with the password that was used
+        self._read_at = 0  # the applied index of the state that was read last
+        self._tokens: set[int] = set()  # of the attempts that were delivered
+
+    async def run(self) -> None:
+        await self._start()
+        try:
+            await self._take_steps()
+        finally:
+            await self._member.cancel_calls()
+
+    async def _take_steps(self) -> None:
+        world = self._world
+        steps = {self._call: 80, self._administer: 5, self._wait: 6, self._beat: 5, self._hang_up: 2, self._intrude: 2}
+        for number in range(STEPS):
+            if number % 50 == 0:
+                for request in admin_requests.missing_accounts(world):
+                    await self._make(world.root, request, AS_ROOT)
+            await world.rng.choices(list(steps), list(steps.values()))[0]()
+            if len(world.calls) > OPEN_CALLS_MAX:
+                await self._hang_up()
+        await self._wait(GRACE_SECONDS + 1)
+        for user in list(world.users.values())[:1]:
+            for request in admin_requests.survey(world, user):
+                await self._make(user, request, await self._log_in(user))
+
+    async def _start(self) -> None:
+        member = self._member
+        await member.start()
+        await member.call("Auth/UserAdd", rpc.AuthUserAddRequest(name="root", password="root"))
+        await member.call("Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root"))
+        await member.call("Auth/AuthEnable", rpc.AuthEnableRequest())
+        self._world.state = await State.read(member)
+
+    # The kinds of steps
+
+    async def _call(self) -> None:
+        world = self._world
+        user = world.root if world.chance(0.08) or not world.users else world.rng.choice(list(world.users.values()))
+        await self._make(user, self._random_request(user), await self._log_in(user))
+
+    async def _intrude(self) -> None:
+        """Call without a token, or with one from before a deletion or a change of password.
+
+        As at etcd, a JWT cannot be withdrawn: it still names its user, although it no longer gives access to keys.
+        """
+        world = self._world
+        origins = [origin for user, used, origin in self._old_logins if not user.exists or user.password != used]
+        origin = world.rng.choice([Origin(), *([] if self._member.uses_jwt else origins[-3:])])
+        nobody = User("nobody", exists=False)
+        await self._make(nobody, self._random_request(nobody), origin)
+
+    async def _administer(self) -> None:
+        await self._make(self._world.root, admin_requests.change(self._world), AS_ROOT)
+
+    async def _wait(self, seconds: float = 0) -> None:
+        """Let time pass in slices of odd lengths, so that no timer fires at the very moment of a call."""
+        rng, loop = self._world.rng, self._member.loop
+        end = loop.time() + (seconds or rng.choice([0.3, 0.3, 1, 1, 3, 6]))
+        self._logins.clear()
+        while loop.time() < end:
+            self._note("time passes")
+            await self._member.advance(rng.randrange(SECOND // 4, SECOND // 2))
+            await self._observe(None)
+
+    async def _beat(self) -> None:
+        self._note(task_requests.send_beats(self._world))
+        await self._observe(None)
+
+    async def _hang_up(self) -> None:
+        if self._world.calls:
+            call = self._world.rng.choice(self._world.calls)
+            self._note(f"the client cancels {call}")
+            call.may_close = True
+            call.exchange.cancel()
+            await self._observe(None)
+
+    def _random_request(self, user: User) -> Request:
+        return self._world.rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()))[0](self._world, user)
+
+    async def _log_in(self, user: User) -> Origin:
+        if user is self._world.root:
+            return AS_ROOT
+        if user not in self._logins:
+            request = rpc.AuthenticateRequest(name=user.name, password=user.password)
+            response = await self._member.call("Auth/Authenticate", request, Origin())
+            self._outcome.accepted["Auth/Authenticate"] += 1
+            self._logins[user] = Origin({"token": response.token})
+            self._old_logins.append((user, user.password, self._logins[user]))
+        return self._logins[user]
+
+    # One call
+
+    async def _make(self, user: User, request: Request, origin: Origin) -> None:
+        world, before = self._world, self._world.state
+        call = Call(user, user.password, request, Exchange(self._member, request.method, request.message, origin))
+        await self._member.advance()
+        error = call.exchange.error
+        result = "accepted" if error is None else error.message
+        self._note(f"{call} {{{reads.one_line(request.message)}}}: {result}")
+        (self._outcome.accepted if error is None else self._outcome.refused)[request.method] += 1
+        if error is None and request.allowed is False:
+            raise Finding(f"{call} was accepted, although the user may not: {reads.one_line(request.message)}")
+        if _is_denial(error) and request.allowed:
+            raise Finding(f"{call} was denied, although the user may: {reads.one_line(request.message)}")
+        if error is None:
+            self._accepted(call)
+        call.may_close = error is not None
+        world.calls.append(call)
+        responses = await self._observe(user, call)
+        if error is not None and world.state != before and not request.method.startswith(("Lock/", "Election/")):
+            raise Finding(f"{call} was refused, and yet changed the state")
+        if responses and request.method in ("Tasks/Submit", "Tasks/Complete"):
+            self._writes.check_submission(before, call, responses[0])
+
+    def _accepted(self, call: Call) -> None:
+        world, request = self._world, call.request
+        if request.on_accepted is not None:
+            request.on_accepted()
+        if request.method.startswith("Auth/") and call.user is world.root:
+            self._logins.clear()
+        if request.method == "Tasks/Work":
+            call.capacity = request.message.capacity
+            world.owners.setdefault(request.message.worker, call.user.name)
+            if replaced := world.workers().get(request.message.worker):
+                replaced.may_close = True
+
+    # After each step
+
+    async def _observe(self, user: User | None, new_call: Call | None = None) -> list[Any]:
+        """Run all checks, and return the responses of the step's own call."""
+        world, member, before = self._world, self._member, self._world.state
+        await member.advance()
+        received = {call: call.exchange.take_responses() for call in world.calls}
+        ended = [call for call in world.calls if not call.exchange.is_open]
+        world.calls = [call for call in world.calls if call.exchange.is_open]
+        if self._logged or member.loop.errors:
+            raise Finding(f"the member reported an error: {[*self._logged, *member.loop.errors][0]}")
+        if self._read_at != member.server.store.applied_index:
+            self._read_at = member.server.store.applied_index
+            world.state = await State.read(member)
+        for call, responses in received.items():
+            call.may_close |= not call.is_entitled or call.password != call.user.password
+            for response in responses:
+                reads.check_response(world, call, response)
+                if call.request.method == "Tasks/Work":
+                    self._delivered(call, response)
+        for call in ended:
+            self._check_end(call, call is new_call)
+        self._writes.check(before, user, ended)
+        self._obligations.check(before)
+        return [] if new_call is None else received[new_call]
+
+    def _delivered(self, stream: Call, response: Any) -> None:
+        world = self._world
+        for attempt in response.attempts:
+            self._note(f"{stream} receives {attempt.task.id} with the token {attempt.token}")
+            world.attempts[attempt.task.id] = Attempt(attempt.task, attempt.token, stream)
+            world.deliveries[attempt.task.id] += attempt.token not in self._tokens
+            self._tokens.add(attempt.token)
+
+    def _check_end(self, call: Call, is_new: bool) -> None:
+        error = call.exchange.error
+        if error is not None:
+            reads.check_markers(self._world, call, error.message.encode())
+        if error == UNEXPECTED:
+            raise Finding(f"{call} ended with an internal error")
+        if is_new:
+            return
+        reason = "no error" if error is None else error.message
+        self._note(f"{call} ends: {reason}")
+        is_cut_off = _is_denial(error) or call.request.method == "Tasks/Work"
+        if is_cut_off and call.request.still_allowed is not None and not call.may_close:
+            raise Finding(f"{call} was closed, although the user has the permission: {reason}")
+
+    def _note(self, text: str) -> None:
+        self._outcome.trace.append(f"{self._member.loop.time():8.3f} {text}")

@@ -1,0 +1,285 @@
+"""Random requests about tasks, schedules and subscriptions. They use the ids, tokens and leases of all users."""
+
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from kvstore.pb import tasks_pb2 as pb
+from tests.properties.isolation import key_requests
+from tests.properties.isolation.model import (
+    QUEUE_KEYS,
+    RESERVED_IDS,
+    SUBSCRIPTION_KEYS,
+    SUBSCRIPTION_QUEUES,
+    User,
+    is_subscription,
+    prefix,
+)
+from tests.properties.isolation.world import QUEUES, SUBSCRIPTIONS, Attempt, Request, World
+
+IDS: Final = ("one", "two", "three", "one/0", "two/0")
+SCHEDULES: Final = ("hourly", "nightly")
+CONSUMED: Final = tuple(SUBSCRIPTION_QUEUES + name for name in SUBSCRIPTIONS)
+
+
+def scheduled_id(schedule: pb.TaskSchedule) -> str:
+    """Return the id of the schedule's next task."""
+    return f"{schedule.name}@{datetime.fromtimestamp(schedule.next_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def _cluster_queues(world: World) -> list[str]:
+    return ["kvstore/backup", f"kvstore/member/{world.member.server.member_id:x}"]
+
+
+def _new_task(world: World, user: User, **fields: Any) -> pb.Task:
+    """The payload is a marker, by which the checks recognize the task under any id."""
+    rng = world.rng
+    queue = rng.choice(_cluster_queues(world)) if world.chance(0.08) else world.pick(QUEUES, user.may_write_queue)
+    options = {
+        "retries": rng.choice([0, 1, 3]),
+        "backoff_ms": 500,
+        "keep_ms": rng.choice([1000, 1000, 20_000]),
+        "heartbeat_timeout_ms": rng.choice([0, 0, 1000, 3000]),
+    }
+    return pb.Task(queue=queue, payload=world.marker(lambda reader: reader.may_read_queue(queue)), **options | fields)
+
+
+def _coveted_ids(world: World) -> list[str]:
+    """Return ids that the cluster is about to use for messages or for scheduled tasks."""
+    state = world.state
+    choices = [[scheduled_id(schedule)] for schedule in state.schedules.values()]
+    for source in state.subscriptions.values():
+        choices.append([f"{source.name}/{source.id}/{state.revision + ahead}.0" for ahead in (1, 2, 3)])
+    return world.rng.choice(choices or [[RESERVED_IDS + "mine"]])
+
+
+def _new_tasks(world: World, user: User) -> list[pb.Task]:
+    rng, known = world.rng, world.state.tasks
+    waiting = [id_ for id_, status in known.items() if status.state == pb.BLOCKED]
+    forgotten = [one.task.then for one in known.values() if one.task.then and one.task.then not in known]
+    kind = rng.choice(["plain", "plain", "named", "named", "coveted", "group", "group", "joining"])
+    if forgotten and world.chance(0.7):
+        return [_new_task(world, user, id=rng.choice(forgotten), waits_for=1, keep_ms=20_000)]
+    if kind == "named":
+        ids = [*IDS, *known] if world.chance(0.3) else IDS
+        return [_new_task(world, user, id=id_) for id_ in dict.fromkeys(rng.choices(ids, k=rng.randint(1, 2)))]
+    if kind == "coveted":
+        return [_new_task(world, user, id=id_) for id_ in _coveted_ids(world)]
+    if kind == "group":
+        last = _new_task(world, user, id=rng.choice([*IDS[:3], f"group{len(world.readers)}"]), waits_for=2, keep_ms=500)
+        return [last, *[_new_task(world, user, id=f"{last.id}/{number}", then=last.id) for number in range(2)]]
+    if kind == "joining" and waiting:
+        return [_new_task(world, user, then=rng.choice(waiting))]
+    return [_new_task(world, user, unique_key=rng.choice(["", "", "only"]))]
+
+
+def _may_submit(world: World, user: User, tasks: list[pb.Task]) -> bool:
+    queues = [task.queue for task in tasks]
+    own_groups = {task.id for task in tasks if task.waits_for}
+    queues += [world.state.tasks[task.then].task.queue for task in tasks if task.then and task.then not in own_groups]
+    return all(map(user.may_write_queue, queues)) and not any(task.id.startswith(RESERVED_IDS) for task in tasks)
+
+
+def _add_txn(world: World, user: User, message: Any) -> bool:
+    """Sometimes add a transaction to the message. Return whether its keys are permitted."""
+    if not world.chance(0.2):
+        return True
+    request = key_requests.txn(world, user)
+    message.txn.CopyFrom(request.message)
+    return bool(request.allowed)
+
+
+def submit(world: World, user: User) -> Request:
+    tasks = _new_tasks(world, user)
+    message = pb.TaskSubmitRequest(tasks=tasks)
+    return Request("Tasks/Submit", message, _add_txn(world, user, message) and _may_submit(world, user, tasks))
+
+
+def work(world: World, user: User) -> Request:
+    def may_work_on(queue: str) -> bool:
+        return user.may_work_on(queue, world.state.subscriptions)
+
+    def is_unused(lease: int) -> bool:
+        return lease not in world.workers() and world.may_name_worker(user, lease)
+
+    options = [*QUEUES, *CONSUMED, *CONSUMED, *(_cluster_queues(world) if world.chance(0.1) else [])]
+    queues = sorted({world.pick(options, may_work_on) for _ in range(world.rng.randint(1, 2))})
+    lease = world.pick(world.state.leases or [1], is_unused)
+    message = pb.TaskWorkRequest(worker=lease, queues=queues, capacity=world.rng.choice([1, 3, 20]))
+
+    def may_work() -> bool:
+        return all(map(may_work_on, queues))
+
+    allowed: bool | None = may_work() and world.may_name_worker(user, lease)
+    if allowed and (world.state.held_by(lease) or not world.may_use_lease(user, lease)):
+        allowed = None  # the lease has tasks or keys, which may be beyond the user's permissions
+    return Request("Tasks/Work", message, allowed, may_work)
+
+
+def _ending(world: World, user: User) -> tuple[Attempt, bool | None]:
+    """Choose an attempt to end, and say whether the user may. Ending one that is over changes nothing."""
+    running = [attempt for attempt in world.attempts.values() if world.is_running(attempt)]
+    options = running if running and world.chance(0.9) else list(world.attempts.values())
+    attempt = world.pick(options, lambda one: one.stream.user is user)
+    allowed = user.may_attempt(attempt.task, world.state.subscriptions)
+    return attempt, allowed if world.is_running(attempt) else None
+
+
+def _text_about(world: World, task: pb.Task) -> bytes:
+    return world.marker(lambda reader: reader.may_see(task))
+
+
+def complete(world: World, user: User) -> Request:
+    if not world.attempts:
+        return work(world, user)
+    attempt, allowed = _ending(world, user)
+    message = pb.TaskCompleteRequest(id=attempt.task.id, token=attempt.token, result=_text_about(world, attempt.task))
+    tasks = _new_tasks(world, user) if world.chance(0.2) else []
+    message.tasks.extend(tasks)
+    rest_is_allowed = _add_txn(world, user, message) and _may_submit(world, user, tasks)
+    return Request("Tasks/Complete", message, allowed and rest_is_allowed)
+
+
+def complete_many(world: World, user: User) -> Request:
+    """Each attempt has its own outcome, so only the change of the state shows whether one was wrongly accepted."""
+    if not world.attempts:
+        return work(world, user)
+    message, endings = pb.TaskCompleteManyRequest(is_ack=world.chance(0.5)), [_ending(world, user) for _ in range(2)]
+    for attempt, _ in endings:
+        result = b"" if message.is_ack else _text_about(world, attempt.task)
+        message.attempts.add(id=attempt.task.id, token=attempt.token, result=result)
+    return Request("Tasks/CompleteMany", message, all(allowed for _, allowed in endings) or None)
+
+
+def fail(world: World, user: User) -> Request:
+    if not world.attempts:
+        return work(world, user)
+    attempt, allowed = _ending(world, user)
+    message = pb.TaskFailRequest(
+        id=attempt.task.id,
+        token=attempt.token,
+        error=_text_about(world, attempt.task).decode(),
+        is_final=world.chance(0.3),
+        is_released=world.chance(0.2),
+        is_leaving=world.chance(0.2),
+    )
+    lease = attempt.stream.request.message.worker
+
+    def on_accepted() -> None:
+        stream = world.workers().get(lease)
+        if stream is not None and message.is_leaving and world.may_name_worker(user, lease):
+            stream.capacity = 0
+
+    if allowed and message.is_leaving and not world.may_name_worker(user, lease):
+        allowed = None  # the attempt may end, but another user's worker must go on
+    return Request("Tasks/Fail", message, allowed, on_accepted=on_accepted)
+
+
+def cancel_or_retry(world: World, user: User) -> Request:
+    statuses = world.state.tasks.values()
+    if not statuses:
+        return submit(world, user)
+    if world.chance(0.6):
+        task = world.pick(statuses, lambda status: status.state == pb.BLOCKED).task
+        method, message = "Tasks/Cancel", pb.TaskCancelRequest(id=task.id)
+    else:
+        task = world.pick(statuses, lambda status: status.state in (pb.FAILED, pb.CANCELLED)).task
+        method, message = "Tasks/Retry", pb.TaskRetryRequest(id=task.id)  # type: ignore[assignment]
+    allowed = user.may_write_queue(task.queue)
+    is_open_question = allowed and is_subscription(task.queue) and not user.may_see(task)
+    return Request(method, message, None if is_open_question else allowed)
+
+
+def get(world: World, user: User) -> Request:
+    if not world.state.tasks:
+        return submit(world, user)
+    task = world.pick(world.state.tasks.values(), lambda status: user.may_read_queue(status.task.queue)).task
+    message = pb.TaskGetRequest(id=task.id, wait=world.chance(0.5))
+    return Request("Tasks/Get", message, user.may_see(task), lambda: user.may_see(task))
+
+
+def list_tasks(world: World, user: User) -> Request:
+    message = pb.TaskListRequest(limit=world.rng.choice([1, 3, 1000]))
+    kind = world.rng.choice(["all", "queue", "prefix"])
+    if kind == "prefix":  # as a worker does to get the results of a group
+        message.prefix = world.rng.choice(["one/", "two/", "t", "group", "audit/", "mail/", RESERVED_IDS])
+        return Request("Tasks/List", message, user.exists)
+    if kind == "all":
+        return Request("Tasks/List", message, user.may_read(*prefix(QUEUE_KEYS)))
+    message.queue = world.pick([*QUEUES, *CONSUMED, *_cluster_queues(world)], user.may_read_queue)
+    allowed = user.may_read_queue(message.queue)
+    source = world.state.subscriptions.get(message.queue)
+    is_open_question = allowed and source is not None and not user.may_read(source.key, source.range_end)
+    return Request("Tasks/List", message, None if is_open_question else allowed)
+
+
+def list_others(world: World, user: User) -> Request:
+    method, message, keys = world.rng.choice(
+        [
+            ("Tasks/Queues", pb.TaskQueuesRequest(), QUEUE_KEYS),
+            ("Tasks/Schedules", pb.TaskSchedulesRequest(), QUEUE_KEYS),
+            ("Tasks/Subscriptions", pb.TaskSubscriptionsRequest(), SUBSCRIPTION_KEYS),
+        ]
+    )
+    return Request(method, message, user.may_read(*prefix(keys)))
+
+
+def change_schedule(world: World, user: User) -> Request:
+    name = world.rng.choice(SCHEDULES)
+    old = world.state.schedules.get(name)
+    may_remove = None if old is None else user.may_write_queue(old.task.queue)
+    if world.chance(0.3):
+        return Request("Tasks/DeleteSchedule", pb.TaskDeleteScheduleRequest(name=name), may_remove)
+    task = _new_task(world, user, keep_ms=1000, start_timeout_ms=2000)
+    schedule = pb.TaskSchedule(name=name, every_ms=3000, task=task, may_overlap=world.chance(0.8))
+    allowed = may_remove is not False and user.may_write_queue(task.queue)
+    return Request("Tasks/SetSchedule", pb.TaskSetScheduleRequest(schedule=schedule), allowed)
+
+
+def change_subscription(world: World, user: User) -> Request:
+    queue = world.pick(CONSUMED, user.may_write_queue)
+    name, allowed = queue.removeprefix(SUBSCRIPTION_QUEUES), user.may_write_queue(queue)
+    if world.chance(0.15):
+        return Request("Tasks/DeleteSubscription", pb.TaskDeleteSubscriptionRequest(name=name), allowed)
+    key, end = world.pick(world.spans, lambda span: user.may_read(*span))
+    source = pb.Subscription(name=name, retries=world.rng.choice([0, 3]), backoff_ms=500)
+    if (key, end) == prefix(b"kvstore/topics/news/"):
+        source.pattern = "news"
+    else:
+        source.key, source.range_end = key, end
+    start = max(1, world.state.revision - 5) if world.chance(0.5) else None
+    message = pb.TaskSetSubscriptionRequest(
+        subscription=source, from_revision=start, only_new=start is None, keep=world.chance(0.2)
+    )
+    return Request("Tasks/SetSubscription", message, allowed and user.may_read(key, end))
+
+
+def send_beats(world: World) -> str:
+    """Send a heartbeat with a progress text on some Work stream, perhaps for the attempt of another stream."""
+    streams = list(world.workers().values())
+    running = [attempt for attempt in world.attempts.values() if world.is_running(attempt)]
+    if not streams or not running:
+        return "no heartbeat"
+    attempt = world.rng.choice(running)
+    stream = world.pick(streams, lambda one: one is attempt.stream)
+    text = _text_about(world, attempt.task).decode()
+    stream.exchange.send(pb.TaskWorkRequest(is_beat=True, beats=[pb.TaskBeat(token=attempt.token, progress=text)]))
+    if stream is attempt.stream and stream.is_entitled:
+        attempt.beats += 1
+        attempt.progress = text
+        world.progress_texts.add(text)
+    return f"{stream} sends the progress {text} for {attempt.task.id}"
+
+
+WEIGHTS: Final = {
+    submit: 12,
+    work: 8,
+    complete: 8,
+    complete_many: 2,
+    fail: 3,
+    cancel_or_retry: 4,
+    get: 4,
+    list_tasks: 4,
+    list_others: 2,
+    change_schedule: 1.5,
+    change_subscription: 3,
+}

@@ -1,0 +1,155 @@
+"""Checks what a step has changed: the user of the step may write all of it, and ids do not cross queues."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any, TypeVar
+
+from kvstore.pb import tasks_pb2 as pb
+from tests.properties.isolation.model import RESERVED_IDS, User, is_subscription
+from tests.properties.isolation.task_requests import scheduled_id
+from tests.properties.isolation.world import Call, Finding, State, World
+
+K = TypeVar("K", str, bytes)
+
+
+def changed(before: Mapping[K, Any], after: Mapping[K, Any]) -> Iterator[tuple[K, Any, Any]]:
+    """Yield the name, the old value and the new value of each difference. A missing value is None."""
+    for name in sorted({*before, *after}):
+        if before.get(name) != after.get(name):
+            yield name, before.get(name), after.get(name)
+
+
+class Writes:
+    """In all methods `user` has made the step, or is None if the step only let time pass."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._group_queues: dict[str, str] = {}  # for a task with `then`, the queue of its group's last task
+        self._submitted: dict[tuple[str, str], bytes] = {}  # payloads, by queue and by the id that was asked for
+
+    def check(self, before: State, user: User | None, ended: list[Call]) -> None:
+        """`ended` are the calls that ended during the step."""
+        self._check_keys(before, user, ended)
+        self._check_leases(before, user)
+        self._check_tasks(before, user)
+        self._check_schedules(before, user)
+        if user is not None:
+            self._check_settings(before, user)
+
+    def _check_keys(self, before: State, user: User | None, ended: list[Call]) -> None:
+        world = self._world
+        claimants = [call.user for call in ended if call.request.method in ("Lock/Lock", "Election/Campaign")]
+        for key, old, new in changed(before.keys, world.state.keys):
+            has_expired = user is None and new is None and old.lease and old.lease not in world.state.leases
+            is_withdrawn = new is None and any(claimant.may_write(key) for claimant in claimants)
+            if has_expired or is_withdrawn:
+                continue
+            if user is None or not user.may_write(key):
+                raise Finding(f"{_name(user)} changed the key {key!r}")
+            if new and new.lease != (old and old.lease) and not world.may_name_worker(user, new.lease):
+                raise Finding(f"{user.name} attached a key to the lease of {world.owners[new.lease]}'s worker")
+
+    def _check_leases(self, before: State, user: User | None) -> None:
+        world = self._world
+        for lease in sorted({*before.leases} - {*world.state.leases}):
+            if user is not None and not (user.exists and world.may_name_worker(user, lease)):
+                raise Finding(f"{user.name} revoked the lease {lease}")
+            world.owners.pop(lease, None)
+        if user is None:  # only the member's own worker gets a lease without a call
+            world.owners |= dict.fromkeys({*world.state.leases} - {*before.leases}, "root")
+
+    def _check_tasks(self, before: State, user: User | None) -> None:
+        world = self._world
+        changes = list(changed(before.tasks, world.state.tasks))
+        # The last task of a group changes when another of its tasks does, or some time after one of them has died.
+        causes = [old for _, old, _ in changes if old is not None]
+        causes += [status for status in before.tasks.values() if status.state in (pb.FAILED, pb.CANCELLED)]
+        groups = {(status.task.then, self._group_queues.get(status.task.id)) for status in causes}
+        for id_, old, new in changes:
+            if old is None or (new is not None and new.task != old.task):
+                self._check_new_task(before, user, new.task)
+                continue
+            if new is None:
+                world.deliveries.pop(id_, None)
+            elif new.progress not in ("", old.progress, *world.progress_texts) and new.state != pb.BLOCKED:
+                raise Finding(f"the progress of {id_} was set by a stream that does not hold the task")
+            if (id_, old.task.queue) not in groups and not self._may_change_task(before, user, old, new):
+                now = "removed" if new is None else pb.TaskState.Name(new.state)
+                raise Finding(f"{_name(user)} changed the task {id_} of the queue {old.task.queue}, which is now {now}")
+
+    def _check_new_task(self, before: State, user: User | None, task: pb.Task) -> None:
+        is_scheduled = user is None and any(one.task.payload == task.payload for one in before.schedules.values())
+        if is_scheduled or is_subscription(task.queue):
+            return
+        queues = [task.queue]
+        if task.then in self._world.state.tasks:
+            queues.append(self._world.state.tasks[task.then].task.queue)
+            self._group_queues[task.id] = queues[-1]
+        if user is None or not all(map(user.may_write_queue, queues)):
+            raise Finding(f"{_name(user)} made the task {task.id}, which needs write on {queues}")
+
+    def _may_change_task(self, before: State, user: User | None, old: pb.TaskStatus, new: pb.TaskStatus | None) -> bool:
+        """Return whether the change has a rightful cause other than the task's own group."""
+        world, state = self._world, None if new is None else new.state
+        may_manage = user is not None and user.may_write_queue(old.task.queue)
+        if old.state == pb.BLOCKED:
+            return may_manage and state == pb.CANCELLED
+        if user is None or (old.state, state) == (pb.WAITING, pb.RUNNING):
+            return True
+        if old.state != pb.RUNNING:
+            return may_manage or (is_subscription(old.task.queue) and state == pb.CANCELLED)
+        has_lost_worker = old.worker not in world.state.leases or old.worker not in world.workers()
+        is_given_back = state not in (pb.DONE, None) and (has_lost_worker or world.may_name_worker(user, old.worker))
+        return is_given_back or user.may_attempt(old.task, before.subscriptions)
+
+    def _check_schedules(self, before: State, user: User | None) -> None:
+        after = self._world.state
+        for name, old, new in changed(before.schedules, after.schedules):
+            if user is not None:
+                if not all(user.may_write_queue(one.task.queue) for one in (old, new) if one is not None):
+                    raise Finding(f"{user.name} changed the schedule {name}")
+            elif old.may_overlap and (old.task.queue, scheduled_id(old)) not in self._submitted:
+                made = [status.task.payload for id_, status in after.tasks.items() if id_ not in before.tasks]
+                if old.task.payload not in made:
+                    raise Finding(f"the schedule {name} did not make its task {scheduled_id(old)}")
+
+    def _check_settings(self, before: State, user: User) -> None:
+        after = self._world.state
+        for queue, old, new in changed(before.subscriptions, after.subscriptions):
+            is_set = new is not None and (old is None or old.id != new.id)
+            may_read = not is_set or user.may_read(new.key, new.range_end)
+            if (is_set or new is None) and not (user.may_write_queue(queue) and may_read):
+                raise Finding(f"{user.name} changed the subscription of {queue}")
+        if (before.paused, before.auth_revision) != (after.paused, after.auth_revision) and not user.is_root:
+            raise Finding(f"{user.name} changed a queue's limits, a user or a role")
+
+    def check_submission(self, before: State, call: Call, response: Any) -> None:
+        """Check the tasks of an accepted Submit or Complete: an id repeats only a task of the same queue."""
+        tasks, is_submit = call.request.message.tasks, call.request.method == "Tasks/Submit"
+        if not tasks or not (response.ids if is_submit else response.completed and not response.repeated):
+            return
+        if response.repeated and not self._is_repetition(before, tasks[0]):
+            raise Finding(f"{call}: the id {tasks[0].id} counted as a repetition of a task in another queue")
+        if response.repeated:
+            return
+        made = {status.task.payload: id_ for id_, status in self._world.state.tasks.items()}
+        for number, task in enumerate(tasks):
+            id_ = made.get(task.payload)
+            if not task.unique_key and (id_ is None) != self._is_repetition(before, task):
+                raise Finding(f"{call}: the task {task.id} was {'not made' if id_ is None else 'made twice'}")
+            if id_ is None:
+                continue
+            self._submitted[task.queue, task.id or id_] = task.payload
+            is_named_well = task.id in ("", id_) or id_.startswith(RESERVED_IDS)
+            if not is_named_well or (is_submit and response.ids[number] != id_):
+                raise Finding(f"{call}: the task {task.id} was made as {id_}, and the response is {response}")
+
+    def _is_repetition(self, before: State, task: pb.Task) -> bool:
+        payload = self._submitted.get((task.queue, task.id))
+        return any(
+            status.task.queue == task.queue and (id_ == task.id or status.task.payload == payload)
+            for id_, status in before.tasks.items()
+        )
+
+
+def _name(user: User | None) -> str:
+    return "the member" if user is None else user.name
