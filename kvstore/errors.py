@@ -146,6 +146,24 @@ VERIFY_ONLY: Final = KvError(Code.UNKNOWN, "auth: token signing attempted with v
 # The answer to a message that cannot be decoded, with the text of Go's gRPC.
 MALFORMED: Final = KvError(Code.INTERNAL, "grpc: error unmarshalling request: malformed message")
 
+RESPONSE_MEMORY_FULL: Final = KvError(
+    Code.RESOURCE_EXHAUSTED,
+    "kvstore: other responses have used up --max-response-memory-bytes on this member: try again later",
+)
+
+# How the messages about a write that is too costly begin. Clients tell the outcome by them.
+NOT_APPLIED: Final = "kvstore: the request was not applied: "
+APPLIED: Final = "kvstore: the request was applied at revision "
+
+
+def not_applied(reason: str) -> KvError:
+    return KvError(Code.RESOURCE_EXHAUSTED, NOT_APPLIED + reason)
+
+
+def applied_without_response(revision: int, cause: KvError, detail: str = "") -> KvError:
+    reason = cause.message.removeprefix(NOT_APPLIED).removeprefix("kvstore: ").partition(": ")[0]
+    return KvError(Code.RESOURCE_EXHAUSTED, f"{APPLIED}{revision}{detail}, but its response was dropped: {reason}")
+
 
 def unimplemented(method: str) -> KvError:
     """For an RPC that is not served."""

@@ -17,7 +17,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 import grpc.aio
 
 from kvstore.client.endpoints import EOF, Endpoint, EndpointPool, to_client_error
-from kvstore.client.errors import ClientError, DeadlineExceeded, NotConnected, Unavailable
+from kvstore.client.errors import ClientError, DeadlineExceeded, NotConnected, ResponseDropped, Unavailable
 
 Q = TypeVar("Q", contravariant=True)  # noqa: PLC0105
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
@@ -77,7 +77,7 @@ class Calls:
                 raise
             raise Unavailable(error.message, error.code, outcome_unknown=True) from None
         except ClientError as error:
-            error.outcome_unknown = sent > 1 or isinstance(error, Unavailable)
+            error.outcome_unknown = sent > 1 or isinstance(error, Unavailable | ResponseDropped)
             raise
 
     async def open(

@@ -9,6 +9,7 @@
       +- NotFound, PreconditionFailed, PermissionDenied, Unauthenticated, Unimplemented
       +- Overloaded                 refused before anything was done: try again later
       |    +- NoSpace
+      +- ResponseDropped            the write was applied, at `revision`, but its response was too large to build
       +- Unavailable                no answer: another member may give one, or the same one later
       |    +- NotConnected          the request was never sent
       |    +- DeadlineExceeded
@@ -21,6 +22,7 @@ After a failed write, look at `outcome_unknown`: True means that the request was
 never True for a read or for NotConnected.
 """
 
+import re
 from typing import Final
 
 from kvstore import errors as table
@@ -98,6 +100,20 @@ class NoSpace(Overloaded):
     """The space quota is used up: compact old revisions, or raise the quota."""
 
 
+class ResponseDropped(ClientError):
+    """The write was applied at `revision`, but the member could not afford its response. Do not send it again.
+
+    `outcome_unknown` is True, so that code which only checks that attribute does not take the write for refused.
+    """
+
+    code = Code.RESOURCE_EXHAUSTED
+
+    @property
+    def revision(self) -> int:
+        found = re.match(r"\d+", self.message.removeprefix(table.APPLIED))
+        return int(found[0]) if found else 0
+
+
 class Unavailable(ClientError):
     code = Code.UNAVAILABLE
 
@@ -133,6 +149,7 @@ _BY_ERROR: Final[dict[KvError, type[ClientError]]] = {
     table.KEY_NOT_FOUND: KeyNotFound,
     table.NO_SPACE: NoSpace,
     table.TOO_MANY_REQUESTS: Overloaded,
+    table.RESPONSE_MEMORY_FULL: Overloaded,
 }
 _BY_CODE: Final[dict[Code, type[ClientError]]] = {
     Code.INVALID_ARGUMENT: InvalidRequest,
@@ -163,9 +180,11 @@ _REFUSALS: Final = frozenset(
 
 def from_status(code: Code, message: str, *, mutation: bool) -> ClientError:
     """The error for this gRPC status. mutation: whether the request was meant to change something."""
+    if code == Code.RESOURCE_EXHAUSTED and message.startswith(table.APPLIED):
+        return ResponseDropped(message, outcome_unknown=True)
     cls = _BY_ERROR.get(KvError(code, message)) or _BY_CODE.get(code, ClientError)
     if issubclass(cls, Compacted):
         return cls(message, code)
     # grpc also reports RESOURCE_EXHAUSTED for an answer that is too large to receive, and then the request was applied.
-    refused = code in _REFUSALS or issubclass(cls, Overloaded)
+    refused = code in _REFUSALS or issubclass(cls, Overloaded) or message.startswith(table.NOT_APPLIED)
     return cls(message, code, outcome_unknown=mutation and not refused)

@@ -28,6 +28,8 @@ def load_ended(engine: Engine) -> Ended:
 class LatestScan(ABC):
     """Live keys in key order, some at a time, until `done`."""
 
+    is_unfiltered = False  # it leaves out no stored row, so `count` reads no values
+
     @property
     @abstractmethod
     def done(self) -> bool:
@@ -68,6 +70,8 @@ class _HidingScan(LatestScan):
 
 @final
 class _PlainScan(LatestScan):
+    is_unfiltered = True
+
     def __init__(self, scan: Scan) -> None:
         self._scan = scan
 

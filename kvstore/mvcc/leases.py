@@ -123,7 +123,7 @@ class LeaseOverlay:
         """Keys that may be bound to the lease at this moment, in key order."""
         changed = self._bound.get(lease, {})
         added = sorted(key for key, bound in changed.items() if bound)
-        if lease in self._dropped:
+        if lease in self._dropped or lease in self._ended:
             return iter(added)
         stored = (key for key in _stored_keys(self._store.scan(*schema.leased_rows(lease))) if key not in changed)
         return merge(stored, added)

@@ -1,94 +1,105 @@
-"""Scans within a write group: the live keys of the database, merged with changes that are not in it yet."""
+"""Scans within a write group: the live keys of the database, merged with changes that are not in it yet.
 
+One entry can scan the same range thousands of times, so a scan must cost in proportion to the keys that it returns.
+Scans therefore remember the intervals in which they found only deleted or overwritten rows, and later ones skip these.
+
+A set of intervals is a sorted list of rows of `latest`: low, high, low, high, and so on.
+"""
+
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable
-from typing import Final, final
+from typing import final
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.latest import LatestScan
 
-_CHUNK: Final = 256
+
+def add_interval(intervals: list[bytes], low: bytes, high: bytes) -> None:
+    if low < high:
+        first, last = bisect_left(intervals, low), bisect_right(intervals, high)
+        intervals[first:last] = ([] if first % 2 else [low]) + ([] if last % 2 else [high])
 
 
-class _EmptyScan(LatestScan):
-    @property
-    def done(self) -> bool:
-        return True
-
-    def rows(self, count: int) -> list[tuple[bytes, bytes]]:
-        return []
-
-    def count(self, count: int) -> int:
-        return 0
-
-
-_NOTHING: Final = _EmptyScan()
+def covers(intervals: list[bytes], row: bytes) -> bool:
+    return bisect_right(intervals, row) % 2 == 1
 
 
 @final
 class OverlayScan(LatestScan):
-    """overlay: changed keys with their KeyValue, or None if deleted. changed: those of them in [low, high), in order.
+    """The group must not change while the scan is in use.
 
-    cleared: intervals whose keys in the database are deleted.
+    overlay: changed keys with their KeyValue, or None if deleted. written: those that have a KeyValue, in order.
+    obsolete: intervals in which no row of the database counts any more. The scan adds to them.
     """
 
     def __init__(
         self,
-        scan_stored: Callable[[bytes, bytes | None], LatestScan],
+        scan_stored: Callable[[bytes, bytes], LatestScan],
         overlay: dict[bytes, bytes | None],
-        changed: list[bytes],
-        cleared: list[tuple[bytes, bytes | None]],
+        written: list[bytes],
+        obsolete: list[bytes],
         low: bytes,
         high: bytes | None,
     ) -> None:
-        # Copied, since a delete changes the overlay while it walks this scan.
-        self._changed = [(b"l" + key, overlay[key]) for key in reversed(changed)]  # the next one is last
-        self._hidden = {b"l" + key for key in changed}
-        self._cleared = [schema.latest_rows(*interval) for interval in cleared]
         self._scan_stored = scan_stored
-        self._high = high
-        self._scan = scan_stored(low, high)
+        self._overlay = overlay
+        self._written = written
+        self._next_written = bisect_left(written, low)
+        self._written_end = len(written) if high is None else bisect_left(written, high)
+        self._obsolete = obsolete
+        self._at, self._high = schema.latest_rows(low, high)  # the stored rows before `_at` have been read
+        self._scan: LatestScan | None = None  # of the rows from `_at` to `_scan_end`, where an obsolete interval begins
+        self._scan_end = self._high
+        self._has_skipped = False  # rows after `_at` were read and did not count
         self._ahead: list[tuple[bytes, bytes]] = []  # rows that were read but not yet returned
 
     @property
     def done(self) -> bool:
-        return self._scan.done and not self._ahead and not self._changed
+        return self._at >= self._high and not self._ahead and self._next_written >= self._written_end
 
-    def _refill(self) -> None:
-        if not self._ahead:
-            for row, kv in self._scan.rows(_CHUNK):
-                high = self._cleared_to(row)
-                if high is not None:
-                    # Jump over what a big delete of this group has cleared, instead of reading through it.
-                    self._scan = self._scan_stored(high[1:], self._high) if high[:1] == b"l" else _NOTHING
-                    break
-                if row not in self._hidden:
-                    self._ahead.append((row, kv))
-
-    def _cleared_to(self, row: bytes) -> bytes | None:
-        for low, high in self._cleared:
-            if low <= row < high:
-                return high
-        return None
+    def _refill(self, count: int) -> None:
+        if self._scan is None:
+            index = bisect_right(self._obsolete, self._at)
+            if index % 2:
+                self._at = self._obsolete[index]
+                index += 1
+            if self._at >= self._high:
+                return
+            self._scan_end = min(self._obsolete[index], self._high) if index < len(self._obsolete) else self._high
+            self._scan = self._scan_stored(self._at, self._scan_end)
+        rows = self._scan.rows(count)
+        is_short = len(rows) < count and not self._scan.is_unfiltered  # rows of a revoked lease may be left out
+        for row, kv in rows:
+            if row[1:] in self._overlay:
+                self._has_skipped = True
+                continue
+            if self._has_skipped or is_short:
+                add_interval(self._obsolete, self._at, row)
+            self._ahead.append((row, kv))
+            self._at, self._has_skipped = row + b"\0", False
+        self._has_skipped = self._has_skipped or is_short
+        if self._scan.done:
+            add_interval(self._obsolete, self._at, self._scan_end)
+            self._at, self._scan, self._has_skipped = self._scan_end, None, False
 
     def rows(self, count: int) -> list[tuple[bytes, bytes]]:
-        self._refill()
-        # Changed keys can be merged up to the last row that was read, and at the end of the database all of them.
-        taken, self._ahead = self._ahead[:count], self._ahead[count:]
-        merged = list(taken)
-        if not taken and not self._scan.done:
-            return merged  # so far all rows were hidden or changed
-        while self._changed and (not taken or self._changed[-1][0] < taken[-1][0]):
-            row, kv = self._changed.pop()
-            if kv is not None:
-                merged.append((row, kv))
-        merged.sort()
-        if len(merged) > count:
-            self._put_back(merged[count:])
-            del merged[count:]
-        return merged
-
-    def _put_back(self, rows: list[tuple[bytes, bytes]]) -> None:
-        self._ahead = rows + self._ahead
+        if not self._ahead and self._at < self._high:
+            self._refill(count)
+        # Written keys can be merged only as far as the database has been read.
+        found = self._ahead[:count]
+        limit = self._ahead[count][0] if len(self._ahead) > count else self._at
+        for key in self._written[self._next_written : min(self._next_written + count, self._written_end)]:
+            kv = self._overlay[key]
+            assert kv is not None
+            if schema.LATEST + key >= limit:
+                break
+            found.append((schema.LATEST + key, kv))
+        found.sort()
+        del found[count:]
+        stored = bisect_right(self._ahead, found[-1]) if found else 0
+        del self._ahead[:stored]
+        self._next_written += len(found) - stored
+        return found
 
     def count(self, count: int) -> int:
         return len(self.rows(count))

@@ -18,6 +18,7 @@ from kvstore import errors
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import without_value
 from kvstore.mvcc.events import stored_kv
+from kvstore.mvcc.meter import Meter, unmetered
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore, Reader
 from kvstore.mvcc.versions import Version, Versions
@@ -27,6 +28,8 @@ from kvstore.pb.rpc_pb2 import RangeRequest
 _CHUNK: Final = 256
 _CHUNK_BYTES: Final = 256 << 10  # of values that are read in one step
 _SORT_RUN: Final = 2048  # keys that are sorted in one step, which takes about 2 ms
+_PRUNE_BYTES: Final = 4 << 20  # of candidates for a range with a limit, before those that cannot win are discarded
+_SEEK_ROWS: Final = 32  # what a step over old versions costs at least
 SMALL_ROWS: Final = 128
 
 
@@ -98,8 +101,9 @@ def _interval(request: RangeRequest) -> tuple[bytes, bytes | None]:
     return schema.range_bounds(request.key, request.range_end)
 
 
-async def range_(reader: Reader, request: RangeRequest) -> RangeResult:
-    """Raises FUTURE_REVISION or COMPACTED. It is for the caller to see to `serializable`."""
+async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = None) -> RangeResult:
+    """Raises FUTURE_REVISION, COMPACTED or the meter's errors. It is for the caller to see to `serializable`."""
+    meter = meter or unmetered()
     check_revision(reader, request.revision)
     budget = reader.budget()
     revision = request.revision
@@ -117,26 +121,51 @@ async def range_(reader: Reader, request: RangeRequest) -> RangeResult:
         known = reader.count_latest(*_interval(request))
         if known is None and (request.count_only or fetch_max):
             known = await _walk(reader, request, budget)
+    strips_early = request.keys_only and request.sort_target != RangeRequest.VALUE
     kvs: list[bytes] = []
-    count = 0
+    count = unpruned_bytes = 0
     while not request.count_only and not source.ended and (not fetch_max or len(kvs) < fetch_max):
         chunk = source.kvs(min(_CHUNK, fetch_max - len(kvs)) if fetch_max else _CHUNK)
         count += len(chunk)
-        kvs += [kv for kv in chunk if _passes(request, kv)] if filtered else chunk
+        size = sum(map(len, chunk))
+        meter.examine(len(chunk) * (2 if sorts else 1) + source.passed_over, size)
+        if filtered:
+            chunk = [kv for kv in chunk if _passes(request, kv)]
+        if strips_early:
+            chunk = [without_value(kv) for kv in chunk]
+        meter.keep(chunk)
+        kvs += chunk
+        unpruned_bytes += size
+        if limit and unpruned_bytes > _PRUNE_BYTES and len(kvs) > 2 * (limit + 1):
+            meter.discard(kvs)
+            kvs = await _sorted(kvs, request.sort_target, descending, limit + 1, budget)
+            meter.keep(kvs)
+            unpruned_bytes = 0
         await budget.pause_if_spent()
-    while known is None and not source.ended:
-        count += source.count(_CHUNK)
-        await budget.pause_if_spent()
+    if known is None:
+        known = count + await _count_rest(source, meter, budget)
+    else:
+        meter.examine(max(0, known - count), 0)  # apply has no stored counts, and would walk over these keys
     if sorts:
         kvs = await _sorted(kvs, request.sort_target, descending, limit + 1 if limit else None, budget)
     more = 0 < limit < len(kvs)
     if more:
         del kvs[limit:]
-    if request.keys_only:
-        for at in range(0, len(kvs), _CHUNK):
-            kvs[at : at + _CHUNK] = [without_value(kv) for kv in kvs[at : at + _CHUNK]]
+    if request.keys_only and not strips_early:
+        for at, kv in enumerate(kvs):
+            kvs[at] = without_value(kv)
             await budget.pause_if_spent()
-    return RangeResult(kvs, count if known is None else known, more)
+    return RangeResult(kvs, known, more)
+
+
+async def _count_rest(source: "Source", meter: Meter, budget: Budget) -> int:
+    count = 0
+    while not source.ended:
+        passed = source.count(_CHUNK)
+        count += passed
+        meter.examine(passed + source.passed_over, source.counted_bytes)
+        await budget.pause_if_spent()
+    return count
 
 
 async def _walk(reader: Reader, request: RangeRequest, budget: Budget) -> int | None:
@@ -192,7 +221,11 @@ async def _sorted(kvs: list[bytes], target: int, descending: bool, limit: int | 
     by_key = itemgetter(0)
     runs: list[list[tuple[Any, bytes]]] = []
     for at in range(0, len(kvs), _SORT_RUN):
-        run = [(getattr(KeyValue.FromString(kv), name), kv) for kv in kvs[at : at + _SORT_RUN]]
+        run: list[tuple[Any, bytes]] = []
+        for kv in kvs[at : at + _SORT_RUN]:
+            run.append((getattr(KeyValue.FromString(kv), name), kv))
+            if len(kv) >= _CHUNK_BYTES // 16:
+                await budget.pause_if_spent()
         run.sort(key=by_key, reverse=descending)
         runs.append(run)
         await budget.pause_if_spent()
@@ -221,6 +254,8 @@ class Source(ABC):
     """Gives the KeyValues of a range in key order, in short steps. A step may give nothing before the end."""
 
     ended = False
+    passed_over = 0  # rows that the last step read besides those of its keys
+    counted_bytes = 0  # of the values that the last `count` had to read
 
     @abstractmethod
     def kvs(self, count: int) -> list[bytes]:
@@ -242,7 +277,11 @@ class _Latest(Source):
         return [kv for _, kv in rows]
 
     def count(self, count: int) -> int:
-        passed = self._scan.count(count)
+        if self._scan.is_unfiltered:
+            passed = self._scan.count(count)
+        else:
+            kvs = self.kvs(count)
+            passed, self.counted_bytes = len(kvs), sum(map(len, kvs))
         self.ended = self._scan.done
         return passed
 
@@ -262,8 +301,11 @@ class _AtRevision(Source):
         self._live: list[Version] = []  # found but not yet returned
 
     def _fill(self) -> None:
+        self.passed_over = 0
         if not self._live:
-            self._live = [version for version in self._versions.next() if not version.gone]
+            versions = self._versions.next()
+            self._live = [version for version in versions if not version.gone]
+            self.passed_over = len(versions) + _SEEK_ROWS
 
     def kvs(self, count: int) -> list[bytes]:
         self._fill()

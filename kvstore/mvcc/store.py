@@ -10,7 +10,7 @@ crash has left of one. Every reader ignores them, and when the log is replayed t
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from struct import Struct
 from struct import error as StructError
@@ -21,6 +21,7 @@ from google.protobuf.message import DecodeError
 from rocksdict import RdictIter, WriteBatch
 
 from kvstore.auth.table import AuthTable
+from kvstore.memory import ResponseBudget
 from kvstore.mvcc import schema
 from kvstore.mvcc.counts import COUNTS_MAX, WALKED_MIN, KeyCounts
 from kvstore.mvcc.engine import Engine, StoreDamaged, StoreError, StoreInUse, UnknownStoreFormat, open_read_only
@@ -67,6 +68,7 @@ class StoreOptions:
     count_walked_min: int = WALKED_MIN  # a count of fewer keys is not worth keeping
     large_bytes: int = schema.LARGE_BYTES  # tests use a smaller number
     peek: Callable[[Path], Engine] = open_read_only  # opens an engine only to look at it
+    responses: ResponseBudget = field(default_factory=ResponseBudget)  # the RPC server has the same one
 
 
 class StateRow(NamedTuple):
@@ -271,6 +273,7 @@ class MvccStore(EngineReader):
         super().__init__(engine, options)
         self.engine = engine
         self.options = options
+        self.responses = options.responses
         self.writes = 0  # grows with every batch: a view that remembers this number still shows the current state
         # Called in this order after `swap`. Whoever keeps something that was read from the store reads it again.
         # Must not raise.

@@ -13,6 +13,7 @@ a group or nothing, and a crash leaves the state from before it or after it.
 """
 
 from bisect import bisect_left, insort
+from collections.abc import Callable
 from typing import Final, final
 
 from rocksdict import WriteBatch
@@ -21,20 +22,23 @@ from kvstore.auth.changes import AuthChanges
 from kvstore.failpoints import fail_async
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import delete_event, key_of, key_value, put_event, varint
+from kvstore.mvcc.entry_cost import EntryCost
 from kvstore.mvcc.events import AppliedEvent, RevisionEvents
 from kvstore.mvcc.latest import LatestScan, hides, latest_scan
 from kvstore.mvcc.leases import LeaseOverlay, lease_of
 from kvstore.mvcc.live import KEY_BYTES, LEASE_BYTES, mark_at, rows_bytes
-from kvstore.mvcc.overlay import OverlayScan
+from kvstore.mvcc.meter import Allowance, Meter
+from kvstore.mvcc.overlay import OverlayScan, add_interval, covers
 from kvstore.mvcc.scans import Scan
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore, Reader, StateRow, Totals, history_state
 from kvstore.pb.kv_pb2 import KeyValue
 
 SPILL_BYTES: Final = 64 << 10  # about 700 deletions, for which RocksDB holds the GIL for 1 ms
-# A delete of more keys or bytes clears their interval, and watchers read its events from the store.
+# A delete that takes its group above so many keys or bytes clears an interval; watchers read its events from the store.
 BIG_DELETE: Final = 10_000
 BIG_DELETE_BYTES: Final = 16 << 20
+EVENTS_BYTES_MAX: Final = 32 << 20  # of the values kept for watchers; beyond it they read the group from the store
 _CHUNK: Final = 256
 _NEVER_SEEN: Final = (-1, -1)
 
@@ -54,8 +58,13 @@ class WriteGroup(Reader):
         self._overlay: dict[bytes, bytes | None] = {}
         self._large_bytes = store.options.large_bytes
         self._large: dict[bytes, bytes] = {}  # keys whose newest KeyValue is large -> the row of its event
-        self._sorted: list[bytes] | None = None  # the keys of the overlay, from the first scan on
-        self._cleared: list[tuple[bytes, bytes | None]] = []
+        self._sorted: list[bytes] | None = None  # the live keys of the overlay, from the first scan on
+        self._cleared: list[bytes] = []  # the intervals of big deletes (overlay.py)
+        self._obsolete: list[bytes] = []  # these, and others that scans need not read
+        self._deleted_bytes = 0
+        self._events_bytes = 0
+        self._cost: EntryCost | None = None
+        self._meters: list[Meter] = []
         self._born: list[bytes] = []  # keys that were created, and those that were deleted by themselves: for KeyCounts
         self._died: list[bytes] = []
         self._live = store.live  # the sizes of live.py: as of the last compaction, and the two that grow
@@ -73,10 +82,10 @@ class WriteGroup(Reader):
         self.entry_time = store.last_entry_time
         self.feature_level = store.feature_level
         self.events: list[RevisionEvents] = []
-        # Of the request that is under way: its changes, how many, and whether it has a put or a big delete.
+        # Of the request that is under way: its changes, how many, and whether it has a big delete.
         self._changes: list[AppliedEvent] = []
+        self._before: dict[bytes, bytes | None] = {}  # the KeyValues of the changed keys as of the revision before
         self._sub = 0
-        self._has_put = False
         self._stored = False
         self._mod = varint(self.current_revision + 1)
         self.revision_varint = b""  # the encoded revision of the last request that changed something
@@ -99,28 +108,27 @@ class WriteGroup(Reader):
         self._ahead = self._store.read_ahead(keys)
 
     def _get_stored(self, key: bytes) -> bytes | None:
-        if self._cleared and any(schema.contains(low, high, key) for low, high in self._cleared):
+        if self._cleared and covers(self._cleared, schema.LATEST + key):
             return None
         kv = self._ahead[key] if key in self._ahead else self._engine_get_latest(key)
         return None if self.ended and kv is not None and hides(self.ended, kv) else kv
 
-    def scan_stored(self, low: bytes, high: bytes | None) -> LatestScan:
+    def _scan_stored(self, low_row: bytes, high_row: bytes) -> LatestScan:
         """The live keys as they are in the database, whatever this group has changed."""
-        return latest_scan(self._store.scan(*schema.latest_rows(low, high)), self.ended)
+        return latest_scan(self._store.scan(low_row, high_row), self.ended)
 
     def scan_latest(self, low: bytes, high: bytes | None) -> LatestScan:
-        if not self._overlay and not self._cleared:
-            return self.scan_stored(low, high)
-        return OverlayScan(self.scan_stored, self._overlay, self._changed_in(low, high), self._cleared, low, high)
+        if not (self._overlay or self._obsolete or self.ended):
+            return self._scan_stored(*schema.latest_rows(low, high))
+        return OverlayScan(self._scan_stored, self._overlay, self._written_keys(), self._obsolete, low, high)
 
     def has_lease(self, lease: int) -> bool:
         return self.leases.get(lease) is not None
 
-    def _changed_in(self, low: bytes, high: bytes | None) -> list[bytes]:
+    def _written_keys(self) -> list[bytes]:
         if self._sorted is None:
-            self._sorted = sorted(self._overlay)
-        first = bisect_left(self._sorted, low)
-        return self._sorted[first : None if high is None else max(first, bisect_left(self._sorted, high))]
+            self._sorted = sorted([key for key, kv in self._overlay.items() if kv is not None])
+        return self._sorted
 
     def get(self, row: bytes) -> bytes | None:
         return self._store.get(row)
@@ -140,14 +148,42 @@ class WriteGroup(Reader):
     def begin_entry(self, time: int) -> None:
         """The requests of another entry follow. time: of that entry, in nanoseconds since 1970."""
         self.entry_time = max(self.entry_time, time)
+        self._cost = None
+
+    def begin_metered_request(self) -> EntryCost:
+        """Return what the next request of this entry may cost."""
+        if self._cost is None:
+            self._cost = EntryCost()
+        self._cost.begin_request()
+        return self._cost
+
+    def meter(self, allowance: Allowance | None) -> Meter:
+        """Return a meter for a response, which holds its memory until `settle`."""
+        self._meters.append(Meter(self._store.responses, allowance))
+        return self._meters[-1]
 
     def see(self, member: int, identity: tuple[int, int]) -> None:
         self._seen[member] = identity
 
     def _set(self, key: bytes, kv: bytes | None) -> None:
-        if self._sorted is not None and key not in self._overlay:
-            insort(self._sorted, key)
+        if self._sorted is not None and (kv is None) != (self._overlay.get(key) is None):
+            if kv is None:
+                del self._sorted[bisect_left(self._sorted, key)]
+            else:
+                insort(self._sorted, key)
         self._overlay[key] = kv
+
+    def _add_event(self, key: bytes, event: bytes, is_delete: bool, prev: bytes | None) -> None:
+        # A deletion shows the KeyValue of the revision before, even if the request itself has put the key.
+        before = self._before.setdefault(key, prev)
+        self._changes.append(AppliedEvent(key, event, is_delete, before if is_delete else prev))
+        self._count_event_bytes(len(event) + len(prev or b""))
+
+    def _count_event_bytes(self, size: int) -> None:
+        self._events_bytes += size
+        if self._events_bytes > EVENTS_BYTES_MAX:
+            self._tells = False
+            self.events, self._changes, self._before = [], [], {}
 
     def put(self, key: bytes, value: bytes, lease: int, prev: bytes | None) -> None:
         """prev: what get_latest(key) returns now."""
@@ -172,8 +208,8 @@ class WriteGroup(Reader):
         if len(kv) >= self._large_bytes:
             self._large[key] = row
         self._set(key, kv)
-        self._changes.append(AppliedEvent(key, event, False, prev))
-        self._has_put = True
+        if self._tells:
+            self._add_event(key, event, False, prev)
         self._sub = sub + 1
 
     def put_plain(self, key: bytes, value: bytes) -> int:
@@ -205,6 +241,8 @@ class WriteGroup(Reader):
             self._set(key, kv)
         if self._tells:
             self.events.append(RevisionEvents(revision, [AppliedEvent(key, event, False, prev)]))
+            if prev is not None and len(prev) >= self._large_bytes:
+                self._count_event_bytes(len(prev))
         self.current_revision = revision
         self.revision_varint = mod
         self._mod = varint(revision + 1)
@@ -225,39 +263,36 @@ class WriteGroup(Reader):
         event = self._delete_rows(key, prev)
         self._set(key, None)
         self._died.append(key)
+        self._deleted_bytes += len(prev)
         lease = lease_of(prev)
         if lease:
             self.leases.bind(lease, key, False)
-        before = self._before_request(key, prev) if self._has_put else prev
-        self._changes.append(AppliedEvent(key, event, True, before))
+        if self._tells:
+            self._add_event(key, event, True, prev)
 
-    def _before_request(self, key: bytes, now: bytes) -> bytes | None:
-        """The KeyValue as of the revision before, which a watch shows even if the request itself has put the key."""
-        if KeyValue.FromString(now).mod_revision <= self.current_revision:
-            return now
-        return next(change.prev for change in self._changes if change.key == key)
-
-    async def delete_range(self, low: bytes, high: bytes | None, prevs: list[bytes] | None) -> int:
+    async def delete_range(self, low: bytes, high: bytes | None, found: Callable[[list[bytes]], None] | None) -> int:
         """Delete the live keys of [low, high), in slices. Returns how many there were.
 
-        prevs: where to add their KeyValues. The group must not be used until this returns.
+        found: is called with their KeyValues, some at a time. The group must not be used until this returns.
         """
         budget = self._store.big_write_budget()
         scan = self.scan_latest(low, high)
         waiting: list[list[bytes]] = []  # KeyValues found so far, while the delete may still turn out to be small
-        count, size, big = 0, 0, False
+        count, size, big = 0, self._deleted_bytes, False
         while not scan.done:
             rows = scan.rows(_CHUNK)
             waiting.append([kv for _, kv in rows])
             count += len(rows)
-            if prevs is not None:
-                prevs += waiting[-1]
+            if found is not None:
+                found(waiting[-1])
             size += sum(map(len, waiting[-1]))
-            big = big or self._sub + count > BIG_DELETE or size > BIG_DELETE_BYTES
+            if rows and (max(self._sub, len(self._died)) + count > BIG_DELETE or size > BIG_DELETE_BYTES):
+                big = True
             if big:
                 await self._delete_unseen(waiting, budget)
                 waiting = []
             await budget.pause_if_spent()
+        add_interval(self._obsolete, *schema.latest_rows(low, high))
         if big:
             self._clear(low, high)
         for chunk in waiting:
@@ -282,10 +317,12 @@ class WriteGroup(Reader):
     def _clear(self, low: bytes, high: bytes | None) -> None:
         """Remove all keys of [low, high) from `latest`. The commit does it by one range tombstone."""
         self._stored = True
-        self._cleared.append((low, high))
-        for key in self._changed_in(low, high):
+        add_interval(self._cleared, *schema.latest_rows(low, high))
+        written = self._written_keys()
+        first, end = bisect_left(written, low), len(written) if high is None else bisect_left(written, high)
+        for key in written[first:end]:
             del self._overlay[key]
-        self._sorted = None
+        del written[first:end]
 
     async def revoke(self, lease: int) -> None:
         """End a lease and delete the keys bound to it, in key order. Like delete_range, this works in slices."""
@@ -299,10 +336,11 @@ class WriteGroup(Reader):
                 waiting.append(kv)
                 size += len(kv)
             # Many small leases in one group are as much work as a large one.
-            big = big or len(self._overlay) + len(waiting) > BIG_DELETE or size > BIG_DELETE_BYTES
-            if big and len(waiting) >= _CHUNK:
+            is_heavy = self._deleted_bytes + size > BIG_DELETE_BYTES
+            big = big or is_heavy or len(self._overlay) + len(waiting) > BIG_DELETE
+            if big and (is_heavy or len(waiting) >= _CHUNK):
                 await self._hide(waiting, budget)
-                waiting = []
+                waiting, size = [], 0
             await budget.pause_if_spent()
         if big:
             await self._hide(waiting, budget)
@@ -372,9 +410,8 @@ class WriteGroup(Reader):
         if self._tells:
             changes = [] if self._stored else self._changes
             self.events.append(RevisionEvents(self.current_revision, changes, self._stored))
-        self._changes = []
+            self._changes, self._before = [], {}
         self._sub = 0
-        self._has_put = False
         self._stored = False
         self.revision_varint = self._mod
         self._mod = varint(self.current_revision + 1)
@@ -388,9 +425,9 @@ class WriteGroup(Reader):
 
     @property
     def size_bytes(self) -> int:
-        """The size of the rows that are not written yet, without the overlay."""
+        """The size of the group's rows, including the spilled ones, without the overlay."""
         size: int = self._rows.size_in_bytes()
-        return size
+        return size + self._written - self._store.live.written if self.spills else size
 
     async def spill(self, budget: Budget) -> None:
         """Write the rows collected so far. They stay invisible until the commit."""
@@ -438,16 +475,18 @@ class WriteGroup(Reader):
             self._store.format = needed
 
     async def settle(self) -> None:
-        """Wait until `commit` will not be delayed."""
+        """Wait until `commit` will not be delayed. The responses are sent next, and the RPC server counts them."""
         await self._store.engine.settle(self.budget())
+        while self._meters:
+            self._meters.pop().release()
 
     def commit(self, applied_index: int, applied_term: int) -> None:
         """Make everything visible. Do not use the group afterwards."""
         batch = self._rows_so_far()
         self._written += rows_bytes(batch)
         self._count(self._store.totals)
-        for low, high in self._cleared:
-            batch.delete_range(*schema.latest_rows(low, high))
+        for at in range(0, len(self._cleared), 2):
+            batch.delete_range(self._cleared[at], self._cleared[at + 1])
         # After the intervals: what the overlay holds of them is newer.
         put, large_bytes = batch.put, self._large_bytes
         for key, kv in self._overlay.items():

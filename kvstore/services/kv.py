@@ -25,9 +25,10 @@ from kvstore.auth.table import NOBODY, AuthTable, Identity
 from kvstore.errors import MALFORMED, NOT_SUPPORTED_FOR_LEARNER, Code, KvError
 from kvstore.measure import RANGES, REQUESTS, Histogram
 from kvstore.mvcc.encoding import point_response, range_response
+from kvstore.mvcc.meter import Meter
 from kvstore.mvcc.range import range_, range_small
 from kvstore.mvcc.store import READ_AHEAD
-from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 from kvstore.rpc.base import UNEXPECTED, Call
 from kvstore.rpc.server import RpcServer
 from kvstore.server.background import Background
@@ -35,6 +36,7 @@ from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.services.delete_limit import DeleteLimit, deletes_in
 from kvstore.services.permissions import check, is_only_learner
+from kvstore.services.txn_screen import TxnScreen
 from kvstore.state.applier import Result
 from kvstore.state.checks import check_compaction, check_delete_range, check_put, check_range, check_txn
 from kvstore.state.command import Op
@@ -78,6 +80,15 @@ def is_serializable(request: Query) -> bool:
     return all(op.request_range.serializable for branch in (request.success, request.failure) for op in branch)
 
 
+def _costly_put(request: PutRequest) -> list[TxnRequest]:
+    return [TxnRequest(success=[RequestOp(request_put=request)])] if request.ignore_value else []
+
+
+def _costly_delete(request: DeleteRangeRequest) -> list[TxnRequest]:
+    is_wide = request.prev_kv and request.range_end
+    return [TxnRequest(success=[RequestOp(request_delete_range=request)])] if is_wide else []
+
+
 def refuse_read(table: AuthTable, who: Identity, request: Read) -> KvError | None:
     if isinstance(request, bytes):
         return table.refuse_read(who, request)
@@ -93,6 +104,7 @@ class KvService:
         self._delete_limit = DeleteLimit(server)
         self._long_reads = asyncio.Semaphore(LONG_READS_MAX)
         self._background = Background()
+        self._screen = TxnScreen(server, self._background)
 
     def register(self, rpc: RpcServer) -> None:
         rpc.add_calls("/etcdserverpb.KV/Range", self.range)
@@ -110,11 +122,12 @@ class KvService:
         puts = parsed(calls, PutRequest.FromString, check_put)
         if self._server.quota.tight:
             puts = self._server.quota.admit(puts, put_cost)
-        self._propose(Op.PUT, [call for call, _ in puts])
+        self._propose_screened(Op.PUT, puts, _costly_put)
 
     def delete_range(self, calls: list[Call]) -> None:
         deletes = parsed(calls, DeleteRangeRequest.FromString, check_delete_range)
-        self._propose(Op.DELETE_RANGE, [call for call, _ in self._delete_limit.admit(deletes, lambda one: iter([one]))])
+        deletes = self._delete_limit.admit(deletes, lambda one: iter([one]))
+        self._propose_screened(Op.DELETE_RANGE, deletes, _costly_delete)
 
     def compact(self, calls: list[Call]) -> None:
         logical: list[Call] = []
@@ -141,7 +154,13 @@ class KvService:
             call.reply(self._server.header(result.revision) + result.body)
 
     def txn(self, calls: list[Call]) -> None:
-        check = partial(check_txn, max_ops=self._server.config.max_txn_ops)
+        max_ops = self._server.config.max_txn_ops
+        costly: set[int] = set()
+
+        def check(request: TxnRequest) -> None:
+            if check_txn(request, max_ops):
+                costly.add(id(request))
+
         writes: list[tuple[Call, TxnRequest]] = []
         local: list[tuple[Call, Read]] = []
         newest: list[tuple[Call, Read]] = []
@@ -152,8 +171,21 @@ class KvService:
                 writes.append((call, request))
         if self._server.quota.tight:
             writes = self._server.quota.admit(writes, txn_cost)
-        self._propose(Op.TXN, [call for call, _ in self._delete_limit.admit(writes, deletes_in)])
-        self._read(local, newest)
+        writes = self._delete_limit.admit(writes, deletes_in)
+        if costly:
+            self._propose_screened(Op.TXN, writes, lambda request: [request] if id(request) in costly else [])
+        else:
+            self._propose(Op.TXN, [call for call, _ in writes])
+        if local or newest:
+            self._read(local, newest)
+
+    def _propose_screened(
+        self, op: Op, calls: list[tuple[Call, Message]], costly: Callable[[Message], list[TxnRequest]]
+    ) -> None:
+        def propose(admitted: list[tuple[Call, Message]]) -> None:
+            self._propose(op, [call for call, _ in admitted])
+
+        propose(self._screen.admit(calls, costly, propose))
 
     def _propose(self, op: Op, calls: list[Call]) -> None:
         proposals = []
@@ -302,16 +334,22 @@ class KvService:
     async def _read_view(self, call: Call, request: Query) -> None:
         if call.cancelled:
             return
+        meter = Meter(self._server.store.responses)
+        try:
+            response = await self._response(call, request, meter)
+        finally:
+            meter.release()
+        call.reply(response)
+
+    async def _response(self, call: Call, request: Query, meter: Meter) -> bytes:
         with self._server.store.view() as view:
             if view.auth.enabled:
                 self._check_read(call, request, view.auth)
             if isinstance(request, RangeRequest):
-                found = await range_(view, request)
-                header = self._server.header(view.current_revision)
-                call.reply(range_response(header, found.kvs, found.count, found.more))
-            else:
-                result = await read_txn(view, request)
-                call.reply(self._server.header(result.revision) + result.body)
+                found = await range_(view, request, meter)
+                return range_response(self._server.header(view.current_revision), found.kvs, found.count, found.more)
+            result = await read_txn(view, request, meter)
+            return self._server.header(result.revision) + result.body
 
     async def stop(self) -> None:
         """End calls under way. They get no answer, since their connections are closed too."""

@@ -13,7 +13,7 @@ from kvstore.errors import AUTH_OLD_REVISION, TOO_MANY_REQUESTS, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import field
 from kvstore.pb import tasks_pb2 as pb
-from kvstore.pb.rpc_pb2 import DeleteRangeRequest
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest, TxnRequest
 from kvstore.pb.tasks_pb2 import Task, TaskState
 from kvstore.rpc.base import UNEXPECTED, Call
 from kvstore.rpc.server import RpcServer
@@ -35,6 +35,7 @@ from kvstore.services.task_checks import (
     fill_in,
     fill_in_schedule,
 )
+from kvstore.services.txn_screen import TxnScreen
 from kvstore.services.workers import Workers
 from kvstore.state.applier import AppliedResult, Result
 from kvstore.state.checks import check_txn
@@ -69,6 +70,7 @@ class TaskService:
         self._delete_limit = DeleteLimit(server)
         self._waiting: dict[str, list[tuple[Call, float]]] = {}  # for the end of a task, and since when
         self._background = Background()
+        self._screen = TxnScreen(server, self._background)
         server.tasks.on_news.append(self._news)
         server.store.on_swap.append(self._swapped)
 
@@ -154,8 +156,12 @@ class TaskService:
         good = parsed(calls, parse, check_)
         if self._server.quota.tight:
             good = self._server.quota.admit(good, lambda request: sum(map(task_cost, _commands(name, request))))
+        propose = partial(self._propose_admitted, name)
+        propose(self._screen.admit(self._delete_limit.admit(good, _deletes), _costly_txns, propose))
+
+    def _propose_admitted(self, name: str, admitted: list[tuple[Call, Any]]) -> None:
         proposals = []
-        for call, request in self._delete_limit.admit(good, _deletes):
+        for call, request in admitted:
             try:
                 who = self.identify(call)
                 request_id = request_id_of(call)
@@ -360,11 +366,20 @@ def _commands(name: str, request: Any) -> list[pb.TaskCommand]:
     return [pb.TaskCommand(**{name: request})]
 
 
-def _deletes(request: Any) -> Iterator[DeleteRangeRequest]:
-    """Of the transaction that changes keys with the tasks."""
+def _txns(request: Any) -> Iterator[TxnRequest]:
+    """The transactions that change keys together with the tasks."""
     for one in request.attempts if isinstance(request, pb.TaskCompleteManyRequest) else [request]:
         if isinstance(one, (pb.TaskSubmitRequest, pb.TaskCompleteRequest)) and one.HasField("txn"):
-            yield from deletes_in(one.txn)
+            yield one.txn
+
+
+def _deletes(request: Any) -> Iterator[DeleteRangeRequest]:
+    for txn in _txns(request):
+        yield from deletes_in(txn)
+
+
+def _costly_txns(request: Any) -> list[TxnRequest]:
+    return [txn for txn in _txns(request) if check_txn(txn, None)]
 
 
 def _refuse(calls: list[Call], error: KvError) -> None:

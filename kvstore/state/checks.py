@@ -26,6 +26,7 @@ LEASE_TTL_MAX: Final = 9_000_000_000  # seconds; etcd's
 PEER_URLS_MAX: Final = 64  # of one member
 URL_LENGTH_MAX: Final = 1024
 
+_MANY_READS: Final = 8  # of stored values, each of which may be as large as a request
 _SORT_ORDERS: Final = frozenset(RangeRequest.SortOrder.values())
 _SORT_TARGETS: Final = frozenset(RangeRequest.SortTarget.values())
 
@@ -66,45 +67,66 @@ def check_compaction(request: CompactionRequest) -> None:
     del request
 
 
-def check_txn(request: TxnRequest, max_ops: int | None) -> None:
-    """max_ops: --max-txn-ops, which all levels of nesting share; None for no limit."""
-    for branch in _check_txn(request, max_ops):
+def check_txn(request: TxnRequest, max_ops: int | None) -> bool:
+    """Returns whether applying the txn may read much, so that it should be measured before it is proposed.
+
+    max_ops: --max-txn-ops, which all levels of nesting share; None for no limit.
+    """
+    success, failure = list(request.success), list(request.failure)
+    reads = _check_txn(request, success, failure, max_ops)
+    for branch in (success, failure):
         # Most branches have only one operation, which cannot conflict with another one.
         if len(branch) > 1 or (branch and branch[0].HasField("request_txn")):
             _check_branch(branch)
+    return reads >= _MANY_READS
 
 
-def _check_txn(request: TxnRequest, max_ops: int | None) -> tuple[list[RequestOp], list[RequestOp]]:
-    """Check each operation by itself, at all levels. Returns the branches, since reading them again would be slow."""
-    compares, success, failure = request.compare, list(request.success), list(request.failure)
-    left = None
+def _check_txn(request: TxnRequest, success: list[RequestOp], failure: list[RequestOp], max_ops: int | None) -> int:
+    """Check each operation by itself, at all levels, and count the reads as `check_op` does.
+
+    The caller passes the branches, since reading them again would be slow.
+    """
+    compares = request.compare
+    reads, left = len(compares), None
     if max_ops is not None:
-        left = max_ops - max(len(compares), len(success), len(failure))
+        left = max_ops - max(reads, len(success), len(failure))
         if left < 0:
             raise errors.TOO_MANY_OPS.fresh()
     for compare in compares:
         if not compare.key:
             raise errors.KEY_NOT_PROVIDED.fresh()
+        if compare.range_end:
+            reads = _MANY_READS
     for op in success:
-        check_op(op, left)
+        reads += check_op(op, left)
     for op in failure:
-        check_op(op, left)
-    return success, failure
+        reads += check_op(op, left)
+    return reads
 
 
-def check_op(op: RequestOp, left: int | None) -> None:
-    """Check one operation of a txn. left: how many operations a nested txn may have; None for no limit."""
+def check_op(op: RequestOp, left: int | None) -> int:
+    """Check one operation of a txn. Returns how many stored values it reads; _MANY_READS if there is no telling.
+
+    left: how many operations a nested txn may have; None for no limit.
+    """
     kind = op.WhichOneof("request")
     if kind == "request_put":
-        check_put(op.request_put)
-    elif kind == "request_range":
+        put = op.request_put
+        if put.key and not (put.ignore_value or put.ignore_lease):
+            return 1 if put.prev_kv else 0
+        check_put(put)
+        return _MANY_READS if put.ignore_value else 1
+    if kind == "request_range":
         check_range(op.request_range)
-    elif kind == "request_delete_range":
-        check_delete_range(op.request_delete_range)
-    elif kind == "request_txn":
-        _check_txn(op.request_txn, left)
-    else:
-        raise errors.KEY_NOT_FOUND.fresh()
+        return _MANY_READS if op.request_range.range_end else 1
+    if kind == "request_delete_range":
+        delete = op.request_delete_range
+        check_delete_range(delete)
+        return 0 if not delete.prev_kv else _MANY_READS if delete.range_end else 1
+    if kind == "request_txn":
+        nested = op.request_txn
+        return _check_txn(nested, list(nested.success), list(nested.failure), left)
+    raise errors.KEY_NOT_FOUND.fresh()
 
 
 class _Intervals:

@@ -6,17 +6,26 @@ responses hold only the revision, and that of a nested TxnResponse is empty (etc
 A txn runs as in etcd (server/etcdserver/txn/txn.go). First the compares of all levels are evaluated on the state before
 the txn; they choose the path. Then every operation on the path is validated. Only after that is the first one carried
 out, so a refused txn changes nothing. A range in the txn sees the changes of the operations before it.
+
+What a request may cost is limited by mvcc/entry_cost.py. If only its response is too costly, the request is applied as
+on every other member, and its caller gets an error that says so.
 """
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Final, NamedTuple, final
 
 from kvstore import errors
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import KVS_TAG, PREV_KVS_TAG, RESPONSES_TAG, field, range_response, varint
-from kvstore.mvcc.range import range_, range_small
-from kvstore.mvcc.store import MvccStore, Reader
+from kvstore.mvcc.entry_cost import SHARE_BYTES, EntryCost
+from kvstore.mvcc.latest import latest_scan
+from kvstore.mvcc.meter import Allowance, Meter
+from kvstore.mvcc.overlay import add_interval
+from kvstore.mvcc.range import range_
+from kvstore.mvcc.slices import Budget
+from kvstore.mvcc.store import Reader
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
@@ -25,6 +34,17 @@ from kvstore.state.checks import check_op
 _CHUNK: Final = 256
 _ZERO: Final = KeyValue()
 _EMPTY_HEADER: Final = b"\x0a\x00"
+
+# Looking these up on the message class takes longer than the comparison itself.
+_VALUE: Final = Compare.VALUE
+_VERSION: Final = Compare.VERSION
+_CREATE: Final = Compare.CREATE
+_MOD: Final = Compare.MOD
+_LEASE: Final = Compare.LEASE
+_EQUAL: Final = Compare.EQUAL
+_NOT_EQUAL: Final = Compare.NOT_EQUAL
+_GREATER: Final = Compare.GREATER
+_LESS: Final = Compare.LESS
 
 # Tags of ResponseOp.response
 _RESPONSE_RANGE: Final = b"\x0a"
@@ -70,8 +90,28 @@ def refuse_put(reader: Reader, request: PutRequest) -> KvError | None:
     return None
 
 
+def _charge_put(reader: Reader, request: PutRequest, cost: EntryCost) -> None:
+    """Charge for the stored value that ignore_value copies, or that ignore_lease has to read. Raises KvError."""
+    if request.ignore_value:
+        cost.copies.charge(0, len(reader.get_latest(request.key) or b""))
+    elif request.ignore_lease:
+        cost.compares.charge(0, len(reader.get_latest(request.key) or b""))
+
+
 def put(group: WriteGroup, request: PutRequest, answer: bool) -> bytes:
-    """Put, and return the response body. `check_put` and `refuse_put` must have passed the request."""
+    """Put, and return the response body. `check_put` and `refuse_put` must have passed the request. Raises KvError."""
+    if not (request.prev_kv or request.ignore_value or request.ignore_lease):
+        _put(group, request)
+        return b""
+    cost = group.begin_metered_request()
+    if group.feature_level >= schema.LEVEL_GUARDED:
+        _charge_put(group, request, cost)
+    run = _Run(group, group.meter(cost.ranges) if answer else None)
+    return run.checked(run.put(group, request))
+
+
+def _put(group: WriteGroup, request: PutRequest) -> bytes | None:
+    """Put, and return the previous KeyValue."""
     key = request.key
     prev = group.get_latest(key)
     value, lease = request.value, request.lease
@@ -81,33 +121,21 @@ def put(group: WriteGroup, request: PutRequest, answer: bool) -> bytes:
         value = before.value if request.ignore_value else value
         lease = before.lease if request.ignore_lease else lease
     group.put(key, value, lease, prev)
-    return field(KVS_TAG, prev) if answer and request.prev_kv and prev is not None else b""
+    return prev
 
 
 # -- delete ------------------------------------------------------------------------------------------
 
 
 async def delete_range(group: WriteGroup, request: DeleteRangeRequest, answer: bool) -> bytes:
-    prevs: list[bytes] | None = [] if answer and request.prev_kv else None
-    group.deletes += 1
-    if request.range_end:
-        low, high = schema.range_bounds(request.key, request.range_end)
-        deleted = await group.delete_range(low, high, prevs)
-    else:
-        prev = group.get_latest(request.key)
-        deleted = 0 if prev is None else 1
-        if prev is not None:
-            group.delete(request.key, prev)
-            if prevs is not None:
-                prevs.append(prev)
-    if not answer:
-        return b""
-    body = b"\x10" + varint(deleted) if deleted else b""
-    return body + _repeated(PREV_KVS_TAG, prevs) if prevs else body
+    """Delete, and return the response body. Raises KvError if the keys are deleted but the response is too large."""
+    run = _Run(group, group.meter(None) if answer and request.prev_kv else None)
+    body = run.checked(await run.delete(group, request))
+    return body if answer else b""
 
 
-def _repeated(tag: bytes, kvs: list[bytes]) -> bytes:
-    parts: list[bytes] = []
+def _repeated(tag: bytes, kvs: list[bytes], front: bytes = b"") -> bytes:
+    parts = [front]
     for kv in kvs:
         parts += (tag, varint(len(kv)), kv)
     return b"".join(parts)
@@ -125,65 +153,69 @@ def is_read_only(request: TxnRequest) -> bool:
     return True
 
 
-async def choose_path(reader: Reader, request: TxnRequest) -> list[bool]:
-    """Whether each txn on the path succeeds, depth first."""
+async def _choose_path(reader: Reader, request: TxnRequest, allowance: Allowance | None, budget: Budget) -> list[bool]:
+    """Whether each txn on the path succeeds, depth first. Raises KvError if the allowance is exceeded."""
     path = [True]
     for compare in request.compare:
-        if not await _holds(reader, compare):
+        if not await _holds(reader, compare, allowance, budget):
             path[0] = False
             break
     for op in request.success if path[0] else request.failure:
         if op.HasField("request_txn"):
-            path += await choose_path(reader, op.request_txn)
+            path += await _choose_path(reader, op.request_txn, allowance, budget)
     return path
 
 
-async def _holds(reader: Reader, compare: Compare) -> bool:
+async def _holds(reader: Reader, compare: Compare, allowance: Allowance | None, budget: Budget) -> bool:
     """Whether the comparison holds for every key of its range (etcd applyCompare)."""
+    await budget.pause_if_spent()
     if not compare.range_end:
         kv = reader.get_latest(compare.key)
         if kv is None:
             return _holds_for_none(compare)
+        if allowance is not None:
+            allowance.charge(0, len(kv))  # the size of the entry bounds the number of such keys
         return _compares(compare, KeyValue.FromString(kv))
-    low, high = schema.range_bounds(compare.key, compare.range_end)
-    scan = reader.scan_latest(low, high)
-    budget = reader.budget()
-    found = False
+    scan = reader.scan_latest(*schema.range_bounds(compare.key, compare.range_end))
+    found, count = False, 1
     while not scan.done:
-        rows = scan.rows(_CHUNK)
-        found = found or bool(rows)
-        if not all(_compares(compare, KeyValue.FromString(kv)) for _, kv in rows):
-            return False
+        for _, kv in scan.rows(count):
+            found = True
+            if allowance is not None:
+                allowance.charge(1, len(kv))  # key by key, since members may cut a scan into different chunks
+            if not _compares(compare, KeyValue.FromString(kv)):
+                return False
+        count = min(2 * count, _CHUNK)  # so that little is read beyond the key that decides
         await budget.pause_if_spent()
     return found or _holds_for_none(compare)
 
 
 def _holds_for_none(compare: Compare) -> bool:
     # A missing key compares like one whose numbers are all 0, but it has no value, not even an empty one.
-    return compare.target != Compare.VALUE and _compares(compare, _ZERO)
+    return compare.target != _VALUE and _compares(compare, _ZERO)
 
 
 def _compares(compare: Compare, kv: KeyValue) -> bool:
     """Compare one key. An operand that is not given counts as 0 or empty."""
     target, order = compare.target, 0
-    if target == Compare.VALUE:
+    if target == _VALUE:
         order = _order(kv.value, compare.value)
-    elif target == Compare.VERSION:
+    elif target == _VERSION:
         order = _order(kv.version, compare.version)
-    elif target == Compare.CREATE:
+    elif target == _CREATE:
         order = _order(kv.create_revision, compare.create_revision)
-    elif target == Compare.MOD:
+    elif target == _MOD:
         order = _order(kv.mod_revision, compare.mod_revision)
-    elif target == Compare.LEASE:
+    elif target == _LEASE:
         order = _order(kv.lease, compare.lease)
     result = compare.result
-    if result == Compare.EQUAL:
+    if result == _EQUAL:
         return order == 0
-    if result == Compare.NOT_EQUAL:
+    if result == _NOT_EQUAL:
         return order != 0
-    if result == Compare.GREATER:
+    if result == _GREATER:
         return order > 0
-    return order < 0 if result == Compare.LESS else True
+    return order < 0 if result == _LESS else True
 
 
 def _order(left: bytes | int, right: bytes | int) -> int:
@@ -242,15 +274,52 @@ class TxnOutcome(NamedTuple):
     result: AppliedResult | KvError  # an error if this member cannot send the response; that must decide nothing
 
 
+async def _plan(reader: Reader, request: TxnRequest, cost: EntryCost | None) -> list[bool]:
+    """Choose the path, and charge for what every member has to read on it. Raises KvError."""
+    budget = reader.budget()
+    path = await _choose_path(reader, request, None if cost is None else cost.compares, budget)
+    if cost is not None:
+        for op in _on_path(request, iter(path)):
+            if op.HasField("request_put"):
+                _charge_put(reader, op.request_put, cost)
+                await budget.pause_if_spent()
+    return path
+
+
 async def txn(group: WriteGroup, request: TxnRequest, answer: bool) -> TxnOutcome:
     """Carry out a txn that `check_txn` has passed. Raises KvError if it is refused, and then nothing is changed."""
-    path = await choose_path(group, request)
+    cost = group.begin_metered_request()
+    path = await _plan(group, request, cost if group.feature_level >= schema.LEVEL_GUARDED else None)
     refused = refuse_txn(group, request, path)
     if refused is not None:
         raise refused.fresh()
     group.txns += 1
-    body = await _run(group, group, request, iter(path), answer)
-    return TxnOutcome(path[0], AppliedResult(group.latest_revision, body))
+    run = _Run(group, group.meter(cost.ranges) if answer else None)
+    parts = await run.txn(group, request, iter(path))
+    if run.error is not None:
+        detail = " (its compares succeeded)" if path[0] else " (its compares failed)"
+        return TxnOutcome(path[0], errors.applied_without_response(group.latest_revision, run.error, detail))
+    return TxnOutcome(path[0], AppliedResult(group.latest_revision, b"".join(parts) if answer else b""))
+
+
+async def measure_txn(reader: Reader, request: TxnRequest, cost: EntryCost, meter: Meter) -> None:
+    """Read what applying the txn to this state would read, and change nothing. Raises KvError if it is too costly."""
+    budget = reader.budget()
+    deleted: list[bytes] = []  # intervals: a key that several deletes name is returned only once
+    for op in _on_path(request, iter(await _plan(reader, request, cost))):
+        if op.HasField("request_range") and _refuse_revision(reader, op.request_range.revision) is None:
+            await range_(reader, op.request_range, meter)
+        elif op.request_delete_range.prev_kv:
+            delete = op.request_delete_range
+            add_interval(deleted, *schema.latest_rows(*schema.range_bounds(delete.key, delete.range_end)))
+        elif op.request_put.prev_kv:
+            meter.keep([reader.get_latest(op.request_put.key) or b""])
+        await budget.pause_if_spent()
+    for at in range(0, len(deleted), 2):
+        scan = latest_scan(reader.scan(deleted[at], deleted[at + 1]), reader.ended)
+        while not scan.done:
+            meter.keep([kv for _, kv in scan.rows(_CHUNK)])
+            await budget.pause_if_spent()
 
 
 def txn_small(group: WriteGroup, request: TxnRequest, answer: bool) -> AppliedResult | None:
@@ -261,13 +330,15 @@ def txn_small(group: WriteGroup, request: TxnRequest, answer: bool) -> AppliedRe
     success, failure = request.success, request.failure
     if len(success) > 1 or len(failure) > 1:
         return None
-    succeeded = True
+    succeeded, size = True, 0
     for compare in request.compare:
         key = compare.key
-        if not key or compare.range_end:
+        kv = group.get_latest(key) if succeeded else None
+        if kv is not None:
+            size += len(kv)
+        if not key or compare.range_end or size > SHARE_BYTES:
             return None
         if succeeded:
-            kv = group.get_latest(key)
             succeeded = _holds_for_none(compare) if kv is None else _compares(compare, KeyValue.FromString(kv))
     taken, other = (success, failure) if succeeded else (failure, success)
     wants = taken[0].request_put if taken else None  # an empty one if it is another operation
@@ -287,53 +358,109 @@ def txn_small(group: WriteGroup, request: TxnRequest, answer: bool) -> AppliedRe
     return AppliedResult(revision, body)
 
 
-async def read_txn(reader: Reader, request: TxnRequest) -> AppliedResult:
+async def read_txn(reader: Reader, request: TxnRequest, meter: Meter) -> AppliedResult:
     """Carry out a read-only txn on a view. Raises KvError."""
     assert is_read_only(request)
-    path = await choose_path(reader, request)
+    path = await _plan(reader, request, None)
     refused = refuse_txn(reader, request, path)
     if refused is not None:
         raise refused.fresh()
-    body = await _run(reader, None, request, iter(path), True)
-    return AppliedResult(reader.current_revision, body)
+    run = _Run(reader, meter)
+    parts = await run.txn(None, request, iter(path))
+    if run.error is not None:
+        raise run.error.fresh()
+    return AppliedResult(reader.current_revision, b"".join(parts))
 
 
-async def _run(
-    reader: Reader, group: WriteGroup | None, request: TxnRequest, path: Iterator[bool], answer: bool
-) -> bytes:
-    """Carry out one level of a txn. Returns its TxnResponse without the header."""
-    succeeded = next(path)
-    parts = [b"\x10\x01"] if succeeded else []
-    for op in request.success if succeeded else request.failure:
-        if op.HasField("request_range"):
-            response = await _run_range(reader, group, op.request_range) if answer else b""
-        elif op.HasField("request_txn"):
-            body = await _run(reader, group, op.request_txn, path, answer)
-            response = field(_RESPONSE_TXN, _EMPTY_HEADER + body)
+@final
+class _Run:
+    """Carries out the operations of one request. If the meter refuses the response, the writes continue without it."""
+
+    def __init__(self, reader: Reader, meter: Meter | None) -> None:
+        """meter: None if nobody on this member waits for the response."""
+        self._reader = reader
+        self._meter = meter
+        self.error: KvError | None = None  # why there is no response
+
+    def _give_up(self, meter: Meter, error: KvError) -> None:
+        meter.release()
+        self._meter, self.error = None, error.fresh()
+
+    def _keep(self, kept: list[bytes], kvs: list[bytes]) -> None:
+        if self._meter is not None:
+            try:
+                self._meter.keep(kvs)
+                kept += kvs
+            except KvError as error:
+                self._give_up(self._meter, error)
+                kept.clear()
+
+    def checked(self, body: bytes) -> bytes:
+        if self.error is not None:
+            raise errors.applied_without_response(self._reader.latest_revision, self.error)
+        return body
+
+    def put(self, group: WriteGroup, request: PutRequest) -> bytes:
+        prev = _put(group, request)
+        prevs: list[bytes] = []
+        if request.prev_kv and prev is not None:
+            self._keep(prevs, [prev])
+        return _repeated(KVS_TAG, prevs)
+
+    async def delete(self, group: WriteGroup, request: DeleteRangeRequest) -> bytes:
+        prevs: list[bytes] = []
+        group.deletes += 1
+        if request.range_end:
+            low, high = schema.range_bounds(request.key, request.range_end)
+            deleted = await group.delete_range(low, high, partial(self._keep, prevs) if request.prev_kv else None)
         else:
-            assert group is not None, "a txn that writes runs in a group"
-            response = await _run_write(group, op, answer)
-        if answer:
-            parts.append(field(RESPONSES_TAG, response))
-    return b"".join(parts) if answer else b""
+            prev = group.get_latest(request.key)
+            deleted = 0 if prev is None else 1
+            if prev is not None:
+                group.delete(request.key, prev)
+                if request.prev_kv:
+                    self._keep(prevs, [prev])
+        return _repeated(PREV_KVS_TAG, prevs, b"\x10" + varint(deleted) if deleted else b"")
 
+    async def _range(self, group: WriteGroup | None, request: RangeRequest) -> bytes:
+        if self._meter is None:
+            return b""
+        if group is not None and request.revision > 0:
+            await group.spill(group.budget())  # older versions are read from the engine, so this group's must be there
+        try:
+            result = await range_(self._reader, request, self._meter)
+        except KvError as error:
+            self._give_up(self._meter, error)
+            return b""
+        return range_response(b"", result.kvs, result.count, result.more)
 
-async def _run_range(reader: Reader, group: WriteGroup | None, request: RangeRequest) -> bytes:
-    if group is not None and request.revision > 0:
-        await group.spill(group.budget())  # older versions are read from the engine, so this group's must be there
-    result = range_small(reader, request) if isinstance(reader, MvccStore) else None
-    if result is None:
-        result = await range_(reader, request)
-    header = _nested_header(reader.latest_revision)
-    return field(_RESPONSE_RANGE, range_response(header, result.kvs, result.count, result.more))
-
-
-async def _run_write(group: WriteGroup, op: RequestOp, answer: bool) -> bytes:
-    if op.HasField("request_put"):
-        body, tag = put(group, op.request_put, answer), _RESPONSE_PUT
-    else:
-        body, tag = await delete_range(group, op.request_delete_range, answer), _RESPONSE_DELETE
-    return field(tag, _nested_header(group.latest_revision) + body)
+    async def txn(
+        self, group: WriteGroup | None, request: TxnRequest, path: Iterator[bool], budget: Budget | None = None
+    ) -> list[bytes]:
+        """Carry out one level of a txn. Returns its TxnResponse without the header, in parts to avoid copies."""
+        budget = budget or self._reader.budget()
+        succeeded = next(path)
+        parts = [b"\x10\x01"] if succeeded else []
+        for op in request.success if succeeded else request.failure:
+            if op.HasField("request_txn"):
+                tag, body = _RESPONSE_TXN, await self.txn(group, op.request_txn, path, budget)
+            elif op.HasField("request_range"):
+                tag, body = _RESPONSE_RANGE, [await self._range(group, op.request_range)]
+            else:
+                assert group is not None, "a txn that writes runs in a group"
+                if op.HasField("request_put"):
+                    tag, body = _RESPONSE_PUT, [self.put(group, op.request_put)]
+                else:
+                    tag, body = _RESPONSE_DELETE, [await self.delete(group, op.request_delete_range)]
+            if self._meter is None:
+                parts.clear()
+            else:
+                header = _EMPTY_HEADER if tag == _RESPONSE_TXN else _nested_header(self._reader.latest_revision)
+                size = len(header) + sum(map(len, body))
+                head = tag + varint(size)
+                parts += (RESPONSES_TAG, varint(len(head) + size), head, header, *body)
+            await budget.pause_if_spent()
+        return parts
 
 
 def _nested_header(revision: int) -> bytes:

@@ -1,0 +1,148 @@
+"""A member's memory budget for responses in flight: those being built, and those that clients have not read yet.
+
+Code that builds a response grows a `Reservation`. A transport counts what it has queued in a `Backlog`.
+
+    up to the limit              every response is admitted
+    above the limit              large responses are refused, and backlogs older than STALE_SECONDS are dropped
+    above 1.5 times the limit    backlogs of any age are dropped
+
+Small responses are never refused, so that lease renewals and ordinary requests continue. Nothing here may influence
+the replicated state.
+"""
+
+import os
+import resource
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, final
+
+from kvstore.errors import RESPONSE_MEMORY_FULL, Code, KvError
+
+SMALL_BYTES: Final = 32 << 10
+STALE_SECONDS: Final = 5.0
+LIMIT_MIN: Final = 16 << 20  # several of the largest values must fit
+_DEFAULT_FRACTION: Final = 4  # the rest is for RocksDB, the log, requests, and what the allocator does not return
+
+
+def usable_bytes(root: Path = Path("/")) -> int:
+    """Return the lowest of the physical memory, the resource limits and the cgroup limits of this process."""
+    limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
+    limits += [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_DATA, resource.RLIMIT_AS)]
+    for line in _read(root / "proc/self/cgroup").splitlines():
+        _, controllers, path = line.split(":", 2)
+        if controllers and "memory" not in controllers.split(","):
+            continue
+        mount, name = ("memory", "memory.limit_in_bytes") if controllers else ("", "memory.max")
+        group = Path(path.lstrip("/"))
+        texts = [_read(root / "sys/fs/cgroup" / mount / folder / name) for folder in (group, *group.parents)]
+        limits += [int(text) for text in texts if text.isdecimal()]
+    return min(limit for limit in limits if limit > 0)
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text().strip()
+    except OSError:
+        return ""
+
+
+@final
+class ResponseBudget:
+    """Not thread-safe: use it on the member's event loop."""
+
+    def __init__(self, limit: int = 0, clock: Callable[[], float] = time.monotonic) -> None:
+        """limit: in bytes; 0 derives it from the memory that the process may use."""
+        self.limit = limit or max(usable_bytes() // _DEFAULT_FRACTION, LIMIT_MIN)
+        self.clock = clock
+        self.used = 0
+        self.refused = 0  # responses, for /metrics
+        self.dropped = 0  # backlogs, likewise
+        self.backlogs: dict[Backlog, float] = {}  # since when each has been non-empty, the oldest first
+
+    def has_room(self, size: int) -> bool:
+        """Return whether `size` more bytes fit, after dropping stale backlogs if that is necessary."""
+        if self.used + size > self.limit >= size:
+            self._drop(self.limit - size, self.clock() - STALE_SECONDS)
+        return self.used + size <= self.limit
+
+    def enforce_ceiling(self) -> None:
+        """Bound what is queued without admission: small responses, and the messages of streams."""
+        ceiling = self.limit + self.limit // 2
+        if self.used > ceiling:
+            self._drop(ceiling, self.clock())
+
+    def _drop(self, target: int, queued_before: float) -> None:
+        while self.used > target and self.backlogs:
+            oldest = next(iter(self.backlogs))
+            if self.backlogs[oldest] > queued_before:
+                return
+            self.dropped += 1
+            oldest.drop()
+
+    def refusal(self, size: int) -> KvError:
+        """Count and return the error for a response that needs `size` bytes in all and does not fit."""
+        self.refused += 1
+        if size <= self.limit:
+            return RESPONSE_MEMORY_FULL.fresh()
+        return KvError(
+            Code.RESOURCE_EXHAUSTED,
+            f"kvstore: the response needs more than the {self.limit} bytes of --max-response-memory-bytes: "
+            "request fewer keys at a time",
+        )
+
+
+@final
+class Reservation:
+    """The memory of one response that is being built."""
+
+    __slots__ = ("_budget", "size")
+
+    def __init__(self, budget: ResponseBudget) -> None:
+        self._budget = budget
+        self.size = 0
+
+    def add(self, size: int) -> None:
+        """Raises KvError if the budget has no room. A negative size returns memory."""
+        total = self.size + size
+        if size > 0 and total > 2 * SMALL_BYTES and (total > self._budget.limit or not self._budget.has_room(size)):
+            raise self._budget.refusal(total)
+        self.size = total
+        self._budget.used += size
+
+    def release(self) -> None:
+        self.add(-self.size)
+
+
+@final
+class Backlog:
+    """The bytes that are queued for one call or stream until its client reads them."""
+
+    __slots__ = ("_abort", "_budget", "_is_closed", "size")
+
+    def __init__(self, budget: ResponseBudget, abort: Callable[[], None]) -> None:
+        """abort: discards the bytes and fails the call. Apply may be its caller, so it must not call a service."""
+        self._budget = budget
+        self._abort = abort
+        self._is_closed = False
+        self.size = 0
+
+    def add(self, size: int) -> None:
+        """A negative size says that the client has read so much."""
+        if self._is_closed or not size:
+            return
+        budget = self._budget
+        if not self.size:
+            budget.backlogs[self] = budget.clock()
+        self.size += size
+        budget.used += size
+        if not self.size:
+            del budget.backlogs[self]
+
+    def close(self) -> None:
+        self.add(-self.size)
+        self._is_closed = True
+
+    def drop(self) -> None:
+        self.close()
+        self._abort()

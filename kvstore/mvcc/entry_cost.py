@@ -1,0 +1,42 @@
+"""What the transactions of one log entry may cost in apply, whatever the store holds (docs/limits.md).
+
+The limits on compares and on ignore_value decide whether a request is applied. They are therefore constants, count only
+live keys, and take effect at LEVEL_GUARDED. The limit on responses only decides whether the caller gets its response.
+
+Every request has a share of its own, which it uses first, so an expensive request cannot make ordinary ones fail.
+"""
+
+from typing import Final, final
+
+from kvstore.errors import not_applied
+from kvstore.mvcc.meter import Allowance
+
+ENTRY_KEYS: Final = 1_000_000  # one to two seconds
+ENTRY_BYTES: Final = 256 << 20
+SHARE_KEYS: Final = 1_000
+SHARE_BYTES: Final = 2 << 20  # more than the largest value
+# Values that ignore_value copies stay in memory until the entry is committed.
+ENTRY_COPIED_BYTES: Final = 64 << 20
+SHARE_COPIED_BYTES: Final = 16 << 10
+
+_READ_LIMIT: Final = f"more than {ENTRY_KEYS} keys or {ENTRY_BYTES >> 20} MiB, the limit for one log entry"
+COMPARES_TOO_COSTLY: Final = not_applied(f"compares examine {_READ_LIMIT}")
+RANGES_TOO_COSTLY: Final = not_applied(f"ranges examine {_READ_LIMIT}")
+COPIES_TOO_COSTLY: Final = not_applied(
+    f"puts with ignore_value copy more than {ENTRY_COPIED_BYTES >> 20} MiB, the limit for one log entry"
+)
+
+
+@final
+class EntryCost:
+    """What is left of the limits of one entry."""
+
+    def __init__(self) -> None:
+        self.compares = Allowance((ENTRY_KEYS, ENTRY_BYTES), (SHARE_KEYS, SHARE_BYTES), COMPARES_TOO_COSTLY)
+        self.ranges = Allowance((ENTRY_KEYS, ENTRY_BYTES), (SHARE_KEYS, SHARE_BYTES), RANGES_TOO_COSTLY)
+        self.copies = Allowance((0, ENTRY_COPIED_BYTES), (0, SHARE_COPIED_BYTES), COPIES_TOO_COSTLY)
+
+    def begin_request(self) -> None:
+        self.compares.begin_request()
+        self.ranges.begin_request()
+        self.copies.begin_request()

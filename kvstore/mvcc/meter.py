@@ -1,0 +1,75 @@
+"""Meters for what a read costs: the keys and bytes that it examines, and the memory of its response."""
+
+import sys
+from typing import Final, final
+
+from kvstore.errors import KvError
+from kvstore.memory import Reservation, ResponseBudget
+
+_KV_OVERHEAD_BYTES: Final = 256  # a bytes object, its list slots, and what sorting or joining needs for it
+
+
+@final
+class Allowance:
+    """How many keys and bytes a series of requests may still examine. Each one uses up a share of its own first."""
+
+    __slots__ = ("_common", "_error", "_share", "keys", "size")
+
+    def __init__(self, common: tuple[int, int], share: tuple[int, int], error: KvError) -> None:
+        """common, share: keys and bytes."""
+        self._common = common
+        self._share = share
+        self._error = error
+        self.keys = common[0] + share[0]
+        self.size = common[1] + share[1]
+
+    def begin_request(self) -> None:
+        keys, size = max(0, min(self._common[0], self.keys)), max(0, min(self._common[1], self.size))
+        self._common = (keys, size)
+        self.keys = keys + self._share[0]
+        self.size = size + self._share[1]
+
+    @property
+    def exceeds_share(self) -> bool:
+        return self.keys < self._common[0] or self.size < self._common[1]
+
+    def charge(self, keys: int, size: int) -> None:
+        """Raises the error when the allowance is exceeded."""
+        self.keys -= keys
+        self.size -= size
+        if self.keys < 0 or self.size < 0:
+            raise self._error.fresh()
+
+
+@final
+class Meter:
+    """Meters one response. `examine` and `keep` raise KvError. Call `release` before the response is sent."""
+
+    __slots__ = ("_allowance", "_memory")
+
+    def __init__(self, budget: ResponseBudget, allowance: Allowance | None = None) -> None:
+        self._memory = Reservation(budget)
+        self._allowance = allowance
+
+    def examine(self, keys: int, size: int) -> None:
+        if self._allowance is not None:
+            self._allowance.charge(keys, size)
+
+    def keep(self, kvs: list[bytes]) -> None:
+        self._memory.add(_footprint(kvs))
+
+    def discard(self, kvs: list[bytes]) -> None:
+        self._memory.add(-_footprint(kvs))
+
+    def release(self) -> None:
+        self._memory.release()
+
+
+def _footprint(kvs: list[bytes]) -> int:
+    # Each byte exists twice while the response is encoded.
+    return 2 * sum(map(len, kvs)) + _KV_OVERHEAD_BYTES * len(kvs)
+
+
+def unmetered() -> Meter:
+    """Return a meter without limits, for reads whose size the caller has bounded."""
+    return Meter(ResponseBudget(sys.maxsize))

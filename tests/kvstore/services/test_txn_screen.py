@@ -1,0 +1,71 @@
+"""A write that is too costly is refused before it is proposed."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from kvstore import errors
+from kvstore.client.errors import ResponseDropped, from_status
+from kvstore.mvcc import entry_cost, schema
+from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb import tasks_pb2 as tasks
+from kvstore.pb.tasks_pb2_grpc import TasksStub
+from kvstore.rpc import make_channel
+from tests.kvstore.services.member import RunningMember
+from tests.kvstore.services.test_services import Peer, refused
+
+ALL = pb.RequestOp(request_range=pb.RangeRequest(key=b"k", range_end=b"l"))
+PUT = pb.RequestOp(request_put=pb.PutRequest(key=b"done"))
+EXISTS = pb.Compare(key=b"k", range_end=b"l", target=pb.Compare.VERSION, result=pb.Compare.GREATER)
+
+
+@pytest.fixture
+async def peer(tmp_path: Path) -> AsyncIterator[Peer]:
+    """A member with 10 MB of values, and a budget that is too small for a response with all of them."""
+    async with RunningMember(tmp_path / "state") as member, make_channel(member.url) as channel:
+        member.server.store.responses.limit = 16 << 20
+        found = Peer(member.server, channel)
+        for number in range(10):
+            await found.put(b"k%d" % number, b"x" * 1_000_000)
+        yield found
+        assert member.server.store.responses.used == 0
+
+
+@pytest.mark.parametrize(
+    "txn", [pb.TxnRequest(success=[ALL, PUT]), pb.TxnRequest(compare=[EXISTS] * 128, success=[PUT])]
+)
+async def test_a_costly_txn_changes_nothing(peer: Peer, txn: pb.TxnRequest) -> None:
+    stub, complete = TasksStub(peer.channel), tasks.TaskCompleteRequest(id="t", txn=txn)
+    for method, request in (
+        (peer.kv.Txn, txn),
+        (stub.Submit, tasks.TaskSubmitRequest(tasks=[tasks.Task(name="t")], txn=txn)),
+        (stub.Complete, complete),
+        (stub.CompleteMany, tasks.TaskCompleteManyRequest(attempts=[complete])),
+    ):
+        error = await refused(method(request))
+        assert error.message.startswith(errors.NOT_APPLIED)
+        assert not from_status(error.code, error.message, mutation=True).outcome_unknown
+    assert peer.server.store.current_revision == 11
+
+
+async def test_a_delete_is_refused_only_if_its_previous_values_do_not_fit(peer: Peer) -> None:
+    error = await refused(peer.kv.DeleteRange(pb.DeleteRangeRequest(key=b"k", range_end=b"l", prev_kv=True)))
+    assert "--max-response-memory-bytes" in error.message
+    half = pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=b"k", range_end=b"k5", prev_kv=True))
+    response = await peer.kv.Txn(pb.TxnRequest(success=[half] * 128))
+    assert len(response.responses[0].response_delete_range.prev_kvs) == 5
+
+
+async def test_only_a_txn_that_needs_more_than_its_share_raises_the_feature_level(peer: Peer) -> None:
+    await peer.kv.Txn(pb.TxnRequest(compare=[pb.Compare(key=b"a", range_end=b"b")], success=[PUT]))
+    assert peer.server.store.feature_level == 0
+    assert (await peer.kv.Txn(pb.TxnRequest(compare=[EXISTS], success=[PUT]))).succeeded
+    assert peer.server.store.feature_level >= schema.LEVEL_GUARDED
+
+
+def test_the_client_knows_that_a_write_without_a_response_was_applied() -> None:
+    sent = errors.applied_without_response(42, entry_cost.RANGES_TOO_COSTLY)
+    error = from_status(sent.code, sent.message, mutation=True)
+    assert isinstance(error, ResponseDropped)
+    assert (error.revision, error.outcome_unknown) == (42, True)
