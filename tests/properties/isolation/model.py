@@ -93,7 +93,3 @@ class User:
         source = subscriptions.get(queue)
         reads_keys = source is None or self.may_read(source.key, source.range_end)
         return self.may_read_queue(queue) and self.may_write_queue(queue) and reads_keys
-
-    def may_attempt(self, task: Task, subscriptions: dict[str, Subscription]) -> bool:
-        """Return whether the user may be assigned the task, and end an attempt of it."""
-        return self.may_see(task) and self.may_work_on(task.queue, subscriptions)

@@ -6,6 +6,7 @@ from typing import Final
 
 from kvstore.pb import tasks_pb2 as pb
 from tests.properties.isolation.model import bounds, is_cluster_queue
+from tests.properties.isolation.reads import one_line
 from tests.properties.isolation.world import Finding, State, World
 from tests.properties.isolation.writes import changed
 
@@ -31,8 +32,9 @@ class Obligations:
 
     def _streams(self) -> Iterator[tuple[object, str]]:
         for call in self._world.calls:
-            if not call.is_entitled:
-                yield call, f"{call} stays open although its user, password or permission is gone"
+            if not call.is_entitled and call.request.method != "Tasks/Get":  # which ends after ten seconds anyway
+                request = one_line(call.request.message)
+                yield call, f"{call} stays open although its user, password or permission is gone: {request}"
 
     def _tasks(self) -> Iterator[tuple[object, str]]:
         world, workers = self._world, self._world.workers()

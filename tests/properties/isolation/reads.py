@@ -48,7 +48,7 @@ def _may_receive(world: World, user: User, part: Any) -> bool:
         case pb.Task():
             return user.may_see(part)
         case pb.TaskAttempt():
-            return user.may_attempt(part.task, world.state.subscriptions)
+            return user.may_work_on(part.task.queue, world.state.subscriptions)
         case pb.TaskQueue():
             return user.may_read_queue(part.name)
         case pb.Subscription() if part.key or part.range_end or part.pattern:

@@ -221,12 +221,13 @@ class Steps:
             raise Finding(f"{call} was accepted, although the user may not: {reads.one_line(request.message)}")
         if _is_denial(error) and request.allowed:
             raise Finding(f"{call} was denied, although the user may: {reads.one_line(request.message)}")
-        if error is None:
+        if error is None or request.may_fail_late:
             self._accepted(call)
         call.may_close = error is not None
         world.calls.append(call)
         responses = await self._observe(user, call)
-        if error is not None and world.state != before and not request.method.startswith(("Lock/", "Election/")):
+        is_atomic = not (request.may_fail_late or request.method in ("Lock/Lock", "Election/Campaign"))
+        if error is not None and is_atomic and world.state != before:
             raise Finding(f"{call} was refused, and yet changed the state")
         if responses and request.method in ("Tasks/Submit", "Tasks/Complete"):
             self._writes.check_submission(before, call, responses[0])
@@ -239,9 +240,6 @@ class Steps:
             self._logins.clear()
         if request.method == "Tasks/Work":
             call.capacity = request.message.capacity
-            world.owners.setdefault(request.message.worker, call.user.name)
-            if replaced := world.workers().get(request.message.worker):
-                replaced.may_close = True
 
     # After each step
 
@@ -287,7 +285,9 @@ class Steps:
             return
         reason = "no error" if error is None else error.message
         self._note(f"{call} ends: {reason}")
-        is_cut_off = _is_denial(error) or call.request.method == "Tasks/Work"
+        is_cut_off = _is_denial(error)
+        if call.request.method == "Tasks/Work":
+            is_cut_off = not self._world.has_hidden_messages(call.user, call.request.message.queues)
         if is_cut_off and call.request.still_allowed is not None and not call.may_close:
             raise Finding(f"{call} was closed, although the user has the permission: {reason}")
 

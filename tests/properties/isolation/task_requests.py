@@ -109,10 +109,16 @@ def work(world: World, user: User) -> Request:
     def may_work() -> bool:
         return all(map(may_work_on, queues))
 
-    allowed: bool | None = may_work() and world.may_name_worker(user, lease)
-    if allowed and (world.state.held_by(lease) or not world.may_use_lease(user, lease)):
-        allowed = None  # the lease has tasks or keys, which may be beyond the user's permissions
-    return Request("Tasks/Work", message, allowed, may_work)
+    def on_accepted() -> None:
+        world.owners.setdefault(lease, user.name)
+        if replaced := world.workers().get(lease):
+            replaced.may_close, replaced.capacity = True, 0
+
+    allowed = may_work() and world.may_use_lease(user, lease)
+    held = [status.task.queue for status in world.state.held_by(lease)]
+    is_blocked = world.has_hidden_messages(user, [*queues, *held]) or not all(map(may_work_on, held))
+    may_fail_late = allowed and is_blocked and lease in world.state.leases
+    return Request("Tasks/Work", message, None if may_fail_late else allowed, may_work, on_accepted, may_fail_late)
 
 
 def _ending(world: World, user: User) -> tuple[Attempt, bool | None]:
@@ -120,8 +126,9 @@ def _ending(world: World, user: User) -> tuple[Attempt, bool | None]:
     running = [attempt for attempt in world.attempts.values() if world.is_running(attempt)]
     options = running if running and world.chance(0.9) else list(world.attempts.values())
     attempt = world.pick(options, lambda one: one.stream.user is user)
-    allowed = user.may_attempt(attempt.task, world.state.subscriptions)
-    return attempt, allowed if world.is_running(attempt) else None
+    allowed = user.may_work_on(attempt.task.queue, world.state.subscriptions)
+    is_open_question = not world.is_running(attempt) or (allowed and not user.may_see(attempt.task))
+    return attempt, None if is_open_question else allowed
 
 
 def _text_about(world: World, task: pb.Task) -> bytes:

@@ -73,6 +73,7 @@ class Request:
     allowed: bool | None  # None: the rules permit the member both to accept and to refuse it
     still_allowed: Callable[[], bool] | None = None  # for a call that the member must close when this becomes false
     on_accepted: Callable[[], object] | None = None
+    may_fail_late: bool = False  # the request takes effect, although the call may end with an error
 
 
 @dataclass(eq=False)
@@ -159,6 +160,10 @@ class World:
     def workers(self) -> dict[int, Call]:
         """Return the open Work streams by their leases."""
         return {call.request.message.worker: call for call in self.calls if call.request.method == "Tasks/Work"}
+
+    def has_hidden_messages(self, user: User, queues: Iterable[str]) -> bool:
+        """A subscription that had other keys may hold messages for which a consumer's stream is closed."""
+        return any(one.task.queue in queues and not user.may_see(one.task) for one in self.state.tasks.values())
 
     def is_running(self, attempt: Attempt) -> bool:
         status = self.state.tasks.get(attempt.task.id)

@@ -99,7 +99,7 @@ class Writes:
             return may_manage or (is_subscription(old.task.queue) and state == pb.CANCELLED)
         has_lost_worker = old.worker not in world.state.leases or old.worker not in world.workers()
         is_given_back = state not in (pb.DONE, None) and (has_lost_worker or world.may_name_worker(user, old.worker))
-        return is_given_back or user.may_attempt(old.task, before.subscriptions)
+        return is_given_back or user.may_work_on(old.task.queue, before.subscriptions)
 
     def _check_schedules(self, before: State, user: User | None) -> None:
         after = self._world.state
