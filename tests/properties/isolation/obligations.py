@@ -67,7 +67,7 @@ class Obligations:
         ]
         for lease, stream in self._world.workers().items():
             if lease not in state.leases:
-                stream.capacity = 0
+                stream.may_close, stream.capacity = True, 0
             if stream.is_entitled and len(state.held_by(lease)) < stream.capacity:
                 queues = [queue for queue in stream.request.message.queues if queue not in state.paused]
                 for task in waiting:

@@ -276,9 +276,9 @@ class Steps:
             self._tokens.add(attempt.token)
 
     def _check_end(self, call: Call, is_new: bool) -> None:
-        error = call.exchange.error
+        world, error = self._world, call.exchange.error
         if error is not None:
-            reads.check_markers(self._world, call, error.message.encode())
+            reads.check_markers(world, call, error.message.encode())
         if error == UNEXPECTED:
             raise Finding(f"{call} ended with an internal error")
         if is_new:
@@ -287,7 +287,8 @@ class Steps:
         self._note(f"{call} ends: {reason}")
         is_cut_off = _is_denial(error)
         if call.request.method == "Tasks/Work":
-            is_cut_off = not self._world.has_hidden_messages(call.user, call.request.message.queues)
+            work = call.request.message
+            is_cut_off = work.worker in world.state.leases and not world.has_hidden_messages(call.user, work.queues)
         if is_cut_off and call.request.still_allowed is not None and not call.may_close:
             raise Finding(f"{call} was closed, although the user has the permission: {reason}")
 
