@@ -265,7 +265,8 @@ class Cluster:
         runtime = Runtime(
             clock=self.clocks[node_id] if self._clock else Runtime().clock,
             rng=SeededRng(self._random.random().__hash__()),
-            executor=self.executors[node_id] if self._hold else None,
+            # A real thread would race with a clock that the test moves.
+            executor=self.executors[node_id] if self._hold or self._clock else None,
         )
         machine = self.machines.get(node_id) or Machine()
         node = Node(

@@ -41,10 +41,13 @@ async def follower(tmp_path: Path) -> AsyncIterator[Side]:
 
 
 async def until(condition: Any) -> None:
-    async with asyncio.timeout(10):
+    """A collection holds the GIL for long, so the pauses grow: the thread that removes folders needs it too."""
+    pause = 0.01
+    async with asyncio.timeout(60):
         while not condition():
             gc.collect()  # an exception's traceback may hold an engine
-            await asyncio.sleep(0.01)
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, 1.0)
 
 
 async def test_the_receiver_is_the_sender_at_the_snapshots_index(leader: Side, follower: Side) -> None:

@@ -32,7 +32,7 @@ from kvstore.pb import v3lock_pb2 as lock
 from kvstore.pb.auth_pb2 import Permission
 
 END: Final = b"\xff" * 8  # above all keys in use
-SECONDS: Final = 10.0
+SECONDS: Final = 60.0  # only ends a call that hangs
 
 Touch = tuple[str, bytes, bytes]  # "r" or "w", [low, high); END: to the end
 

@@ -66,7 +66,7 @@ class Proofs:
     async def _ask(self, stub: Any, rpc: str, request: Any) -> Any:
         metadata = (("token", self.root_token),) if self.root_token else ()
         try:
-            return await getattr(stub(self.channel), rpc)(request, metadata=metadata, timeout=10)
+            return await getattr(stub(self.channel), rpc)(request, metadata=metadata, timeout=rbac.SECONDS)
         except grpc.aio.AioRpcError as error:
             raise _error(error) from None
 
@@ -246,6 +246,7 @@ async def test_the_whole_matrix(tmp_path: Path, channels: list[Any], front: str)
 
 
 @pytest.mark.parametrize("kind", ["simple", "jwt"])
+@pytest.mark.timeout(400)
 async def test_matrix(tmp_path: Path, channels: list[Any], kind: str) -> None:
     secret = tmp_path / "secret"
     secret.write_bytes(b"a secret that is long enough for an HMAC with SHA-256")
