@@ -8,7 +8,7 @@ from kvstore.pb import tasks_pb2 as pb
 from tests.properties.isolation.model import bounds, is_cluster_queue
 from tests.properties.isolation.reads import one_line
 from tests.properties.isolation.world import Finding, State, World
-from tests.properties.isolation.writes import changed
+from tests.properties.isolation.writes import changed, new_tasks
 
 GRACE_SECONDS: Final = 4.5  # more than the longest heartbeat timeout, and than a worker has to reconnect
 _ENDED: Final = (pb.DONE, pb.FAILED, pb.CANCELLED)
@@ -82,7 +82,7 @@ class Obligations:
                 low, high = bounds(source.key, source.range_end)
                 if new is not None and low <= key < high:
                     self._messages.append((queue, source.id, key))
-        made = {(one.task.queue, one.task.payload) for id_, one in state.tasks.items() if id_ not in before.tasks}
+        made = {(task.queue, task.payload) for task in new_tasks(before, state)}
         current = {(queue, source.id) for queue, source in state.subscriptions.items()}
         self._messages = [
             (queue, id_, key)

@@ -13,9 +13,15 @@ K = TypeVar("K", str, bytes)
 
 def changed(before: Mapping[K, Any], after: Mapping[K, Any]) -> Iterator[tuple[K, Any, Any]]:
     """Yield the name, the old value and the new value of each difference. A missing value is None."""
-    for name in sorted({*before, *after}):
+    for name in sorted({*before, *after}) if before is not after else ():
         if before.get(name) != after.get(name):
             yield name, before.get(name), after.get(name)
+
+
+def new_tasks(before: State, after: State) -> list[pb.Task]:
+    """A new task may have the id of one that was forgotten during the same step."""
+    changes = changed(before.tasks, after.tasks)
+    return [new.task for _, old, new in changes if new is not None and (old is None or old.task != new.task)]
 
 
 class Writes:
@@ -108,8 +114,7 @@ class Writes:
                 if not all(user.may_write_queue(one.task.queue) for one in (old, new) if one is not None):
                     raise Finding(f"{user.name} changed the schedule {name}")
             elif old.may_overlap and (old.task.queue, scheduled_id(old)) not in self._submitted:
-                made = [status.task.payload for id_, status in after.tasks.items() if id_ not in before.tasks]
-                if old.task.payload not in made:
+                if old.task.payload not in [task.payload for task in new_tasks(before, after)]:
                     raise Finding(f"the schedule {name} did not make its task {scheduled_id(old)}")
 
     def _check_settings(self, before: State, user: User) -> None:
