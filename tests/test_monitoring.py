@@ -46,6 +46,8 @@ WRONG = {
     "KvstoreLeaderChanges": {"leader_changes": "0+1"},
     "KvstoreWritesFail": {"proposals_failed": "0+60"},
     "KvstoreBackupFailed": {"tasks.*dead": "1"},
+    "KvstoreClockSkew": {"clock_skew.*m1": "-5"},
+    "KvstoreTimeAhead": {"time_ahead": "86400"},
     "KvstoreFilesRunOut": {"open_fds": "1000000"},
     "KvstoreCertificateExpires": {"valid_until.*crt": "1000000"},
 }

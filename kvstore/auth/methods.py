@@ -157,6 +157,8 @@ METHODS: Final[dict[str, Rule]] = {
     "/kvstore.v1.Peers/Invite": root,
     "/kvstore.v1.Peers/Check": root,
     "/kvstore.v1.Peers/Repair": root,
+    "/kvstore.v1.Peers/Time": any_user,
+    "/kvstore.v1.Peers/CorrectTime": root,
     "/kvstore.v1.Tasks/Submit": keys,
     "/kvstore.v1.Tasks/Work": by_message,
     "/kvstore.v1.Tasks/Complete": keys,

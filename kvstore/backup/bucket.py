@@ -32,11 +32,11 @@ def download(url: str, file: Path) -> None:
             out.write(memoryview(part))
 
 
-def prune(url: str, pattern: str, keep: int) -> None:
-    """Of the files in the folder at `url` whose names match, the last `keep` stay."""
+def prune(url: str, pattern: str, keep: int, newest: str) -> None:
+    """Of the files in the folder at `url` whose names match, the last `keep` up to `newest` stay, and later ones."""
     with _opened(url) as store:
         names = [one["path"] for one in store.list_with_delimiter()["objects"]]
-        for old in sorted(name for name in names if fnmatchcase(name, pattern))[:-keep]:
+        for old in sorted(name for name in names if fnmatchcase(name, pattern) and name <= newest)[:-keep]:
             store.delete(old)
 
 

@@ -37,6 +37,7 @@ from kvstore.client.types import (
     Alarm,
     AlarmList,
     Bytes,
+    ClusterTime,
     Downgrade,
     HashKv,
     MemberAdded,
@@ -239,6 +240,15 @@ class Client(TopicClient):
         """
         request = peer_pb2.SetVotersRequest(voters=voters or 0)
         await self._calls.mutate(lambda e: e.peers.SetVoters, request, timeout)
+
+    async def cluster_time(self, *, timeout: float | None = None) -> ClusterTime:
+        """Return the cluster's time, which dates changes and starts tasks, and the skew of each member's clock."""
+        return ClusterTime.of(await self._calls.read(lambda e: e.peers.Time, peer_pb2.TimeRequest(), timeout))
+
+    async def correct_time(self, *, timeout: float | None = None) -> float:
+        """Set a cluster time that has run ahead back to the time of the voters' clocks. Returns by how many seconds."""
+        request = peer_pb2.CorrectTimeRequest()
+        return (await self._calls.mutate(lambda e: e.peers.CorrectTime, request, timeout)).corrected / 1e9
 
     async def member_invite(self, ttl: int = 3600, *, timeout: float | None = None) -> str:
         """A token with which one new member may join: `kvstore serve --join ADDRESS --join-token TOKEN`.

@@ -370,6 +370,8 @@ class SyncClient(Blocking[Client]):
     sync = blocking(Client.sync)
     peers = blocking(Client.peers)
     set_voters = blocking(Client.set_voters)
+    cluster_time = blocking(Client.cluster_time)
+    correct_time = blocking(Client.correct_time)
     member_invite = blocking(Client.member_invite)
     member_add = blocking(Client.member_add)
     member_remove = blocking(Client.member_remove)

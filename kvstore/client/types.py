@@ -318,6 +318,29 @@ class Peer:
 
 
 @dataclass(frozen=True, slots=True)
+class MemberClock:
+    member: Member
+    skew: float | None  # seconds ahead of the agreed time; None: the member has not answered
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterTime:
+    header: Header
+    time_ns: int  # since 1970
+    ahead: float  # seconds by which it is ahead of the agreed time, which a majority of the voters' clocks confirms
+    is_agreed: bool  # the clocks of a majority of the voters agree
+    clocks: tuple[MemberClock, ...]
+
+    @classmethod
+    def of(cls, message: peer_pb2.TimeResponse) -> ClusterTime:
+        clocks = [
+            MemberClock(Member.of(one.member), one.skew / 1e9 if one.HasField("skew") else None)
+            for one in message.clocks
+        ]
+        return cls(Header.of(message.header), message.time, message.ahead / 1e9, message.is_agreed, tuple(clocks))
+
+
+@dataclass(frozen=True, slots=True)
 class PeerList:
     header: Header
     peers: tuple[Peer, ...]

@@ -81,7 +81,8 @@ class Metrics(Collector):
         yield from self._sizes()
         yield from self._changes()
         yield from self._leases()
-        yield from task_metrics(self._server.tasks.ledger, self._server.wall_clock())
+        yield from task_metrics(self._server.tasks.ledger, self._server.log_time())
+        yield from self._clocks()
         yield from self._watches()
         yield from self._durations()
         yield from self._requests()
@@ -91,6 +92,19 @@ class Metrics(Collector):
         yield from self._snapshots()
         yield from rpc_metrics(self._counts)
         yield from self._process()
+
+    def _clocks(self) -> Iterable[Metric]:
+        clocks = self._server.clocks
+        yield gauge(
+            "kvstore_clock_skew_seconds",
+            "Seconds by which this member's wall clock is ahead of the time that a majority of the voters confirms.",
+            clocks.skews()[self._server.member_id] / 1e9,
+        )
+        yield gauge(
+            "kvstore_cluster_time_ahead_seconds",
+            "Seconds by which the cluster's time is ahead of the time that a majority of the voters confirms.",
+            (clocks.cluster_time() - clocks.agreed_time()) / 1e9,
+        )
 
     def _raft(self) -> Iterable[Metric]:
         server = self._server

@@ -76,6 +76,8 @@ _PATHS: Final = {
         "List": "/v3/cluster/peers",
         "SetVoters": "/v3/cluster/voters",
         "Invite": "/v3/cluster/member/invite",
+        "Time": "/v3/cluster/time",
+        "CorrectTime": "/v3/cluster/time/correct",
     },
     "kvstore.v1.History": {
         "Read": "/v3/history/read",

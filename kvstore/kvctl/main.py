@@ -69,6 +69,7 @@ VERBS: Final = (
     "member update",
     "member remove",
     "peers",
+    "time",
     "move-leader",
     "alarm list",
     "alarm disarm",

@@ -6,6 +6,8 @@ first one at or after it, and a walk in either direction reads each record once.
 If the cluster began with a snapshot file, one record without origins covers everything that the file had. Of these
 revisions nobody knows who made them and when, and of those before the newest one only what the file had kept.
 
+All times here are cluster times (time_corrections.py).
+
 What history has forgotten is in none of the answers. A question about it is refused.
 """
 
@@ -15,6 +17,7 @@ from typing import Final, final
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import EngineReader, MvccStore
+from kvstore.mvcc.time_corrections import date_of, read_corrections, read_offset
 from kvstore.pb.command_pb2 import EntryRecord, Origin
 
 _NO_ORIGIN: Final = Origin()
@@ -24,6 +27,7 @@ _NO_ORIGIN: Final = Origin()
 class Records:
     def __init__(self, reader: EngineReader) -> None:
         self._reader = reader
+        self._corrections = read_corrections(reader)
         self._first = 0  # the revisions that `_record` covers
         self._last = -1
         self._record = EntryRecord()
@@ -36,6 +40,8 @@ class Records:
             assert rows, f"no record for revision {revision}"
             self._last = schema.unpack_u64(rows[0][0][1:])
             self._record = EntryRecord.FromString(rows[0][1])
+            if self._corrections and self._record.time:
+                self._record.time = date_of(self._corrections, self._last, self._record.time)
             self._origins = {origin.revision: origin for origin in self._record.origins}
             self._first = min(self._origins, default=0)
         return self._record, self._origins.get(revision, _NO_ORIGIN)
@@ -44,6 +50,11 @@ class Records:
 def time_of(reader: EngineReader, revision: int) -> int:
     """When it was made; 0: nobody knows, or not yet."""
     return Records(reader).of(revision)[0].time if 1 < revision <= reader.current_revision else 0
+
+
+def last_time(store: MvccStore) -> int:
+    """Return the cluster time of the last entry."""
+    return store.last_entry_time - read_offset(store)
 
 
 def first_known(reader: EngineReader) -> int:
@@ -61,7 +72,7 @@ def revision_at(store: MvccStore, time: int) -> int:
     Raises KvError if it is forgotten, or if only a snapshot file could tell.
     """
     found = newest_at(store, time)
-    if found == first_known(store) > 1 and time < (time_of(store, found) or store.last_entry_time):
+    if found == first_known(store) > 1 and time < (time_of(store, found) or last_time(store)):
         if found == store.first_revision:
             raise forgotten(store, _moment(time))
         raise _before_file(found, "when its changes were made is not known")
@@ -81,7 +92,7 @@ def revision_since(store: MvccStore, time: int) -> int:
 
 def newest_at(store: MvccStore, time: int) -> int:
     low, high = first_known(store), store.current_revision
-    if time >= store.last_entry_time:
+    if time >= last_time(store):
         return high
     while low < high:
         middle = (low + high + 1) // 2

@@ -120,6 +120,7 @@ class Request(_message.Message):
     HISTORY_FIELD_NUMBER: _builtins.int
     ACK_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
+    TIME_FIELD_NUMBER: _builtins.int
     member: _builtins.int
     """where the client is connected"""
     boot: _builtins.int
@@ -191,6 +192,8 @@ class Request(_message.Message):
 
     @_builtins.property
     def feature_level(self) -> Global___FeatureLevel: ...
+    @_builtins.property
+    def time(self) -> Global___TimeCommand: ...
     def __init__(
         self,
         *,
@@ -228,12 +231,13 @@ class Request(_message.Message):
         history: Global___HistoryCommand | None = ...,
         ack: _tasks_pb2.TaskCompleteManyRequest | None = ...,
         feature_level: Global___FeatureLevel | None = ...,
+        time: Global___TimeCommand | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "alarm", b"alarm", "auth_disable", b"auth_disable", "auth_enable", b"auth_enable", "auth_role_add", b"auth_role_add", "auth_role_delete", b"auth_role_delete", "auth_role_grant_permission", b"auth_role_grant_permission", "auth_role_revoke_permission", b"auth_role_revoke_permission", "auth_user_add", b"auth_user_add", "auth_user_change_password", b"auth_user_change_password", "auth_user_delete", b"auth_user_delete", "auth_user_grant_role", b"auth_user_grant_role", "auth_user_revoke_role", b"auth_user_revoke_role", "authenticate", b"authenticate", "cluster_version", b"cluster_version", "compaction", b"compaction", "delete_range", b"delete_range", "downgrade", b"downgrade", "feature_level", b"feature_level", "history", b"history", "lease_checkpoint", b"lease_checkpoint", "lease_grant", b"lease_grant", "lease_revoke", b"lease_revoke", "member_publish", b"member_publish", "member_update", b"member_update", "op", b"op", "put", b"put", "task", b"task", "txn", b"txn"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "alarm", b"alarm", "auth_disable", b"auth_disable", "auth_enable", b"auth_enable", "auth_role_add", b"auth_role_add", "auth_role_delete", b"auth_role_delete", "auth_role_grant_permission", b"auth_role_grant_permission", "auth_role_revoke_permission", b"auth_role_revoke_permission", "auth_user_add", b"auth_user_add", "auth_user_change_password", b"auth_user_change_password", "auth_user_delete", b"auth_user_delete", "auth_user_grant_role", b"auth_user_grant_role", "auth_user_revoke_role", b"auth_user_revoke_role", "authenticate", b"authenticate", "cluster_version", b"cluster_version", "compaction", b"compaction", "delete_range", b"delete_range", "downgrade", b"downgrade", "feature_level", b"feature_level", "history", b"history", "lease_checkpoint", b"lease_checkpoint", "lease_grant", b"lease_grant", "lease_revoke", b"lease_revoke", "member_publish", b"member_publish", "member_update", b"member_update", "op", b"op", "put", b"put", "task", b"task", "time", b"time", "txn", b"txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "alarm", b"alarm", "auth_disable", b"auth_disable", "auth_enable", b"auth_enable", "auth_revision", b"auth_revision", "auth_role_add", b"auth_role_add", "auth_role_delete", b"auth_role_delete", "auth_role_grant_permission", b"auth_role_grant_permission", "auth_role_revoke_permission", b"auth_role_revoke_permission", "auth_user_add", b"auth_user_add", "auth_user_change_password", b"auth_user_change_password", "auth_user_delete", b"auth_user_delete", "auth_user_grant_role", b"auth_user_grant_role", "auth_user_revoke_role", b"auth_user_revoke_role", "authenticate", b"authenticate", "boot", b"boot", "cluster_version", b"cluster_version", "compaction", b"compaction", "delete_range", b"delete_range", "downgrade", b"downgrade", "feature_level", b"feature_level", "history", b"history", "lease_checkpoint", b"lease_checkpoint", "lease_grant", b"lease_grant", "lease_revoke", b"lease_revoke", "member", b"member", "member_publish", b"member_publish", "member_update", b"member_update", "op", b"op", "put", b"put", "request_id", b"request_id", "sequence", b"sequence", "task", b"task", "txn", b"txn", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "alarm", b"alarm", "auth_disable", b"auth_disable", "auth_enable", b"auth_enable", "auth_revision", b"auth_revision", "auth_role_add", b"auth_role_add", "auth_role_delete", b"auth_role_delete", "auth_role_grant_permission", b"auth_role_grant_permission", "auth_role_revoke_permission", b"auth_role_revoke_permission", "auth_user_add", b"auth_user_add", "auth_user_change_password", b"auth_user_change_password", "auth_user_delete", b"auth_user_delete", "auth_user_grant_role", b"auth_user_grant_role", "auth_user_revoke_role", b"auth_user_revoke_role", "authenticate", b"authenticate", "boot", b"boot", "cluster_version", b"cluster_version", "compaction", b"compaction", "delete_range", b"delete_range", "downgrade", b"downgrade", "feature_level", b"feature_level", "history", b"history", "lease_checkpoint", b"lease_checkpoint", "lease_grant", b"lease_grant", "lease_revoke", b"lease_revoke", "member", b"member", "member_publish", b"member_publish", "member_update", b"member_update", "op", b"op", "put", b"put", "request_id", b"request_id", "sequence", b"sequence", "task", b"task", "time", b"time", "txn", b"txn", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["put", "delete_range", "txn", "compaction", "member_publish", "lease_grant", "lease_revoke", "lease_checkpoint", "member_update", "alarm", "downgrade", "cluster_version", "auth_enable", "auth_disable", "auth_user_add", "auth_user_delete", "auth_user_change_password", "auth_user_grant_role", "auth_user_revoke_role", "auth_role_add", "auth_role_delete", "auth_role_grant_permission", "auth_role_revoke_permission", "authenticate", "task", "history", "ack", "feature_level"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["put", "delete_range", "txn", "compaction", "member_publish", "lease_grant", "lease_revoke", "lease_checkpoint", "member_update", "alarm", "downgrade", "cluster_version", "auth_enable", "auth_disable", "auth_user_add", "auth_user_delete", "auth_user_change_password", "auth_user_grant_role", "auth_user_revoke_role", "auth_role_add", "auth_role_delete", "auth_role_grant_permission", "auth_role_revoke_permission", "authenticate", "task", "history", "ack", "feature_level", "time"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -434,6 +438,113 @@ class FeatureLevel(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FeatureLevel: _TypeAlias = FeatureLevel  # noqa: Y015
+
+@_typing.final
+class TimeCommand(_message.Message):
+    """Requests about the cluster's time (kvstore/state/cluster_time.py)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CORRECT_TO_FIELD_NUMBER: _builtins.int
+    MOVE_SCHEDULE_FIELD_NUMBER: _builtins.int
+    correct_to: _builtins.int
+    """nanoseconds since 1970: the cluster time of this entry, if that sets it back"""
+    @_builtins.property
+    def move_schedule(self) -> Global___ScheduleTime: ...
+    def __init__(
+        self,
+        *,
+        correct_to: _builtins.int = ...,
+        move_schedule: Global___ScheduleTime | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["correct_to", b"correct_to", "move_schedule", b"move_schedule", "op", b"op"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["correct_to", b"correct_to", "move_schedule", b"move_schedule", "op", b"op"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["correct_to", "move_schedule"]  # noqa: Y015
+    _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
+
+Global___TimeCommand: _TypeAlias = TimeCommand  # noqa: Y015
+
+@_typing.final
+class ScheduleTime(_message.Message):
+    """Moves the timer of a schedule without making a task."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    TIMER_FIELD_NUMBER: _builtins.int
+    NEXT_MS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    timer: _builtins.int
+    """nothing is done unless the schedule still has the timer with this number"""
+    next_ms: _builtins.int
+    """in log time"""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        timer: _builtins.int = ...,
+        next_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "next_ms", b"next_ms", "timer", b"timer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScheduleTime: _TypeAlias = ScheduleTime  # noqa: Y015
+
+@_typing.final
+class TimeCorrections(_message.Message):
+    """The row of all corrections, the oldest first (kvstore/mvcc/time_corrections.py)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CORRECTIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def corrections(self) -> _containers.RepeatedCompositeFieldContainer[Global___TimeCorrection]: ...
+    def __init__(
+        self,
+        *,
+        corrections: _abc.Iterable[Global___TimeCorrection] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["corrections", b"corrections"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TimeCorrections: _TypeAlias = TimeCorrections  # noqa: Y015
+
+@_typing.final
+class TimeCorrection(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REVISION_FIELD_NUMBER: _builtins.int
+    TIME_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    revision: _builtins.int
+    """the newest one before the correction"""
+    time: _builtins.int
+    """the cluster time right after it"""
+    offset: _builtins.int
+    """nanoseconds by which the log time is ahead of the cluster time from then on"""
+    def __init__(
+        self,
+        *,
+        revision: _builtins.int = ...,
+        time: _builtins.int = ...,
+        offset: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["offset", b"offset", "revision", b"revision", "time", b"time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TimeCorrection: _TypeAlias = TimeCorrection  # noqa: Y015
 
 @_typing.final
 class LeaseCheckpoints(_message.Message):

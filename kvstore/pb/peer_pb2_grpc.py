@@ -82,6 +82,11 @@ class LeaderStub:
                 request_serializer=kvstore_dot_v1_dot_peer__pb2.RepairRequest.SerializeToString,
                 response_deserializer=kvstore_dot_v1_dot_peer__pb2.RepairResponse.FromString,
                 _registered_method=True)
+        self.Clock = channel.unary_unary(
+                '/kvstore.v1.Leader/Clock',
+                request_serializer=kvstore_dot_v1_dot_peer__pb2.ClockRequest.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_peer__pb2.ClockResponse.FromString,
+                _registered_method=True)
 
 
 class LeaderServicer:
@@ -180,6 +185,13 @@ class LeaderServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Clock(self, request, context):
+        """The wall clock of the asked member. Answered by every member.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_LeaderServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -247,6 +259,11 @@ def add_LeaderServicer_to_server(servicer, server):
                     servicer.Repair,
                     request_deserializer=kvstore_dot_v1_dot_peer__pb2.RepairRequest.FromString,
                     response_serializer=kvstore_dot_v1_dot_peer__pb2.RepairResponse.SerializeToString,
+            ),
+            'Clock': grpc.unary_unary_rpc_method_handler(
+                    servicer.Clock,
+                    request_deserializer=kvstore_dot_v1_dot_peer__pb2.ClockRequest.FromString,
+                    response_serializer=kvstore_dot_v1_dot_peer__pb2.ClockResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -610,6 +627,33 @@ class Leader:
             metadata,
             _registered_method=True)
 
+    @staticmethod
+    def Clock(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.Leader/Clock',
+            kvstore_dot_v1_dot_peer__pb2.ClockRequest.SerializeToString,
+            kvstore_dot_v1_dot_peer__pb2.ClockResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
 
 class PeersStub:
     """For clients, on their port.
@@ -645,6 +689,16 @@ class PeersStub:
                 '/kvstore.v1.Peers/Repair',
                 request_serializer=kvstore_dot_v1_dot_peer__pb2.RepairRequest.SerializeToString,
                 response_deserializer=kvstore_dot_v1_dot_peer__pb2.RepairResponse.FromString,
+                _registered_method=True)
+        self.Time = channel.unary_unary(
+                '/kvstore.v1.Peers/Time',
+                request_serializer=kvstore_dot_v1_dot_peer__pb2.TimeRequest.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_peer__pb2.TimeResponse.FromString,
+                _registered_method=True)
+        self.CorrectTime = channel.unary_unary(
+                '/kvstore.v1.Peers/CorrectTime',
+                request_serializer=kvstore_dot_v1_dot_peer__pb2.CorrectTimeRequest.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_peer__pb2.CorrectTimeResponse.FromString,
                 _registered_method=True)
 
 
@@ -687,6 +741,20 @@ class PeersServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Time(self, request, context):
+        """The cluster's time and the skew of each member's clock. The asked member measures the others.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CorrectTime(self, request, context):
+        """Sets a cluster time that has run ahead back to the time that a majority of the voters agrees on.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_PeersServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -714,6 +782,16 @@ def add_PeersServicer_to_server(servicer, server):
                     servicer.Repair,
                     request_deserializer=kvstore_dot_v1_dot_peer__pb2.RepairRequest.FromString,
                     response_serializer=kvstore_dot_v1_dot_peer__pb2.RepairResponse.SerializeToString,
+            ),
+            'Time': grpc.unary_unary_rpc_method_handler(
+                    servicer.Time,
+                    request_deserializer=kvstore_dot_v1_dot_peer__pb2.TimeRequest.FromString,
+                    response_serializer=kvstore_dot_v1_dot_peer__pb2.TimeResponse.SerializeToString,
+            ),
+            'CorrectTime': grpc.unary_unary_rpc_method_handler(
+                    servicer.CorrectTime,
+                    request_deserializer=kvstore_dot_v1_dot_peer__pb2.CorrectTimeRequest.FromString,
+                    response_serializer=kvstore_dot_v1_dot_peer__pb2.CorrectTimeResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -852,6 +930,60 @@ class Peers:
             '/kvstore.v1.Peers/Repair',
             kvstore_dot_v1_dot_peer__pb2.RepairRequest.SerializeToString,
             kvstore_dot_v1_dot_peer__pb2.RepairResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Time(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.Peers/Time',
+            kvstore_dot_v1_dot_peer__pb2.TimeRequest.SerializeToString,
+            kvstore_dot_v1_dot_peer__pb2.TimeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CorrectTime(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.Peers/CorrectTime',
+            kvstore_dot_v1_dot_peer__pb2.CorrectTimeRequest.SerializeToString,
+            kvstore_dot_v1_dot_peer__pb2.CorrectTimeResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -71,6 +71,8 @@ class LeaderStub:
     """
     Repair: _grpc.UnaryUnaryMultiCallable[_peer_pb2.RepairRequest, _peer_pb2.RepairResponse]
     """Tells a member that its state is damaged. It stops to serve, and takes another one's."""
+    Clock: _grpc.UnaryUnaryMultiCallable[_peer_pb2.ClockRequest, _peer_pb2.ClockResponse]
+    """The wall clock of the asked member. Answered by every member."""
 
 @_typing.type_check_only
 class LeaderAsyncStub(LeaderStub):
@@ -107,6 +109,8 @@ class LeaderAsyncStub(LeaderStub):
     """
     Repair: _aio.UnaryUnaryMultiCallable[_peer_pb2.RepairRequest, _peer_pb2.RepairResponse]  # type: ignore[assignment]
     """Tells a member that its state is damaged. It stops to serve, and takes another one's."""
+    Clock: _aio.UnaryUnaryMultiCallable[_peer_pb2.ClockRequest, _peer_pb2.ClockResponse]  # type: ignore[assignment]
+    """The wall clock of the asked member. Answered by every member."""
 
 class LeaderServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -219,6 +223,14 @@ class LeaderServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_peer_pb2.RepairResponse, _abc.Awaitable[_peer_pb2.RepairResponse]]:
         """Tells a member that its state is damaged. It stops to serve, and takes another one's."""
 
+    @_abc_1.abstractmethod
+    def Clock(
+        self,
+        request: _peer_pb2.ClockRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_peer_pb2.ClockResponse, _abc.Awaitable[_peer_pb2.ClockResponse]]:
+        """The wall clock of the asked member. Answered by every member."""
+
 def add_LeaderServicer_to_server(servicer: LeaderServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class PeersStub:
@@ -238,6 +250,10 @@ class PeersStub:
     """Compares some of the keys between all members. The asked one asks the others."""
     Repair: _grpc.UnaryUnaryMultiCallable[_peer_pb2.RepairRequest, _peer_pb2.RepairResponse]
     """Has a member replace its state by a healthy one's. Refused when no majority agrees on what is right."""
+    Time: _grpc.UnaryUnaryMultiCallable[_peer_pb2.TimeRequest, _peer_pb2.TimeResponse]
+    """The cluster's time and the skew of each member's clock. The asked member measures the others."""
+    CorrectTime: _grpc.UnaryUnaryMultiCallable[_peer_pb2.CorrectTimeRequest, _peer_pb2.CorrectTimeResponse]
+    """Sets a cluster time that has run ahead back to the time that a majority of the voters agrees on."""
 
 @_typing.type_check_only
 class PeersAsyncStub(PeersStub):
@@ -254,6 +270,10 @@ class PeersAsyncStub(PeersStub):
     """Compares some of the keys between all members. The asked one asks the others."""
     Repair: _aio.UnaryUnaryMultiCallable[_peer_pb2.RepairRequest, _peer_pb2.RepairResponse]  # type: ignore[assignment]
     """Has a member replace its state by a healthy one's. Refused when no majority agrees on what is right."""
+    Time: _aio.UnaryUnaryMultiCallable[_peer_pb2.TimeRequest, _peer_pb2.TimeResponse]  # type: ignore[assignment]
+    """The cluster's time and the skew of each member's clock. The asked member measures the others."""
+    CorrectTime: _aio.UnaryUnaryMultiCallable[_peer_pb2.CorrectTimeRequest, _peer_pb2.CorrectTimeResponse]  # type: ignore[assignment]
+    """Sets a cluster time that has run ahead back to the time that a majority of the voters agrees on."""
 
 class PeersServicer(metaclass=_abc_1.ABCMeta):
     """For clients, on their port."""
@@ -297,5 +317,21 @@ class PeersServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.RepairResponse, _abc.Awaitable[_peer_pb2.RepairResponse]]:
         """Has a member replace its state by a healthy one's. Refused when no majority agrees on what is right."""
+
+    @_abc_1.abstractmethod
+    def Time(
+        self,
+        request: _peer_pb2.TimeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_peer_pb2.TimeResponse, _abc.Awaitable[_peer_pb2.TimeResponse]]:
+        """The cluster's time and the skew of each member's clock. The asked member measures the others."""
+
+    @_abc_1.abstractmethod
+    def CorrectTime(
+        self,
+        request: _peer_pb2.CorrectTimeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_peer_pb2.CorrectTimeResponse, _abc.Awaitable[_peer_pb2.CorrectTimeResponse]]:
+        """Sets a cluster time that has run ahead back to the time that a majority of the voters agrees on."""
 
 def add_PeersServicer_to_server(servicer: PeersServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

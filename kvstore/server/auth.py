@@ -112,7 +112,7 @@ class Auth:
 
     def _of_token(self, token: str, table: AuthTable) -> Identity | None:
         if self._jwt is not None:
-            return self._jwt.check(token, self._replica.wall_clock() / 1e9)
+            return self._jwt.check(token, self._replica.agreed_time() / 1e9)
         parts = tokens.split(token)
         if parts is None:
             return None
@@ -228,7 +228,7 @@ class Auth:
         jwt = self._jwt
         if jwt is None:
             return f"{random_part}.{self._store.applied_index}"
-        now = self._replica.wall_clock() / 1e9
+        now = self._replica.agreed_time() / 1e9
         return await self.passwords.run(lambda: jwt.issue(who, now))
 
     # Called by the applier and the server

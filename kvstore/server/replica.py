@@ -24,7 +24,7 @@ class Replica(Protocol):
     store: MvccStore
     cluster: ClusterTable  # the members as the store has them
     node: Node  # created after the parts, so their constructors cannot use it
-    wall_clock: Callable[[], int]  # nanoseconds since 1970
+    wall_clock: Callable[[], int]  # nanoseconds since 1970; it may be wrong, so decisions use `agreed_time`
 
     @property
     def leader_id(self) -> int:
@@ -35,6 +35,12 @@ class Replica(Protocol):
 
     def now(self) -> float:
         """Monotonic seconds."""
+
+    def log_time(self) -> int:
+        """The time that an entry would have now, in nanoseconds. Timers are compared with it."""
+
+    def agreed_time(self) -> int:
+        """Nanoseconds since 1970, as a majority of the voters' wall clocks confirms (members/clocks.py)."""
 
     def propose(self, proposals: list[Proposal]) -> None:
         """Never raises. Each `done` is called exactly once, on the loop, and possibly before this returns."""

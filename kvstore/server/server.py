@@ -35,6 +35,7 @@ from kvstore.mvcc.events import RevisionEvents
 from kvstore.mvcc.watch import WatchHub, WatchLimits
 from kvstore.pb import rpc_pb2
 from kvstore.pb.command_pb2 import MemberPublish
+from kvstore.server import schedule_check
 from kvstore.server.auth import Auth
 from kvstore.server.data.bootstrap import OpenMember
 from kvstore.server.data.catching_up import CatchingUp
@@ -42,6 +43,7 @@ from kvstore.server.data.sharing import StateSource
 from kvstore.server.data.snapshots import Snapshots
 from kvstore.server.leases import Leases
 from kvstore.server.members.admission import Admission
+from kvstore.server.members.clocks import Clocks
 from kvstore.server.members.leader_calls import GrpcLeaderCalls, LeaderCalls
 from kvstore.server.members.membership import Membership
 from kvstore.server.members.overview import Overview
@@ -50,7 +52,6 @@ from kvstore.server.members.presence import Presence
 from kvstore.server.members.steering import Steering
 from kvstore.server.members.versions import ClusterVersions
 from kvstore.server.requests.batcher import SLOT_SECONDS, Batcher
-from kvstore.server.requests.entry_clock import EntryClock
 from kvstore.server.requests.headers import Headers
 from kvstore.server.requests.pacing import Company
 from kvstore.server.requests.proposal import Answer, Proposal
@@ -140,6 +141,7 @@ class KvServer:
         self.steering = Steering(self, calls, self.peers, self.membership, self.presence)
         self.overview = Overview(self, calls, self.peers, self.steering)
         self.versions = ClusterVersions(self, calls, self.peers)
+        self.clocks = Clocks(self, calls, self.peers, self.versions, self._clock)
         self.alarms = Alarms(self, self.versions)
         self.quota = Quota(self, self.alarms)
         self.corruption = Corruption(self, calls, self.peers, self.alarms)
@@ -150,7 +152,6 @@ class KvServer:
         self.leader_changes = 0  # how often a new leader became known
         self._hard_commit = member.loaded.hard_state.commit
 
-        self._entry_clock = EntryClock(self.wall_clock, self._clock)
         self._batcher = self._make_batcher()
         self.compactor = Compactor(member.store)
         self.housekeeper = Housekeeper(member.store, self.compactor, config.snapshot_count)
@@ -186,14 +187,11 @@ class KvServer:
             timeout=self.config.request_timeout,
             term=lambda: self.node.term,
             unapplied=lambda: self.node.last_index - self.store.applied_index,
-            stamp=self._entry_time,
+            stamp=self.clocks.stamp,
+            knows_time=self.clocks.is_ready,
             timeout_error=self._timeout_error,
             company=Company(asyncio.get_running_loop().call_later, lambda: self.node.wake()),  # noqa: PLW0108 -- made later
         )
-
-    def _entry_time(self) -> int:
-        """Of an entry that would be made now, if this member leads."""
-        return self._entry_clock.stamp(self.node.term, self.store.last_entry_time)
 
     def _make_machine(self) -> Machine:
         told = (self.leases.changed, self.auth.changed)
@@ -221,6 +219,12 @@ class KvServer:
     def now(self) -> float:
         """Monotonic seconds."""
         return self._clock() / 1e9
+
+    def log_time(self) -> int:
+        return self.clocks.log_time()
+
+    def agreed_time(self) -> int:
+        return self.clocks.agreed_time()
 
     # For services
 
@@ -327,7 +331,9 @@ class KvServer:
         self._spawn(self.presence.run())
         self._spawn(self.versions.run())
         self._spawn(self.steering.run())
-        self._spawn(TaskClock(self, self.tasks, self._entry_time).run())
+        self._spawn(self.clocks.run())
+        self._spawn(TaskClock(self, self.tasks, self.clocks.is_ready).run())
+        self._spawn(schedule_check.run(self))
         self._spawn(self.housekeeper.run(self.node))
         self._spawn(self.housekeeper.run_compaction())
         self._spawn(self.history.run())
@@ -416,12 +422,14 @@ class KvServer:
                     return
                 log.warning("could not reach a quorum yet", reason=error.message)
                 await asyncio.sleep(PUBLISH_RETRY_SECONDS)
+        self.clocks.saw_fresh_entry()
         self.published.set()
 
     # ApplySinks: called by the applier
 
     def members(self) -> None:
         self.peers.refresh()
+        self.clocks.refresh()
         self.versions.refresh()
         self.alarms.refresh()  # which looks at the version
 

@@ -26,12 +26,12 @@ def too_long(schedule: TaskSchedule) -> str:
     return ""
 
 
-def first_time(wanted: TaskSchedule, stored: TaskSchedule | None, now_ms: int) -> int:
+def first_time(wanted: TaskSchedule, stored: TaskSchedule | None, now_ms: int, offset_ms: int) -> int:
     """Return the next time of a schedule that is being set. Raises KvError if the schedule is invalid.
 
     Programs set their schedules at each start, which must not cancel a run that is due and has not been made yet.
     """
-    following = next_time(wanted, now_ms)
+    following = next_time(wanted, now_ms, offset_ms)
     if stored is not None and 0 < stored.next_ms <= now_ms and _calendar(stored) == _calendar(wanted):
         return stored.next_ms
     return following
@@ -41,16 +41,20 @@ def _calendar(schedule: TaskSchedule) -> tuple[str, str, int]:
     return schedule.cron, schedule.time_zone, schedule.every_ms
 
 
-def next_time(schedule: TaskSchedule, after_ms: int) -> int:
-    """Its first time after `after_ms`, in milliseconds since 1970. Raises KvError where the schedule makes no sense.
+def next_time(schedule: TaskSchedule, after_ms: int, offset_ms: int = 0) -> int:
+    """Return the schedule's first time after `after_ms`. Raises KvError if the schedule is invalid.
 
+    Both are log times, which are `offset_ms` ahead of the calendar (mvcc/time_corrections.py).
     What was missed is not made up for: after a pause of days comes one task, and then the next as the calendar says.
     """
     if reason := too_long(schedule):
         raise _bad(reason)
     if bool(schedule.cron) == bool(schedule.every_ms):
         raise _bad("a schedule needs either `cron` or `every_ms`")
-    found = _next_interval(schedule, after_ms) if schedule.every_ms else _next_cron(schedule, after_ms)
+    if schedule.every_ms:
+        found = _next_interval(schedule, after_ms)
+    else:
+        found = _next_cron(schedule, after_ms - offset_ms) + offset_ms
     if found > NEXT_MS_MAX:
         raise _bad("the next time of the schedule is too far in the future")
     return found

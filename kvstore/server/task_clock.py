@@ -8,6 +8,7 @@ import structlog
 
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
+from kvstore.mvcc.time_corrections import read_offset
 from kvstore.pb.tasks_pb2 import TaskCommand, TasksDue
 from kvstore.server.replica import Replica
 from kvstore.server.requests.proposal import Proposal
@@ -31,10 +32,9 @@ log = structlog.get_logger(__name__)
 
 @final
 class TaskClock:
-    def __init__(self, replica: Replica, tasks: Tasks, entry_time: Callable[[], int]) -> None:
-        """entry_time: what the next entry would say. The wall clock may be far from it, after somebody has set it."""
+    def __init__(self, replica: Replica, tasks: Tasks, knows_time: Callable[[], bool] = lambda: True) -> None:
         self._replica = replica
-        self._entry_time = entry_time
+        self._knows_time = knows_time
         self._tasks = tasks
         self._proposing = False
         self._has_more = False  # the last proposal has left timers that are due
@@ -47,8 +47,10 @@ class TaskClock:
     def _look(self) -> None:
         if self._proposing or not self._replica.leads or self._replica.store.format < schema.FORMAT_3:
             return
+        if not self._knows_time():
+            return
         try:
-            due = self._due(self._entry_time())
+            due = self._due(self._replica.log_time())
         except Exception:  # every leader would meet the same state, so stopping the member would stop the cluster
             log.exception("could not find the timers that are due")
             self._proposing = True
@@ -78,7 +80,7 @@ class TaskClock:
         if schedule is None:
             return 0  # apply will find that it is gone
         try:
-            return next_time(schedule, now_ms)
+            return next_time(schedule, now_ms, read_offset(self._replica.store) // MILLISECOND)
         except KvError as error:
             log.error("a schedule cannot go on", schedule=name, reason=error.message)
             # The next leader may know a time zone that this one lacks, but no member parses what is too long.

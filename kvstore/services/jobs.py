@@ -149,7 +149,7 @@ class MemberJobs:
         if keep < 0:
             raise ValueError(f"keep is a number of backups, or 0 for all, not {keep}")
         assert self._folder is not None, "only members with a folder take this"
-        at = time.strftime("%Y-%m-%dT%H-%M-%SZ", time.gmtime(self._server.wall_clock() / 1e9))
+        at = time.strftime("%Y-%m-%dT%H-%M-%SZ", time.gmtime(self._server.agreed_time() / 1e9))
         path = self._folder / BACKUP_NAME.format(at, self._server.store.current_revision)
         part = path.with_suffix(".part")
         async with self._server.snapshot_files.file() as spooled:
@@ -167,13 +167,14 @@ class MemberJobs:
                 part.unlink(missing_ok=True)
             await asyncio.to_thread(sync_directory, self._folder)
         if keep:
-            for old in sorted(self._folder.glob(BACKUP_NAME.format("*", "*")))[:-keep]:
+            # A backup that a wrong clock has dated in the future must not push the real ones out.
+            for old in sorted(one for one in self._folder.glob(BACKUP_NAME.format("*", "*")) if one <= path)[:-keep]:
                 old.unlink()
         made = {"file": str(path), "bytes": path.stat().st_size}
         if url := self._server.config.backup_url:
             await asyncio.to_thread(bucket.upload, path, url)
             if keep:
-                await asyncio.to_thread(bucket.prune, url, BACKUP_NAME.format("*", "*"), keep)
+                await asyncio.to_thread(bucket.prune, url, BACKUP_NAME.format("*", "*"), keep, path.name)
             made["url"] = f"{url}/{path.name}"
         return made
 

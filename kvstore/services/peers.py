@@ -7,19 +7,24 @@ from kvstore.pb.peer_pb2 import (
     CheckedMember,
     CheckRequest,
     CheckResponse,
+    CorrectTimeRequest,
+    CorrectTimeResponse,
     InviteRequest,
     InviteResponse,
     ListPeersRequest,
     ListPeersResponse,
+    MemberClock,
     RepairRequest,
     RepairResponse,
     SetVotersRequest,
     SetVotersResponse,
+    TimeRequest,
+    TimeResponse,
 )
 from kvstore.pb.peer_pb2_grpc import PeersServicer
 from kvstore.server.server import KvServer
 from kvstore.server.upkeep.comparison import NOBODY
-from kvstore.services.permissions import check_root
+from kvstore.services.permissions import check_root, identify
 
 
 class PeersService(PeersServicer):
@@ -43,6 +48,24 @@ class PeersService(PeersServicer):
         await check_root(self._server, context)
         token = await self._server.admission.invite(request.seconds)
         return InviteResponse(header=self._server.header_message(0), token=token)
+
+    async def Time(self, request: TimeRequest, context: Any) -> TimeResponse:
+        clocks = self._server.clocks
+        await clocks.measure()
+        time, skews = clocks.cluster_time(), clocks.skews()
+        return TimeResponse(
+            header=self._server.header_message(0),
+            time=time,
+            ahead=time - clocks.agreed_time(),
+            is_agreed=clocks.is_agreed,
+            clocks=[MemberClock(member=one.message(), skew=skews.get(one.id)) for one in self._server.peers.table()],
+        )
+
+    async def CorrectTime(self, request: CorrectTimeRequest, context: Any) -> CorrectTimeResponse:
+        await check_root(self._server, context)
+        who = identify(self._server, context)
+        corrected = await self._server.clocks.correct(who.user, who.revision)
+        return CorrectTimeResponse(header=self._server.header_message(0), corrected=corrected)
 
     async def Repair(self, request: RepairRequest, context: Any) -> RepairResponse:
         if self._server.peers.row(request.member) is None:

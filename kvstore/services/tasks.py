@@ -12,6 +12,7 @@ from kvstore.auth.table import NOBODY, Identity
 from kvstore.errors import AUTH_OLD_REVISION, TOO_MANY_REQUESTS, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import field
+from kvstore.mvcc.time_corrections import read_offset
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, TxnRequest
 from kvstore.pb.tasks_pb2 import Task, TaskState
@@ -110,7 +111,8 @@ class TaskService:
             wanted = request.schedule
             fill_in_schedule(wanted)
             stored = read_schedule(TaskRows(self._server.store), wanted.name)
-            wanted.next_ms = first_time(wanted, stored, self._server.wall_clock() // MILLISECOND)
+            now, offset = self._server.log_time(), read_offset(self._server.store)
+            wanted.next_ms = first_time(wanted, stored, now // MILLISECOND, offset // MILLISECOND)
 
         def unscheduled(request: pb.TaskDeleteScheduleRequest) -> None:
             check_size("the name of a schedule", request.name, NAME_BYTES_MAX)
@@ -284,6 +286,9 @@ class TaskService:
             found += visible
             size += sum([schedule.ByteSize() for schedule in visible])
             after = page[-1].name
+        offset_ms = read_offset(store) // MILLISECOND
+        for schedule in found:
+            schedule.next_ms = schedule.next_ms and schedule.next_ms - offset_ms
         self.reply(call, pb.TaskSchedulesResponse(schedules=found, more=bool(page)))
 
     async def _queues(self, call: Call, _: pb.TaskQueuesRequest) -> None:

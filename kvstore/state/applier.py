@@ -255,7 +255,7 @@ class Applier:
             return refused
         if request.HasField("lease_revoke"):
             return await self._revoke(group, request, term, position, origins)
-        if request.WhichOneof("op") in ("task", "ack"):
+        if request.WhichOneof("op") in ("task", "ack", "time"):
             try:
                 result: Result = await self.tasks.apply(group, request, answer)
             except KvError as error:

@@ -42,6 +42,10 @@ def _history(table: AuthTable, who: Identity, request: Request) -> KvError | Non
     return table.refuse_root(who) if request.history.HasField("budget") else None  # the leader forgets by itself
 
 
+def _time(table: AuthTable, who: Identity, request: Request) -> KvError | None:
+    return table.refuse_root(who) if request.time.HasField("correct_to") else None  # the leader moves schedules
+
+
 def _lease_revoke(table: AuthTable, who: Identity, request: Request) -> KvError | None:
     return None if request.lease_revoke.term else table.refuse_user(who)
 
@@ -88,6 +92,7 @@ _RULES: Final[dict[str, Rule]] = {
     "task": _task,
     "ack": _user,  # the tasks check the queues
     "history": _history,
+    "time": _time,
     "authenticate": _members,  # a member has checked the password; the user has no identity yet
 }
 

@@ -54,6 +54,7 @@ class Op(IntEnum):
     HISTORY = 49
     ACK = 50
     FEATURE_LEVEL = 51
+    TIME = 52
 
 
 _OP_TAGS: Final = {op: varint(op << 3 | 2) for op in Op}

@@ -12,6 +12,7 @@ from typing import Final, final
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.store import EngineReader
 from kvstore.pb.tasks_pb2 import LedgerTotals, Task, TaskSchedule
+from kvstore.state.cluster_time import time_offset
 from kvstore.state.ledger import MILLISECOND, timer_row, timer_time
 from kvstore.state.task_reads import PAGE_BYTES
 from kvstore.state.task_rows import TaskRows
@@ -74,7 +75,7 @@ class Schedules:
         schedule = self.get(name)
         if schedule is None or timer != timer_row(schedule.next_ms * MILLISECOND, schedule.timer):
             return None
-        at = datetime.fromtimestamp(timer_time(timer) // 1_000_000_000, UTC)
+        at = datetime.fromtimestamp((timer_time(timer) - time_offset(self._rows)) // 1_000_000_000, UTC)
         task = Task()
         task.CopyFrom(schedule.task)
         task.id = f"{name}@{at:%Y-%m-%dT%H:%M:%SZ}"

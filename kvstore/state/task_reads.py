@@ -5,6 +5,7 @@ from typing import Final
 from kvstore.mvcc.encoding import varint_at
 from kvstore.mvcc.store import EngineReader
 from kvstore.pb.tasks_pb2 import Delivery, Task, TaskEnd, TaskState, TaskStatus
+from kvstore.state.cluster_time import time_offset
 from kvstore.state.ledger import DELIVERIES, HELD, MILLISECOND, Ledger
 from kvstore.state.task_groups import GROUPS, Groups
 from kvstore.state.task_rows import PIECE_BYTES, TaskRows
@@ -103,7 +104,7 @@ def _status(rows: TaskRows, id_: str) -> TaskStatus:
             worker=end.worker,
             error=end.error,
             result=end.result,
-            time_ms=end.time // MILLISECOND,
+            time_ms=(end.time - time_offset(rows)) // MILLISECOND,
         )
     delivery = Ledger.read(rows, id_)
     if delivery is None:
@@ -117,7 +118,7 @@ def _status(rows: TaskRows, id_: str) -> TaskStatus:
         worker=delivery.holder,
         progress=delivery.task.progress,
         error=delivery.task.error,
-        time_ms=delivery.at // MILLISECOND,
+        time_ms=delivery.at and (delivery.at - time_offset(rows)) // MILLISECOND,
     )
 
 

@@ -20,7 +20,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import field
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.transaction import WriteGroup
-from kvstore.pb.command_pb2 import Request
+from kvstore.pb.command_pb2 import Request, TimeCommand
 from kvstore.pb.rpc_pb2 import TxnResponse
 from kvstore.pb.tasks_pb2 import (
     CANCELLED,
@@ -53,7 +53,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskSubmitResponse,
     TaskWorkRequest,
 )
-from kvstore.state import schedules
+from kvstore.state import cluster_time, schedules
 from kvstore.state.checks import check_txn
 from kvstore.state.command import UnknownRequest
 from kvstore.state.ledger import DELIVERY, MILLISECOND, TIMERS, Ledger, timer_number, timer_row, timer_time
@@ -208,6 +208,8 @@ class Tasks:
         who = Identity(request.user, request.auth_revision)
         if request.HasField("ack"):
             return self._acknowledge(group, request.ack.attempts, who)
+        if request.HasField("time"):
+            return self._change_time(group, request.time)
         kind = command.WhichOneof("command")
         if kind not in ("due", "mark", "feed"):
             self._check(group, command, who)
@@ -329,7 +331,8 @@ class Tasks:
         return task.id
 
     def _begin(self, task: Task, now: int) -> None:
-        self._offer(task, now, max(now + task.delay_ms * MILLISECOND, task.start_time_ms * MILLISECOND))
+        start = task.start_time_ms and task.start_time_ms * MILLISECOND + cluster_time.time_offset(self._rows)
+        self._offer(task, now, max(now + task.delay_ms * MILLISECOND, start))
 
     def _offer(self, task: Task, now: int, at: int) -> None:
         delivery = _delivery(task)
@@ -555,6 +558,17 @@ class Tasks:
             self._rows.put(DEAD + task.id.encode(), None)
 
     # -- time ----------------------------------------------------------------------------------------
+
+    def _change_time(self, group: WriteGroup, command: TimeCommand) -> AppliedResult:
+        if command.HasField("correct_to"):
+            cluster_time.correct(self._rows, group.current_revision, group.entry_time, command.correct_to)
+        else:
+            moved = command.move_schedule
+            schedule = self._schedules.get(moved.name)
+            if schedule is not None and schedule.timer == moved.timer:
+                schedule.next_ms = moved.next_ms
+                self._schedules.set(schedule, self.ledger.totals, self.ledger.next_number())
+        return AppliedResult(group.latest_revision, b"")
 
     def _due(self, found: TasksDue, now: int) -> None:
         enough = self._rows.large_bytes + DUE_BYTES_MAX

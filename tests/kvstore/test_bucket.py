@@ -35,13 +35,13 @@ def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 def test_files_come_back_whole_and_the_newest_stay(served: Path, tmp_path: Path) -> None:
     large = os.urandom(bucket.PART_BYTES + 1000)
-    for name, data in {"k-1.db": b"1", "k-2.db": b"2", "k-3.db": large, "a note": b"mine"}.items():
+    for name, data in {"k-1.db": b"1", "k-2.db": b"2", "k-3.db": large, "k-9.db": b"9", "a note": b"mine"}.items():
         (tmp_path / name).write_bytes(data)
         bucket.upload(tmp_path / name, "s3://backups/ours")
     bucket.upload(tmp_path / "k-1.db", "s3://backups/ours2")
-    bucket.prune("s3://backups/ours", "k-*.db", 2)
+    bucket.prune("s3://backups/ours", "k-*.db", 2, "k-3.db")
     left = sorted(str(file.relative_to(served)) for file in served.glob("*/*"))
-    assert left == ["ours/a note", "ours/k-2.db", "ours/k-3.db", "ours2/k-1.db"]
+    assert left == ["ours/a note", "ours/k-2.db", "ours/k-3.db", "ours/k-9.db", "ours2/k-1.db"]
     bucket.download("s3://backups/ours/k-3.db", tmp_path / "back")
     assert (tmp_path / "back").read_bytes() == large
 

@@ -137,6 +137,24 @@ groups:
           action: "`kvctl task list --queue kvstore/backup` says why; `kvctl task retry` tries again."
           runbook: docs/OPERATING.md#back-up-and-restore
 
+      - alert: KvstoreClockSkew
+        expr: abs(kvstore_clock_skew_seconds{job=~"kvstore.*"}) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.instance }} of {{ $labels.job }} is {{ $value | humanizeDuration }} off the time of the majority"
+          action: Repair the time synchronization of this machine before a second clock goes wrong. `kvctl time` shows all clocks.
+          runbook: docs/OPERATING.md#wrong-clocks
+
+      - alert: KvstoreTimeAhead
+        expr: max by (namespace, job) (kvstore_cluster_time_ahead_seconds{job=~"kvstore.*"}) > 60
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The time of {{ $labels.job }} is {{ $value | humanizeDuration }} ahead of its members' clocks; changes get wrong dates, and schedules run at wrong times"
+          action: Check with `kvctl time` that the clocks are right, then run `kvctl time --correct`.
+          runbook: docs/OPERATING.md#wrong-clocks
+
       - alert: KvstoreFilesRunOut
         expr: process_open_fds{job=~"kvstore.*"} / process_max_fds > 0.8
         for: 10m

@@ -89,7 +89,7 @@ class Admission:
         publish = self._peers.publication()
         if not 0 <= seconds <= INVITED_SECONDS_MAX:
             raise _refused(f"an invitation lasts for {INVITED_SECONDS_MAX // 86400} days at most")
-        now = self._replica.wall_clock() // 1_000_000_000
+        now = self._replica.agreed_time() // 1_000_000_000
         if sum([until > now for until in self._replica.cluster.invitations().values()]) >= INVITED_MAX:
             raise _refused(f"{INVITED_MAX} invitations are open; wait until the time of one is over")
         token = secrets.token_hex(24)

@@ -40,6 +40,7 @@ CATCH_UP: Final = "CatchUp"
 JOIN: Final = "Join"
 LOOK: Final = "Look"
 GOSSIP: Final = "Gossip"
+CLOCK: Final = "Clock"
 ANSWERED_BY_ALL: Final = (
     MEMBERS,
     HASH_KV,
@@ -48,6 +49,7 @@ ANSWERED_BY_ALL: Final = (
     JOIN,
     LOOK,
     GOSSIP,
+    CLOCK,
     OPEN_STATE,
     READ_STATE,
     REPAIR,

@@ -212,7 +212,7 @@ class Membership:
         cluster = self._replica.cluster
         if invited_id(token) in [*cluster.removed(), *[member.id for member in cluster.members()]]:
             reason = "has been used by another member"
-        elif cluster.invitations().get(token_hash(token), 0) * 1_000_000_000 <= self._replica.wall_clock():
+        elif cluster.invitations().get(token_hash(token), 0) * 1_000_000_000 <= self._replica.agreed_time():
             reason = "is unknown here, or its time is over"
         else:
             return

@@ -113,11 +113,13 @@ class Batcher(ProposalSource):
         term: Callable[[], Term],
         unapplied: Callable[[], int],
         stamp: Callable[[], int],
+        knows_time: Callable[[], bool],
         timeout_error: Callable[[float], KvError],
         company: Company,
     ) -> None:
         """unapplied: how many entries of the log have not been applied yet. stamp: the time of the next entry.
 
+        knows_time: whether `stamp` can be called yet; until then a leader makes no entry.
         timeout_error(since): the error for a caller that has waited since then. company: which requests an entry waits
         for.
         """
@@ -129,6 +131,7 @@ class Batcher(ProposalSource):
         self._term = term
         self._unapplied = unapplied
         self._stamp = stamp
+        self._knows_time = knows_time
         self._timeout_error = timeout_error
         self._company = company
         self._sequence = 0
@@ -225,6 +228,8 @@ class Batcher(ProposalSource):
         self._gathers = False
         if not self._queue and not (leading and self._forwarded):
             self._drop_forwarded()
+            return []
+        if leading and not self._knows_time():
             return []
         limit = min(bytes_max, ENTRY_BYTES_MAX)
         if not self._is_full(limit) and self._should_wait(leading):

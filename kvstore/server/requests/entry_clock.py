@@ -1,41 +1,75 @@
 """The time that the leader writes into each entry.
 
-Apply never reads a clock but uses the time of the entry, so all members agree on it. This time never goes back, even if
-the leader's clock is set back or the next leader's clock is slower. It is the time of the previous entry plus what has
-passed since on a monotonic clock, and it approaches the wall clock slowly, at most one tenth faster or slower than real
-time. Only the first entry of a new leader may jump, and only forward: the cluster may have been down for a night.
+Apply never reads a clock but uses the time of the entry, so all members agree on it. This time never goes back. It is
+the time of the previous entry plus what has passed since on a monotonic clock. No single wall clock moves it: it only
+approaches the bounds that a majority of the voters confirms (members/clocks.py), at most one tenth faster or slower
+than real time.
 
-Known gap: a leader whose clock is far ahead of the others is believed.
+A new leader may also jump forward, because the cluster may have been down for a night. It keeps that right until a
+majority has agreed on the time once in its term.
 """
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple, final
 
 SLEW_DIVISOR: Final = 10
+SLEW_MAX_NS: Final = 100_000_000  # in one step, since the time stands still for as long after a step back
+SKEW_MAX_NS: Final = 1_000_000_000  # clocks that differ by no more than this agree
 
 Nanoseconds = Callable[[], int]
 
 
+class Bounds(NamedTuple):
+    """A majority of the voters says that the time is at least `earliest`, and one that it is at most `latest`."""
+
+    earliest: int
+    latest: int
+
+    @classmethod
+    def of(cls, clocks: list[int], voters: int) -> "Bounds | None":
+        """Return the bounds that these clocks of voters confirm, or None if they are not a majority."""
+        quorum = voters // 2 + 1
+        if len(clocks) < quorum:
+            return None
+        clocks = sorted(clocks)
+        return cls(clocks[-quorum], clocks[quorum - 1])
+
+    @property
+    def is_agreed(self) -> bool:
+        return self.latest - self.earliest <= SKEW_MAX_NS
+
+    def nearest(self, time: int) -> int:
+        return min(max(time, self.earliest), self.latest)
+
+
+@final
 class EntryClock:
-    """wall: nanoseconds since 1970. monotonic: nanoseconds since any fixed moment."""
+    """Runs on every member, so that a new leader knows how much time has passed since the last entry."""
 
-    def __init__(self, wall: Nanoseconds, monotonic: Nanoseconds) -> None:
-        self._wall = wall
+    def __init__(self, monotonic: Nanoseconds) -> None:
         self._monotonic = monotonic
-        self._last = 0  # the time of the last entry
-        self._at = 0  # the monotonic time when it was made
-        self._term = 0
+        self._steered_at = monotonic()
+        self._base = -self._steered_at  # the time less the monotonic time
+        self._last = 0  # the last stamp
+        self._agreed_term = 0  # the last term of our leadership in which a majority has agreed on the time
 
-    def stamp(self, term: int, applied_time: int) -> int:
-        """The time of the next entry: at least 1 ns after the previous entry and after `applied_time`."""
-        wall, now = self._wall(), self._monotonic()
-        if term != self._term:
-            time = wall
-        else:
-            passed = now - self._at
-            slew = passed // SLEW_DIVISOR
-            time = self._last + passed
-            time += max(-slew, min(slew, wall - time))
-        time = max(time, self._last + 1, applied_time + 1)
-        self._term, self._last, self._at = term, time, now
-        return time
+    def stamp(self, applied_time: int) -> int:
+        """Return a time that is later than the previous stamp and than `applied_time`."""
+        now = self._monotonic()
+        if applied_time > self._last:
+            self._last = applied_time
+            self._base = max(self._base, applied_time - now)
+        self._last = max(self._base + now, self._last + 1)
+        return self._last
+
+    def steer(self, bounds: Bounds, led_term: int) -> None:
+        """Move towards the bounds. led_term: the term in which this member leads; 0 if it does not."""
+        now = self._monotonic()
+        slew = min((now - self._steered_at) // SLEW_DIVISOR, SLEW_MAX_NS)
+        time = self._base + now
+        time += max(-slew, min(slew, bounds.nearest(time) - time))
+        if led_term > self._agreed_term:
+            time = max(time, bounds.earliest)
+            if bounds.is_agreed:
+                self._agreed_term = led_term
+        self._base, self._steered_at = time - now, now

@@ -14,6 +14,7 @@ import structlog
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.history_size import daily_bytes, due_horizon, due_revision, history_bytes
 from kvstore.mvcc.horizon import Horizon
+from kvstore.mvcc.time_corrections import read_offset
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import HistoryBudget
 from kvstore.server.members.versions import ClusterVersions
@@ -100,8 +101,12 @@ class HistoryKeeper:
                 "forgot old history", first_revision=store.first_revision, bytes=history_bytes(store), before=before
             )
 
+    def _now(self) -> int:
+        """Pruning cannot be undone, so a change is old only if both the cluster's time and the clocks say so."""
+        return min(self._replica.agreed_time(), self._replica.log_time() - read_offset(self._replica.store))
+
     def _due(self) -> HistoryCommand | None:
-        store, budget, now = self._replica.store, self.budget, self._replica.wall_clock()
+        store, budget, now = self._replica.store, self.budget, self._now()
         revision = due_revision(store, budget, now)
         if not budget.prefixes:
             return HistoryCommand(forget=revision) if revision else None
@@ -113,7 +118,7 @@ class HistoryKeeper:
         budget = self.budget
         if budget.HasField("bytes") or budget.HasField("age_seconds") or self._replica.store.compacted_revision:
             return 0
-        rate = daily_bytes(self._replica.store, self._replica.wall_clock())
+        rate = daily_bytes(self._replica.store, self._now())
         return shutil.disk_usage(self._replica.config.data_dir).free * 86_400 // rate if rate > 0 else 0
 
     def _tell(self) -> None:

@@ -7,6 +7,7 @@ async with Live(tmp_path, 3) as live:
 """
 
 import asyncio
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -53,6 +54,7 @@ class LiveMember:
 
     def __init__(self, config: ServerConfig) -> None:
         self.config = config
+        self.skew_ns = 0  # by how much its wall clock is ahead
         self.url = config.listen_client_urls[0]
         self.failed: BaseException | None = None
         self.running = False
@@ -68,7 +70,7 @@ class LiveMember:
             server_factory=make_peer_server,
             channel_factory=make_peer_channel,
         )
-        self.server = KvServer(self.config, self.member, transport)
+        self.server = KvServer(self.config, self.member, transport, wall_clock=lambda: time.time_ns() + self.skew_ns)
 
     async def start(self) -> None:
         await self.open()
@@ -128,6 +130,7 @@ class Live:
         self._settings = settings
         self._peer_urls = {f"m{n}": f"http://127.0.0.1:{port}" for n, port in enumerate(free_ports(size), 1)}
         self.members: dict[str, LiveMember] = {}
+        self.skews_ns: dict[str, int] = {}  # of the founders' wall clocks, by name
 
     def config(self, name: str, peer_url: str, **settings: Any) -> ServerConfig:
         url = f"http://127.0.0.1:{free_ports(1)[0]}"
@@ -152,6 +155,7 @@ class Live:
     async def __aenter__(self) -> "Live":
         for name, peer_url in self._peer_urls.items():
             self.members[name] = LiveMember(self.config(name, peer_url))
+            self.members[name].skew_ns = self.skews_ns.get(name, 0)
         try:
             await asyncio.gather(*[member.start() for member in self.members.values()])
             await until(self.all_published, "all published")

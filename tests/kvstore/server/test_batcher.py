@@ -58,6 +58,7 @@ class World:
             term=lambda: self.term,
             unapplied=lambda: self.unapplied,
             stamp=self._stamp,
+            knows_time=lambda: True,
             timeout_error=lambda since: errors.TIMEOUT,
             company=Company(self._later, self._wake),
         )

@@ -1,57 +1,68 @@
-"""Times of entries: they never go back, stay near the wall clock, and do not jump during a leadership."""
+"""Times of entries never go back, follow only a majority of the clocks, and jump only for a new leader."""
 
-from kvstore.server.requests.entry_clock import EntryClock
+import pytest
+
+from kvstore.server.requests.entry_clock import Bounds, EntryClock
 
 SECOND = 1_000_000_000
+NOW, FAR = 10_000 * SECOND, 5000 * SECOND
 
 
-class Clocks:
-    def __init__(self, wall: int) -> None:
-        self.wall = wall
-        self.monotonic = 5 * SECOND
-        self.clock = EntryClock(lambda: self.wall, lambda: self.monotonic)
+class Member:
+    """An entry clock, and the skews of those of three voters that answer."""
 
-    def pass_(self, seconds: float, *, wall: float | None = None) -> None:
-        self.monotonic += int(seconds * SECOND)
-        self.wall += int((seconds if wall is None else wall) * SECOND)
+    def __init__(self, *skews: int) -> None:
+        self.skews = skews
+        self.passed = 0
+        self.clock = EntryClock(lambda: 5 * SECOND + self.passed)
 
-
-def test_it_follows_a_good_clock() -> None:
-    clocks = Clocks(1000 * SECOND)
-    assert clocks.clock.stamp(1, 0) == 1000 * SECOND
-    clocks.pass_(2)
-    assert clocks.clock.stamp(1, 0) == 1002 * SECOND
-
-
-def test_two_entries_of_one_moment_differ() -> None:
-    clocks = Clocks(1000)
-    assert clocks.clock.stamp(1, 0) < clocks.clock.stamp(1, 0)
+    def error(self, term: int, seconds: int = 0, applied_time: int = 0) -> int:
+        """Let time pass, and return by how much a stamp is then ahead of the true time."""
+        self.clock.stamp(applied_time)
+        for step in [0, *[SECOND] * seconds]:
+            self.passed += step
+            bounds = Bounds.of([NOW + self.passed + skew for skew in self.skews], 3)
+            if bounds is not None:
+                self.clock.steer(bounds, term)
+        return round((self.clock.stamp(applied_time) - NOW - self.passed) / SECOND)
 
 
-def test_a_clock_that_was_set_back_is_approached_slowly_and_never_backwards() -> None:
-    clocks = Clocks(1000 * SECOND)
-    before = clocks.clock.stamp(1, 0)
-    clocks.wall -= 500 * SECOND
-    clocks.pass_(10)
-    after = clocks.clock.stamp(1, 0)
-    assert after == before + 9 * SECOND
+@pytest.mark.parametrize("skews", [(0, 0, 0), (0, 0, FAR), (-FAR, 0, 0), (0, FAR), (0, 0)], ids=str)
+def test_a_new_leader_starts_at_the_time_of_the_majority(skews: tuple[int, ...]) -> None:
+    member = Member(*skews)
+    assert member.error(1) == 0
+    assert member.error(1, seconds=100) == 0
 
 
-def test_a_clock_that_leaps_ahead_is_approached_slowly() -> None:
-    clocks = Clocks(1000 * SECOND)
-    before = clocks.clock.stamp(1, 0)
-    clocks.wall += 500 * SECOND
-    clocks.pass_(10)
-    assert clocks.clock.stamp(1, 0) == before + 11 * SECOND
+@pytest.mark.parametrize("skews", [(0, FAR), (-FAR, 0), (FAR,), (-FAR,), (0, 0, FAR), (-FAR, 0, 0)], ids=str)
+def test_one_wrong_clock_does_not_move_a_running_time(skews: tuple[int, ...]) -> None:
+    member = Member(*skews)
+    assert member.error(0, seconds=100, applied_time=NOW) == 0
+    assert member.error(2, seconds=100) == 0
 
 
-def test_a_new_leader_never_goes_behind_what_is_applied() -> None:
-    clocks = Clocks(1000 * SECOND)
-    assert clocks.clock.stamp(1, 2000 * SECOND) == 2000 * SECOND + 1
+@pytest.mark.parametrize(("skew", "error"), [(FAR, 10), (-FAR, -10)])
+def test_clocks_that_are_all_set_during_a_leadership_are_approached_slowly(skew: int, error: int) -> None:
+    member = Member(0, 0, 0)
+    member.error(1)
+    member.skews = (skew,) * 3
+    assert member.error(1, seconds=100) == error
 
 
-def test_a_new_leadership_begins_at_the_wall_clock() -> None:
-    clocks = Clocks(1000 * SECOND)
-    clocks.clock.stamp(1, 0)
-    clocks.pass_(0, wall=3600)
-    assert clocks.clock.stamp(2, 0) == 4600 * SECOND
+def test_a_leader_still_jumps_when_the_majority_agrees_late() -> None:
+    member = Member(-FAR, 0)
+    assert member.error(1) == -FAR // SECOND
+    member.skews = (-FAR, 0, 0)
+    assert member.error(1) == 0
+
+
+def test_a_follower_never_jumps() -> None:
+    assert Member(FAR, FAR, FAR).error(0, seconds=10, applied_time=NOW) == 1
+
+
+def test_stamps_grow_while_the_clock_is_slowed_down() -> None:
+    member = Member(0, 0, 0)
+    member.passed = SECOND
+    before = member.clock.stamp(NOW + FAR)
+    member.clock.steer(Bounds(NOW, NOW), 1)
+    assert NOW + FAR < before < member.clock.stamp(before) < member.clock.stamp(before)

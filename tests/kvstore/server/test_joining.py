@@ -213,7 +213,7 @@ async def test_a_token_lets_one_member_in(tmp_path: Path) -> None:
             assert "has been used by another member" in await why_not(other)
             late = asked.server.cluster.invitations()[token_hash(tokens[1])] * 10**9
             for one in live.running:
-                one.server.wall_clock = lambda: late
+                one.server.agreed_time = lambda: late
             assert "its time is over" in await why_not(replace(other, join_token=tokens[1]))
         finally:
             for one in live.running:

@@ -20,7 +20,7 @@ class Rig:
     def __init__(self, server: FakeServer, client: Client) -> None:
         self.server = server
         self.tasks = client.tasks
-        self.clock = task_clock.TaskClock(server, server.tasks, server.wall_clock)  # type: ignore[arg-type]
+        self.clock = task_clock.TaskClock(server, server.tasks)  # type: ignore[arg-type]
 
     async def poll(self) -> None:
         self.clock._look()
@@ -99,7 +99,7 @@ async def test_a_broken_schedule_holds_up_no_other(rig: Rig, fields: dict[str, o
 async def test_the_calendar_work_of_one_look_is_bounded(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     computed = []
 
-    def slow(schedule: TaskSchedule, after_ms: int) -> int:
+    def slow(schedule: TaskSchedule, after_ms: int, offset_ms: int) -> int:
         computed.append(schedule.name)
         rig.server.clock += task_clock.CALENDAR_SECONDS * 0.6
         return after_ms + 3_600_000

@@ -17,6 +17,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import make_server
 from kvstore.server.auth import Auth
 from kvstore.server.leases import Leases
+from kvstore.server.members.clocks import Clocks
 from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.members.versions import ClusterVersions
 from kvstore.server.requests.proposal import Proposal
@@ -48,6 +49,7 @@ class FakeServer:
     """Stands in for KvServer. All waiting proposals are applied as one entry in the next turn of the loop."""
 
     member_id, cluster_id, raft_term = 0xA1, 0xC1, 5
+    term = raft_term
 
     def __init__(
         self,
@@ -95,6 +97,8 @@ class FakeServer:
         self.peers: Any = SimpleNamespace(listed=self.cluster.members, table=list, name_of=str)
         self.versions = ClusterVersions(self, self.leader_calls, self.peers)  # type: ignore[arg-type]
         self.overview = SimpleNamespace(look=AsyncMock(return_value=[]))
+        self.peers.voters = self.cluster.members
+        self.clocks = Clocks(self, self.leader_calls, self.peers, self.versions, lambda: int(self.clock * 1e9))  # type: ignore[arg-type]
         self.alarms = Alarms(self, self.versions)  # type: ignore[arg-type]
         self.quota = Quota(self, self.alarms)  # type: ignore[arg-type]
         self.defragmenter = Defragmenter(self)  # type: ignore[arg-type]
@@ -151,6 +155,12 @@ class FakeServer:
 
     def wall_clock(self) -> int:
         return int(self.clock * 1e9)
+
+    def log_time(self) -> int:
+        return self.wall_clock()
+
+    def agreed_time(self) -> int:
+        return self.wall_clock()
 
     async def wait_applied(self, index: int) -> None:
         while self.store.applied_index < index:
@@ -238,7 +248,7 @@ class RunningMember:
         self._services = register(self._rpc, self.server)  # type: ignore[arg-type]
         self._services.start()
         await self.server.leases.load()
-        clock = TaskClock(self.server, self.server.tasks, self.server.wall_clock)  # type: ignore[arg-type]
+        clock = TaskClock(self.server, self.server.tasks)  # type: ignore[arg-type]
         works = (self.server.leases.run_keep_alives(), self.server.leases.run_time(), clock.run())
         self._tasks = [asyncio.create_task(work) for work in works]
         [self.url] = await self._rpc.start(["http://127.0.0.1:0"])

@@ -22,13 +22,13 @@ from raft.storage.segmented import SegmentedStorage
 from raft.testing.disk import Fate, PowerCut, SimFileSystem
 from raft.transport.grpc import PeerIdentity
 from raft.types import Entry, Role
+from tests.sim.member.clocks import WALL, wrong_offset
 from tests.sim.member.engine import MemoryEngine, RowsOnDisk, checkpoint_at
 from tests.sim.member.environment import Environment
 from tests.sim.member.front import Link, SimRpc
 from tests.sim.member.loop import SECOND, Process
 from tests.sim.member.network import SimLeaderCalls, SimTransport
 
-WALL: Final = 1_700_000_000 * SECOND
 _LOG: Final = Path("log")
 SMALL: Final = {
     "response_bytes_max": 300,
@@ -71,6 +71,9 @@ class Member:
         self.fail_next = False  # the next save fails
         self.cut_next = 0  # the power fails after so many calls of the next save
         self.slow_until = self.wall_offset = 0
+        walls = options.stream(f"{self.name} wall")
+        if number == options.wrong_clock and walls.chance(0.7):
+            self.wall_offset = wrong_offset(walls)
         self.rng = options.stream(self.name)
         self._path = env.path / self.name
         self._files = SimFileSystem(options.stream(f"{self.name} files"))
@@ -146,7 +149,7 @@ class Member:
                 self._open,
                 transport,  # type: ignore[arg-type]
                 Runtime(clock=process.clock, rng=self.rng),
-                lambda: WALL + process.clock() + self.wall_offset,
+                lambda: WALL + (env.loop.now if env.options.wrong_clock else process.clock()) + self.wall_offset,
                 make_leader_calls=lambda server: SimLeaderCalls(server, env.network, transport),
             )
             if env.options.small_watches:

@@ -9,6 +9,7 @@ from typing import NamedTuple, final
 from raft.testing.sim.network import Link
 from raft.testing.sim.rng import SimRng
 from raft.types import NO_NODE
+from tests.sim.member.clocks import wrong_offset
 from tests.sim.member.directed import SCRIPTS
 from tests.sim.member.loop import MILLISECOND, SECOND, Process
 from tests.sim.member.member import Member
@@ -133,8 +134,12 @@ class Nemesis:
             member.process.set_rate(rate)
 
     def _wall_jump(self, rng: SimRng, span: int, fault: Fault) -> None:
-        member = self._victim(rng)
-        member.wall_offset += int((2 * rng.random() - 1) * rng.log_uniform(0.01, 300) * SECOND)
+        if self._world.options.wrong_clock:
+            member = self._world.by_name[f"m{self._world.options.wrong_clock}"]
+            member.wall_offset = rng.choice([0, wrong_offset(rng), wrong_offset(rng)])
+        else:
+            member = self._victim(rng)
+            member.wall_offset += int((2 * rng.random() - 1) * rng.log_uniform(0.01, 300) * SECOND)
         self._note(member, fault, f"{member.wall_offset / SECOND:.3f} s off")
 
     def _transfer(self, rng: SimRng, span: int, fault: Fault) -> None:

@@ -63,6 +63,7 @@ class Options:
     client_grain: int  # requests arrive at multiples of it
     fault_rates: dict[str, float]
     clock_error: float
+    wrong_clock: int  # the number of the only member whose wall clock is wrong; 0: all are a little wrong
 
     clients: int
     think: int  # the mean pause of a client
@@ -135,6 +136,7 @@ def draw(seed: int, seconds: float) -> Options:
         client_grain=rng.choice([1, MILLISECOND, 5 * MILLISECOND]),
         fault_rates=_swarm(rng, FAULT_RATES) | _swarm(SimRng(seed, "member directed"), DIRECTED_RATES),
         clock_error=rng.choice([0.0, 0.01, 0.1, 0.3]),
+        wrong_clock=SimRng(seed, "member wrong clock").choice([0, 1, 2, 3]) if members > 1 else 0,
         clients=rng.between(6, 12),
         think=int(rng.log_uniform(8, 40) * MILLISECOND),
         watchers=rng.between(1, 4),

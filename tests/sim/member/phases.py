@@ -28,6 +28,7 @@ from tests.sim.member import checks
 from tests.sim.member.admins import Administrator, check_users
 from tests.sim.member.changes import Operator, ask_members, want_voters
 from tests.sim.member.clients import Client, compact_now_and_then, read_a_little_old
+from tests.sim.member.clocks import check_times
 from tests.sim.member.leases import Holder, check_leases
 from tests.sim.member.loop import SECOND, Stuck
 from tests.sim.member.member import Member
@@ -280,6 +281,8 @@ class Phases:
         complaints += checks.check_reads(operations, truth)
         complaints += checks.check_order(operations, truth)
         complaints += check_users(world)
+        if world.options.wrong_clock and not (world.options.changes or world.options.voters):  # three voters or more
+            complaints += check_times(world.log, world.applied_at)
         complaints += check_watch_logs(world.watches, truth, world.compacted)
         world.history.operations = [
             one for one in operations if not (one.kind == "bad" or (one.outcome is Outcome.UNKNOWN and not one.wrote))

@@ -2,7 +2,7 @@
 
 Each task is done once: one attempt is told that it has completed the task, and its result is the task's.
 No attempt is handed to two workers. When the faults are over, all tasks are done, and all changes are read: each once,
-and those of a key in order.
+and those of a key in order. A schedule goes on, even after its next time was set in the past.
 """
 
 import asyncio
@@ -13,8 +13,12 @@ from kvstore.errors import LEASE_EXISTS, KvError
 from kvstore.pb import rpc_pb2
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.kv_pb2 import Event
+from kvstore.server.requests.proposal import Proposal
 from kvstore.services.feeding import fed
+from kvstore.state.command import Op
+from kvstore.state.schedules import NO_SCHEDULE, read_schedule
 from kvstore.state.task_reads import read_status
+from kvstore.state.task_rows import TaskRows
 from kvstore.state.tasks import NOT_YOURS
 from tests.sim.member.clients import BACKOFF_SECONDS
 from tests.sim.member.leases import keep_alive
@@ -30,6 +34,8 @@ _SUBSCRIBE: Final = "/kvstore.v1.Tasks/SetSubscription"
 _QUEUES: Final = ("a", "b", "kvstore/subscription/all")
 _SUBMIT: Final = "/kvstore.v1.Tasks/Submit"
 _COMPLETE: Final = "/kvstore.v1.Tasks/Complete"
+_SET_SCHEDULE: Final = "/kvstore.v1.Tasks/SetSchedule"
+_DELETE_SCHEDULE: Final = "/kvstore.v1.Tasks/DeleteSchedule"
 _ACK: Final = "/kvstore.v1.Tasks/CompleteMany"
 _FAIL: Final = "/kvstore.v1.Tasks/Fail"
 
@@ -49,12 +55,18 @@ class Crew:
         self._logs: dict[str, TaskLog] = {}
         self._holders: dict[int, int] = {}  # token -> the worker that got it
         self._is_over = False
+        self._schedule_is_over = False
         self._read: dict[tuple[int, int], tuple[bytes, list[int]]] = {}  # place -> key and tokens of what was read
         self._handed: set[tuple[int, int]] = set()  # places of changes that came to a reader
         self._newest = 0  # all changes up to this revision are read
 
     def start(self) -> "list[asyncio.Future[None]]":
-        works = [self._subscribe(), self._submit(), *[self._work(number) for number in range(WORKERS)]]
+        works = [
+            self._subscribe(),
+            self._submit(),
+            self._schedule(),
+            *[self._work(number) for number in range(WORKERS)],
+        ]
         return [asyncio.ensure_future(work) for work in works]
 
     def is_done(self) -> bool:
@@ -63,7 +75,7 @@ class Crew:
         submitted = [id_ for id_, log in self._logs.items() if log.is_submitted]
         states = [read_status(store, id_) for store in stores[:1] for id_ in submitted]
         done = bool(stores) and all(one is not None and one.state == pb.DONE for one in states)
-        done = done and self._is_read()
+        done = done and self._schedule_is_over and self._is_read()
         self._is_over = self._is_over or (done and len(submitted) == len(self._logs))
         return self._is_over
 
@@ -124,6 +136,33 @@ class Crew:
             log.is_submitted = True
             await asyncio.sleep(rng.exponential(SECOND // 10) / SECOND)
 
+    async def _schedule(self) -> None:
+        world, rng = self._world, self._world.options.stream("schedule")
+        schedule = pb.TaskSchedule(name="beat", every_ms=1000, task=pb.Task(queue="idle"))
+        while not world.stopping:
+            await self._ask(_SET_SCHEDULE, pb.TaskSetScheduleRequest(schedule=schedule))
+            await asyncio.sleep(rng.exponential(2 * SECOND) / SECOND)
+        while not await self._ask(_SET_SCHEDULE, pb.TaskSetScheduleRequest(schedule=schedule)):
+            await asyncio.sleep(BACKOFF_SECONDS)
+        # A member of an earlier version computes the next time from its own wall clock, which may be far behind.
+        schedule.name, schedule.next_ms = "late", 1000
+        command = pb.TaskCommand(set_schedule={"schedule": schedule}).SerializeToString()
+        while (late := self._stored("late")) is None or not late.last_id:
+            for member in world.members:
+                if late is None and member.leads and member.server is not None and member.process is not None:
+                    member.process.call_soon(member.server.propose, [Proposal(Op.TASK, command, lambda _: None)])
+            await asyncio.sleep(0.5)
+        for name in ("beat", "late"):
+            while await self._ask(_DELETE_SCHEDULE, pb.TaskDeleteScheduleRequest(name=name)) is None:
+                await asyncio.sleep(BACKOFF_SECONDS)
+        self._schedule_is_over = True
+
+    def _stored(self, name: str) -> pb.TaskSchedule | None:
+        """Return the schedule as the member that has applied the most has it."""
+        stores = [member.server.store for member in self._world.members if member.server is not None]
+        newest = max(stores, key=lambda store: store.applied_index, default=None)
+        return None if newest is None else read_schedule(TaskRows(newest), name)
+
     async def _ask(self, method: str, request: object) -> bytes | None:
         """At any member, with any patience. None: nobody knows what became of it; b"": it was refused."""
         link = self._rng.choice(self._world.members).link
@@ -132,7 +171,7 @@ class Crew:
         try:
             return await link.call(method, request.SerializeToString(), self._rng.choice([0.3, 1.0, 3.0]))  # type: ignore[attr-defined]
         except KvError as error:
-            return b"" if error in (NOT_YOURS, LEASE_EXISTS) else None
+            return b"" if error in (NOT_YOURS, LEASE_EXISTS, NO_SCHEDULE) else None
 
     # Workers
 

@@ -1,0 +1,55 @@
+from typing import Annotated
+
+import typer
+
+from kvstore.client.errors import Unimplemented
+from kvstore.client.types import ClusterTime
+from kvstore.kvctl.failures import Failure
+from kvstore.kvctl.formats import escaped, write, write_json
+from kvstore.kvctl.history import iso_time
+from kvstore.kvctl.session import Session
+from kvstore.kvctl.settings import WriteOut
+
+
+async def time(
+    session: Session,
+    correct: Annotated[
+        bool, typer.Option("--correct", help="Set a time that has run ahead back to that of the clocks. Needs root.")
+    ] = False,
+) -> None:
+    """Show the cluster's time and the skew of each member's clock, or correct a time that has run ahead.
+
+    Differences are from the time that a majority of the voters' clocks confirms. A positive one means ahead.
+
+    Examples:
+
+    kvctl time
+
+    kvctl time --correct
+    """
+    session.simple_or_json("time")
+    async with session.client() as client:
+        try:
+            corrected = await client.correct_time() if correct else None
+            found = await client.cluster_time()
+        except Unimplemented:
+            raise Failure("this member is of a version without `kvctl time`: upgrade it") from None
+    if session.write_out is WriteOut.JSON:
+        write_json(_json(found) | ({} if corrected is None else {"corrected_seconds": corrected}))
+        return
+    if corrected is not None:
+        write(f"set the cluster's time back by {corrected:.3f}s" if corrected else "the cluster's time is not ahead")
+    write(f"cluster time: {iso_time(found.time_ns)}, {_difference(found.ahead)}")
+    if not found.is_agreed:
+        write("no majority of the voters agrees on the time")
+    for clock in found.clocks:
+        write(f"{clock.member.id:x}, {escaped(clock.member.name)}, {_difference(clock.skew)}")
+
+
+def _difference(seconds: float | None) -> str:
+    return "unknown" if seconds is None else f"{round(seconds, 3) or 0:+.3f}s"
+
+
+def _json(found: ClusterTime) -> dict[str, object]:
+    clocks = [{"ID": one.member.id, "name": one.member.name, "skew_seconds": one.skew} for one in found.clocks]
+    return {"time": iso_time(found.time_ns), "ahead_seconds": found.ahead, "agreed": found.is_agreed, "clocks": clocks}

@@ -1,0 +1,44 @@
+"""Corrections of a cluster time that has run ahead.
+
+The time of entries never goes back, so a correction rewrites no timer and no record. It only increases the *offset*:
+
+    cluster time, which clients see = log time, which entries, timers and records hold - offset
+
+The corrections are one row among those of tasks, so that a backup has them together with the timers that they explain.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from kvstore.mvcc import schema
+from kvstore.mvcc.store import EngineReader
+from kvstore.pb.command_pb2 import TimeCorrection, TimeCorrections
+
+ROW: Final = b"z"  # after schema.TASK
+
+
+def parse_corrections(row: bytes | None) -> Sequence[TimeCorrection]:
+    """Return the corrections, the oldest first."""
+    return () if row is None else TimeCorrections.FromString(row).corrections
+
+
+def read_corrections(store: EngineReader) -> Sequence[TimeCorrection]:
+    return parse_corrections(store.get(schema.TASK + ROW))
+
+
+def offset_of(corrections: Sequence[TimeCorrection]) -> int:
+    """Return the offset in nanoseconds. It is a whole number of milliseconds."""
+    return corrections[-1].offset if corrections else 0
+
+
+def read_offset(store: EngineReader) -> int:
+    return offset_of(read_corrections(store))
+
+
+def date_of(corrections: Sequence[TimeCorrection], revision: int, log_time: int) -> int:
+    """Return the cluster time of a revision.
+
+    No revision is dated after a correction that followed it. So dates still grow with revisions, which lookups need.
+    """
+    offset = offset_of([one for one in corrections if one.revision < revision])
+    return min([log_time - offset, *[one.time for one in corrections if one.revision >= revision]])

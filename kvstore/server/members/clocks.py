@@ -1,0 +1,261 @@
+"""The cluster's time as this member knows it, and the measurement of the voters' wall clocks behind it.
+
+Every member asks every voter for its wall clock (the call Clock), and carries the answer forward on its own monotonic
+clock. So a new leader already has the readings, and a failover does not wait for them.
+
+    log time        what entries and timers hold; it never goes back (requests/entry_clock.py)
+    cluster time    what clients see: the log time less what operators have corrected (mvcc/time_corrections.py)
+    agreed time     what a majority of the wall clocks confirms; the cluster time if that is within their bounds
+
+A member that has just started does not know how long the cluster was down. If it leads before it has seen a fresh
+entry, it holds its first entry back until a majority agrees on the time, or for START_SECONDS.
+"""
+
+import asyncio
+from typing import Final, NamedTuple, final
+
+import structlog
+from google.protobuf.message import DecodeError
+
+from kvstore.errors import Code, KvError
+from kvstore.mvcc.time_corrections import read_offset
+from kvstore.pb.command_pb2 import TimeCommand
+from kvstore.pb.peer_pb2 import ClockResponse
+from kvstore.server.background import Background
+from kvstore.server.members.leader_calls import CLOCK, LeaderCalls
+from kvstore.server.members.peers import Peers
+from kvstore.server.members.versions import ClusterVersions
+from kvstore.server.replica import Replica
+from kvstore.server.requests.entry_clock import SKEW_MAX_NS, Bounds, EntryClock, Nanoseconds
+from kvstore.state.command import Op
+
+log = structlog.get_logger(__name__)
+
+SECOND: Final = 1_000_000_000
+TICK_SECONDS: Final = 0.25
+STARTING_TICK_SECONDS: Final = 0.05  # instead, until this member knows the time
+ASK_SECONDS: Final = 2.0
+ANSWER_SECONDS: Final = 1.0
+READING_NS: Final = 10 * SECOND  # for how long a reading counts
+START_SECONDS: Final = 2.0
+BEHIND_NS: Final = 60 * SECOND  # a clock that is this far before the last entry is evidently wrong
+
+NO_AGREEMENT: Final = KvError(
+    Code.FAILED_PRECONDITION,
+    "kvstore: no majority of the voters agrees on the time; set their clocks, and start those that are down",
+)
+
+
+class _Reading(NamedTuple):
+    """A peer's clock showed `wall` at some moment between two monotonic times."""
+
+    wall: int
+    asked: int
+    answered: int
+
+    def at(self, now: int, own_wall: int) -> int:
+        """Return what the clock shows now. A difference from our own that the round trip can explain is none."""
+        return min(max(own_wall, self.wall + now - self.answered), self.wall + now - self.asked)
+
+
+@final
+class Clocks:
+    def __init__(
+        self, replica: Replica, calls: LeaderCalls, peers: Peers, versions: ClusterVersions, monotonic: Nanoseconds
+    ) -> None:
+        self._replica = replica
+        self._calls = calls
+        self._peers = peers
+        self._versions = versions
+        self._monotonic = monotonic
+        self._entry_clock = EntryClock(monotonic)
+        self._readings: dict[int, _Reading] = {}
+        self._older: set[int] = set()  # members of a version that does not know the call
+        self._asked: set[int] = set()  # members whose answer is under way
+        self._asking = Background()
+        self._is_set = False  # the entry clock has been set since this member started
+        self._ready_term = 0  # the term in which this member has last begun to make entries
+        self._holds_since: float | None = None
+        self._skewed: set[int] = set()  # members whose skew has been logged
+        self._was_ahead = False
+        calls.methods[CLOCK] = self._answer
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Read the voters and the corrections from the state."""
+        self._voters = [voter.id for voter in self._peers.voters()]
+        self._offset = read_offset(self._replica.store)
+
+    def saw_fresh_entry(self) -> None:
+        """An entry that was made after this member's start has been applied, so the log's time is the present."""
+        self._is_set = True
+
+    # The times
+
+    def stamp(self) -> int:
+        """Return the log time of an entry that is made now."""
+        return self._entry_clock.stamp(self._replica.store.last_entry_time)
+
+    def log_time(self) -> int:
+        """Estimate the log time on any member, also on one that has not caught up."""
+        bounds = None if self._is_set and self._replica.leads else self._bounds(self._offset)
+        return self.stamp() if bounds is None else max(self.stamp(), bounds.earliest)
+
+    def _steer(self) -> None:
+        self.stamp()  # so that the entry clock follows what has been applied
+        bounds = self._bounds(self._offset)
+        if bounds is not None:
+            self._entry_clock.steer(bounds, self._led_term())
+
+    def cluster_time(self) -> int:
+        return self.log_time() - self._offset
+
+    def agreed_time(self) -> int:
+        """Without readings of a majority, this is the earlier one of the cluster time and our own clock."""
+        bounds = self._bounds(0)
+        if bounds is not None:
+            return bounds.earliest if bounds.earliest == bounds.latest else bounds.nearest(self.cluster_time())
+        wall = self._replica.wall_clock()
+        return min(wall, self.cluster_time()) if self._is_set else wall
+
+    @property
+    def is_agreed(self) -> bool:
+        bounds = self._bounds(0)
+        return bounds is not None and bounds.is_agreed
+
+    def skews(self) -> dict[int, int]:
+        """Return by how much the clock of each measured member, this one included, is ahead of the agreed time."""
+        agreed = self.agreed_time()
+        return {member: wall - agreed for member, wall in self._walls().items()}
+
+    def _walls(self) -> dict[int, int]:
+        own, now = self._replica.wall_clock(), self._monotonic()
+        walls = {member: reading.at(now, own) for member, reading in self._readings.items()}
+        walls[self._replica.member_id] = own
+        return walls
+
+    def _voter_clocks(self, offset: int) -> list[int]:
+        walls = self._walls()
+        return [walls[voter] + offset for voter in self._voters if voter in walls]
+
+    def _bounds(self, offset: int) -> Bounds | None:
+        return Bounds.of(self._voter_clocks(offset), len(self._voters))
+
+    def _led_term(self) -> int:
+        """A leader counts as one only once it has caught up: before, its table may lack most of the voters."""
+        replica = self._replica
+        return replica.node.term if replica.leads and replica.store.applied_term == replica.node.term else 0
+
+    # The first entry after a start
+
+    def is_ready(self) -> bool:
+        """Whether this member, which leads, knows the time well enough to make an entry."""
+        if self._ready_term != self._replica.node.term and self._led_term():
+            self.refresh()
+            self._steer()
+            self._is_set = self._is_set or self.is_agreed or self._start_without_agreement()
+            if self._is_set:
+                self._ready_term = self._led_term()
+        return self._is_set
+
+    def _start_without_agreement(self) -> bool:
+        """Once waiting does not help, start from the earliest plausible clock: the time can still jump forward."""
+        now, applied_time = self._replica.now(), self._replica.store.last_entry_time
+        if self._holds_since is None:
+            self._holds_since = now
+        clocks = self._voter_clocks(self._offset)
+        answers = len(clocks) + len(self._older.intersection(self._voters))
+        if answers < len(self._voters) and now < self._holds_since + START_SECONDS:
+            return False
+        log.warning("no majority confirms the time", clocks=len(clocks), voters=len(self._voters))
+        if answers > len(self._voters) // 2 or not applied_time:
+            start = min([clock for clock in clocks if clock >= applied_time - BEHIND_NS], default=0)
+            self._entry_clock.stamp(start)
+        return True
+
+    # Measuring
+
+    async def run(self) -> None:
+        ask_at = 0.0
+        try:
+            while True:
+                if self._replica.now() >= ask_at or not self._is_set:
+                    ask_at = self._replica.now() + ASK_SECONDS
+                    for voter in self._voters:
+                        if voter not in self._asked:
+                            self._asking.start(self._ask(voter))
+                await asyncio.sleep(TICK_SECONDS if self._is_set else STARTING_TICK_SECONDS)
+                self._tick()
+        finally:
+            await self._asking.stop()
+
+    def _tick(self) -> None:
+        oldest = self._monotonic() - READING_NS
+        self._readings = {member: one for member, one in self._readings.items() if one.asked >= oldest}
+        self._offset = read_offset(self._replica.store)
+        self._steer()
+        if not self._is_set and self._replica.leads:
+            self._replica.node.wake()
+        if self._is_set:
+            self._log_skews()
+
+    async def measure(self) -> None:
+        """Ask all members now, learners included."""
+        await asyncio.gather(*[self._ask(member.id) for member in self._peers.table()])
+        self.refresh()
+
+    async def _ask(self, member: int) -> None:
+        if member == self._replica.member_id:
+            return
+        self._asked.add(member)
+        asked = self._monotonic()
+        try:
+            answer = ClockResponse.FromString(await self._calls.ask(member, CLOCK, b"", ANSWER_SECONDS))
+        except (KvError, DecodeError) as error:
+            if isinstance(error, KvError) and error.code is Code.UNIMPLEMENTED:
+                self._older.add(member)
+        else:
+            self._older.discard(member)
+            self._readings[member] = _Reading(answer.wall, asked, self._monotonic())
+        finally:
+            self._asked.discard(member)
+
+    async def _answer(self, _request: bytes) -> bytes:
+        return ClockResponse(wall=self._replica.wall_clock()).SerializeToString()
+
+    def _log_skews(self) -> None:
+        if self._bounds(0) is None:
+            return  # nobody can tell whose clock is wrong
+        for member, skew in self.skews().items():
+            if abs(skew) > SKEW_MAX_NS and member not in self._skewed:
+                self._skewed.add(member)
+                name = self._peers.name_of(member)
+                log.warning("a clock differs from the agreed time", member=name, ahead_seconds=round(skew / SECOND, 1))
+            elif abs(skew) < SKEW_MAX_NS // 2 and member in self._skewed:
+                self._skewed.remove(member)
+                log.info("a clock is right again", member=self._peers.name_of(member))
+        ahead = self.cluster_time() - self.agreed_time()
+        if ahead > BEHIND_NS and not self._was_ahead:
+            log.warning(
+                "the cluster's time is ahead of the clocks",
+                ahead_seconds=ahead // SECOND,
+                what_to_do="kvctl time --correct",
+            )
+        self._was_ahead = ahead > (SKEW_MAX_NS if self._was_ahead else BEHIND_NS)
+
+    # For operators
+
+    async def correct(self, user: str, auth_revision: int) -> int:
+        """Set the cluster time back to the agreed time. Returns by how many nanoseconds. Raises KvError."""
+        await self._replica.linearizable()
+        await self.measure()
+        if not self.is_agreed:
+            raise NO_AGREEMENT.fresh()
+        if self.cluster_time() - self.agreed_time() <= SKEW_MAX_NS:
+            return 0
+        await self._versions.require_level("correcting the cluster's time")
+        before, command = self._offset, TimeCommand(correct_to=self.agreed_time())
+        await self._replica.propose_one(Op.TIME, command.SerializeToString(), user, auth_revision)
+        self.refresh()
+        log.warning("set the cluster's time back", seconds=(self._offset - before) // SECOND, user=user)
+        return self._offset - before

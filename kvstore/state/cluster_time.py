@@ -1,0 +1,31 @@
+"""Applies the requests about the cluster's time: a correction, and new times for schedules.
+
+z   -> TimeCorrections (kvstore/mvcc/time_corrections.py)
+"""
+
+from typing import Final
+
+from kvstore.errors import Code, KvError
+from kvstore.mvcc.time_corrections import ROW, offset_of, parse_corrections
+from kvstore.pb.command_pb2 import TimeCorrection, TimeCorrections
+from kvstore.state.ledger import MILLISECOND
+from kvstore.state.task_rows import TaskRows
+
+CORRECTIONS_MAX: Final = 100  # they fit into one small row
+
+
+def time_offset(rows: TaskRows) -> int:
+    """Return by how many nanoseconds the log time is ahead of the cluster time."""
+    return offset_of(parse_corrections(rows.get(ROW)))
+
+
+def correct(rows: TaskRows, revision: int, now: int, time: int) -> None:
+    """Make `time` the cluster time at log time `now`, unless that would move it forward. Raises KvError."""
+    corrections = parse_corrections(rows.get(ROW))
+    offset = (now - time) // MILLISECOND * MILLISECOND
+    if time <= 0 or offset <= offset_of(corrections):
+        return
+    if len(corrections) >= CORRECTIONS_MAX:
+        raise KvError(Code.FAILED_PRECONDITION, f"kvstore: the time can be corrected {CORRECTIONS_MAX} times at most")
+    added = TimeCorrection(revision=revision, time=now - offset, offset=offset)
+    rows.put(ROW, TimeCorrections(corrections=[*corrections, added]).SerializeToString())

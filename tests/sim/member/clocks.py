@@ -1,0 +1,35 @@
+"""Wall clocks, and the check of the cluster's time against the true one.
+
+In some runs every wall clock is off by minutes, and only liveness is checked. In the others one clock is off by hours
+to years, from the start or later, and the rest are right. Then the time of entries must stay near the true time.
+"""
+
+from typing import Final
+
+from kvstore.state.command import decode_batch
+from raft.testing.sim.rng import SimRng
+from raft.types import Entry, EntryKind
+from tests.sim.member.loop import SECOND
+
+WALL: Final = 1_700_000_000 * SECOND  # the true time at which a run begins
+TOLERANCE: Final = 600 * SECOND  # more than monotonic clocks drift in a run, and less than any wrong offset
+
+
+def wrong_offset(rng: SimRng) -> int:
+    return rng.choice([-1, 1]) * int(rng.log_uniform(3600, 1000 * 86_400)) * SECOND
+
+
+def check_times(log: dict[int, Entry], applied_at: dict[int, int]) -> list[str]:
+    """No entry may be ahead, and none behind once the time has been right.
+
+    The first ones may be behind: two founders whose clocks differ cannot tell which is right, and take the earlier.
+    """
+    time, was_right = 0, False
+    for index in sorted(log):
+        if log[index].kind == EntryKind.COMMAND:
+            time = max(time, decode_batch(log[index].data).time)
+            error = time - WALL - applied_at[index]
+            if error > TOLERANCE or (was_right and error < -TOLERANCE):
+                return [f"the time of entry {index} is {error // SECOND:+} s from the true time"]
+            was_right = error >= -TOLERANCE
+    return [] if was_right else ["the cluster's time never became right"]
