@@ -12,6 +12,7 @@ service must do.
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, final
+from weakref import WeakValueDictionary
 
 import structlog
 from google.protobuf.message import DecodeError
@@ -27,6 +28,7 @@ from kvstore.errors import (
     AUTH_OLD_REVISION,
     INVALID_AUTH_TOKEN,
     NO_PASSWORD_USER,
+    Code,
     KvError,
 )
 from kvstore.pb.command_pb2 import Authenticate
@@ -50,6 +52,11 @@ WAITING_MAX: Final = 1000  # callers whose token this member does not know yet
 HELD_MESSAGES_MAX: Final = 1000  # of a stream of such a caller
 TOKEN_WAIT_SECONDS: Final = 5.0  # for this member to apply the entry that issued a token
 BEARER: Final = "Bearer "
+
+# Unavailable, so that etcd's clients open another stream, for which they log in again.
+LOGGED_OUT: Final = KvError(
+    Code.UNAVAILABLE, "kvstore: the credentials of this stream are no longer valid; log in again"
+)
 
 
 _CHECKS: Final[dict[str, Callable[[bytes, int], object]]] = {
@@ -77,6 +84,7 @@ class Auth:
         # Called when users or roles have changed, before anything newer is delivered. Must not raise.
         self.on_change: list[Callable[[], None]] = []
         self._announced = self.table
+        self._delegated: WeakValueDictionary[str, Login] = WeakValueDictionary()  # by token
         self._store.on_swap += (self.forget, self._announce)
 
     @property
@@ -110,7 +118,19 @@ class Auth:
             return Identity(name, table.revision) if name else NOBODY
         return NOBODY
 
+    def delegate(self, caller: Caller) -> "tuple[str, Login] | None":
+        """A token for calls that this member makes on the caller's behalf, which may go on after the caller's own token
+        has expired. It is valid as long as the Login is kept, and never leaves the process. None: there is no token."""
+        if not _token(caller):
+            return None
+        token = f"{tokens.draw()}.{self._index_of(caller)}"
+        login = self._delegated[token] = Login(self, caller)
+        return token, login
+
     def _of_token(self, token: str, table: AuthTable) -> Identity | None:
+        login = self._delegated.get(token)
+        if login is not None:
+            return login.identity()
         if self._jwt is not None:
             return self._jwt.check(token, self._replica.agreed_time() / 1e9)
         parts = tokens.split(token)
@@ -250,6 +270,33 @@ class Auth:
     async def stop(self) -> None:
         self.passwords.stop()
         await self._background.stop()
+
+
+@final
+class Login:
+    """The user of a stream. It outlasts the token, and ends when the user is deleted or gets a new password."""
+
+    def __init__(self, auth: Auth, caller: Caller) -> None:
+        self._auth = auth
+        self._caller = caller
+        self.user = ""
+        self._password = b""  # its salted hash, so it also tells a user from a later one of the same name
+
+    def identity(self) -> Identity:
+        """Who it is, by the newest users and roles. Raises KvError."""
+        table = self._auth.table
+        if not table.enabled:
+            return NOBODY
+        if not self.user:
+            who = self._auth.identify(self._caller)
+            refused = table.refuse_stale(who)
+            if refused is not None:
+                raise refused.fresh()
+            self.user, self._password = who.user, table.users[who.user].password
+        user = table.users.get(self.user)
+        if user is None or user.password != self._password:
+            raise LOGGED_OUT.fresh()
+        return Identity(self.user, table.revision)
 
 
 @final

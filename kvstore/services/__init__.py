@@ -91,8 +91,10 @@ def register(rpc: RpcServer, server: KvServer) -> Services:
     rpc.add_servicer(history_pb2_grpc.add_HistoryServicer_to_server, _make(HistoryService, server))
     rpc.add_servicer(rpc_pb2_grpc.add_AuthServicer_to_server, _make(AuthService, server))
     waiters = Waiters()
-    rpc.add_servicer(v3lock_pb2_grpc.add_LockServicer_to_server, _make(LockService, rpc.local, waiters))
-    rpc.add_servicer(v3election_pb2_grpc.add_ElectionServicer_to_server, _make(ElectionService, rpc.local, waiters))
+    rpc.add_servicer(v3lock_pb2_grpc.add_LockServicer_to_server, _make(LockService, rpc.local, server.auth, waiters))
+    rpc.add_servicer(
+        v3election_pb2_grpc.add_ElectionServicer_to_server, _make(ElectionService, rpc.local, server.auth, waiters)
+    )
     health.register(rpc)
     if server.config.enable_grpc_reflection:
         from kvstore.services import reflection

@@ -5,6 +5,7 @@ etcd's is in server/etcdserver/api/v3election.
 
 from collections.abc import AsyncIterator
 from contextlib import aclosing
+from functools import partial
 from typing import Any, Final, final
 
 from kvstore.errors import Code, KvError
@@ -21,6 +22,7 @@ from kvstore.pb.v3election_pb2 import (
 )
 from kvstore.pb.v3election_pb2_grpc import ElectionServicer
 from kvstore.rpc.local import LocalMethods
+from kvstore.server.auth import Auth
 from kvstore.services.claims import Claim, Queue, Waiters, new_lease
 from kvstore.services.loopback import InnerClient
 
@@ -31,13 +33,13 @@ NOT_LEADER: Final = KvError(Code.UNKNOWN, "election: not leader")
 
 @final
 class ElectionService(ElectionServicer):
-    def __init__(self, methods: LocalMethods, waiters: Waiters) -> None:
-        self._methods = methods
+    def __init__(self, methods: LocalMethods, auth: Auth, waiters: Waiters) -> None:
+        self._inner = partial(InnerClient, methods, auth=auth)
         self._waiters = waiters
 
     async def Campaign(self, request: CampaignRequest, context: Any) -> CampaignResponse:
         """Returns when the caller leads, however long that takes. As at etcd, the header is from when it joined."""
-        queue = Queue(self._waiters, InnerClient(self._methods, context), request.name)
+        queue = Queue(self._waiters, self._inner(context), request.name)
         with self._waiters.one_more():
             claim, joined = await queue.join(request.lease, request.value)
             if not joined.succeeded and joined.responses[0].response_range.kvs[0].value != request.value:
@@ -54,9 +56,9 @@ class ElectionService(ElectionServicer):
         return CampaignResponse(header=joined.header, leader=leader)
 
     async def Proclaim(self, request: ProclaimRequest, context: Any) -> ProclaimResponse:
-        claim = _claim(InnerClient(self._methods, context), request)
+        claim = _claim(self._inner(context), request)
         if not claim.lease:
-            claim.lease = await new_lease(InnerClient(self._methods, context))
+            claim.lease = await new_lease(self._inner(context))
         return await self._proclaim(claim, request.value)
 
     async def _proclaim(self, claim: Claim, value: bytes) -> ProclaimResponse:
@@ -66,14 +68,14 @@ class ElectionService(ElectionServicer):
         return ProclaimResponse(header=put.header)
 
     async def Leader(self, request: LeaderRequest, context: Any) -> LeaderResponse:
-        found = await Queue(self._waiters, InnerClient(self._methods, context), request.name).first()
+        found = await Queue(self._waiters, self._inner(context), request.name).first()
         if not found.kvs:
             raise NO_LEADER.fresh()
         return LeaderResponse(header=found.header, kv=found.kvs[0])
 
     async def Observe(self, request: LeaderRequest, context: Any) -> AsyncIterator[LeaderResponse]:
         """The leader, each new value that it proclaims, then the next leader, and so on without end."""
-        queue = Queue(self._waiters, InnerClient(self._methods, context), request.name)
+        queue = Queue(self._waiters, self._inner(context), request.name)
         with self._waiters.one_more():
             async with aclosing(queue.observe()) as values:
                 async for header, kv in values:
@@ -81,7 +83,7 @@ class ElectionService(ElectionServicer):
 
     async def Resign(self, request: ResignRequest, context: Any) -> ResignResponse:
         """As at etcd, this also succeeds for one that no longer leads."""
-        return ResignResponse(header=(await _claim(InnerClient(self._methods, context), request).delete()).header)
+        return ResignResponse(header=(await _claim(self._inner(context), request).delete()).header)
 
 
 def _claim(inner: InnerClient, request: ProclaimRequest | ResignRequest) -> Claim:

@@ -1,5 +1,6 @@
 """v3lockpb.Lock: locks for programs that have gRPC but no client library (etcd server/etcdserver/api/v3lock)."""
 
+from functools import partial
 from typing import Any, Final, final
 
 from kvstore.errors import Code, KvError
@@ -7,6 +8,7 @@ from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from kvstore.pb.v3lock_pb2 import LockRequest, LockResponse, UnlockRequest, UnlockResponse
 from kvstore.pb.v3lock_pb2_grpc import LockServicer
 from kvstore.rpc.local import LocalMethods
+from kvstore.server.auth import Auth
 from kvstore.services.claims import Queue, Waiters
 from kvstore.services.loopback import InnerClient
 
@@ -15,13 +17,13 @@ SESSION_EXPIRED: Final = KvError(Code.UNKNOWN, "mutex: session is expired")
 
 @final
 class LockService(LockServicer):
-    def __init__(self, methods: LocalMethods, waiters: Waiters) -> None:
-        self._methods = methods
+    def __init__(self, methods: LocalMethods, auth: Auth, waiters: Waiters) -> None:
+        self._inner = partial(InnerClient, methods, auth=auth)
         self._waiters = waiters
 
     async def Lock(self, request: LockRequest, context: Any) -> LockResponse:
         """Returns when the caller has the lock, however long that takes. A lease that has it already gets it again."""
-        queue = Queue(self._waiters, InnerClient(self._methods, context), request.name)
+        queue = Queue(self._waiters, self._inner(context), request.name)
         with self._waiters.one_more():
             claim, joined = await queue.join(request.lease, b"")
             holder = joined.responses[1].response_range.kvs
@@ -35,5 +37,5 @@ class LockService(LockServicer):
         return LockResponse(header=own.header, key=claim.key)
 
     async def Unlock(self, request: UnlockRequest, context: Any) -> UnlockResponse:
-        deleted = await InnerClient(self._methods, context).delete_range(DeleteRangeRequest(key=request.key))
+        deleted = await self._inner(context).delete_range(DeleteRangeRequest(key=request.key))
         return UnlockResponse(header=deleted.header)

@@ -9,6 +9,7 @@ Errors are those of etcd's in-process client: the text stays, and the code becom
 
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
+from dataclasses import replace
 from typing import Any, Final, final
 
 from kvstore.errors import COMPACTED, Code, KvError
@@ -26,7 +27,8 @@ from kvstore.pb.rpc_pb2 import (
     WatchResponse,
 )
 from kvstore.rpc.generated import ContextCaller
-from kvstore.rpc.local import LocalMethods, Origin
+from kvstore.rpc.local import LocalCall, LocalMethods, Origin
+from kvstore.server.auth import Auth
 
 LEADER_WANTED: Final = "hasleader"  # would end the inner streams without a leader; the outer call decides that
 
@@ -51,9 +53,13 @@ def origin_of(context: Any) -> Origin:
 class InnerClient:
     """Makes requests in the name of one client. All methods raise KvError with the code Unknown."""
 
-    def __init__(self, methods: LocalMethods, context: Any) -> None:
+    def __init__(self, methods: LocalMethods, context: Any, auth: Auth | None = None) -> None:
         self._methods = methods
         self._origin = origin_of(context)  # the only source of identity for inner requests
+        # A lock may be awaited, and an election observed, for longer than a token lasts.
+        self._delegated = None if auth is None else auth.delegate(LocalCall(b"", self._origin))
+        if self._delegated is not None:
+            self._origin = replace(self._origin, metadata={**self._origin.metadata, "token": self._delegated[0]})
 
     async def txn(self, request: TxnRequest) -> TxnResponse:
         return TxnResponse.FromString(await self._call("/etcdserverpb.KV/Txn", request))

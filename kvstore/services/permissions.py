@@ -3,21 +3,15 @@
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from functools import wraps
-from typing import Any, Final, TypeVar, final
+from typing import Any, TypeVar
 
-from kvstore.auth.table import NOBODY, AuthTable, Identity
-from kvstore.errors import Code, KvError
+from kvstore.auth.table import AuthTable, Identity
+from kvstore.errors import KvError
 from kvstore.mvcc.leases import keys_of
 from kvstore.mvcc.store import ReadView
-from kvstore.rpc.base import Caller
 from kvstore.rpc.generated import ContextCaller
-from kvstore.server.auth import Auth
+from kvstore.server.auth import Auth, Login
 from kvstore.server.server import KvServer
-
-# Unavailable, so that etcd's clients open another stream, for which they log in again.
-LOGGED_OUT: Final = KvError(
-    Code.UNAVAILABLE, "kvstore: the credentials of this stream are no longer valid; log in again"
-)
 
 StreamMethod = TypeVar("StreamMethod", bound=Callable[..., Any])
 
@@ -31,31 +25,6 @@ def check(refused: KvError | None) -> None:
 def identify(server: KvServer, context: Any) -> Identity:
     """Who is calling. context: the ServicerContext of a generated service, of any front. Raises KvError."""
     return server.auth.identify(ContextCaller(context))
-
-
-@final
-class Login:
-    """The user of a stream. It outlasts the token, and ends when the user is deleted or gets a new password."""
-
-    def __init__(self, auth: Auth, caller: Caller) -> None:
-        self._auth = auth
-        self._caller = caller
-        self.user = ""
-        self._password = b""  # its salted hash, so it also tells a user from a later one of the same name
-
-    def identity(self) -> Identity:
-        """Who it is, by the newest users and roles. Raises KvError."""
-        table = self._auth.table
-        if not table.enabled:
-            return NOBODY
-        if not self.user:
-            who = self._auth.identify(self._caller)
-            check(table.refuse_stale(who))
-            self.user, self._password = who.user, table.users[who.user].password
-        user = table.users.get(self.user)
-        if user is None or user.password != self._password:
-            raise LOGGED_OUT.fresh()
-        return Identity(self.user, table.revision)
 
 
 def while_allowed(rule: Callable[[AuthTable, Identity, Any], KvError | None]) -> Callable[[StreamMethod], StreamMethod]:

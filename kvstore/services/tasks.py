@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
-from typing import Any, Final, final
+from typing import Any, Final, NamedTuple, final
 
 import structlog
 from google.protobuf.message import Message
@@ -18,6 +18,7 @@ from kvstore.pb.rpc_pb2 import DeleteRangeRequest, TxnRequest
 from kvstore.pb.tasks_pb2 import Task, TaskState
 from kvstore.rpc.base import UNEXPECTED, Call
 from kvstore.rpc.server import RpcServer
+from kvstore.server.auth import Login
 from kvstore.server.background import Background
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
@@ -53,6 +54,7 @@ log = structlog.get_logger(__name__)
 
 RATE_MIN: Final = 0.001  # starts in a second
 RATE_MAX: Final = 1_000_000
+FOLLOWING_MAX: Final = 10_000  # new tasks in one CompleteMany
 WAITING_MAX: Final = 20_000  # calls that wait for a task's end
 LISTED_MAX: Final = 1000  # tasks on a page
 PAGE_TASKS: Final = 100  # read at a time
@@ -63,13 +65,19 @@ TICK_SECONDS: Final = 0.5
 _ENDED: Final = frozenset((TaskState.DONE, TaskState.FAILED, TaskState.CANCELLED))
 
 
+class Waiter(NamedTuple):
+    call: Call
+    login: Login
+    since: float
+
+
 @final
 class TaskService:
     def __init__(self, server: KvServer) -> None:
         self._server = server
         self._workers = Workers(server)
         self._delete_limit = DeleteLimit(server)
-        self._waiting: dict[str, list[tuple[Call, float]]] = {}  # for the end of a task, and since when
+        self._waiting: dict[str, list[Waiter]] = {}  # for the end of a task, by its id
         self._background = Background()
         self._screen = TxnScreen(server, self._background)
         server.tasks.on_news.append(self._news)
@@ -94,6 +102,9 @@ class TaskService:
         def completed_many(request: pb.TaskCompleteManyRequest) -> None:
             if not 0 < len(request.attempts) <= TASKS_MAX:
                 raise bad_request(f"a request ends 1 to {TASKS_MAX} attempts, not {len(request.attempts)}")
+            following = sum([len(attempt.tasks) for attempt in request.attempts])
+            if following > FOLLOWING_MAX:
+                raise bad_request(f"{following} tasks follow from these attempts; {FOLLOWING_MAX} are allowed")
             for attempt in request.attempts:
                 if request.is_ack and (attempt.result or attempt.tasks or attempt.HasField("txn")):
                     raise bad_request("with is_ack, attempts have no result, transaction or tasks")
@@ -233,13 +244,14 @@ class TaskService:
         status = read_status(self._server.store, request.id)
         if status is None:
             raise NO_TASK.fresh()
-        check(self._may_see(self.identify(call), status.task))
+        login = Login(self._server.auth, call)
+        check(self._may_see(login.identity(), status.task))
         if status.state in _ENDED or not request.wait:
             self.reply(call, pb.TaskGetResponse(status=status))
         elif len(self._waiting) >= WAITING_MAX:
             raise TOO_MANY_REQUESTS.fresh()
         else:
-            self._waiting.setdefault(request.id, []).append((call, asyncio.get_running_loop().time()))
+            self._waiting.setdefault(request.id, []).append(Waiter(call, login, asyncio.get_running_loop().time()))
 
     async def _list(self, call: Call, request: pb.TaskListRequest) -> None:
         """Tasks that the caller may not see are left out, and a page never ends at one: `after` would tell its id."""
@@ -303,18 +315,18 @@ class TaskService:
         if self._waiting:
             for id_ in news.ended:
                 if id_ in self._waiting:
-                    self._tell([call for call, _ in self._waiting.pop(id_)], read_status(self._server.store, id_))
+                    self._tell(self._waiting.pop(id_), read_status(self._server.store, id_))
 
-    def _tell(self, calls: list[Call], status: pb.TaskStatus | None) -> None:
+    def _tell(self, waiters: list[Waiter], status: pb.TaskStatus | None) -> None:
         """Answer calls that have waited. Meanwhile permissions may have changed, and even which task has the id."""
         if status is None:
-            _refuse(calls, NO_TASK)
+            _refuse([one.call for one in waiters], NO_TASK)
             return
         header = self._server.header(self._server.store.current_revision)
         response = header + pb.TaskGetResponse(status=status).SerializeToString()
-        for call in calls:
+        for call, login, _ in waiters:
             try:
-                check(self._may_see(self.identify(call), status.task))
+                check(self._may_see(login.identity(), status.task))
             except KvError as error:
                 call.fail(error)
             else:
@@ -325,7 +337,7 @@ class TaskService:
         for id_ in list(self._waiting):
             status = read_status(self._server.store, id_)
             if status is None or status.state in _ENDED:
-                self._tell([call for call, _ in self._waiting.pop(id_)], status)
+                self._tell(self._waiting.pop(id_), status)
 
     async def _tick(self) -> None:
         loop = asyncio.get_running_loop()
@@ -334,9 +346,9 @@ class TaskService:
             self._workers.tick(loop.time())
             late = loop.time() - WAIT_SECONDS
             for id_, waiting in list(self._waiting.items()):
-                if waiting[0][1] < late:
-                    self._tell([call for call, since in waiting if since < late], read_status(self._server.store, id_))
-                waiting[:] = [one for one in waiting if one[1] >= late and not one[0].cancelled]
+                if waiting[0].since < late:
+                    self._tell([one for one in waiting if one.since < late], read_status(self._server.store, id_))
+                waiting[:] = [one for one in waiting if one.since >= late and not one.call.cancelled]
                 if not waiting:
                     del self._waiting[id_]
 

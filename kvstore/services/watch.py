@@ -18,9 +18,10 @@ from kvstore.mvcc.watch import WatchStream
 from kvstore.pb.rpc_pb2 import WatchCreateRequest, WatchRequest
 from kvstore.rpc.base import Stream
 from kvstore.rpc.server import RpcServer
+from kvstore.server.auth import LOGGED_OUT, Login
 from kvstore.server.server import KvServer
 from kvstore.services.leader_streams import LeaderStreams
-from kvstore.services.permissions import LOGGED_OUT, Login, check
+from kvstore.services.permissions import check
 
 log = structlog.get_logger(__name__)
 

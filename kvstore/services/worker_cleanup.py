@@ -56,18 +56,18 @@ class WorkerCleanup:
                 if refuse_work_guarded(table, holder.all_queues, who, ledger) is not None:
                     self.denied(holder.id, holder.row.stream)
 
-    def _holder(self, worker: int, stream: int) -> Holder | None:
+    def holder(self, worker: int, stream: int) -> Holder | None:
         """None if the worker is gone, or has another stream by now."""
         holder = self._server.tasks.ledger.holders.get(worker)
         return holder if holder is not None and holder.row.stream == stream else None
 
     def _gone(self, worker: int, stream: int) -> None:
-        holder = self._holder(worker, stream)
+        holder = self.holder(worker, stream)
         if holder is not None and holder.held:
             self._insist(pb.TaskWorkRequest(worker=worker, stream=stream, is_closed=True, is_gone=True), lambda: None)
 
     def _release(self, worker: int, stream: int) -> None:
-        holder = self._holder(worker, stream)
+        holder = self.holder(worker, stream)
         for token, delivery in list(holder.held.items()) if holder is not None else ():
             self._give_back(pb.TaskFailRequest(id=delivery.item, token=token, is_released=True))
 
@@ -78,7 +78,7 @@ class WorkerCleanup:
 
     def _insist(self, request: pb.TaskWorkRequest, then: Callable[[], object]) -> None:
         self._repeat(
-            pb.TaskCommand(work=request), lambda: self._holder(request.worker, request.stream) is not None, then
+            pb.TaskCommand(work=request), lambda: self.holder(request.worker, request.stream) is not None, then
         )
 
     def _repeat(self, command: pb.TaskCommand, is_needed: Callable[[], bool], then: Callable[[], object]) -> None:

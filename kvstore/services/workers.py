@@ -21,9 +21,9 @@ from kvstore.mvcc.history_records import Records
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.rpc.base import Stream
+from kvstore.server.auth import LOGGED_OUT, Login
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
-from kvstore.services.permissions import LOGGED_OUT, Login
 from kvstore.services.task_checks import CAPACITY_MAX, DEFAULT_QUEUE, bad_request, check_early, check_work
 from kvstore.services.watch import MALFORMED_MESSAGE
 from kvstore.services.worker_cleanup import WorkerCleanup, propose_as_member
@@ -181,7 +181,7 @@ class WorkerStream:
                 self._send_unsent()
 
     def _held(self) -> list[Delivery]:
-        holder = self._server.tasks.ledger.holders.get(self._worker)
+        holder = self._workers.cleanup.holder(self._worker, self._number)
         return [] if holder is None else list(holder.held.values())
 
     # Permissions
@@ -197,7 +197,7 @@ class WorkerStream:
             # A worker that logs in again keeps its tasks, unless its user is gone.
             self._close(LOGGED_OUT, is_denied=bool(self._login.user) and self._login.user not in table.users)
             return
-        holder = ledger.holders.get(self._worker)
+        holder = self._workers.cleanup.holder(self._worker, self._number)
         if holder is not None and refuse_work_guarded(table, holder.all_queues, who, ledger) is not None:
             self._close(PERMISSION_DENIED, is_denied=True)
 
@@ -220,7 +220,8 @@ class WorkerStream:
             self.stream.close()
 
     def _send_some(self) -> None:
-        store, held = self._server.store, self._server.tasks.ledger.held
+        store, holder = self._server.store, self._workers.cleanup.holder(self._worker, self._number)
+        held = {} if holder is None else holder.held
         records = Records(store)
         who = self._login.identity()  # it cannot fail, since `check_again` has dropped such a stream
         parts = [self._server.header(store.current_revision)]
@@ -242,7 +243,8 @@ class WorkerStream:
             size += len(attempt)
             if delivery.task.is_cancelled:
                 cancelled.append(delivery.number)
-        self.stream.send([b"".join(parts)])
+        if size:
+            self.stream.send([b"".join(parts)])
         self.cancel(cancelled)
 
     def cancel(self, tokens: list[int]) -> None:
@@ -255,6 +257,11 @@ class WorkerStream:
 
     def tick(self, now: float) -> None:
         """Give up attempts without a sign of life, and write down how far the others are."""
+        self.check_again()  # a subscription may have other keys by now
+        if self._workers.cleanup.holder(self._worker, self._number) is None:
+            self._close(None)  # its lease has ended, or it has connected to another member
+        if self._is_dropped:
+            return
         held = {one.number: one for one in self._held()}
         self._beats = {token: at for token, at in self._beats.items() if token in held}
         for token, delivery in held.items():
@@ -292,7 +299,7 @@ class WorkerStream:
     def closed(self) -> None:
         self._drop(is_denied=False)
 
-    def _close(self, error: KvError, *, is_denied: bool = False) -> None:
+    def _close(self, error: KvError | None, *, is_denied: bool = False) -> None:
         """Clean up at once, since the client may never read the end of the stream."""
         self._drop(is_denied=is_denied)
         self.stream.close(error)

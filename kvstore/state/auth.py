@@ -106,7 +106,7 @@ async def refuse(group: WriteGroup, request: Request, op: str | None, ledger: Le
     if rule is None:
         return errors.PERMISSION_DENIED
     refused = rule(table, who, request)
-    if refused is not None or table.may_write_everything(who.user):
+    if refused is not None or table.is_root(who.user):
         return refused
     is_guarded = group.feature_level >= schema.LEVEL_GUARDED
     leases = list(_leases(request, op))
@@ -114,7 +114,8 @@ async def refuse(group: WriteGroup, request: Request, op: str | None, ledger: Le
         leases.append(request.task.work.worker)  # it becomes the user's, so it must not hold the keys of others
     for lease in leases:
         refused = refuse_worker(table, who, lease, ledger) if is_guarded else None
-        refused = refused or await _refuse_lease(group, table, who, lease)
+        if refused is None and not table.may_write_everything(who.user):
+            refused = await _refuse_lease(group, table, who, lease)
         if refused is not None:
             return refused
     return None

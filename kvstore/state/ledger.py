@@ -340,7 +340,7 @@ class Ledger:
     def join(self, id_: int, queues: Iterable[str], capacity: int, stream: int = 0, user: str = "") -> None:
         """A holder is there, or has changed what it can take.
 
-        stream: over which connection it said so. user: its owner; empty: the same as before.
+        stream: over which connection it said so. user: becomes its owner, unless it has one.
         """
         holder = self.holders.get(id_)
         if holder is None:
@@ -349,7 +349,7 @@ class Ledger:
             self._touch(name).listeners -= 1
         before = holder.row
         holder.row = LedgerHolder(
-            queues=queues, capacity=capacity, last=before.last, stream=stream, user=user or before.user
+            queues=queues, capacity=capacity, last=before.last, stream=stream, user=before.user or user
         )
         holder.queues = tuple(holder.row.queues)
         for name in holder.queues:

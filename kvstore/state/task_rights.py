@@ -89,6 +89,8 @@ def refuse_guarded(
         refused = refused or table.refuse_write(who, rights_key(queue)) or _refuse_jobs(table, who, queue)
     if command.HasField("work"):
         refused = refused or refuse_worker(table, who, command.work.worker, ledger)
+    if command.fail.is_leaving and command.fail.token in ledger.held:  # it stops all queues of that worker
+        refused = refused or refuse_worker(table, who, ledger.held[command.fail.token].holder, ledger)
     return refused or refuse_work_guarded(table, _worked(command, ledger), who, ledger)
 
 

@@ -366,6 +366,8 @@ class Tasks:
                 return
             if wanted.is_gone:
                 await self.worker_gone(group, wanted.worker)
+                if known.row.user:  # the lease stays its user's for as long as it lives
+                    self.ledger.join(wanted.worker, (), 0, wanted.stream, known.row.user)
             else:
                 self.ledger.join(wanted.worker, known.queues, 0, wanted.stream)
             return

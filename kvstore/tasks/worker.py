@@ -9,6 +9,7 @@ import json
 import traceback
 from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from contextvars import copy_context
 from itertools import count
 from typing import Any, Final, final
@@ -207,14 +208,10 @@ class Worker:
         if len(found) < task.waits_for:
             # A list leaves out what its user may not see. NotFound: the group's tasks have ids of their own.
             missing = next(id_ for number in count() if (id_ := group_task_id(task.id, number)) not in found)
-            try:
-                await self._app.client.tasks.get(missing)
-            except PermissionDenied:
-                raise PermissionError(
-                    f"the results of the group need read permission on the queue of {missing}"
-                ) from None
-            except NotFound:
-                pass
+            with suppress(NotFound):
+                with suppress(PermissionDenied):
+                    await self._app.client.tasks.get(missing)
+                raise PermissionError(f"the group's result {missing} is in a queue that this worker may not read")
         return [json.loads(result) if result else None for result in found.values()]
 
     async def _call_in_turn(self, task: Task, attempt: Attempt) -> bytes:

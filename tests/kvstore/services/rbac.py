@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 from typing import Any, Final
 
@@ -524,10 +525,12 @@ def task_cases() -> list[Case]:
         delete = tasks.TaskDeleteSubscriptionRequest(name="s")
         return await _unary(TASKS, "DeleteSubscription", delete)(channel, metadata, side)
 
-    async def read_subscription(channel: Any, metadata: Any, side: Side) -> Any:
+    async def work(queue: str, channel: Any, metadata: Any, side: Side) -> Any:
+        """With a lease of its own, since a worker's lease belongs to its user."""
         await side.root(TASKS, "SetSubscription", of_keys(b"zz"))
-        work = tasks.TaskWorkRequest(worker=side.lease, queues=["kvstore/subscription/s"])
-        return await _asked(TASKS, "Work", work)(channel, metadata, side)
+        lease = await side.root(LEASE, "LeaseGrant", pb.LeaseGrantRequest(TTL=600))
+        request = tasks.TaskWorkRequest(worker=lease.ID, queues=[queue])
+        return await _asked(TASKS, "Work", request)(channel, metadata, side)
 
     move, every_place = point("w", SUBSCRIPTION), ("r", b"kvstore/subscriptions/", b"kvstore/subscriptions0")
     put_foreign = pb.TxnRequest(success=[pb.RequestOp(request_put=pb.PutRequest(key=b"zz"))])
@@ -561,10 +564,10 @@ def task_cases() -> list[Case]:
         Case(
             "/kvstore.v1.Tasks/Work",
             "of foreign keys",
-            (point("r", SUBSCRIPTION), point("r", b"zz")),
-            read_subscription,
+            (point("r", SUBSCRIPTION), move, point("r", b"zz")),
+            partial(work, "kvstore/subscription/s"),
         ),
-        case("Work", "", (read,), lambda side: tasks.TaskWorkRequest(worker=side.lease, queues=["q"]), _asked),
+        Case("/kvstore.v1.Tasks/Work", "", (read,), partial(work, "q")),
     ]
 
 
