@@ -83,6 +83,10 @@ def refuse_guarded(
 ) -> KvError | None:
     """All of `refuse`, and what keeps the users of one queue from affecting another."""
     refused = refuse(table, command, who, rows, ledger)
+    holder = ledger.holders.get(command.work.worker)
+    is_registration = not (command.work.is_beat or command.work.is_closed)
+    if holder is not None and is_registration and holder.row.user not in ("", who.user):
+        return refused or PERMISSION_DENIED  # also for root: a worker has the permissions of its one owner
     if refused is not None or table.is_root(who.user):
         return refused
     for queue in dict.fromkeys([*_written(command, rows), *_awaiting(command, rows)]):
