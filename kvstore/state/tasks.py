@@ -608,7 +608,9 @@ class Tasks:
             schedule, task = found
             if self._is_guarded:
                 task.id = id_in_queue(self._rows, task.queue, task.id)
-            id_ = self._create_all([task], now)[0]
+            # A member that lags may set a schedule back to the run just made, whose task may be forgotten by now.
+            is_repeated = self._is_guarded and task.id == schedule.last_id
+            id_ = task.id if is_repeated else self._create_all([task], now)[0]
             self._schedules.made(schedule, id_, task, self.ledger.totals, self.ledger.next_number())
 
     def _is_needed(self, then: str) -> bool:

@@ -154,3 +154,16 @@ def test_peers_goes_on_and_prints_what_changes(cluster: Cluster) -> None:
         process.terminate()
     cluster.start_member(2)
     cluster.wait_ready()
+
+
+def test_time_shows_all_clocks_and_leaves_a_right_time_alone(cluster: Cluster) -> None:
+    if cluster.kind == "etcd":
+        pytest.skip("not applicable: etcd has no such call")
+    assert {clock["name"] for clock in json.loads(kvctl(cluster, "time", "-w", "json").ok())["clocks"]} == {
+        "m1",
+        "m2",
+        "m3",
+    }
+    lines = kvctl(cluster, "time", "--correct").ok().decode().splitlines()
+    assert lines[0] == "the cluster's time is not ahead"
+    assert lines[1].startswith("cluster time: ")

@@ -1,7 +1,10 @@
 """Real members with wrong wall clocks, and the correction of a cluster time that has run ahead."""
 
 import asyncio
+import subprocess
+import sys
 import time
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -11,11 +14,12 @@ from structlog.testing import capture_logs
 from kvstore.client import Client
 from kvstore.client.errors import ClientError
 from kvstore.mvcc.history_records import newest_at, time_of
-from kvstore.mvcc.time_corrections import date_of
+from kvstore.mvcc.time_corrections import date_of, read_offset
 from kvstore.pb.command_pb2 import TimeCorrection
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskSchedule
 from kvstore.server.members import clocks
 from kvstore.server.members.leader_calls import CLOCK
+from kvstore.services.jobs import MemberJobs
 from kvstore.state.command import Op
 from kvstore.state.schedules import read_schedule
 from kvstore.state.task_rows import TaskRows
@@ -25,6 +29,7 @@ SECOND = 10**9
 HOUR = 3600 * SECOND
 DAY = 24 * HOUR
 FAR = 400 * DAY
+CALM = {"heartbeat_interval": 100, "election_timeout": 1500}  # so that a busy machine causes no elections
 
 
 async def lead(live: Live, member: LiveMember) -> None:
@@ -62,7 +67,7 @@ async def published(live: Live) -> None:
 
 @pytest.mark.parametrize("skew", [FAR, -FAR])
 async def test_a_leader_with_a_wrong_clock_does_not_move_the_time(tmp_path: Path, skew: int) -> None:
-    live = Live(tmp_path, 3)
+    live = Live(tmp_path, 3, **CALM)
     live.skews_ns = {"m3": skew}
     with capture_logs() as logged:
         async with live:
@@ -97,7 +102,7 @@ async def test_the_first_entries_after_a_night_have_the_right_time(tmp_path: Pat
 async def test_a_wrong_leader_among_members_of_an_earlier_version_keeps_the_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with Live(tmp_path, 3) as live:
+    async with Live(tmp_path, 3, **CALM) as live:
         await published(live)
         monkeypatch.setattr(clocks, "READING_NS", 0)
         for member in live.running:
@@ -116,7 +121,7 @@ async def test_a_time_that_has_run_ahead_is_corrected(tmp_path: Path) -> None:
     def from_now(time_ms: int) -> int:
         return round((time_ms * 10**6 - time.time_ns()) / HOUR)
 
-    async with Live(tmp_path, 3) as live:
+    async with Live(tmp_path, 3, **CALM) as live:
         member = live.members["m1"]
         assert await hours_ahead(member) == 0
         early = member.server.store.current_revision
@@ -171,3 +176,41 @@ def test_dates_grow_with_revisions_across_corrections() -> None:
     corrections = [TimeCorrection(revision=3, time=500, offset=500), TimeCorrection(revision=5, time=30, offset=1000)]
     log_times = {2: 10, 3: 990, 4: 1010, 5: 1020, 6: 1040}
     assert [date_of(corrections, revision, at) for revision, at in log_times.items()] == [10, 30, 30, 30, 40]
+
+
+async def test_a_backup_that_is_dated_in_the_future_does_not_push_out_the_new_one(tmp_path: Path) -> None:
+    folder = tmp_path / "backups"
+    folder.mkdir()
+    old, future = folder / "kvstore-2001-01-01T00-00-00Z-1.db", folder / "kvstore-2150-01-01T00-00-00Z-1.db"
+    old.touch()
+    future.touch()
+    async with Live(tmp_path, 1, backup_dir=folder) as live:
+        made = await MemberJobs(live.members["m1"].server)._backup(keep=1)
+    assert set(folder.iterdir()) == {Path(made["file"]), future}
+
+
+async def test_a_backup_has_the_correction_that_its_timers_need(tmp_path: Path) -> None:
+    async with Live(tmp_path, 1, backup_dir=tmp_path) as live:
+        member = live.members["m1"]
+        await restart(live, {"m1": FAR})
+        await restart(live, {"m1": 0})
+        async with Client(member.url) as client:
+            await client.correct_time()
+        offset = read_offset(member.server.store)
+        made = await MemberJobs(member.server)._backup()
+        url = member.config.initial_advertise_peer_urls[0]
+        await member.stop()
+        command = [
+            sys.executable,
+            "-m",
+            "kvstore",
+            "restore",
+            f"--from={made['file']}",
+            f"--data-dir={tmp_path}/restored",
+        ]
+        command += ["--name=m1", f"--initial-cluster=m1={url}", f"--initial-advertise-peer-urls={url}"]
+        await asyncio.to_thread(subprocess.run, command, check=True)
+        member.config = replace(member.config, data_dir=tmp_path / "restored")
+        await member.start()
+        assert read_offset(member.server.store) == offset > DAY
+        assert await hours_ahead(member) == 0

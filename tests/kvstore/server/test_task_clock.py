@@ -112,3 +112,19 @@ async def test_the_calendar_work_of_one_look_is_bounded(rig: Rig, monkeypatch: p
     async with asyncio.timeout(30):
         while len(await rig.runs()) < 7:
             pass
+
+
+async def test_a_run_is_not_made_twice_after_its_task_was_forgotten(rig: Rig) -> None:
+    """A member that lags may set a schedule again with the time of a run that has just been made."""
+    await rig.store("job", cron="0 * * * *", next_ms=60_000)
+    await rig.poll()
+    [run] = await rig.runs()
+    await rig.tasks.cancel(run)
+    await rig.store("job", cron="0 * * * *", next_ms=0)
+    rig.server.clock += 30 * 86_400
+    await rig.poll()
+    assert await rig.runs() == []
+    await rig.store("job", cron="0 * * * *", next_ms=60_000)
+    await rig.poll()
+    assert await rig.runs() == []
+    assert (await rig.tasks.schedules())[0].next_ms > rig.server.clock * 1000

@@ -19,13 +19,15 @@ def wrong_offset(rng: SimRng) -> int:
     return rng.choice([-1, 1]) * int(rng.log_uniform(3600, 1000 * 86_400)) * SECOND
 
 
-def check_times(log: dict[int, Entry], applied_at: dict[int, int]) -> list[str]:
-    """No entry may be ahead, and none behind once the time has been right.
+def check_times(log: dict[int, Entry], applied_at: dict[int, int], until: int) -> list[str]:
+    """No entry before index `until` may be ahead, and none behind once the time has been right.
 
     The first ones may be behind: two founders whose clocks differ cannot tell which is right, and take the earlier.
     """
     time, was_right = 0, False
     for index in sorted(log):
+        if index >= until:
+            return []
         if log[index].kind == EntryKind.COMMAND:
             time = max(time, decode_batch(log[index].data).time)
             error = time - WALL - applied_at[index]

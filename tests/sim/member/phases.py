@@ -281,8 +281,8 @@ class Phases:
         complaints += checks.check_reads(operations, truth)
         complaints += checks.check_order(operations, truth)
         complaints += check_users(world)
-        if world.options.wrong_clock and not (world.options.changes or world.options.voters):  # three voters or more
-            complaints += check_times(world.log, world.applied_at)
+        if world.options.wrong_clock:
+            complaints += check_times(world.log, world.applied_at, world.outvoted_until)
         complaints += check_watch_logs(world.watches, truth, world.compacted)
         world.history.operations = [
             one for one in operations if not (one.kind == "bad" or (one.outcome is Outcome.UNKNOWN and not one.wrote))

@@ -4,6 +4,7 @@ While it runs, two members that apply an index must apply the same entry and rea
 leader, nothing is logged as an error, and no member dies without a reason.
 """
 
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, final
@@ -42,6 +43,7 @@ class World(Environment):
         self.gone_at: dict[int, int] = {}  # lease -> when a member first had it no more
         self.pending: dict[str, Asked] = {}
         self.log: dict[int, Entry] = {}  # applied by some member
+        self.outvoted_until = sys.maxsize  # the first index with too few voters to outvote one wrong clock
         self._after: dict[int, tuple[int, int, int]] = {}  # index -> revisions and time behind it
         self._leaders: dict[int, NodeId] = {}  # by term
         self.rng = options.stream("world")
@@ -93,6 +95,8 @@ class World(Environment):
             now = (store.current_revision, store.compact_revision, store.last_entry_time)
             if self._after.setdefault(index, now) != now:
                 self.complain(f"{member.name} is at {now} after {index}, another at {self._after[index]}")
+            if len(server.peers.voters()) < 3:
+                self.outvoted_until = min(self.outvoted_until, index)
             applied(index, term)
 
         def observed_leases(changes: list[LeaseChange]) -> None:
