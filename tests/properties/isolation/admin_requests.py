@@ -19,12 +19,16 @@ def _methods(service: str, names: str) -> list[str]:
     return [f"{service}/{name}" for name in names.split()]
 
 
-FOR_USERS: Final = ("Cluster/MemberList", "Maintenance/Status", "Maintenance/Alarm", "History/Budget", "Peers/List")
+FOR_USERS: Final = (
+    *("Cluster/MemberList", "History/Budget"),
+    *_methods("Maintenance", "Status Alarm"),
+    *_methods("Peers", "List Time"),
+)
 FOR_ROOT: Final = (
     *_methods("Auth", "AuthEnable AuthDisable UserList RoleList"),
     *_methods("Cluster", "MemberAdd MemberRemove MemberUpdate MemberPromote"),
     *_methods("Maintenance", "Defragment Hash HashKV Snapshot MoveLeader Downgrade"),
-    *_methods("Peers", "SetVoters Invite Check Repair"),
+    *_methods("Peers", "SetVoters Invite Check Repair CorrectTime"),
 )
 
 

@@ -100,7 +100,7 @@ def revoke_lease(world: World, user: User) -> Request:
 def keep_lease_alive(world: World, user: User) -> Request:
     lease = world.pick_lease(user)
     allowed = user.exists and all(map(user.may_write, world.state.keys_of(lease)))
-    is_open_question = allowed and not world.may_name_worker(user, lease)
+    is_open_question = allowed and not world.may_control_worker(user, lease)
     return Request("Lease/LeaseKeepAlive", rpc.LeaseKeepAliveRequest(ID=lease), None if is_open_question else allowed)
 
 

@@ -72,7 +72,7 @@ class Obligations:
                 queues = [queue for queue in stream.request.message.queues if queue not in state.paused]
                 for task in waiting:
                     if task.queue in queues and stream.user.may_see(task):
-                        yield stream, f"the task {task.id} is not assigned, although {stream} has room for it"
+                        yield stream, f"the task {task.id} is not assigned, although {stream} has room on lease {lease}"
 
     def _feeds(self, before: State) -> Iterator[tuple[object, str]]:
         """Each put to the keys of a subscription becomes a message."""

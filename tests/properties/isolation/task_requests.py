@@ -114,7 +114,7 @@ def work(world: World, user: User) -> Request:
         if replaced := world.workers().get(lease):
             replaced.may_close, replaced.capacity = True, 0
 
-    allowed = may_work() and world.may_use_lease(user, lease)
+    allowed = may_work() and world.may_name_worker(user, lease) and world.may_use_lease(user, lease)
     held = [status.task.queue for status in world.state.held_by(lease)]
     is_blocked = world.has_hidden_messages(user, [*queues, *held]) or not all(map(may_work_on, held))
     may_fail_late = allowed and is_blocked and lease in world.state.leases
@@ -173,10 +173,10 @@ def fail(world: World, user: User) -> Request:
 
     def on_accepted() -> None:
         stream = world.workers().get(lease)
-        if stream is not None and message.is_leaving and world.may_name_worker(user, lease):
+        if stream is not None and message.is_leaving and world.may_control_worker(user, lease):
             stream.capacity = 0
 
-    if allowed and message.is_leaving and not world.may_name_worker(user, lease):
+    if allowed and message.is_leaving and not world.may_control_worker(user, lease):
         allowed = None  # the attempt may end, but another user's worker must go on
     return Request("Tasks/Fail", message, allowed, on_accepted=on_accepted)
 

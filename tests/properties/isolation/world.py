@@ -150,12 +150,16 @@ class World:
         return self.pick(self.state.leases or [1], lambda lease: self.may_use_lease(user, lease))
 
     def may_name_worker(self, user: User, lease: int) -> bool:
-        return user.is_root or self.owners.get(lease, user.name) == user.name
+        """A lease belongs to the user who first names it in Tasks.Work. Not even root may name another user's."""
+        return self.owners.get(lease, user.name) == user.name
+
+    def may_control_worker(self, user: User, lease: int) -> bool:
+        return user.is_root or self.may_name_worker(user, lease)
 
     def may_use_lease(self, user: User, lease: int) -> bool:
         """Return whether the user may revoke the lease or attach keys to it."""
         writes_keys = not lease or all(map(user.may_write, self.state.keys_of(lease)))
-        return user.exists and writes_keys and self.may_name_worker(user, lease)
+        return user.exists and writes_keys and self.may_control_worker(user, lease)
 
     def workers(self) -> dict[int, Call]:
         """Return the open Work streams by their leases."""

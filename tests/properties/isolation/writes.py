@@ -51,13 +51,13 @@ class Writes:
                 continue
             if user is None or not user.may_write(key):
                 raise Finding(f"{_name(user)} changed the key {key!r}")
-            if new and new.lease != (old and old.lease) and not world.may_name_worker(user, new.lease):
+            if new and new.lease != (old and old.lease) and not world.may_control_worker(user, new.lease):
                 raise Finding(f"{user.name} attached a key to the lease of {world.owners[new.lease]}'s worker")
 
     def _check_leases(self, before: State, user: User | None) -> None:
         world = self._world
         for lease in sorted({*before.leases} - {*world.state.leases}):
-            if user is not None and not (user.exists and world.may_name_worker(user, lease)):
+            if user is not None and not (user.exists and world.may_control_worker(user, lease)):
                 raise Finding(f"{user.name} revoked the lease {lease}")
             world.owners.pop(lease, None)
         if user is None:  # only the member's own worker gets a lease without a call
@@ -104,7 +104,7 @@ class Writes:
         if old.state != pb.RUNNING:
             return may_manage or (is_subscription(old.task.queue) and state == pb.CANCELLED)
         has_lost_worker = old.worker not in world.state.leases or old.worker not in world.workers()
-        is_given_back = state not in (pb.DONE, None) and (has_lost_worker or world.may_name_worker(user, old.worker))
+        is_given_back = state not in (pb.DONE, None) and (has_lost_worker or world.may_control_worker(user, old.worker))
         return is_given_back or user.may_work_on(old.task.queue, before.subscriptions)
 
     def _check_schedules(self, before: State, user: User | None) -> None:
