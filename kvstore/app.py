@@ -174,6 +174,7 @@ async def _run(
 def _store_options(
     config: ServerConfig, others: "list[Member]", die: Callable[[BaseException], NoReturn]
 ) -> "StoreOptions":
+    from kvstore.memory import ResponseBudget
     from kvstore.mvcc.engine import Engine
     from kvstore.mvcc.store import StoreDamaged, StoreError, StoreOptions
     from kvstore.server.data.repair import mark
@@ -185,7 +186,8 @@ def _store_options(
             mark(config.data_dir, str(error), others)  # for the next start
         die(error)
 
-    return StoreOptions(engine=partial(Engine, on_unreadable=unreadable))
+    responses = ResponseBudget(config.max_response_memory_bytes)
+    return StoreOptions(engine=partial(Engine, on_unreadable=unreadable), responses=responses)
 
 
 async def _unless_stopped(opening: "Coroutine[Any, Any, OpenMember]", stopping: asyncio.Event) -> "OpenMember | None":
@@ -242,6 +244,7 @@ def _make_ports(config: ServerConfig, server: "KvServer", front: str) -> "tuple[
         tls=tls,
         relays=config.relays,
         measure_calls=config.measure_calls,
+        responses=server.store.responses,
     )
     rpc = make_server(options, front)
     http = HttpPorts(config, server, tls, rpc.local)

@@ -150,6 +150,15 @@ RESPONSE_MEMORY_FULL: Final = KvError(
     Code.RESOURCE_EXHAUSTED,
     "kvstore: other responses have used up --max-response-memory-bytes on this member: try again later",
 )
+# The RPC server does not know whether a call has changed something.
+RESPONSE_DROPPED: Final = KvError(
+    Code.RESOURCE_EXHAUSTED,
+    "kvstore: the request was carried out, but its response was dropped: unread responses have used up "
+    "--max-response-memory-bytes on this member, or this connection's half of it",
+)
+STREAM_DROPPED: Final = KvError(
+    Code.RESOURCE_EXHAUSTED, "kvstore: the client reads too slowly, and --max-response-memory-bytes is used up"
+)
 
 # How the messages about a write that is too costly begin. Clients tell the outcome by them.
 NOT_APPLIED: Final = "kvstore: the request was not applied: "

@@ -12,6 +12,7 @@ the replicated state.
 
 import os
 import resource
+import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -59,6 +60,25 @@ class ResponseBudget:
         self.refused = 0  # responses, for /metrics
         self.dropped = 0  # backlogs, likewise
         self.backlogs: dict[Backlog, float] = {}  # since when each has been non-empty, the oldest first
+
+    @staticmethod
+    def unlimited() -> "ResponseBudget":
+        return ResponseBudget(sys.maxsize)
+
+    @property
+    def is_tight(self) -> bool:
+        """Whether streams that can hold their messages back should do so while their clients lag."""
+        return self.used > self.limit // 2
+
+    def admits(self, size: int, unread: int) -> bool:
+        """Return whether a response may be queued on a connection whose client has yet to read `unread` bytes.
+
+        A connection gets half of the budget, so that one client cannot starve the others.
+        """
+        if size <= SMALL_BYTES or (unread <= self.limit // 2 and self.has_room(size)):
+            return True
+        self.refused += 1
+        return False
 
     def has_room(self, size: int) -> bool:
         """Return whether `size` more bytes fit, after dropping stale backlogs if that is necessary."""
@@ -118,18 +138,17 @@ class Reservation:
 class Backlog:
     """The bytes that are queued for one call or stream until its client reads them."""
 
-    __slots__ = ("_abort", "_budget", "_is_closed", "size")
+    __slots__ = ("_abort", "_budget", "size")
 
     def __init__(self, budget: ResponseBudget, abort: Callable[[], None]) -> None:
         """abort: discards the bytes and fails the call. Apply may be its caller, so it must not call a service."""
         self._budget = budget
-        self._abort = abort
-        self._is_closed = False
+        self._abort: Callable[[], None] | None = abort  # None once closed, which also breaks a reference cycle
         self.size = 0
 
     def add(self, size: int) -> None:
         """A negative size says that the client has read so much."""
-        if self._is_closed or not size:
+        if self._abort is None or not size:
             return
         budget = self._budget
         if not self.size:
@@ -141,8 +160,10 @@ class Backlog:
 
     def close(self) -> None:
         self.add(-self.size)
-        self._is_closed = True
+        self._abort = None
 
     def drop(self) -> None:
+        abort = self._abort
+        assert abort is not None
         self.close()
-        self._abort()
+        abort()

@@ -9,7 +9,7 @@
       +- NotFound, PreconditionFailed, PermissionDenied, Unauthenticated, Unimplemented
       +- Overloaded                 refused before anything was done: try again later
       |    +- NoSpace
-      +- ResponseDropped            the write was applied, at `revision`, but its response was too large to build
+      +- ResponseDropped            the request was carried out, but the member had no memory for its response
       +- Unavailable                no answer: another member may give one, or the same one later
       |    +- NotConnected          the request was never sent
       |    +- DeadlineExceeded
@@ -101,9 +101,10 @@ class NoSpace(Overloaded):
 
 
 class ResponseDropped(ClientError):
-    """The write was applied at `revision`, but the member could not afford its response. Do not send it again.
+    """The request was carried out, but the member could not afford its response. A read can be sent again.
 
-    `outcome_unknown` is True, so that code which only checks that attribute does not take the write for refused.
+    A write was applied, at `revision` unless that is 0. Its `outcome_unknown` is True, so that code which only checks
+    that attribute does not take it for refused.
     """
 
     code = Code.RESOURCE_EXHAUSTED
@@ -182,6 +183,8 @@ def from_status(code: Code, message: str, *, mutation: bool) -> ClientError:
     """The error for this gRPC status. mutation: whether the request was meant to change something."""
     if code == Code.RESOURCE_EXHAUSTED and message.startswith(table.APPLIED):
         return ResponseDropped(message, outcome_unknown=True)
+    if KvError(code, message) == table.RESPONSE_DROPPED:
+        return ResponseDropped(message, outcome_unknown=mutation)
     cls = _BY_ERROR.get(KvError(code, message)) or _BY_CODE.get(code, ClientError)
     if issubclass(cls, Compacted):
         return cls(message, code)

@@ -40,13 +40,6 @@ async def message_of(kind: type[M], document: bytes) -> M:
     return await asyncio.to_thread(parse, kind, document)
 
 
-async def document_of(kind: type[Message], encoded: bytes, envelope: str = "") -> bytes:
-    """The JSON of an encoded message, inside {envelope: ...} if an envelope is named."""
-    if len(encoded) < IN_PLACE_BYTES:
-        return _written(kind, encoded, envelope)
-    return await asyncio.to_thread(_written, kind, encoded, envelope)
-
-
 def parse(kind: type[M], document: bytes) -> M:
     """Raises MappingError."""
     message = kind()
@@ -149,10 +142,10 @@ def _plain_base64(text: str) -> str:
     return text
 
 
-def _written(kind: type[Message], encoded: bytes, envelope: str) -> bytes:
-    message: Any = kind.FromString(encoded)
+def json_of(message: Any, envelope: str = "") -> bytes:
+    """Return the JSON of a message, inside {envelope: ...} if one is named. The message is changed."""
     kvs = []
-    if "kvs" in kind.DESCRIPTOR.fields_by_name:
+    if "kvs" in message.DESCRIPTOR.fields_by_name:
         # There may be thousands, and the library is slow. It gets the first one, so that the fields keep their order.
         kvs = [_key_value(kv) for kv in message.kvs]
         del message.kvs[1:]

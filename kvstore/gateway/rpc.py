@@ -14,12 +14,14 @@ import asyncio
 import json
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Mapping, MutableMapping
 from contextlib import aclosing
+from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, final
 
 from kvstore.errors import Code, KvError
 from kvstore.gateway.documents import Documents
-from kvstore.gateway.mapping import MappingError, document_of, message_of
+from kvstore.gateway.mapping import MappingError, message_of
+from kvstore.gateway.responses import Converter, Dropped, send_counted
 from kvstore.gateway.routes import ROUTES, Route
 from kvstore.rpc.local import LocalMethods, Origin
 
@@ -72,8 +74,16 @@ class Gateway:
         """message_bytes_max: how large a request may be, as for gRPC."""
         self._methods = methods
         self._message_bytes_max = message_bytes_max
+        self._budget = methods.counts.responses
+        self._converter = Converter(self._budget)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            await self._serve(scope, receive, partial(send_counted, self._budget, send))
+        except Dropped as error:  # the server closes a connection whose response is incomplete
+            _free_frames(error)
+
+    async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
         route = ROUTES.get(scope["path"])
         if scope["type"] == "websocket":
             await _WebSocket(self, receive, send).serve(route, scope)
@@ -91,6 +101,7 @@ class Gateway:
             serve = self._stream if route.answers_many else self._call
             await _unless_gone(serve(route, body, origin, send), body)
         except KvError as error:
+            _free_frames(error)
             await _answer(send, HTTP_STATUS[error.code], error_document(error))
         except _Gone:
             pass
@@ -123,7 +134,7 @@ class Gateway:
     async def answer(self, route: Route, document: bytes, origin: Origin) -> bytes:
         """Answer one request. Raises KvError."""
         encoded = await self._encoded(route, document)
-        return await document_of(route.response, await self._methods.call(route.method, encoded, origin))
+        return await self._converter.document(route.response, await self._methods.call(route.method, encoded, origin))
 
     async def answers(
         self, route: Route, first: bytes | None, requests: AsyncIterator[bytes], origin: Origin
@@ -131,7 +142,7 @@ class Gateway:
         """Each answer as a line, without the newline. Raises KvError."""
         async with aclosing(self._methods.stream(route.method, _joined(first, requests), origin)) as answers:
             async for encoded in answers:
-                yield await document_of(route.response, encoded, "result")
+                yield await self._converter.document(route.response, encoded, "result")
 
     async def requests(self, route: Route, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
         """The encoded requests of a stream. If the RPC takes a single request and the body is empty, an empty one.
@@ -166,6 +177,13 @@ class Gateway:
         if len(encoded) > self._message_bytes_max:
             raise too_large(len(encoded), self._message_bytes_max)
         return encoded
+
+
+def _free_frames(error: BaseException | None) -> None:
+    """A task and its exception form a cycle, which would keep a large response until the next garbage collection."""
+    while error is not None:
+        error.__traceback__ = None
+        error = error.__context__
 
 
 async def _joined(first: bytes | None, others: AsyncIterator[bytes]) -> AsyncIterator[bytes]:

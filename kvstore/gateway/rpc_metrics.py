@@ -6,7 +6,8 @@ from typing import Final
 from prometheus_client.metrics_core import Metric
 
 from kvstore.errors import Code
-from kvstore.gateway.families import counter, counters, histograms, short_counter
+from kvstore.gateway.families import counter, counters, gauge, histograms, short_counter
+from kvstore.memory import ResponseBudget
 from kvstore.rpc.counts import Counts, Served
 
 METHOD: Final = ("grpc_type", "grpc_service", "grpc_method")
@@ -20,6 +21,15 @@ def rpc_metrics(counts: Counts) -> Iterable[Metric]:
     served = counts.served()
     yield from _methods(counts, served)
     yield from _clients(counts, served)
+    yield from _responses(counts.responses)
+
+
+def _responses(budget: ResponseBudget) -> Iterable[Metric]:
+    name = "kvstore_response_memory"
+    yield gauge(f"{name}_bytes", "Memory of responses that are being built or not yet read.", budget.used)
+    yield gauge(f"{name}_limit_bytes", "The budget for that memory (--max-response-memory-bytes).", budget.limit)
+    yield counter(f"{name}_refused_total", "Times that a response did not fit into the budget.", budget.refused)
+    yield counter(f"{name}_dropped_total", "Calls that were aborted to free their unread responses.", budget.dropped)
 
 
 def _methods(counts: Counts, served: list[Served]) -> Iterable[Metric]:

@@ -8,6 +8,7 @@ from typing import Final, final
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, event_kv, is_delete
+from kvstore.mvcc.meter import Meter
 from kvstore.mvcc.store import Reader
 
 _CHUNK: Final = 256
@@ -68,6 +69,7 @@ async def read_events(
     bytes_max: int | None = None,
     key: bytes = b"\0",
     range_end: bytes = b"\0",
+    meter: Meter | None = None,
 ) -> list[RevisionEvents]:
     """Events of revisions [low, high] on the keys of [key, range_end), oldest first.
 
@@ -92,6 +94,8 @@ async def read_events(
                 if bytes_max is not None and size >= bytes_max:
                     return found
                 found.append(RevisionEvents(revision, []))
+            if meter is not None:
+                meter.keep([event])
             found[-1].events.append(AppliedEvent(event_on, event, is_delete(event), None))
             size += len(event)
         await budget.pause_if_spent()

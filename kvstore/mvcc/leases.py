@@ -27,8 +27,9 @@ from rocksdict import WriteBatch
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.latest import Ended
+from kvstore.mvcc.meter import Meter
 from kvstore.mvcc.scans import Scan
-from kvstore.mvcc.store import MvccStore, Reader
+from kvstore.mvcc.store import EngineReader, MvccStore, Reader
 from kvstore.pb.kv_pb2 import KeyValue
 
 _CHUNK: Final = 256
@@ -64,17 +65,19 @@ async def read_leases(reader: Reader) -> AsyncIterator[list[tuple[int, LeaseRow]
         await budget.pause_if_spent()
 
 
-async def keys_of(reader: Reader, lease: int) -> list[bytes]:
-    """The keys bound to a lease, in key order."""
-    budget = reader.budget()
+async def keys_of(reader: EngineReader, lease: int) -> list[bytes]:
+    """The keys bound to a lease, in key order. Raises KvError if they do not fit into the budget for responses."""
+    budget, meter = reader.budget(), Meter(reader.responses)
     found: list[bytes] = []
-    scan = reader.scan(*schema.leased_rows(lease))
-    while rows := scan.keys(_CHUNK):
-        for row in rows:
-            kv = reader.get_latest(row[_HEAD_BYTES:])
+    try:
+        for key in _stored_keys(reader.scan(*schema.leased_rows(lease))):
+            kv = reader.get_latest(key)
             if kv is not None and lease_of(kv) == lease:
-                found.append(row[_HEAD_BYTES:])
-        await budget.pause_if_spent()
+                meter.keep([key])
+                found.append(key)
+            await budget.pause_if_spent()
+    finally:
+        meter.release()
     return found
 
 

@@ -1,6 +1,5 @@
 """Meters for what a read costs: the keys and bytes that it examines, and the memory of its response."""
 
-import sys
 from typing import Final, final
 
 from kvstore.errors import KvError
@@ -61,6 +60,10 @@ class Meter:
     def discard(self, kvs: list[bytes]) -> None:
         self._memory.add(-_footprint(kvs))
 
+    @property
+    def size(self) -> int:
+        return self._memory.size
+
     def release(self) -> None:
         self._memory.release()
 
@@ -72,4 +75,4 @@ def _footprint(kvs: list[bytes]) -> int:
 
 def unmetered() -> Meter:
     """Return a meter without limits, for reads whose size the caller has bounded."""
-    return Meter(ResponseBudget(sys.maxsize))
+    return Meter(ResponseBudget.unlimited())

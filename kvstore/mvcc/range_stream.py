@@ -6,11 +6,14 @@ ten keys and double until they reach the largest size of a message. Together the
 """
 
 from collections.abc import AsyncGenerator
+from contextlib import aclosing
 from typing import Final, final
 
-from kvstore.errors import Code, KvError
+from kvstore.errors import STREAM_DROPPED, Code, KvError
+from kvstore.memory import SMALL_BYTES, Backlog
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import key_of, without_value
+from kvstore.mvcc.meter import Meter
 from kvstore.mvcc.range import Source, check_revision, has_filters, range_, source_of
 from kvstore.mvcc.store import MvccStore, Reader
 from kvstore.pb.rpc_pb2 import RangeRequest
@@ -51,17 +54,13 @@ async def range_stream(store: MvccStore, request: RangeRequest, bytes_max: int) 
 
     bytes_max: the size of a chunk. A single KeyValue that is larger is a chunk by itself.
     """
-    with store.view() as view:
-        newest = view.current_revision
-        # Only the whole range can be sorted. (etcd 3.7 sorts each chunk by itself, and sends some keys twice.)
-        is_sorted = request.sort_target != RangeRequest.KEY
-        whole = await range_(view, request) if request.count_only or not request.range_end or is_sorted else None
-    if whole is not None:
-        *chunks, last_kvs = _cut(whole.kvs, bytes_max)
-        for kvs in chunks:
-            yield RangeChunk(kvs, newest, False)
-        yield RangeChunk(last_kvs, newest, True, whole.count, whole.more)
+    # Only the whole range can be sorted. (etcd 3.7 sorts each chunk by itself, and sends some keys twice.)
+    if request.count_only or not request.range_end or request.sort_target != RangeRequest.KEY:
+        async with aclosing(_stream_whole(store, request, bytes_max)) as chunks:
+            async for chunk in chunks:
+                yield chunk
         return
+    newest = store.current_revision
     revision = request.revision if request.revision > 0 else newest
     low, high = schema.range_bounds(request.key, request.range_end)
     keys, sent = FIRST_KEYS, 0
@@ -74,13 +73,39 @@ async def range_stream(store: MvccStore, request: RangeRequest, bytes_max: int) 
             sent += len(kvs)
             behind = await _count(view, source) if sent == request.limit else 0
             last = source.ended and fitted
+        size = sum(map(len, kvs))
+        if size > SMALL_BYTES and not store.responses.has_room(size):
+            raise store.responses.refusal(size)
         if last:
             yield RangeChunk(kvs, newest, True, sent + behind, behind > 0)
             return
-        yield RangeChunk(kvs, newest, False)
         keys *= 2
         if kvs:
             low = key_of(kvs[-1]) + b"\0"
+        yield RangeChunk(kvs, newest, False)
+
+
+async def _stream_whole(store: MvccStore, request: RangeRequest, bytes_max: int) -> AsyncGenerator[RangeChunk, None]:
+    """Read the whole range at once. What the client has not taken yet is a backlog, which the budget may drop."""
+    meter = Meter(store.responses)
+    try:
+        with store.view() as view:
+            whole, newest = await range_(view, request, meter), view.current_revision
+        size = meter.size
+    finally:
+        meter.release()
+    chunks = _cut(whole.kvs, bytes_max)[::-1]
+    whole.kvs.clear()
+    backlog = Backlog(store.responses, chunks.clear)
+    backlog.add(size)
+    try:
+        while len(chunks) > 1:
+            yield RangeChunk(chunks.pop(), newest, False)
+    finally:
+        backlog.close()
+    if not chunks:
+        raise STREAM_DROPPED.fresh()
+    yield RangeChunk(chunks.pop(), newest, True, whole.count, whole.more)
 
 
 def _cut(kvs: list[bytes], bytes_max: int) -> list[list[bytes]]:

@@ -163,6 +163,7 @@ class EngineReader(Reader):
     def __init__(self, engine: Engine, options: StoreOptions) -> None:
         self._engine = engine
         self._options = options
+        self.responses = options.responses
 
     @property
     def latest_revision(self) -> int:
@@ -273,7 +274,6 @@ class MvccStore(EngineReader):
         super().__init__(engine, options)
         self.engine = engine
         self.options = options
-        self.responses = options.responses
         self.writes = 0  # grows with every batch: a view that remembers this number still shows the current state
         # Called in this order after `swap`. Whoever keeps something that was read from the store reads it again.
         # Must not raise.

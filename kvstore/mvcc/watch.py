@@ -18,6 +18,8 @@ Apply encodes each event once. A response is put together from these bytes once 
 adds its id. header.revision never promises more than was delivered: in a response with events it is the last revision
 that is complete, in a progress report the one up to which the watcher is synced, and in `created` the store's.
 
+Events are held back in the same way while the member's memory budget for responses has no room for them (memory.py).
+
 Responses go to a sink, and the caller passes the time in: this file knows neither connections nor a clock.
 """
 
@@ -27,10 +29,12 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Final, Protocol, final
 
-from kvstore.errors import COMPACTED
+from kvstore.errors import COMPACTED, RESPONSE_MEMORY_FULL, KvError
+from kvstore.memory import SMALL_BYTES
 from kvstore.mvcc import watch_encoding as wire
 from kvstore.mvcc.encoding import event_kv
 from kvstore.mvcc.events import AppliedEvent, RevisionEvents, prev_kv, read_events
+from kvstore.mvcc.meter import Meter
 from kvstore.mvcc.schema import contains, range_bounds
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.watch_encoding import FRAGMENT, NO_DELETE, NO_PUT, PREV_KV
@@ -146,6 +150,8 @@ class WatchHub:
         self._recent_events = 0
         self.sent_events = 0  # to all watchers
         self._deliveries = 0
+        self._unflushed_bytes = 0  # of large responses that streams have not passed to their sinks, which count them
+        self.starved: dict[WatchStream, int] = {}  # streams that wait for memory, and how many bytes they need
         self._next_progress = 0.0  # the earliest of all streams
         store.on_swap.append(self.reload)
 
@@ -210,6 +216,7 @@ class WatchHub:
             self._fan_out_group(group, mine, touched)
         for stream in touched:
             stream.flush()
+        self._unflushed_bytes = 0
 
     def _fan_out_group(
         self, group: Group[Watcher], batch: list[RevisionEvents], touched: "dict[WatchStream, None]"
@@ -227,13 +234,22 @@ class WatchHub:
                 responses, count = shared[watcher.variant] = self._responses(encoded, watcher.variant)
             if not responses:
                 continue  # its filters exclude all of these events
-            if watcher.stream.is_over_budget or self._deliveries >= self.limits.deliveries_max:
+            is_held_back = watcher.stream.is_over_budget or self._deliveries >= self.limits.deliveries_max
+            if is_held_back or not self._reserve(responses):
                 self._cut(watcher, max(first, watcher.next_revision))
                 continue
             self._deliveries += len(responses)
             self.sent_events += count
             touched[watcher.stream] = None
             watcher.stream.queue(watcher, responses)
+
+    def _reserve(self, responses: list[bytes]) -> bool:
+        size = len(responses[0]) if len(responses) == 1 else sum(map(len, responses))
+        if size > SMALL_BYTES:
+            if not self.store.responses.has_room(self._unflushed_bytes + size):
+                return False
+            self._unflushed_bytes += size
+        return True
 
     def _responses(self, encoded: list[wire.Encoded], variant: int) -> tuple[list[bytes], int]:
         """Responses without a watch id, and how many events they have."""
@@ -323,9 +339,11 @@ class WatchHub:
 
     async def sync_unsynced(self) -> bool:
         """Catch up by one slice for each unsynced watcher whose stream has room. True: call this again soon."""
+        budget = self.store.budget()
         for watcher in list(self._unsynced):
             if not watcher.removed and not watcher.synced and watcher.stream.takes_more:
                 await self._catch_up(watcher)
+                await budget.pause_if_spent()
         return any(watcher.stream.takes_more for watcher in self._unsynced)
 
     async def _catch_up(self, watcher: Watcher) -> None:
@@ -334,13 +352,24 @@ class WatchHub:
         if watcher.next_revision < self.store.compact_revision:
             watcher.stream.cancel_compacted(watcher)
             return
-        if watcher.next_revision >= self._recent_first:
-            # There is no pause from here to the end, so no new events come before the watcher is synced.
-            found, high = self._recent_of(watcher)
-        else:
-            found, high = await self._stored_of(watcher)
-            if watcher.removed:
-                return
+        meter = Meter(self.store.responses)
+        try:
+            if watcher.next_revision >= self._recent_first:
+                # There is no pause from here to the end, so no new events come before the watcher is synced.
+                found, high = self._recent_of(watcher)
+            else:
+                found, high = await self._stored_of(watcher, meter)
+            if not meter.size:  # they were in memory, and the response will be a copy
+                for _, events in found:
+                    meter.keep(events)
+        except KvError as error:
+            if not watcher.removed:
+                self._postpone(watcher, error, meter.size)
+            return
+        finally:
+            meter.release()
+        if watcher.removed:
+            return
         if found:
             responses, count = self._responses(found, watcher.variant)
             self.sent_events += count
@@ -350,6 +379,14 @@ class WatchHub:
         if high == self.revision:
             self._leave_unsynced(watcher)
             self._make_synced(watcher)
+
+    def _postpone(self, watcher: Watcher, error: KvError, reserved: int) -> None:
+        """Let the watcher wait for memory. If its next revision could never fit, cancel it."""
+        if error == RESPONSE_MEMORY_FULL:
+            needed = reserved + 2 * self.limits.response_bytes_max
+            self.starved[watcher.stream] = min(needed, self.store.responses.limit)
+        else:
+            watcher.stream.cancel(watcher.watch_id, f"revision {watcher.next_revision} or a later one: {error.message}")
 
     def _recent_of(self, watcher: Watcher) -> tuple[list[wire.Encoded], int]:
         """The next slice of its events from memory, and the revision up to which it then has everything."""
@@ -369,12 +406,12 @@ class WatchHub:
                 size += sum(map(len, events))
         return found, self.revision
 
-    async def _stored_of(self, watcher: Watcher) -> tuple[list[wire.Encoded], int]:
+    async def _stored_of(self, watcher: Watcher, meter: Meter) -> tuple[list[wire.Encoded], int]:
         """The same from the store. When many clients come back and lack the same, it is read once."""
         same = watcher.bounds, watcher.next_revision, watcher.variant, self.store.compact_revision
         found = self._slices.get(same)
         if found is None:
-            found = await self._read_stored(watcher)
+            found = await self._read_stored(watcher, meter)
             size = sum([sum(map(len, events)) for _, events in found[0]])
             if size <= 2 * self.limits.catch_up_bytes:  # a big delete is one revision, but too large to keep
                 if len(self._slices) >= SLICES_MAX:
@@ -382,7 +419,7 @@ class WatchHub:
                 self._slices[same] = found
         return found
 
-    async def _read_stored(self, watcher: Watcher) -> tuple[list[wire.Encoded], int]:
+    async def _read_stored(self, watcher: Watcher, meter: Meter) -> tuple[list[wire.Encoded], int]:
         """Encodes in slices too, since a single revision may be large."""
         high = min(self.revision, watcher.next_revision + self.limits.catch_up_revisions - 1)
         found = await read_events(
@@ -392,19 +429,26 @@ class WatchHub:
             bytes_max=self.limits.catch_up_bytes,
             key=watcher.key,
             range_end=watcher.range_end,
+            meter=meter,
         )
         budget = self.store.budget()
         encoded: list[wire.Encoded] = []
+        step, prev_bytes = 1 if watcher.variant & PREV_KV else CHUNK, 0  # each previous value may be large
         for item in found:
             events: list[bytes] = []
             encoded.append((item.revision, events))
-            for at in range(0, len(item.events), CHUNK):
-                chunk = item.events[at : at + CHUNK]
+            for at in range(0, len(item.events), step):
+                chunk = item.events[at : at + step]
                 if watcher.variant & PREV_KV:
-                    chunk = [self._with_prev(event, item.revision) for event in chunk]
+                    chunk = [self._with_prev(chunk[0], item.revision)]
+                    if chunk[0].prev is not None:
+                        meter.keep([chunk[0].prev])
+                        prev_bytes += len(chunk[0].prev)
                 events += wire.encode_events(chunk, watcher.variant)
                 await budget.pause_if_spent()
-        return encoded, found[-1].revision if found else high
+            if prev_bytes >= self.limits.catch_up_bytes:
+                break
+        return encoded, encoded[-1][0] if encoded else high
 
     def _with_prev(self, event: AppliedEvent, revision: int) -> AppliedEvent:
         # A creation has none, even if the same txn has deleted the key just before (IsCreateEvent at etcd).
@@ -415,7 +459,14 @@ class WatchHub:
     # Progress
 
     def tick(self, now: float) -> None:
-        """Send the periodic progress reports that are due. now: monotonic, in seconds."""
+        """Send the periodic progress reports that are due, and resume starved streams. now: monotonic, in seconds."""
+        needed = 0
+        for stream, size in list(self.starved.items()):
+            if self.store.responses.has_room(needed + size):
+                needed += size
+                del self.starved[stream]
+        if self._unsynced:
+            self.wake()
         if now < self._next_progress:
             return
         for stream in list(self.streams):
@@ -443,10 +494,15 @@ class WatchStream:
 
     @property
     def is_over_budget(self) -> bool:
-        return self._sink.queued_bytes + self._outbox_bytes > self.hub.limits.stream_bytes_max
+        queued = self._sink.queued_bytes
+        if queued and self.hub.store.responses.is_tight:
+            return True
+        return queued + self._outbox_bytes > self.hub.limits.stream_bytes_max
 
     @property
     def takes_more(self) -> bool:
+        if self in self.hub.starved or self.is_over_budget:
+            return False
         return self._sink.queued_bytes + self._outbox_bytes <= self.hub.limits.stream_bytes_resume
 
     def queue(self, watcher: Watcher, responses: list[bytes]) -> None:
@@ -557,6 +613,7 @@ class WatchStream:
             self.hub.remove(watcher)
         self.watchers.clear()
         self.hub.streams.discard(self)
+        self.hub.starved.pop(self, None)
 
 
 def size_of(item: RevisionEvents) -> int:

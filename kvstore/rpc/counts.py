@@ -10,6 +10,7 @@ from typing import Final, final
 
 from kvstore.errors import Code
 from kvstore.measure import Histogram
+from kvstore.memory import ResponseBudget
 
 SECONDS: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)  # Prometheus' own bounds
 
@@ -63,9 +64,10 @@ class Served:
 class Counts:
     """All methods of a front."""
 
-    def __init__(self, *, measured: bool = False) -> None:
+    def __init__(self, *, measured: bool = False, responses: ResponseBudget | None = None) -> None:
         """measured: also measure how long each unary call takes (--metrics=extensive)."""
         self._measured = measured
+        self.responses = responses or ResponseBudget.unlimited()
         self.seconds: dict[str, Histogram] = {}  # by path
         self._all: list[MethodCounts] = []
         self.received_bytes: Callable[[], int] = lambda: 0  # from clients

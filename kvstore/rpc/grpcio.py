@@ -12,7 +12,7 @@ control has let the message go, so `queued_bytes` is what the client has not mad
 """
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
 from typing import Any, final
@@ -21,7 +21,8 @@ import grpc
 import grpc.aio
 import structlog
 
-from kvstore.errors import STOPPED, Code, KvError
+from kvstore.errors import RESPONSE_DROPPED, STOPPED, STREAM_DROPPED, Code, KvError
+from kvstore.memory import SMALL_BYTES, Backlog, ResponseBudget
 from kvstore.rpc.address import bound_url, can_listen, host_of, host_port, is_unix
 from kvstore.rpc.base import UNEXPECTED, Call, CallHandler, Stream, StreamHandlerFactory
 from kvstore.rpc.counts import Counts, MethodCounts
@@ -117,11 +118,39 @@ class CallContext:
 
 
 @final
-class GrpcioCall(CallContext, Call):
-    __slots__ = ("_future", "request")
+class Unread:
+    """Counts large unary responses until their tasks end, which is when grpc-core has sent them.
 
-    def __init__(self, request: bytes, context: Any, future: asyncio.Future[bytes | KvError]) -> None:
+    grpc.aio cannot take a response back, so these are no Backlogs: they stay until the client reads or disconnects.
+    """
+
+    def __init__(self, budget: ResponseBudget) -> None:
+        self._budget = budget
+        self._by_peer: Counter[str] = Counter()
+
+    def admit(self, response: bytes, peer: str, task: "asyncio.Task[Any]") -> bool:
+        size = 2 * len(response)  # grpc-core makes a copy
+        if not self._budget.admits(size, self._by_peer[peer]):
+            return False
+        self._add(peer, size)
+        task.add_done_callback(lambda _: self._add(peer, -size))
+        return True
+
+    def _add(self, peer: str, size: int) -> None:
+        self._budget.used += size
+        self._by_peer[peer] += size
+        if not self._by_peer[peer]:
+            del self._by_peer[peer]
+
+
+@final
+class GrpcioCall(CallContext, Call):
+    __slots__ = ("_future", "_task", "_unread", "request")
+
+    def __init__(self, request: bytes, context: Any, future: asyncio.Future[bytes | KvError], unread: Unread) -> None:
         super().__init__(context)
+        self._task = asyncio.current_task()
+        self._unread = unread
         self.request = request
         self._future = future
 
@@ -134,7 +163,9 @@ class GrpcioCall(CallContext, Call):
 
     def reply(self, response: bytes) -> None:
         if not self._future.done():
-            self._future.set_result(response)
+            assert self._task is not None
+            fits = len(response) <= SMALL_BYTES or self._unread.admit(response, self.peer, self._task)
+            self._future.set_result(response if fits else RESPONSE_DROPPED)
 
     def fail(self, error: KvError) -> None:
         # Not as an exception: asyncio would complain if nobody is left to see it.
@@ -146,9 +177,10 @@ class GrpcioCall(CallContext, Call):
 class CallCollector:
     """One hot unary method. It gathers the calls of one turn of the loop."""
 
-    __slots__ = ("_calls", "_counts", "_gate", "_handler", "_loop")
+    __slots__ = ("_calls", "_counts", "_gate", "_handler", "_loop", "_unread")
 
-    def __init__(self, handler: CallHandler, gate: Gate, counts: MethodCounts) -> None:
+    def __init__(self, handler: CallHandler, gate: Gate, counts: MethodCounts, unread: Unread) -> None:
+        self._unread = unread
         self._counts = counts
         self._handler = handler
         self._gate = gate
@@ -159,7 +191,7 @@ class CallCollector:
         future: asyncio.Future[bytes | KvError] = self._loop.create_future()
         if not self._calls:
             self._loop.call_soon(self._deliver)
-        call = GrpcioCall(request, context, future)
+        call = GrpcioCall(request, context, future, self._unread)
         self._calls.append(call)
         code = Code.CANCELLED
         try:
@@ -181,11 +213,14 @@ class CallCollector:
 class GrpcioStream(CallContext, Stream):
     """One bidirectional call."""
 
-    def __init__(self, context: Any, factory: StreamHandlerFactory, counts: MethodCounts) -> None:
+    def __init__(
+        self, context: Any, factory: StreamHandlerFactory, counts: MethodCounts, budget: ResponseBudget
+    ) -> None:
         super().__init__(context)
         self._counts = counts
         self._queue: deque[bytes] = deque()
-        self._queued_bytes = 0
+        self._budget = budget
+        self._backlog = Backlog(budget, self._abort)
         self._wakeup = asyncio.Event()
         self._closing = False
         self._error: KvError | None = None
@@ -193,15 +228,22 @@ class GrpcioStream(CallContext, Stream):
 
     @property
     def queued_bytes(self) -> int:
-        return self._queued_bytes
+        return self._backlog.size
 
     def send(self, messages: list[bytes]) -> None:
         if self._closing:
             return
         self._queue.extend(messages)
-        self._queued_bytes += sum(map(len, messages))
+        self._backlog.add(sum(map(len, messages)))
         self._counts.sent += len(messages)
         self._wakeup.set()
+        self._budget.enforce_ceiling()
+
+    def _abort(self) -> None:
+        """The message that is being written stays with grpc-core."""
+        self._queue.clear()
+        self.close()
+        self._error = STREAM_DROPPED
 
     def close(self, error: KvError | None = None) -> None:
         if self._closing:
@@ -222,7 +264,7 @@ class GrpcioStream(CallContext, Stream):
             self._counts.ended(code if self._closing else Code.CANCELLED)
             self._closing = True
             self._queue.clear()
-            self._queued_bytes = 0
+            self._backlog.close()
             self._handler.closed()
             self.end()
         if self._error is not None:
@@ -243,7 +285,7 @@ class GrpcioStream(CallContext, Stream):
             while self._queue:
                 message = self._queue.popleft()
                 await self._context.write(message)
-                self._queued_bytes -= len(message)
+                self._backlog.add(-len(message))
             if self._closing:
                 return
             self._wakeup.clear()
@@ -264,7 +306,8 @@ class GrpcioStream(CallContext, Stream):
 class StreamMethod:
     """One hot bidirectional method, and its open streams."""
 
-    def __init__(self, factory: StreamHandlerFactory, gate: Gate, counts: MethodCounts) -> None:
+    def __init__(self, factory: StreamHandlerFactory, gate: Gate, counts: MethodCounts, budget: ResponseBudget) -> None:
+        self._budget = budget
         self._factory = gate.opening(factory)
         self._counts = counts
         self._gate = gate
@@ -276,7 +319,7 @@ class StreamMethod:
         if refused is not None:
             self._counts.ended(refused.code)
             await abort(context, refused)
-        stream = GrpcioStream(context, self._factory, self._counts)
+        stream = GrpcioStream(context, self._factory, self._counts, self._budget)
         self._streams.add(stream)
         try:
             await stream.serve()
@@ -305,21 +348,22 @@ class GrpcioServer(RpcServer):
         self._tls = options.tls
         self._server = grpc.aio.server(options=server_arguments(options))
         self._hot = HotMethods()
+        self._unread = Unread(options.responses)
         self._stream_methods: list[StreamMethod] = []
         self._unknown = UnknownMethods()
-        self.counts = Counts(measured=options.measure_calls)
+        self.counts = Counts(measured=options.measure_calls, responses=options.responses)
         self.local = LocalMethods(self.counts)
         self._server.add_generic_rpc_handlers((self._hot,))
 
     def add_calls(self, method: str, handler: CallHandler) -> None:
         gate = Gate(self, method)
-        collector = CallCollector(handler, gate, self.counts.new(method))
+        collector = CallCollector(handler, gate, self.counts.new(method), self._unread)
         self.local.add_calls(method, handler, gate)
         self._add_hot(method, grpc.unary_unary_rpc_method_handler(collector.serve))
 
     def add_stream(self, method: str, factory: StreamHandlerFactory) -> None:
         gate = Gate(self, method)
-        served = StreamMethod(factory, gate, self.counts.new(method, "bidi_stream"))
+        served = StreamMethod(factory, gate, self.counts.new(method, "bidi_stream"), self.counts.responses)
         self.local.add_stream(method, factory, gate)
         self._stream_methods.append(served)
         self._add_hot(method, grpc.stream_stream_rpc_method_handler(served.serve))

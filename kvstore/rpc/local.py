@@ -18,7 +18,8 @@ from typing import Any, NoReturn, final
 
 import structlog
 
-from kvstore.errors import Code, KvError
+from kvstore.errors import STREAM_DROPPED, Code, KvError
+from kvstore.memory import Backlog, ResponseBudget
 from kvstore.rpc.base import DEADLINE_EXCEEDED, UNEXPECTED, Call, CallHandler, Stream, StreamHandlerFactory
 from kvstore.rpc.counts import Counts, MethodCounts
 from kvstore.rpc.gate import Gate, deliver
@@ -95,11 +96,14 @@ class LocalCall(Call):
 
 @final
 class LocalStream(Stream):
-    def __init__(self, origin: Origin, factory: StreamHandlerFactory, counts: MethodCounts) -> None:
+    def __init__(
+        self, origin: Origin, factory: StreamHandlerFactory, counts: MethodCounts, budget: ResponseBudget
+    ) -> None:
         self._origin = origin
         self._counts = counts
         self._queue: deque[bytes] = deque()
-        self._queued_bytes = 0
+        self._budget = budget
+        self._backlog = Backlog(budget, self._abort)
         self._changed = asyncio.Event()
         self._is_ended = False
         self._error: KvError | None = None
@@ -119,14 +123,20 @@ class LocalStream(Stream):
 
     @property
     def queued_bytes(self) -> int:
-        return self._queued_bytes
+        return self._backlog.size
 
     def send(self, messages: list[bytes]) -> None:
         if not self._is_ended:
             self._queue.extend(messages)
-            self._queued_bytes += sum(map(len, messages))
+            self._backlog.add(sum(map(len, messages)))
             self._counts.sent += len(messages)
             self._changed.set()
+            self._budget.enforce_ceiling()
+
+    def _abort(self) -> None:
+        self._queue.clear()
+        self.close()
+        self._error = STREAM_DROPPED.fresh()
 
     def close(self, error: KvError | None = None) -> None:
         if not self._is_ended:
@@ -142,7 +152,7 @@ class LocalStream(Stream):
                 while self._queue:
                     message = self._queue.popleft()
                     yield message
-                    self._queued_bytes -= len(message)
+                    self._backlog.add(-len(message))
                     if not self._queue and not self._is_ended:
                         self._guarded(self._handler.drained)
                 if self._is_ended:
@@ -152,6 +162,7 @@ class LocalStream(Stream):
                     await self._changed.wait()
         finally:
             reading.cancel()
+            self._backlog.close()
             code = self._error.code if self._error is not None else Code.OK
             self._counts.ended(code if self._is_ended else Code.CANCELLED)
             self._is_ended = True
@@ -251,7 +262,8 @@ class _Calls(_Method):
 
 @final
 class _Streams(_Method):
-    def __init__(self, factory: StreamHandlerFactory, gate: Gate, counts: MethodCounts) -> None:
+    def __init__(self, factory: StreamHandlerFactory, gate: Gate, counts: MethodCounts, budget: ResponseBudget) -> None:
+        self._budget = budget
         self._factory = factory
         self._gate = gate
         self._counts = counts
@@ -262,7 +274,7 @@ class _Streams(_Method):
         if refused is not None:
             self._counts.ended(refused.code)
             raise refused.fresh()
-        return LocalStream(origin, self._factory, self._counts).answers(requests)
+        return LocalStream(origin, self._factory, self._counts, self._budget).answers(requests)
 
 
 @final
@@ -306,7 +318,7 @@ class LocalMethods:
         self._methods[path] = _Calls(handler, gate, self.counts.new(path))
 
     def add_stream(self, path: str, factory: StreamHandlerFactory, gate: Gate) -> None:
-        self._methods[path] = _Streams(factory, gate, self.counts.new(path, "bidi_stream"))
+        self._methods[path] = _Streams(factory, gate, self.counts.new(path, "bidi_stream"), self.counts.responses)
 
     def add_generated(self, path: str, handler: Any) -> None:
         self._methods[path] = _Generated(handler)

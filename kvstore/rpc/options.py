@@ -3,9 +3,10 @@
 The transport of peers works with any gRPC, so it names its limits as gRPC does; `of_grpc` takes them from there.
 """
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from typing import Any, Final
 
+from kvstore.memory import ResponseBudget
 from kvstore.rpc.tls import ChannelTls, ServerTls
 
 MESSAGE_BYTES_MAX: Final = 2**31 - 1  # what a gRPC length can say; etcd's send limit
@@ -50,6 +51,8 @@ class ServerOptions:
     tls: ServerTls | None = None  # for https:// addresses
     relays: int = 0  # processes that have the sockets and do TLS
     measure_calls: bool = False  # how long unary calls take, for /metrics
+    # Counts what clients have not read. The peers' port has no limit, since Raft bounds its own messages.
+    responses: ResponseBudget = field(default_factory=ResponseBudget.unlimited, compare=False)
 
     @property
     def receive_bytes_max(self) -> int:
@@ -91,9 +94,9 @@ class ChannelOptions:
 
 def _fields(options: type[ServerOptions | ChannelOptions], arguments: list[tuple[str, Any]]) -> dict[str, Any]:
     """What gRPC's arguments say about fields of the options."""
-    known = {_GRPC_NAMES[field.name]: field for field in fields(options) if field.name in _GRPC_NAMES}
+    known = {_GRPC_NAMES[one.name]: one for one in fields(options) if one.name in _GRPC_NAMES}
     given = [(known[name], value) for name, value in arguments if name in known]
-    return {field.name: bool(value) if field.type is bool else value for field, value in given}
+    return {one.name: bool(value) if one.type is bool else value for one, value in given}
 
 
 def grpc_arguments(options: ServerOptions | ChannelOptions) -> list[tuple[str, int]]:

@@ -70,7 +70,7 @@ async def _changes(
 
 
 async def _watched(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> AsyncGenerator[Span, None]:
-    """Until a compaction overtakes the watch: what it lacks then is read as history."""
+    """Until the watch is overtaken by a compaction, or a revision is too large for it. The rest is read as history."""
     done = first - 1
     mailbox = Mailbox()
     stream = hub.open_stream(mailbox)
@@ -80,7 +80,7 @@ async def _watched(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> A
             message = WatchResponse.FromString(await mailbox.take())
             if not mailbox.queued_bytes:
                 stream.drained()
-            if message.canceled and not message.compact_revision:
+            if message.canceled and message.created:
                 raise KvError(Code.INVALID_ARGUMENT, message.cancel_reason)
             if message.canceled:
                 return

@@ -22,12 +22,13 @@ from google.protobuf.message import DecodeError
 
 from kvstore.auth.requests import refuse_txn
 from kvstore.auth.table import NOBODY, AuthTable, Identity
-from kvstore.errors import MALFORMED, NOT_SUPPORTED_FOR_LEARNER, Code, KvError
+from kvstore.errors import MALFORMED, NOT_SUPPORTED_FOR_LEARNER, RESPONSE_MEMORY_FULL, Code, KvError
 from kvstore.measure import RANGES, REQUESTS, Histogram
+from kvstore.memory import SMALL_BYTES, STALE_SECONDS
 from kvstore.mvcc.encoding import point_response, range_response
 from kvstore.mvcc.meter import Meter
 from kvstore.mvcc.range import range_, range_small
-from kvstore.mvcc.store import READ_AHEAD
+from kvstore.mvcc.store import READ_AHEAD, MvccStore
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 from kvstore.rpc.base import UNEXPECTED, Call
 from kvstore.rpc.server import RpcServer
@@ -48,6 +49,9 @@ log = structlog.get_logger(__name__)
 
 LONG_READS_MAX: Final = 64  # at the same time: each holds a view, and its answer in memory
 FIRST_READS: Final = 10  # are read before the others, so that their clients are busy meanwhile
+TURN_BYTES_MAX: Final = 4 << 20  # of large responses to one list of reads; the rest follows in later turns of the loop
+MEMORY_WAIT_SECONDS: Final = 2 * STALE_SECONDS  # long enough for the backlogs of stalled clients to be dropped
+MEMORY_POLL_SECONDS: Final = 0.1
 COMPACTION_POLL_SECONDS: Final = 0.02
 REQUEST_ID: Final = "request-id"  # metadata with which a client can name a change; the history keeps it
 REQUEST_ID_LENGTH_MAX: Final = 128
@@ -103,6 +107,8 @@ class KvService:
         self._headers = server.headers
         self._delete_limit = DeleteLimit(server)
         self._long_reads = asyncio.Semaphore(LONG_READS_MAX)
+        self._paced_reads = asyncio.Lock()
+        self._waiting_reads = asyncio.Lock()
         self._background = Background()
         self._screen = TxnScreen(server, self._background)
 
@@ -282,7 +288,8 @@ class KvService:
         since = Histogram.now()
         together = len(reads)  # those measured together; the others are measured one by one
         ahead: dict[bytes, bytes | None] = {}
-        upto = 0
+        upto = large_bytes = 0
+        later: list[tuple[Call, Read]] = []
         for at, (call, request) in enumerate(reads):
             if at == upto:
                 upto += READ_AHEAD if at else FIRST_READS
@@ -293,26 +300,45 @@ class KvService:
             try:
                 if guarded:
                     self._check_read(call, request, store.auth)
-                if isinstance(request, bytes):
-                    call.reply(
-                        point_response(header, ahead[request] if request in ahead else store.get_latest(request))
-                    )
+                if isinstance(request, bytes) and request in ahead:
+                    call.reply(point_response(header, ahead[request]))
                     continue
-                found = range_small(store, request) if isinstance(request, RangeRequest) else None
+                if large_bytes > TURN_BYTES_MAX:
+                    together -= 1
+                    later.append((call, request))
+                    continue
+                response = _small_response(store, header, request)
             except KvError as error:
                 together -= 1
                 call.fail(error)
                 _measure(request, began, since, False)
                 continue
-            if found is None:
+            if response is not None and len(response) > SMALL_BYTES:
+                large_bytes += len(response)
+                response = response if store.responses.has_room(len(response)) else None
+            if response is None:
                 together -= 1
-                self._background.start(self._read_long(call, request, began))
+                query = RangeRequest(key=request) if isinstance(request, bytes) else request
+                self._background.start(self._read_long(call, query, began))
             else:
-                call.reply(range_response(header, found.kvs, found.count, found.more))
+                call.reply(response)
+        if later:
+            self._background.start(self._read_paced(later, began))
         if together:
             now = Histogram.now()
             RANGES[True].observe((now - since) / len(reads), together)
             REQUESTS["RANGE", True].observe(now - began, together)
+
+    async def _read_paced(self, reads: list[tuple[Call, Read]], began: float) -> None:
+        """Answer one read in each turn of the loop, since thousands of large values would hold it for seconds."""
+        for read in reads:
+            async with self._paced_reads:
+                try:
+                    self._read_now([read], began)
+                except Exception:  # nothing above would answer the caller
+                    log.exception("read failed")
+                    read[0].fail(UNEXPECTED)
+                await asyncio.sleep(0)
 
     def _check_read(self, call: Call, request: Read, table: AuthTable) -> None:
         """Check that the caller may read these keys. table: of the state that is read. Raises KvError."""
@@ -321,8 +347,8 @@ class KvService:
     async def _read_long(self, call: Call, request: Query, began: float) -> None:
         since, good = Histogram.now(), False
         try:
-            async with self._long_reads:
-                await self._read_view(call, request)
+            if not await self._read_view(call, request):
+                await self._read_when_there_is_room(call, request)
             good = True
         except KvError as error:
             call.fail(error.with_traceback(None))
@@ -331,15 +357,32 @@ class KvService:
             call.fail(UNEXPECTED)
         _measure(request, began, since, good)
 
-    async def _read_view(self, call: Call, request: Query) -> None:
-        if call.cancelled:
-            return
-        meter = Meter(self._server.store.responses)
-        try:
-            response = await self._response(call, request, meter)
-        finally:
-            meter.release()
-        call.reply(response)
+    async def _read_when_there_is_room(self, call: Call, request: Query) -> None:
+        """Retry one read at a time, so that they do not take the memory from each other again. Raises KvError."""
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + MEMORY_WAIT_SECONDS
+        async with self._waiting_reads:
+            while clock() < deadline:
+                if await self._read_view(call, request):
+                    return
+                await asyncio.sleep(MEMORY_POLL_SECONDS)
+        raise RESPONSE_MEMORY_FULL.fresh()
+
+    async def _read_view(self, call: Call, request: Query) -> bool:
+        """Answer the read. Returns False if other responses leave no memory for it. Raises KvError."""
+        async with self._long_reads:
+            await asyncio.sleep(0)  # or any number of reads that are too short to pause would run in one turn
+            meter = Meter(self._server.store.responses)
+            try:
+                response = b"" if call.cancelled else await self._response(call, request, meter)
+            except KvError as error:
+                if error != RESPONSE_MEMORY_FULL:
+                    raise
+                return False
+            finally:
+                meter.release()
+            call.reply(response)
+            return True
 
     async def _response(self, call: Call, request: Query, meter: Meter) -> bytes:
         with self._server.store.view() as view:
@@ -354,6 +397,14 @@ class KvService:
     async def stop(self) -> None:
         """End calls under way. They get no answer, since their connections are closed too."""
         await self._background.stop()
+
+
+def _small_response(store: MvccStore, header: bytes, request: Read) -> bytes | None:
+    """Return the response if it can be read in one step."""
+    if isinstance(request, bytes):
+        return point_response(header, store.get_latest(request))
+    found = range_small(store, request) if isinstance(request, RangeRequest) else None
+    return None if found is None else range_response(header, found.kvs, found.count, found.more)
 
 
 def _measure(request: Read, began: float, since: float, good: bool) -> None:

@@ -1,8 +1,9 @@
 """etcdserverpb.KV/RangeStream: a range of any size, in parts."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing
-from typing import Any, final
+from typing import Any, Final, final
 
 from kvstore.mvcc.encoding import field, range_response
 from kvstore.mvcc.range_stream import check_range_stream, range_stream
@@ -13,11 +14,14 @@ from kvstore.server.server import KvServer
 from kvstore.services.permissions import check, identify, may_read_range, while_allowed
 from kvstore.state.checks import check_range
 
+READS_MAX: Final = 8  # chunks that are read at the same time; the budget for responses counts them only afterwards
+
 
 @final
 class RangeStreamService:
     def __init__(self, server: KvServer) -> None:
         self._server = server
+        self._reads = asyncio.Semaphore(READS_MAX)
 
     def register(self, rpc: RpcServer) -> None:
         add_range_stream = one_stream("etcdserverpb.KV", "RangeStream", RangeRequest.FromString)
@@ -33,6 +37,13 @@ class RangeStreamService:
         check(table.refuse_read(identify(self._server, context), request.key, request.range_end))
         chunks = range_stream(self._server.store, request, self._server.config.max_request_bytes)
         async with aclosing(chunks):
-            async for chunk in chunks:
+            while True:
+                async with self._reads:
+                    await asyncio.sleep(0)  # or any number of short reads would run in one turn of the loop
+                    chunk = await anext(chunks)
                 header = self._server.header(chunk.revision) if chunk.last else b""
-                yield field(b"\x0a", range_response(header, chunk.kvs, chunk.count, chunk.more))
+                response = field(b"\x0a", range_response(header, chunk.kvs, chunk.count, chunk.more))
+                chunk.kvs.clear()  # while the client does not read, only the response counts against the budget
+                yield response
+                if chunk.last:
+                    return

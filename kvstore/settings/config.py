@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.auth.settings import AuthSettings, parse_auth_token
+from kvstore.memory import LIMIT_MIN
 from kvstore.settings.compatible import GATES
 from kvstore.settings.flags import LOCAL_CLIENT, LOCAL_PEER, REQUEST_BYTES_MAX, SETTINGS
 from kvstore.settings.tls import TlsFiles, tls_files
@@ -107,6 +108,7 @@ class ServerConfig:
     sync: str = "inline"
     max_txn_ops: int = 128
     max_delete_keys: int = 0  # 0: no limit
+    max_response_memory_bytes: int = 0  # 0: derived from the memory that the process may use
     max_request_bytes: int = REQUEST_BYTES_MAX
     max_concurrent_streams: int = 2**32 - 1  # of one connection
     watch_progress_notify_interval: float = PROGRESS_SECONDS
@@ -313,6 +315,11 @@ def _name(values: Values) -> str:
     return name
 
 
+def _response_memory(values: Values) -> int:
+    name = "max-response-memory-bytes"
+    return values.integer(name, 0) and values.integer(name, LIMIT_MIN)
+
+
 def _build(values: Values, notes: list[str]) -> ServerConfig:
     name = _name(values)
     if values.given("listen-client-urls") and not values.given("advertise-client-urls"):
@@ -383,6 +390,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         sync=values.text("sync"),
         max_txn_ops=values.integer("max-txn-ops", 1, 100_000),
         max_delete_keys=values.integer("max-delete-keys", 0, 100_000),  # counting more would take the loop too long
+        max_response_memory_bytes=_response_memory(values),
         max_request_bytes=values.integer("max-request-bytes", 1, 64 * 1024 * 1024),
         max_concurrent_streams=values.integer("max-concurrent-streams", 1, 2**32 - 1),
         quota_backend_bytes=values.integer("quota-backend-bytes", -(2**62)),

@@ -357,6 +357,14 @@ _SERVED: Final = [
     ),
     Setting("max-txn-ops", "int", "128", "Most operations in one transaction.", LIMITS),
     Setting(
+        "max-response-memory-bytes",
+        "int",
+        "0",
+        "Memory for responses that are being built or not yet read, at least 16 MiB; 0: a quarter of the memory "
+        "that the process may use.",
+        LIMITS,
+    ),
+    Setting(
         "max-delete-keys",
         "int",
         "0",

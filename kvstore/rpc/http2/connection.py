@@ -66,8 +66,12 @@ class Receiver(Protocol):
 
 @final
 class Connection:
-    def __init__(self, options: ServerOptions, now: Callable[[], float]) -> None:
-        self.outbox = Outbox()
+    def __init__(
+        self, options: ServerOptions, now: Callable[[], float], touch: Callable[[], None] | None = None
+    ) -> None:
+        """touch: is called when there is something to send that neither the owner nor the client has caused."""
+        self.outbox = Outbox(options.responses, self._abort)
+        self._touch = touch
         self.closed: list[int] = []  # streams that are over, each once; the owner takes them from here
         self._now = now
         self._streams_max = options.max_concurrent_streams
@@ -149,6 +153,16 @@ class Connection:
         if stream_id in self._receiving or stream_id in self.outbox.windows:
             self._close(stream_id)
             self.outbox.send_reset(stream_id, reason)
+
+    def discard(self) -> None:
+        """The socket is closed: free what is queued."""
+        self.outbox.discard()
+        self._touch = None
+
+    def _abort(self, stream_id: int) -> None:
+        self.reset(stream_id, Reason.ENHANCE_YOUR_CALM)  # gRPC clients report it as RESOURCE_EXHAUSTED
+        if self._touch is not None:
+            self._touch()
 
     def ping(self, opaque: bytes) -> None:
         self.outbox.send(PING, 0, 0, opaque)

@@ -7,9 +7,12 @@ A send may come after the end of its stream. That is no error, and does nothing.
 """
 
 from collections import deque
+from collections.abc import Callable
+from functools import partial
 from struct import Struct
 from typing import Final, final
 
+from kvstore.memory import Backlog, ResponseBudget
 from kvstore.rpc.http2.compression import NO_TABLE, encode
 from kvstore.rpc.http2.frames import (
     CONTINUATION,
@@ -43,11 +46,16 @@ _MESSAGE_HEAD: Final = Struct(">xI")
 _MESSAGE_HEAD_BYTES: Final = 5
 
 
+def _ignore(stream_id: int) -> None:
+    pass
+
+
 @final
 class _Queue:
-    __slots__ = ("at", "bodies", "is_whole", "size", "trailers")
+    __slots__ = ("at", "backlog", "bodies", "is_whole", "size", "trailers")
 
-    def __init__(self) -> None:
+    def __init__(self, backlog: Backlog) -> None:
+        self.backlog = backlog  # counts whole bodies, since one stays in memory until its last byte has left
         self.bodies: deque[bytes] = deque()
         self.at = 0  # how much of the first has left
         self.size = 0
@@ -65,13 +73,17 @@ class _Queue:
             self.at += len(part)
             if self.at == len(body):
                 self.bodies.popleft()
+                self.backlog.add(-len(body))
                 self.at = 0
         return b"".join(parts)
 
 
 @final
 class Outbox:
-    def __init__(self) -> None:
+    def __init__(self, budget: ResponseBudget, abort: Callable[[int], None]) -> None:
+        """abort: resets a stream whose queue the budget drops."""
+        self._budget = budget
+        self._abort = abort
         self.windows: dict[int, int] = {}  # of all streams whose last frame has not been made
         self.first_window = FIRST_WINDOW  # of a new stream
         self.ended: list[int] = []  # streams whose last frame has been made; the connection takes them from here
@@ -110,7 +122,7 @@ class Outbox:
     def data(self, stream_id: int, body: bytes) -> None:
         if body and stream_id not in self._queues and self._fits(stream_id, len(body)):
             self._data(stream_id, body)
-        elif stream_id in self.windows:
+        else:
             self._queue(stream_id, body)
 
     def end(self, stream_id: int, headers: Headers = ()) -> None:
@@ -146,10 +158,18 @@ class Outbox:
         queue = self._queues.pop(stream_id, None)
         if queue is not None:
             self.queued_bytes -= queue.size
+            queue.backlog.close()
             self._stalled.discard(stream_id)
             if len(self._turns) > 2 * len(self._queues):  # its turn may never come
                 self._turns = deque([one for one in self._turns if one in self._queues])
         return self.windows.pop(stream_id, None) is not None
+
+    def discard(self) -> None:
+        """The connection is gone. Forgetting `abort` lets it be freed without the garbage collector."""
+        self._abort = _ignore
+        for stream_id in list(self._queues):
+            self.drop(stream_id)
+        self.windows.clear()
 
     def widen(self, stream_id: int, size: int) -> None:
         """A window has changed; 0 is the connection. Raises Violation."""
@@ -195,16 +215,18 @@ class Outbox:
         )
 
     def _queue(self, stream_id: int, body: bytes) -> None:
-        if not body:
+        if not body or stream_id not in self.windows:  # the budget may have dropped the stream a moment ago
             return
         queue = self._queues.get(stream_id)
         if queue is None:
-            queue = self._queues[stream_id] = _Queue()
+            queue = self._queues[stream_id] = _Queue(Backlog(self._budget, partial(self._abort, stream_id)))
             self._turns.append(stream_id)
         if not queue.is_whole:
             queue.bodies.append(body)
             queue.size += len(body)
             self.queued_bytes += len(body)
+            queue.backlog.add(len(body))
+            self._budget.enforce_ceiling()
 
     def _turn(self, stream_id: int) -> None:
         queue = self._queues.get(stream_id)

@@ -9,7 +9,8 @@ from typing import Final, final
 
 import structlog
 
-from kvstore.errors import Code, KvError
+from kvstore.errors import RESPONSE_DROPPED, Code, KvError
+from kvstore.memory import SMALL_BYTES
 from kvstore.rpc.base import DEADLINE_EXCEEDED, UNEXPECTED, Call, CallHandler, StreamHandlerFactory
 from kvstore.rpc.counts import MethodCounts
 from kvstore.rpc.gate import Gate, deliver
@@ -167,10 +168,15 @@ class UnaryCall(ServerStream):
 
     def reply(self, response: bytes) -> None:
         session = self._session
-        if session is not None:
-            self._leave()
-            session.outbox.answer(self._stream_id, response)
-            session.answered(self._stream_id)
+        if session is None:
+            return
+        size = len(response)
+        if size > SMALL_BYTES and not session.shared.options.responses.admits(size, session.outbox.queued_bytes):
+            self.fail(RESPONSE_DROPPED)
+            return
+        self._leave()
+        session.outbox.answer(self._stream_id, response)
+        session.answered(self._stream_id)
 
     def fail(self, error: KvError) -> None:
         session = self._session

@@ -21,7 +21,7 @@ from kvstore.rpc.http2.frames import Headers
 from kvstore.rpc.http2.outbox import OK, RESPONSE
 from kvstore.rpc.nghttp2 import metadata
 from kvstore.rpc.nghttp2.certificates import auth_context
-from kvstore.rpc.nghttp2.framing import Deframer, frame
+from kvstore.rpc.nghttp2.framing import Deframer, frame, head_of
 from kvstore.rpc.nghttp2.serving import (
     CUT_MESSAGE,
     NO_MESSAGE,
@@ -163,9 +163,11 @@ class HandlerStream(ServerStream):
 
     def _send(self, message: Any) -> None:
         serializer = self.method.handler.response_serializer
-        body = frame(message if serializer is None else serializer(message))
+        body = message if serializer is None else serializer(message)
         self.send_head()
-        self.session.outbox.data(self._stream_id, body)
+        # A large message is not copied, since its handler holds it too while it waits.
+        for part in (head_of(body), body) if len(body) > WRITE_AHEAD_BYTES else (frame(body),):
+            self.session.outbox.data(self._stream_id, part)
         self.session.touch()
 
     def send_head(self, initial: Headers = ()) -> None:

@@ -179,7 +179,7 @@ class ServerSession(Session):
     def __init__(self, shared: Shared) -> None:
         options = shared.options
         super().__init__(shared.flusher, options.keepalive_time_ms / 1000, options.keepalive_timeout_ms / 1000)
-        self.connection = Connection(options, shared.loop.time)
+        self.connection = Connection(options, shared.loop.time, self.touch)
         self.outbox = self.connection.outbox
         self.shared = shared
         self.streams: dict[int, ServerStream] = {}
@@ -323,7 +323,7 @@ class ServerSession(Session):
     def _is_unread(self, bytes_max: int) -> bool:
         """Whether more than this waits for the client to read it. At twice as much the connection is ended.
 
-        There is no time limit: as at etcd, a client may stop reading for as long as it likes.
+        There is no time limit here: as at etcd, a client may stop reading until the member needs the memory.
         """
         queued = self.outbox.queued_bytes + STREAM_BYTES * len(self.streams)
         if queued > 2 * bytes_max:
@@ -404,5 +404,6 @@ class ServerSession(Session):
         self.shared.forget(self)
         streams, self.streams = self.streams, {}
         self._waiting.clear()
+        self.connection.discard()
         for stream in streams.values():
             stream.closed()

@@ -13,9 +13,11 @@ from google.protobuf.json_format import MessageToDict
 from kvstore.errors import COMPACTED, Code, KvError
 from kvstore.gateway.access import Access
 from kvstore.gateway.documents import Documents
-from kvstore.gateway.mapping import MappingError, document_of, parse
+from kvstore.gateway.mapping import MappingError, parse
+from kvstore.gateway.responses import Converter
 from kvstore.gateway.routes import ROUTES
 from kvstore.gateway.rpc import Gateway
+from kvstore.memory import ResponseBudget
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.rpc.base import Call, Stream
@@ -212,21 +214,21 @@ def test_a_txn_may_not_be_too_deep() -> None:
 async def test_what_is_written() -> None:
     kv = {"key": b"\xff\xef", "version": 2**62}
     message = pb.RangeResponse(kvs=[kv], count=1, header=pb.ResponseHeader(member_id=2**64 - 1))  # type: ignore[list-item]
-    document = await document_of(pb.RangeResponse, message.SerializeToString())
+    document = await Converter(ResponseBudget()).document(pb.RangeResponse, message.SerializeToString())
     assert document == (
         b'{"header":{"member_id":"18446744073709551615"},"kvs":[{"key":"/+8=","version":"4611686018427387904"}],'
         b'"count":"1"}'
     )
-    assert await document_of(pb.PutResponse, b"", "result") == b'{"result":{}}'
+    assert await Converter(ResponseBudget()).document(pb.PutResponse, b"", "result") == b'{"result":{}}'
     big = pb.RangeResponse(kvs=[{"key": b"x" * 100_000}]).SerializeToString()  # type: ignore[list-item]
-    assert len(await document_of(pb.RangeResponse, big)) > 130_000
+    assert len(await Converter(ResponseBudget()).document(pb.RangeResponse, big)) > 130_000
 
 
 async def test_keys_are_written_as_all_else_is() -> None:
     full = KeyValue(key=b"a\xff", value=b"<b>", create_revision=2, mod_revision=2**62, version=1, lease=-5)
     message = pb.RangeResponse(kvs=[full, KeyValue(), KeyValue(key=b"b")], more=True, count=3)
     message.header.revision = 9
-    found = json.loads(await document_of(pb.RangeResponse, message.SerializeToString()))
+    found = json.loads(await Converter(ResponseBudget()).document(pb.RangeResponse, message.SerializeToString()))
     expected = MessageToDict(message, preserving_proto_field_name=True)
     assert (found, [*found]) == (expected, [*expected])
     assert [*found["kvs"][0]] == [*expected["kvs"][0]]

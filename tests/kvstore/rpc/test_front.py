@@ -5,11 +5,12 @@ import socket
 
 import pytest
 
+from kvstore.memory import ResponseBudget
 from kvstore.rpc import ServerOptions, make_server
 from kvstore.rpc.base import Call
 from kvstore.rpc.counts import MethodCounts
 from kvstore.rpc.gate import Gate
-from kvstore.rpc.grpcio import CallCollector, server_arguments
+from kvstore.rpc.grpcio import CallCollector, Unread, server_arguments
 from tests.kvstore.rpc.pairs import PAIRS
 
 
@@ -23,7 +24,7 @@ async def test_calls_of_one_tick_come_as_one_list() -> None:
             call.reply(call.request)
 
     gate = Gate(make_server(front="grpcio"), "/t.T/M")
-    collector = CallCollector(echo, gate, MethodCounts("/t.T/M"))
+    collector = CallCollector(echo, gate, MethodCounts("/t.T/M"), Unread(ResponseBudget()))
     messages = [b"%d" % i for i in range(200)]
     assert await asyncio.gather(*[collector.serve(m, None) for m in messages]) == messages
     assert batches == [200]
