@@ -7,11 +7,10 @@ from typing import Final
 from kvstore.pb import tasks_pb2 as pb
 from tests.properties.isolation.model import bounds, is_cluster_queue
 from tests.properties.isolation.reads import one_line
-from tests.properties.isolation.world import Finding, State, World
+from tests.properties.isolation.world import ENDED, Finding, State, World
 from tests.properties.isolation.writes import changed, new_tasks
 
 GRACE_SECONDS: Final = 4.5  # more than the longest heartbeat timeout, and than a worker has to reconnect
-_ENDED: Final = (pb.DONE, pb.FAILED, pb.CANCELLED)
 
 
 class Obligations:
@@ -59,7 +58,7 @@ class Obligations:
     def _assignments(self) -> Iterator[tuple[object, str]]:
         """A waiting task goes to a worker that has room and may have it, unless it waits behind another message."""
         state = self._world.state
-        orders = Counter(status.task.order for status in state.tasks.values() if status.state not in _ENDED)
+        orders = Counter(status.task.order for status in state.tasks.values() if status.state not in ENDED)
         waiting = [
             status.task
             for status in state.tasks.values()

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 from unittest.mock import patch
@@ -54,12 +55,12 @@ def uncalled(outcomes: list[Outcome]) -> list[str]:
     return sorted(set(PATHS) - called - set(EXCUSED))
 
 
-def run(seed: int) -> Outcome:
+def run(seed: int, steps: int = STEPS) -> Outcome:
     outcome, loop = Outcome(seed), SimLoop()
     with tempfile.TemporaryDirectory(prefix="isolation-") as folder, _patched(seed), _logged_errors() as logged:
         member = Member(loop, Path(folder), seed, uses_jwt=seed % 4 == 0)
         try:
-            loop.run_until_complete(Steps(World(member, random.Random(seed)), outcome, logged).run())
+            loop.run_until_complete(Steps(World(member, random.Random(seed)), outcome, logged).run(steps))
         except (Finding, Stuck) as finding:
             outcome.finding = " ".join(str(finding).split())
         finally:
@@ -120,17 +121,17 @@ class Steps:
         self._read_at = 0  # the applied index of the state that was read last
         self._tokens: set[int] = set()  # of the attempts that were delivered
 
-    async def run(self) -> None:
+    async def run(self, count: int) -> None:
         await self._start()
         try:
-            await self._take_steps()
+            await self._take_steps(count)
         finally:
             await self._member.cancel_calls()
 
-    async def _take_steps(self) -> None:
+    async def _take_steps(self, count: int) -> None:
         world = self._world
         steps = {self._call: 80, self._administer: 5, self._wait: 6, self._beat: 5, self._hang_up: 2, self._intrude: 2}
-        for number in range(STEPS):
+        for number in range(count):
             if number % 50 == 0:
                 for request in admin_requests.missing_accounts(world):
                     await self._make(world.root, request, AS_ROOT)
@@ -139,7 +140,14 @@ class Steps:
                 await self._hang_up()
         await self._wait(GRACE_SECONDS + 1)
         for user in list(world.users.values())[:1]:
-            for request in admin_requests.survey(world, user):
+            await self._call_remaining_methods(user)
+
+    async def _call_remaining_methods(self, user: User) -> None:
+        """Call what chance has left out, so that a few seeds cover every method."""
+        world, outcome = self._world, self._outcome
+        drawn = (make(world, user) for make in _WEIGHTS for _ in range(30))
+        for request in chain(admin_requests.survey(world, user), drawn):
+            if request.method not in outcome.accepted and request.method not in outcome.refused:
                 await self._make(user, request, await self._log_in(user))
 
     async def _start(self) -> None:

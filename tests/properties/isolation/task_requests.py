@@ -14,7 +14,7 @@ from tests.properties.isolation.model import (
     is_subscription,
     prefix,
 )
-from tests.properties.isolation.world import QUEUES, SUBSCRIPTIONS, Attempt, Request, World
+from tests.properties.isolation.world import ENDED, QUEUES, SUBSCRIPTIONS, Attempt, Request, World
 
 IDS: Final = ("one", "two", "three", "one/0", "two/0")
 SCHEDULES: Final = ("hourly", "nightly")
@@ -52,12 +52,16 @@ def _coveted_ids(world: World) -> list[str]:
     return world.rng.choice(choices or [[RESERVED_IDS + "mine"]])
 
 
+def _unfinished_group_tasks(world: World) -> list[pb.TaskStatus]:
+    return [one for one in world.state.tasks.values() if one.task.then and one.state not in ENDED]
+
+
 def _new_tasks(world: World, user: User) -> list[pb.Task]:
     rng, known = world.rng, world.state.tasks
     waiting = [id_ for id_, status in known.items() if status.state == pb.BLOCKED]
-    forgotten = [one.task.then for one in known.values() if one.task.then and one.task.then not in known]
+    forgotten = [one.task.then for one in _unfinished_group_tasks(world) if one.task.then not in known]
     kind = rng.choice(["plain", "plain", "named", "named", "coveted", "group", "group", "joining"])
-    if forgotten and world.chance(0.7):
+    if forgotten and world.chance(0.7):  # take the id of a last task whose group has outlived it
         return [_new_task(world, user, id=rng.choice(forgotten), waits_for=1, keep_ms=20_000)]
     if kind == "named":
         ids = [*IDS, *known] if world.chance(0.3) else IDS
@@ -186,7 +190,10 @@ def cancel_or_retry(world: World, user: User) -> Request:
     if not statuses:
         return submit(world, user)
     if world.chance(0.6):
-        task = world.pick(statuses, lambda status: status.state == pb.BLOCKED).task
+        blocked = [status.task for status in statuses if status.state == pb.BLOCKED]
+        reused = [task.id for task in blocked if task.waits_for == 1]
+        outlived = [status.task for status in _unfinished_group_tasks(world) if status.task.then in reused]
+        task = world.pick([status.task for status in statuses], lambda task: task in (outlived or blocked))
         method, message = "Tasks/Cancel", pb.TaskCancelRequest(id=task.id)
     else:
         task = world.pick(statuses, lambda status: status.state in (pb.FAILED, pb.CANCELLED)).task

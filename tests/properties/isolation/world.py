@@ -17,6 +17,7 @@ MARKER: Final = re.compile(rb"<secret \d+>")
 AREAS: Final = (b"a/", b"b/", b"c/", b"kvstore/topics/news/")
 QUEUES: Final = ("red", "green", "blue")
 SUBSCRIPTIONS: Final = ("audit", "mail")
+ENDED: Final = (pb.DONE, pb.FAILED, pb.CANCELLED)
 EVERY_KEY: Final = (b"\0", b"\0")
 
 T = TypeVar("T")

@@ -114,7 +114,8 @@ class Writes:
                 if not all(user.may_write_queue(one.task.queue) for one in (old, new) if one is not None):
                     raise Finding(f"{user.name} changed the schedule {name}")
             elif old.may_overlap and (old.task.queue, scheduled_id(old)) not in self._submitted:
-                if old.task.payload not in [task.payload for task in new_tasks(before, after)]:
+                made = [task.payload for task in new_tasks(before, after)]
+                if old.task.payload not in made:
                     raise Finding(f"the schedule {name} did not make its task {scheduled_id(old)}")
 
     def _check_settings(self, before: State, user: User) -> None:
