@@ -71,6 +71,8 @@ STEPS = [
         typed="new\nnew\n",
     ),
     Step("stop m2; start m2; rm", r"green", f"export KVCTL_USER=root:new; {HEALTHY}; kvctl get config/color"),
+    Step("kvctl time", r"cluster time: ", HEALTHY),
+    Step("kvctl time --correct", r"is not ahead", is_repeated=True),
 ]
 
 
