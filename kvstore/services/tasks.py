@@ -40,7 +40,7 @@ from kvstore.services.task_checks import (
 from kvstore.services.txn_screen import TxnScreen
 from kvstore.services.workers import Workers
 from kvstore.state.applier import AppliedResult, Result
-from kvstore.state.checks import check_txn
+from kvstore.state.checks import check_all_ops, check_txn
 from kvstore.state.command import Op
 from kvstore.state.ledger import MILLISECOND, Ledger
 from kvstore.state.quota import task_cost
@@ -102,6 +102,7 @@ class TaskService:
         def completed_many(request: pb.TaskCompleteManyRequest) -> None:
             if not 0 < len(request.attempts) <= TASKS_MAX:
                 raise bad_request(f"a request ends 1 to {TASKS_MAX} attempts, not {len(request.attempts)}")
+            check_all_ops(list(_txns(request)), max_ops)
             following = sum([len(attempt.tasks) for attempt in request.attempts])
             if following > FOLLOWING_MAX:
                 raise bad_request(f"{following} tasks follow from these attempts; {FOLLOWING_MAX} are allowed")

@@ -23,6 +23,7 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.urls import url_problem
 
 LEASE_TTL_MAX: Final = 9_000_000_000  # seconds; etcd's
+ALL_OPS_MAX: Final = 20_000  # in one request, unless --max-txn-ops allows more in a txn without nesting
 PEER_URLS_MAX: Final = 64  # of one member
 URL_LENGTH_MAX: Final = 1024
 
@@ -73,12 +74,29 @@ def check_txn(request: TxnRequest, max_ops: int | None) -> bool:
     max_ops: --max-txn-ops, which all levels of nesting share; None for no limit.
     """
     success, failure = list(request.success), list(request.failure)
+    # Most branches have only one operation, which cannot conflict with another one.
+    compound = [ops for ops in (success, failure) if len(ops) > 1 or (ops and ops[0].HasField("request_txn"))]
+    if compound and max_ops is not None:
+        check_all_ops([request], max_ops)
     reads = _check_txn(request, success, failure, max_ops)
-    for branch in (success, failure):
-        # Most branches have only one operation, which cannot conflict with another one.
-        if len(branch) > 1 or (branch and branch[0].HasField("request_txn")):
-            _check_branch(branch)
+    for branch in compound:
+        _check_branch(branch)
     return reads >= _MANY_READS
+
+
+def check_all_ops(txns: list[TxnRequest], max_ops: int) -> None:
+    """Check the number of compares and operations in all txns of one request, at all levels and in all branches.
+
+    max_ops limits only each path, so nesting would allow a request that takes seconds just to be checked.
+    """
+    left = max(ALL_OPS_MAX, 3 * max_ops)
+    unseen = txns[:]
+    while unseen:
+        txn = unseen.pop()
+        left -= len(txn.compare) + len(txn.success) + len(txn.failure)
+        if left < 0:
+            raise errors.TOO_MANY_OPS.fresh()
+        unseen += [op.request_txn for ops in (txn.success, txn.failure) for op in ops if op.HasField("request_txn")]
 
 
 def _check_txn(request: TxnRequest, success: list[RequestOp], failure: list[RequestOp], max_ops: int | None) -> int:

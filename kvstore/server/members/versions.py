@@ -46,6 +46,7 @@ class ClusterVersions:
         self._ask_acks_at = 0.0
         self._raising: asyncio.Future[None] | None = None  # the first attempt to raise the feature level
         self._raise_at = 0.0  # when to try again
+        self._not_raised = ""  # why the last attempt failed
         self._asking = Background()
         self._changed = asyncio.Event()
         self._decided = asyncio.Event()
@@ -145,7 +146,9 @@ class ClusterVersions:
             if not member.name:
                 reason = f"{member.id:x} has not started yet"
                 raise KvError(Code.UNAVAILABLE, f"kvstore: {what} needs all members; {reason}")
-        await self._check_all(what, "it", lambda view: view.feature_level >= schema.LEVEL_NEWEST)
+        await self._check_all(
+            what, f"feature level {schema.LEVEL_NEWEST}", lambda view: view.feature_level >= schema.LEVEL_NEWEST
+        )
         level = FeatureLevel(level=schema.LEVEL_NEWEST)
         await self._replica.propose_one(Op.FEATURE_LEVEL, level.SerializeToString())
         log.info("raised the feature level", level=level.level)
@@ -166,9 +169,11 @@ class ClusterVersions:
 
     async def _try_level(self, tried: "asyncio.Future[None]") -> None:
         try:
-            await self.require_level("the newest feature level")
+            await self.require_level("raising it")
         except KvError as error:
-            log.info("the feature level stays as it is for now", reason=error.message)
+            if error.message != self._not_raised:
+                log.info("the feature level stays as it is for now", reason=error.message)
+            self._not_raised = error.message
         finally:
             if not tried.done():
                 tried.set_result(None)

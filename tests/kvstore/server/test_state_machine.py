@@ -1,10 +1,18 @@
 """The housekeeper: the log is compacted only up to what a finished flush has made durable."""
 
 import asyncio
+from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
-from kvstore.server.state_machine import Housekeeper
+import pytest
+
+from kvstore.app import explain
+from kvstore.server.state_machine import RECOVERY_PAGE, Housekeeper, Machine
+from kvstore.state.command import CommandError
 from raft.types import Entry
+from tests.kvstore.state.support import Entry as LogEntry
+from tests.kvstore.state.support import State, entry
 
 
 class FakeStore:
@@ -118,3 +126,14 @@ async def test_members_that_start_together_flush_apart_and_equally_often() -> No
                 store.flushing[-1].set_result(mib)
         task.cancel()
     assert flushes == {5: [64, 128], 7: [11, 75], 9: [22, 86]}
+
+
+async def test_an_entry_that_stops_the_member_is_named_with_the_recovery_page(tmp_path: Path) -> None:
+    state = State(tmp_path / "state")
+    machine = Machine(state.applier, Mock(), Mock(), lambda: 0.0)
+    with pytest.raises(CommandError) as raised:
+        await machine.apply([entry(1, 1, []), LogEntry(2, b"\xff\xff"), entry(3, 1, [])])
+    state.close()
+    assert explain(raised.value).endswith(f"while applying log entry 2: see {RECOVERY_PAGE}")
+    _, heading, page = RECOVERY_PAGE.split('"')
+    assert f"## {heading}\n" in (Path(__file__).parents[3] / page.removeprefix(" in ")).read_text()

@@ -1,0 +1,127 @@
+"""What streams deliver: only what their user may read now, and no more than their client takes."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+
+import pytest
+
+from kvstore.client import Client
+from kvstore.client.errors import InvalidRequest, PermissionDenied, WatchCanceled
+from kvstore.embedded import Member
+from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb import tasks_pb2
+from kvstore.pb.tasks_pb2 import Task
+from kvstore.rpc.local import Origin
+from kvstore.services import workers
+from kvstore.state.checks import ALL_OPS_MAX
+from kvstore.tasks import App, TaskFailed, current
+from kvstore.tasks.worker import Worker
+from tests.kvstore.services.member import RunningMember
+
+
+class Users:
+    def __init__(self, address: str, clients: AsyncExitStack, root: Client) -> None:
+        self.address, self._clients, self.root = address, clients, root
+
+    async def add(self, name: str, *granted: tuple[str, str]) -> Client:
+        """With a role of its name, which has these kinds of permission for these prefixes."""
+        await self.root.auth.user_add(name, name)
+        await self.root.auth.role_add(name)
+        await self.root.auth.user_grant_role(name, name)
+        for kind, prefix in granted:
+            await self.root.auth.role_grant_permission(name, kind, prefix, prefix=True)
+        return await self._clients.enter_async_context(Client(self.address, user=name, password=name, timeout=60))
+
+
+@pytest.fixture
+async def users() -> AsyncIterator[Users]:
+    with Member(bcrypt_cost="4") as member:
+        async with Client(member.address) as anybody:
+            await anybody.auth.user_add("root", "root")
+            await anybody.auth.user_grant_role("root", "root")
+            await anybody.auth.enable()
+        async with AsyncExitStack() as clients:
+            root = await clients.enter_async_context(Client(member.address, user="root", password="root", timeout=60))
+            yield Users(member.address, clients, root)
+
+
+async def test_a_watch_ends_with_its_permission_and_its_neighbour_goes_on(users: Users) -> None:
+    ann = await users.add("ann", ("read", "a/"), ("read", "b/"))
+    async with ann.watch("a/", prefix=True) as lost, ann.watch("b/", prefix=True) as kept:
+        await users.root.auth.role_revoke_permission("ann", "a/", prefix=True)
+        for key in ("a/1", "b/1"):
+            await users.root.put(key, "secret")
+        assert (await anext(kept.events())).kv.key == b"b/1"
+        with pytest.raises(WatchCanceled, match="permission denied"):
+            await anext(lost.events())
+
+
+async def test_an_id_of_another_queue_neither_blocks_a_task_nor_repeats_it(users: Users) -> None:
+    eve, ann = [await users.add(name, ("readwrite", f"kvstore/tasks/{name}")) for name in ("eve", "ann")]
+    await eve.tasks.submit([Task(id="invoice", queue="eve")])
+    first = await ann.tasks.submit([Task(id="invoice", queue="ann")])
+    await eve.tasks.cancel("invoice")
+    second = await ann.tasks.submit([Task(id="invoice", queue="ann")])
+    assert (first.repeated, second.repeated, second.ids) == (False, True, first.ids)
+    assert (await ann.tasks.get(first.ids[0])).state == "waiting"
+    with pytest.raises(InvalidRequest, match="chosen by the cluster"):
+        await eve.tasks.submit([Task(id=first.ids[0], queue="eve")])
+
+
+async def test_a_worker_is_its_users_and_so_is_its_lease(users: Users) -> None:
+    ann, bob = [await users.add(name, ("read", "kvstore/tasks/q")) for name in ("ann", "bob")]
+    async with ann.session(60) as session:
+        responses = aiter(ann.tasks.work(session.lease, ["q"], 1))
+        await anext(responses)
+        with pytest.raises(PermissionDenied):
+            await anext(aiter(bob.tasks.work(session.lease, ["q"], 1)))
+        with pytest.raises(PermissionDenied):
+            await bob.lease_revoke(session.lease)
+        await responses.aclose()
+
+
+async def test_a_group_whose_results_may_not_be_read_fails_and_says_why(users: Users) -> None:
+    await users.add("ann", ("read", "kvstore/tasks/albums"))
+    async with (
+        App(users.address, user="root", password="root") as app,
+        App(users.address, user="ann", password="ann") as albums,
+    ):
+        one = app.task(queue="images", name="one")(lambda: 1)
+        last = albums.task(queue="albums", name="last", retries=0)(lambda: sum(current().results))
+        running = [Worker(app), Worker(albums)]
+        async with asyncio.TaskGroup() as group:
+            for worker in running:
+                group.create_task(worker.run())
+            try:
+                handle = await app.submit_group([one.task(), one.task()], last)
+                with pytest.raises(TaskFailed, match="may not read"):
+                    await handle.result()
+                await users.root.auth.role_grant_permission("ann", "read", "kvstore/tasks/images")
+                await app.client.tasks.retry(handle.id)
+                assert await handle.result() == 2
+            finally:
+                for worker in running:
+                    worker.stop()
+
+
+async def test_a_worker_gets_large_tasks_a_few_at_a_time(tmp_path) -> None:
+    async def hello(lease: int) -> AsyncIterator[bytes]:
+        yield tasks_pb2.TaskWorkRequest(worker=lease, capacity=100).SerializeToString()
+
+    async with RunningMember(tmp_path / "state") as member, Client(member.url) as client, client.session(60) as session:
+        for _ in range(12):
+            await client.tasks.submit([Task(payload=bytes(400_000))])
+        sent = [one async for one in member.local.stream("/kvstore.v1.Tasks/Work", hello(session.lease), Origin())]
+    assert max(map(len, sent)) < workers.MESSAGE_BYTES + 400_000
+    assert sum([len(tasks_pb2.TaskWorkResponse.FromString(one).attempts) for one in sent]) == 12
+
+
+async def test_nesting_does_not_multiply_the_operations_of_a_txn(tmp_path) -> None:
+    txn = pb.TxnRequest(success=[pb.RequestOp(request_range=pb.RangeRequest(key=b"k"))] * 30)
+    for _ in range(2):
+        txn = pb.TxnRequest(success=[pb.RequestOp(request_txn=txn)] * 30)
+    assert ALL_OPS_MAX < 30**3
+    async with RunningMember(tmp_path / "state") as member:
+        with pytest.raises(Exception, match="too many operations"):
+            await member.local.call("/etcdserverpb.KV/Txn", txn.SerializeToString(), Origin())

@@ -1,0 +1,137 @@
+"""What one entry does to tasks is bounded, and the same however entries are batched."""
+
+import pytest
+
+from kvstore.errors import KvError
+from kvstore.mvcc import schema
+from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
+from kvstore.pb.tasks_pb2 import CANCELLED, Task, TaskCommand, TasksDue
+from kvstore.state import task_limits, tasks
+from kvstore.state.applier import AppliedResult
+from kvstore.state.command import UnknownRequest
+from kvstore.state.ledger import MILLISECOND
+from kvstore.state.schedules import list_schedules
+from kvstore.state.task_reads import list_tasks, read_options
+from kvstore.state.task_rows import PIECE_BYTES, TaskRows
+from tests.kvstore.state.support import State, entry
+from tests.kvstore.state.test_tasks import WORKER, Cluster, cluster  # noqa: F401
+
+
+@pytest.fixture
+async def guarded(cluster: Cluster) -> Cluster:  # noqa: F811
+    await cluster.state.apply(FeatureLevel(level=schema.LEVEL_GUARDED))
+    return cluster
+
+
+def task_rows(state: State) -> list[tuple[bytes, bytes]]:
+    return state.store.scan(schema.TASK, schema.after(schema.TASK)).rest()
+
+
+async def test_the_rows_of_queues_do_not_depend_on_batching(tmp_path) -> None:
+    commands = [
+        TaskCommand(submit={"tasks": [Task(id="a", queue="albums")]}),
+        TaskCommand(cancel={"id": "a"}),
+        TaskCommand(submit={"tasks": [Task(id="album", queue="albums", waits_for=1)]}),
+    ]
+    entries = [entry(index, index, [command]) for index, command in enumerate(commands, 1)]
+    singly, together = State(tmp_path / "singly"), State(tmp_path / "together")
+    for one in entries:
+        await singly.feed([one])
+    await together.feed(entries)
+    assert task_rows(singly) == task_rows(together)
+    singly.close()
+    together.close()
+
+
+async def test_raising_the_level_removes_the_empty_rows_of_earlier_versions(tmp_path) -> None:
+    state = State(tmp_path / "state")
+    batch = state.store.engine.batch()
+    batch.put(schema.TASK + b"qalbums", b"")
+    state.store.write(batch)
+    state.applier.tasks.ledger.load()
+    await state.apply(FeatureLevel(level=schema.LEVEL_GUARDED))
+    assert state.store.get(schema.TASK + b"qalbums") is None
+    assert state.store.format == schema.FORMAT_7
+    with pytest.raises(UnknownRequest):
+        await state.apply(FeatureLevel(level=schema.LEVEL_NEWEST + 1))
+    state.close()
+
+
+async def test_what_an_entry_may_not_start_is_started_by_the_next_ones(guarded, monkeypatch) -> None:
+    monkeypatch.setattr(tasks, "STARTS_MAX", 4)
+    monkeypatch.setattr(tasks, "RUNNING_MAX", 9)
+    await guarded.submit(*[Task(id=str(number), queue="q") for number in range(11)])
+    await guarded.work(100)
+    ledger, running = guarded.state.applier.tasks.ledger, []
+    while queues := ledger.opened(guarded.state.time):
+        running.append(len(ledger.held))
+        await guarded.ask(due=TasksDue(queues=queues))
+    assert [*running, len(ledger.held)] == [4, 8, 9]
+    await guarded.complete(guarded.handed[0])
+    assert [one.item for one in guarded.handed] == [str(number) for number in range(10)]
+
+
+async def test_schedules_with_large_payloads_are_made_a_few_at_a_time(guarded) -> None:
+    due = guarded.state.time // MILLISECOND + 1
+    for number in range(12):
+        task = Task(queue="q", payload=bytes(1_400_000))
+        await guarded.ask(set_schedule={"schedule": {"name": str(number), "next_ms": due, "task": task}})
+    counts = []
+    for _ in range(5):
+        await guarded.wait(1)
+        counts.append(guarded.state.applier.tasks.ledger.queues["q"].row.waiting)
+    assert counts[0] <= 4
+    assert counts[-1] == 12
+    assert len(list_tasks(guarded.state.store, "", 100)) == len(list_schedules(guarded.state.store, "", 100)) == 1
+
+
+async def test_a_lost_worker_costs_no_reading_of_payloads(guarded) -> None:
+    await guarded.submit(Task(id="a", queue="q", payload=bytes(1_000_000), retries=0))
+    await guarded.work()
+    rows = guarded.state.applier.tasks._rows
+    before = rows.large_bytes
+    await guarded.state.apply(LeaseRevoke(ids=[WORKER]))
+    assert rows.large_bytes == before
+    assert guarded.status("a").error == "the worker is gone"
+
+
+@pytest.mark.parametrize("name", ["", "n" * 9000])
+async def test_options_are_read_wherever_the_pieces_end(guarded, name) -> None:
+    for size in [*range(2 * PIECE_BYTES - 50, 2 * PIECE_BYTES + 5), 0]:
+        for options in ({}, {"retries": 7, "keep_ms": 5}):
+            task = Task(id=f"{size} {len(options)}", queue="q", name=name, payload=bytes(size), **options)
+            await guarded.submit(task)
+            found = read_options(TaskRows(guarded.state.store), task.id)
+            found.name, found.payload = task.name, task.payload
+            assert found == task
+
+
+async def test_apply_limits_the_number_of_queues(guarded, monkeypatch) -> None:
+    monkeypatch.setattr(task_limits, "QUEUES_ALL_MAX", 2)
+    for name in "abcde":  # the last task of a group is in no queue until it may start
+        await guarded.submit(Task(id=name, queue=name, waits_for=1))
+    await guarded.submit(*[Task(id=f"of {name}", queue="q", then=name) for name in "abcde"])
+    refused = await guarded.ask(submit={"tasks": [Task(id="x", queue="x"), Task(id="y", queue="y")]})
+    assert isinstance(refused, KvError)
+    assert "2 queues" in refused.message
+    await guarded.work(5)
+    for attempt in guarded.handed[:5]:
+        await guarded.complete(attempt)
+    assert sorted(guarded.state.applier.tasks.ledger.queues) == [*"abcq"]
+    assert guarded.status("d").state == CANCELLED
+
+
+@pytest.mark.parametrize("rate", [1e-300, -1.0, float("nan"), float("inf")])
+async def test_a_rate_that_an_earlier_version_has_logged_is_applied(cluster, rate) -> None:  # noqa: F811
+    await cluster.ask(set_queue={"name": "q", "rate": rate})
+    await cluster.submit(Task(id="a", queue="q"), Task(id="b", queue="q"))
+    assert isinstance(await cluster.work(2), AppliedResult)
+    assert cluster.handed[0].item == "a"
+
+
+async def test_a_count_that_an_earlier_version_has_logged_does_not_overflow(cluster) -> None:  # noqa: F811
+    schedule = {"name": "s", "next_ms": 1, "skipped": 2**64 - 1, "task": {"queue": "q"}}
+    await cluster.ask(set_schedule={"schedule": schedule})
+    for _ in range(2):
+        await cluster.wait(20)
+    assert list_schedules(cluster.state.store, "", 1)[0].skipped == 2**64 - 1
