@@ -102,6 +102,11 @@ trace: $(DEV_READY) ## every event of the simulation of SEED=n, a line each (LEV
 exhaustive: $(DEV_READY) ## every run of three nodes within narrow bounds: two terms, few deliveries
 	$(BIN)/python -m tests.sim exhaustive
 
+.PHONY: properties
+properties: $(DEV_READY) ## both property tests at once, with new seeds for MINUTES: apply never fails; users are isolated
+	$(BIN)/python -m tests.properties.isolation --minutes $(MINUTES) & \
+		$(BIN)/python -m tests.properties.apply --minutes $(MINUTES); result=$$?; wait $$! && exit $$result
+
 mutants: $(DEV_READY) ## put known bugs back, one by one: the simulator must find each; resumes (ARGS=--compiled)
 	$(BIN)/python -m tests.sim.mutants $(ARGS)
 

@@ -1,0 +1,143 @@
+"""Members of earlier builds log an entry that stops them at every start. This build starts on their directories."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import timedelta
+
+import grpc
+import pytest
+
+from kvstore.client import Client, SyncClient
+from kvstore.mvcc import schema
+from kvstore.mvcc.store import MvccStore
+from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb import tasks_pb2
+from kvstore.pb.tasks_pb2 import Task
+from kvstore.pb.tasks_pb2_grpc import TasksStub
+from kvstore.server.upkeep.task_hashes import hash_tasks
+from tests.e2e.builds import build_of, commit_of
+from tests.e2e.cluster import Cluster, Member, wait_for
+from tests.e2e.test_upgrade import upgrade
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+RELEASED = "e29df08"  # it writes store format 6
+OLDER = "141811d"
+MEMORY = ["prlimit", f"--data={2 << 30}"]  # as in the Helm chart
+
+
+def old_cluster(make_cluster: Callable[..., Cluster], commit: str, *flags: str) -> Cluster:
+    try:
+        build = build_of(commit_of(commit))
+    except OSError as error:
+        pytest.skip(f"machine limit: {error}")
+    cluster = make_cluster(3, flags=list(flags))
+    for member in cluster.members:
+        member.wrapper = [*MEMORY, "env", f"--chdir={build}"]
+    return cluster
+
+
+def deep_txn(cluster: Cluster, leader: Member) -> None:
+    txn = request = pb.TxnRequest()
+    for _ in range(49):
+        txn = txn.success.add().request_txn
+    txn.success.add().request_put.key = b"deep"
+    cluster.kv(leader).Txn(request, timeout=30)
+
+
+def schedule_of_centuries(cluster: Cluster, leader: Member) -> None:
+    schedule = tasks_pb2.TaskSchedule(name="late", every_ms=10**15)
+    TasksStub(leader.channel).SetSchedule(tasks_pb2.TaskSetScheduleRequest(schedule=schedule), timeout=30)
+
+
+def huge_txn_response(cluster: Cluster, leader: Member) -> None:
+    for number in range(10):
+        cluster.kv(leader).Put(pb.PutRequest(key=b"k/%d" % number, value=bytes(1_000_000)), timeout=30)
+    txn = pb.TxnRequest(success=[pb.RequestOp(request_range=pb.RangeRequest(key=b"k/", range_end=b"k0"))] * 128)
+    TasksStub(leader.channel).Submit(tasks_pb2.TaskSubmitRequest(tasks=[Task(id="huge")], txn=txn), timeout=60)
+
+
+def task_hash_and_format(member: Member) -> tuple[int, int]:
+    """Of a member that is stopped."""
+    (path,) = member.data_dir.glob("state-*")
+    store = MvccStore.open(path)
+    try:
+        with store.view() as view:
+            return asyncio.run(hash_tasks(view)), store.format
+    finally:
+        store.close()
+
+
+def check_all_alike(cluster: Cluster) -> int:
+    """Write through each member, stop them and compare their states. Returns their store format."""
+    for member in cluster.members:
+        with SyncClient(member.client_url, timeout=60) as client:
+            client.put("through", member.name)
+    for stub in cluster.each_kv():
+        stub.Range(pb.RangeRequest(key=b"through"), timeout=60)  # so that it has applied everything
+    with SyncClient(cluster.endpoints, timeout=60) as client:
+        assert len({client.hash_kv(endpoint=member.client_url).hash for member in cluster.members}) == 1
+    for member in cluster.members:
+        assert member.stop() == 0
+    (found,) = {task_hash_and_format(member) for member in cluster.members}
+    return found[1]
+
+
+@pytest.mark.parametrize(
+    ("commit", "send", "tasks", "schedules"),
+    [
+        (OLDER, deep_txn, [], []),
+        (OLDER, schedule_of_centuries, [], ["late"]),
+        (RELEASED, huge_txn_response, ["huge"], []),
+    ],
+)
+def test_an_entry_that_stopped_an_earlier_build_is_applied(make_cluster, commit, send, tasks, schedules) -> None:
+    with old_cluster(make_cluster, commit) as cluster:
+        leader = cluster.wait_leader()
+        with suppress(grpc.RpcError):
+            send(cluster, leader)
+        assert leader.wait_exit() != 0
+        for member in cluster.members:
+            member.kill()
+            member.log_path.write_text("")  # it is checked for errors at the end
+            member.wrapper = MEMORY
+        cluster.start()
+        for member in cluster.members:
+            with SyncClient(member.client_url, timeout=60) as client:
+                assert [one.id for one in client.tasks.find()[0]] == tasks
+                assert [one.name for one in client.tasks.schedules()] == schedules
+                assert client.get("deep").count == 0
+        check_all_alike(cluster)
+
+
+async def use_tasks(member: Member, name: str) -> None:
+    """With an id that two queues want, which the feature levels treat differently."""
+    async with Client(member.client_url, timeout=60, user="root", password="root") as client:
+        for queue in "ab":
+            await client.tasks.submit([Task(id=name, queue=queue)])
+        async with client.session(60) as session:
+            responses = aiter(client.tasks.work(session.lease, ["a"], 1))
+            attempt = await anext(one async for response in responses for one in response.attempts)
+            await client.tasks.complete(attempt.task.id, attempt.token)
+            await responses.aclose()
+
+
+def test_tasks_go_on_while_members_of_the_last_release_are_upgraded(make_cluster) -> None:
+    with old_cluster(make_cluster, RELEASED) as cluster:
+        with SyncClient(cluster.endpoints, timeout=60) as client:
+            client.set_history_budget(prefixes={"locks/": timedelta(hours=1)})
+            client.auth.user_add("root", "root")
+            client.auth.user_grant_role("root", "root")
+            client.auth.enable()
+        for member in cluster.members:
+            for asked in cluster.members:
+                asyncio.run(use_tasks(asked, f"{member.name} {asked.name}"))
+            assert "raised the feature level" not in "".join([one.log() for one in cluster.members])
+            upgrade(member)
+        wait_for(lambda: any("raised the feature level" in one.log() for one in cluster.members) or None, "the level")
+        asyncio.run(use_tasks(cluster.members[0], "new"))
+        with SyncClient(cluster.endpoints, timeout=60, user="root", password="root") as client:
+            assert len(client.tasks.find("a", "done")[0]) == 10
+            assert [one.id.rpartition("/")[2] for one in client.tasks.find("b")[0]] == ["new"]
+            client.auth.disable()
+        assert check_all_alike(cluster) == schema.FORMAT_7

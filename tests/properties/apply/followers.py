@@ -1,0 +1,104 @@
+"""Stores that apply the leader's log as other members would, and the hashes that all of them must agree on."""
+
+import shutil
+import time
+from hashlib import sha256
+from itertools import count
+from pathlib import Path
+from random import Random
+
+from kvstore.mvcc import schema
+from kvstore.mvcc.hash import hash_kv
+from kvstore.mvcc.leases import LeaseSweeper
+from kvstore.mvcc.store import MvccStore
+from kvstore.server.state_machine import read_configuration
+from kvstore.state.applier import Applier
+from raft.types import Entry
+from tests.kvstore.state.support import Sinks
+from tests.properties.apply.leader import store_options
+
+ROWS = {"users": schema.AUTH, "cluster": schema.CLUSTER, "leases": schema.LEASE, "tasks": schema.TASK}
+
+
+class Unwatched(Sinks):
+    watched = False
+
+
+class Follower:
+    def __init__(self, folder: Path, source: MvccStore, steps: int) -> None:
+        """It begins with a snapshot of `source`. steps: after how many its work pauses."""
+        folder.mkdir()
+        self._paths = (folder / str(number) for number in count())
+        self._steps = steps
+        self.seconds_max = 0.0  # of processor time, for each entry of a batch
+        self._open(self._copy(source))
+
+    def _copy(self, source: MvccStore) -> MvccStore:
+        path = next(self._paths)
+        source.engine.checkpoint(path)
+        return MvccStore.open(path, store_options(self._steps))
+
+    def _open(self, store: MvccStore) -> None:
+        self.store = store
+        self._applier = Applier(store, 0, 1, Unwatched(), read_configuration)
+
+    async def apply(self, entries: list[Entry]) -> None:
+        began = time.thread_time()
+        await self._applier.apply(list(entries))
+        self.seconds_max = max(self.seconds_max, (time.thread_time() - began) / len(entries))
+
+    async def restart(self) -> None:
+        await self.store.flush()
+        self.store.close()
+        self._open(MvccStore.open(self.store.engine.path, store_options(self._steps)))
+
+    async def install(self, source: MvccStore) -> None:
+        """Replace the state by a snapshot of a newer one."""
+        await source.flush()
+        old = self.store.swap(self._copy(source))
+        old.close()
+        shutil.rmtree(old.path)
+
+
+class Followers:
+    """One applies every entry by itself and never stops. The other does everything else that a member may do."""
+
+    def __init__(self, folder: Path, source: MvccStore, rng: Random) -> None:
+        self.steady = Follower(folder / "steady", source, 10**9)
+        self.erratic = Follower(folder / "erratic", source, rng.choice([1, 50]))
+        self._rng = rng
+
+    async def follow(self, entries: list[Entry]) -> None:
+        """Afterwards both have applied all of the entries."""
+        rng, steady, erratic = self._rng, self.steady, self.erratic
+        while entries:
+            size = rng.choice([2, 5, 20, 1000])
+            batch, entries = entries[:size], entries[size:]
+            for entry in batch:
+                await steady.apply([entry])
+            choice = rng.random()
+            if choice < 0.02:
+                await erratic.install(steady.store)
+                continue
+            await erratic.apply(batch)
+            if choice < 0.12:
+                await erratic.restart()
+            elif choice < 0.3:
+                await LeaseSweeper(erratic.store).run()
+
+
+async def hashes(store: MvccStore) -> dict[str, object]:
+    """Of each part of the state. They do not depend on how far a member's background work has got."""
+    found: dict[str, object] = {
+        "state": store.state,
+        "seen": dict(store.seen),
+        "size": store.live.keys + store.task_bytes,
+    }
+    with store.view() as view:
+        for name, kind in ROWS.items():
+            digest, scan = sha256(), view.scan(kind, schema.after(kind))
+            while rows := scan.rows(1000):
+                digest.update(b"".join([b"%d %b %d %b" % (len(row), row, len(value), value) for row, value in rows]))
+            found[name] = digest.hexdigest()
+        found["keys"] = await hash_kv(view, 0)
+    return found

@@ -1,0 +1,279 @@
+"""Requests from the proto descriptors, so that a new RPC or field is tried without being listed here.
+
+Random requests are nearly all refused. So most values come from a few that fit together, or from earlier responses, and
+requests that were accepted are kept, and sent again with one part made extreme.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cache
+from random import Random
+
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from google.protobuf.message import DecodeError, EncodeError, Message
+from google.protobuf.message_factory import GetMessageClass
+
+BYTES_MAX = 1_600_000  # of a request: a little more than a member accepts
+YEARS_100_MS = 100 * 365 * 86_400_000
+QUEUES = ["a", "b", "kvstore/subscription/a"]
+KEYS = [b"a", b"b", b"k/", b"k/00001", b"\0", b"kvstore/topics/a/"]
+
+# By the name of a field, where it has this type.
+USUAL = {
+    "key": KEYS,
+    "range_end": [b"\0", b"\0", b"k0", b"c"],
+    "queue": QUEUES[:2],
+    "queues": QUEUES,
+    "id": [*"abcdefgh", ""],
+    "then": [*"abcd"],
+    "cron": ["* * * * *", "0 0 29 2 *"],
+    "every_ms": [1000, 60_000],
+    "time_zone": ["Europe/Berlin"],
+    "capacity": [1, 5, 1000],
+    "TTL": [5, 600],
+    "version": ["3.5", "3.6"],
+    "peerURLs": ["http://a:1", "http://b:1"],
+    **{name: [1, 2, 3] for name in ("ID", "lease", "worker")},
+}
+REQUIRED = {
+    "key",
+    "name",
+    "id",
+    "tasks",
+    "queue",
+    "subscription",
+    "schedule",
+    "worker",
+    "queues",
+    "capacity",
+    "perm",
+    "role",
+    "user",
+    "ID",
+    "peerURLs",
+}
+PLAIN = {bool: [True], int: [1, 1, 2, 3, 1500], float: [1.0, 100.0], str: ["a", "a", "b"], bytes: [b"a", b"b"]}
+EXTREME = {
+    bool: [True, False],
+    int: [
+        *(0, -1, 255, 256, 1000, 100_000, 2**31 - 1, -(2**31), 2**32 - 1, 9 * 10**9, YEARS_100_MS, 10**13, 10**15),
+        *(2**63 - 1, -(2**63), 2**64 - 1),
+    ],
+    float: [0.001, 1e6, 1e-300, 1e300, -1.0, float("inf"), float("nan")],
+    str: ["", "\0", "ü" * 64, "x" * 128, "*", "../a", "a/1/2.0", "kvstore/backup", "kvstore/subscription/a"],
+    bytes: [b"", b"\0", b"\xff", b"\0" * 300],
+}
+SIZES = [100, 1000, 3990, 4096, 32_000, 70_000, 1_400_000]
+COUNTS = [2, 64, 127, 128, 128, 1000]
+DEPTHS = [2, 30, 47, 48, 49]
+KEPT_MAX = 30
+
+
+class Requests:
+    def __init__(self, rng: Random) -> None:
+        self._rng = rng
+        self._accepted: dict[Descriptor, list[Message]] = defaultdict(list)  # requests, and the messages inside them
+        self._seen: dict[str, list[object]] = defaultdict(list)  # values in responses, by the name of their field
+        self._attempts: list[tuple[str, int]] = []
+
+    def make(self, descriptor: Descriptor) -> Message:
+        rng = self._rng
+        request = GetMessageClass(descriptor)()
+        self._fill(request, 0)
+        for part in _parts(request):
+            if self._attempts and {"id", "token"} <= set(part.DESCRIPTOR.fields_by_name) and rng.random() < 0.8:
+                part.id, part.token = self._attempts[-1] if rng.random() < 0.5 else self._attempts.pop()
+        try:
+            for _ in range(rng.choice([0, 0, 1, 1, 2, 3])):
+                self._exaggerate(request)
+            return type(request).FromString(request.SerializeToString())
+        except (DecodeError, EncodeError):  # it is nested too deeply to be well-formed
+            return self.make(descriptor)
+
+    def sweep(self, descriptor: Descriptor) -> list[Message]:
+        """Copies of an accepted request that differ in one field: each extreme number, or a list of each length."""
+        rng = self._rng
+        request = rng.choice(self._accepted[descriptor]) if self._accepted[descriptor] else self.make(descriptor)
+        places = [
+            (at, field)
+            for at, part in enumerate(_parts(request))
+            for field, _ in part.ListFields()
+            if field.is_repeated or (field.message_type is None and _kind(field) in (int, float))
+        ]
+        if not places or request.ByteSize() > 20_000:
+            return [request]
+        at, field = rng.choice(places)
+        copies = []
+        for value in COUNTS if field.is_repeated else EXTREME[_kind(field)]:
+            copy = type(request)()
+            copy.CopyFrom(request)
+            part = list(_parts(copy))[at]
+            if field.is_repeated:
+                self._repeat(getattr(part, field.name), value, 200_000)
+            else:
+                _store(part, field, value)
+            for other in _parts(copy):
+                if other.DESCRIPTOR.name == "Task":
+                    other.ClearField("id")  # or it would only be a repetition
+            copies.append(copy)
+        return copies
+
+    def accepted(self, request: Message) -> None:
+        if request.ByteSize() < 20_000:
+            parts = [part for part in _parts(request) if part.ByteSize()]
+            for part in [request, *self._rng.sample(parts[1:], min(len(parts[1:]), 5))]:
+                self._keep(self._accepted[part.DESCRIPTOR], part)
+
+    def answered(self, response: Message) -> None:
+        for part in _parts(response):
+            if part.DESCRIPTOR.name == "TaskAttempt":
+                self._keep(self._attempts, (part.task.id, part.token))
+            for field, value in part.ListFields():
+                if field.name in ("id", "ID", "revision", "token") and not field.is_repeated:
+                    self._keep(self._seen[field.name], value)
+
+    def _keep(self, kept: list, value: object) -> None:
+        kept.append(value)
+        del kept[:-KEPT_MAX]
+
+    def _fill(self, message: Message, depth: int) -> None:
+        rng, descriptor = self._rng, message.DESCRIPTOR
+        message.SetInParent()
+        if self._accepted[descriptor] and rng.random() < 0.4:
+            message.CopyFrom(rng.choice(self._accepted[descriptor]))
+            return
+        chosen = {rng.choice(oneof.fields) for oneof in descriptor.oneofs if len(oneof.fields) > 1}
+        for field in descriptor.fields:
+            chance = (
+                0.9
+                if field.name in REQUIRED
+                else 0.4
+                if field.name in USUAL or field.message_type
+                else 1.5 / (len(descriptor.fields) + 1)
+            )
+            if field in chosen or (not _is_alternative(field) and rng.random() < chance):
+                self._set(message, field, depth)
+
+    def _set(self, message: Message, field: FieldDescriptor, depth: int) -> None:
+        rng, held = self._rng, getattr(message, field.name)
+        if field.message_type is not None and depth > 4:
+            return
+        for _ in range(rng.choice([1, 1, 2, 3]) if field.is_repeated else 1):
+            if field.message_type is not None:
+                self._fill(held.add() if field.is_repeated else held, depth + 1)
+                continue
+            kind = _kind(field)
+            known = [one for one in (*USUAL.get(field.name, ()), *self._seen[field.name][-3:]) if type(one) is kind]
+            _store(message, field, rng.choice(known or PLAIN[kind]))
+
+    def _exaggerate(self, request: Message) -> None:
+        """Make one field extreme: its value, how often it is repeated, or how deeply it is nested."""
+        rng = self._rng
+        parts = [part for part in _parts(request) if part.DESCRIPTOR.fields]
+        if not parts:
+            return
+        lists = [(part, field) for part in parts for field, _ in part.ListFields() if field.is_repeated]
+        nestable = [part for part in parts if _cycle(part.DESCRIPTOR)]
+        room, choice = BYTES_MAX - request.ByteSize(), rng.random()
+        if lists and choice < 0.3:
+            part, field = rng.choice(lists)
+            self._repeat(getattr(part, field.name), rng.choice(COUNTS), room)
+        elif nestable and choice < 0.4:
+            _nest(rng.choice(nestable), rng.choice(DEPTHS))
+        else:
+            part = rng.choice(parts)
+            present = [field for field, _ in part.ListFields()]
+            field = rng.choice(present if present and rng.random() < 0.5 else part.DESCRIPTOR.fields)
+            if field.message_type is not None:
+                self._set(part, field, 0)
+            else:
+                _store(part, field, self._extreme(part, field, room))
+
+    def _extreme(self, message: Message, field: FieldDescriptor, room: int) -> object:
+        rng, kind = self._rng, _kind(field)
+        if kind not in (str, bytes) or rng.random() < 0.4:
+            return rng.choice(EXTREME[kind])
+        # A long value that still means something, as a list of many minutes in a line of cron.
+        value = (not field.is_repeated and getattr(message, field.name)) or PLAIN[kind][0]
+        piece = value[:1] + ("," if kind is str else b",")
+        return piece * (min(rng.choice(SIZES), room) // 2) + value
+
+    def _repeat(self, items: list, count: int, room: int) -> None:
+        rng = self._rng
+        item, is_distinct = rng.choice(list(items)), rng.random() < 0.6
+        size = item.ByteSize() if isinstance(item, Message) else 8
+        for number in range(min(count - len(items), room // (size + 8))):
+            items.append(item)
+            if is_distinct and isinstance(item, Message):
+                _make_distinct(items[-1], number)
+
+
+def weight(descriptor: Descriptor) -> float:
+    """How often to call a method with this request: those with more fields have more to try."""
+    return 1 + sum([len(one.fields) for one in _reachable(descriptor)]) ** 0.75
+
+
+def _reachable(descriptor: Descriptor) -> list[Descriptor]:
+    found = [descriptor]
+    for one in found:
+        found += dict.fromkeys([field.message_type for field in one.fields if field.message_type not in (None, *found)])
+    return found
+
+
+def _parts(message: Message, depth: int = 0) -> Iterator[Message]:
+    """The message and the first few inside it."""
+    yield message
+    for field, value in message.ListFields() if depth < 5 else ():
+        if field.message_type is not None:
+            for part in value[:20] if field.is_repeated else [value]:
+                yield from _parts(part, depth + 1)
+
+
+def _is_alternative(field: FieldDescriptor) -> bool:
+    return field.containing_oneof is not None and len(field.containing_oneof.fields) > 1
+
+
+def _kind(field: FieldDescriptor) -> type:
+    kinds = {field.TYPE_BOOL: bool, field.TYPE_DOUBLE: float, field.TYPE_STRING: str, field.TYPE_BYTES: bytes}
+    return kinds.get(field.type, int)
+
+
+def _store(message: Message, field: FieldDescriptor, value: object) -> None:
+    with suppress(ValueError):  # it is outside of this field's range
+        if field.is_repeated:
+            getattr(message, field.name).append(value)
+        else:
+            setattr(message, field.name, value)
+
+
+def _make_distinct(message: Message, number: int) -> None:
+    """Change the first key or id, since a request may not name one twice."""
+    for part in _parts(message):
+        for field, value in part.ListFields():
+            if field.name in ("key", "id") and isinstance(value, (str, bytes)):
+                setattr(part, field.name, value + (str(number) if isinstance(value, str) else b"%d" % number))
+                return
+
+
+@cache
+def _cycle(descriptor: Descriptor) -> tuple[FieldDescriptor, ...]:
+    """The fields that lead from a message to another one of its type; none if it cannot be nested."""
+    paths: list[tuple[FieldDescriptor, ...]] = [()]
+    for path in paths:
+        for field in (path[-1].message_type if path else descriptor).fields:
+            if field.message_type == descriptor:
+                return (*path, field)
+            if field.message_type is not None and field not in path:
+                paths.append((*path, field))
+    return ()
+
+
+def _nest(message: Message, levels: int) -> None:
+    """Move the content of the message so many levels down."""
+    content = type(message)()
+    content.CopyFrom(message)
+    message.Clear()
+    for field in _cycle(message.DESCRIPTOR) * levels:
+        message = getattr(message, field.name).add() if field.is_repeated else getattr(message, field.name)
+    message.CopyFrom(content)

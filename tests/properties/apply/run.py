@@ -1,0 +1,223 @@
+"""One seed: rounds of requests to the leader, after each of which the followers catch up and all three are compared."""
+
+import asyncio
+import secrets
+import time
+import traceback
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+
+import structlog
+from google.protobuf.descriptor import MethodDescriptor
+from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
+
+from kvstore.errors import KvError
+from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb import tasks_pb2
+from kvstore.rpc.base import UNEXPECTED
+from tests.kvstore.state.support import state_hash
+from tests.properties.apply.followers import Followers, hashes
+from tests.properties.apply.leader import Leader
+from tests.properties.apply.requests import QUEUES, Requests, weight
+from tests.sim.member.environment import Environment
+from tests.sim.member.options import draw
+
+# Of processor time, and far above what the limits allow, so that a slow machine makes no finding.
+TURN_SECONDS_MAX = 1.0  # of the leader's event loop: a leader that is silent for so long is replaced
+ENTRY_SECONDS_MAX = 30.0
+STORES = ("empty", "values", "empty", "keys", "empty", "tasks")
+STEPS = 250
+
+
+class Finding(Exception):
+    pass
+
+
+class Run:
+    def __init__(self, seed: int, folder: Path) -> None:
+        self.counts: Counter[str] = Counter()
+        self.store = STORES[seed % len(STORES)]
+        self._rng = rng = Random(seed)
+        self._folder = folder
+        self._env = Environment(draw(seed, 1), folder, None)
+        self._leader = Leader(self._env, folder / "leader")
+        self._requests = Requests(rng)
+        self._open: list[asyncio.Task[None]] = []
+        self._problems: list[str] = []
+        drawn = Random(seed)  # the ids and tokens that the member draws
+        secrets.token_bytes, secrets.randbits = drawn.randbytes, drawn.getrandbits
+        structlog.configure(processors=[self._logged], wrapper_class=structlog.BoundLogger)
+
+    def _logged(self, _: object, level: str, event: dict) -> dict:
+        if level in ("exception", "critical"):
+            self._problems.append(f"the member logged {event['event']!r}\n{traceback.format_exc()}")
+        raise structlog.DropEvent
+
+    def play(self) -> None:
+        """Raises Finding, or whatever apply has raised."""
+        rng, leader = self._rng, self._leader
+        self._run(leader.start())
+        self._run(self._prepare())
+        followers = Followers(self._folder, leader.server.store, rng)
+        methods = [_method(path) for path in leader.methods.paths() if not path.startswith("/grpc.")]
+        # Each seed calls some methods more often, so that it gets deep into their state.
+        weights = [weight(method.input_type) * rng.choice([0.2, 1, 1, 4]) for method in methods]
+        for step in range(1, STEPS + 1):
+            chosen = rng.choices(methods, weights, k=rng.choice([1, 1, 3, 12]))
+            calls = [(method, self._make(method)) for method in chosen]
+            if rng.random() < 0.4 and not chosen[0].server_streaming and chosen[0].name != "MemberAdd":
+                calls += [(chosen[0], [request]) for request in self._requests.sweep(chosen[0].input_type)]
+            self._run(self._send(calls, rng.choice([0.01, 0.01, 0.01, 0.3, 2])))
+            if step % (10 if self.store == "empty" else 125) == 0:
+                self._compare(followers)
+            if step % 10 == 0:
+                self._run(self._recover())
+        self.counts["entries"] = leader.server.store.applied_index
+
+    def _run(self, work: object, *, is_leader: bool = True) -> None:
+        """Run it on the loop, and raise what has gone wrong meanwhile."""
+        loop = self._env.loop
+        turn = type(loop)._run_once
+
+        def timed() -> None:
+            began = time.thread_time()
+            turn(loop)
+            if is_leader and (seconds := time.thread_time() - began) > TURN_SECONDS_MAX:
+                raise Finding(f"the leader's event loop was held for {seconds:.1f} s")
+
+        loop._run_once = timed
+        try:
+            loop.run_until_complete(work)
+        finally:
+            failure = getattr(self._leader, "failure", None)
+            if failure is not None and failure.done():
+                raise Finding(f"the leader stopped: {failure.result()!r}") from failure.result()
+        loop.every_task[:] = [task for task in loop.every_task if not task.done()]
+        for _, error in loop.errors:
+            raise Finding(f"{error['message']}: {error.get('exception')!r}") from error.get("exception")
+        if self._problems:
+            raise Finding(self._problems[0])
+
+    # -- requests ------------------------------------------------------------------------------------
+
+    def _make(self, method: MethodDescriptor) -> list[Message]:
+        requests = [
+            self._requests.make(method.input_type) for _ in range(1 + method.client_streaming * self._rng.randrange(2))
+        ]
+        if method.name == "Work":
+            requests[-1].worker = requests[0].worker
+        elif method.name == "MemberAdd":
+            requests[0].isLearner = True  # a voter that never starts would take the quorum away
+        return requests
+
+    async def _send(self, calls: list[tuple[MethodDescriptor, list[Message]]], seconds: float) -> None:
+        """All at once, so that they share entries. What takes longer than `seconds` goes on beside the next calls."""
+        self._open = [task for task in self._open if not task.done()]
+        self._open += [asyncio.create_task(self._call(method, requests)) for method, requests in calls]
+        await asyncio.sleep(seconds)
+
+    async def _call(self, method: MethodDescriptor, requests: list[Message]) -> None:
+        path = f"/{method.containing_service.full_name}/{method.name}"
+        encoded, answers = [request.SerializeToString() for request in requests], 0
+
+        def take(response: bytes) -> None:
+            nonlocal answers
+            answers += 1
+            if len(response) < 4 << 20:
+                self._requests.answered(GetMessageClass(method.output_type).FromString(response))
+
+        try:
+            if method.server_streaming:
+                await self._leader.stream(path, encoded, self._rng.choice([0.5, 5, 20]), take)
+            else:
+                take(await self._leader.call(path, encoded[0], 3))
+        except KvError as error:
+            if error == UNEXPECTED:
+                self._problems.append(f"{path} answered {error.message!r}")
+        self.counts[f"{method.name} {'accepted' if answers else 'refused'}"] += 1
+        if answers:
+            self._requests.accepted(requests[0])
+
+    async def _ask(self, method: str, request: Message) -> bytes:
+        package = "kvstore.v1" if method.startswith("Tasks") else "etcdserverpb"
+        return await self._leader.call(f"/{package}.{method}", request.SerializeToString())
+
+    async def _prepare(self) -> None:
+        """Fill the store. Some seeds have authentication on, and small ones may stay at the lowest feature level."""
+        rng, ask = self._rng, self._ask
+        if self.store == "empty" and rng.random() < 0.25:  # nobody knows the version of a member that has not started
+            await ask("Cluster/MemberAdd", pb.MemberAddRequest(peerURLs=["http://old:1"], isLearner=True))
+        await ask("Auth/UserAdd", pb.AuthUserAddRequest(name="root", password="root"))
+        await ask("Auth/UserGrantRole", pb.AuthUserGrantRoleRequest(user="root", role="root"))
+        if rng.random() < 0.4:
+            await ask("Auth/AuthEnable", pb.AuthEnableRequest())
+        await self._recover()
+        for number in range(20 if self.store == "values" else 0):
+            await ask("KV/Put", pb.PutRequest(key=b"k/%05d" % number, value=bytes(1_000_000), lease=number % 2))
+        for at in range(0, 24_000 if self.store == "keys" else 0, 120):
+            puts = [pb.PutRequest(key=b"k/%05d" % number, lease=number % 2) for number in range(at, at + 120)]
+            await ask("KV/Txn", pb.TxnRequest(success=[pb.RequestOp(request_put=put) for put in puts]))
+        for number in range(12 if self.store == "tasks" else 0):
+            tasks = [tasks_pb2.Task(queue="a", retries=1, keep_ms=5000) for _ in range(1000)]
+            tasks[0].payload = bytes(1_000_000)
+            await ask("Tasks/Submit", tasks_pb2.TaskSubmitRequest(tasks=tasks))
+            task = tasks_pb2.Task(queue="b", payload=bytes(1_000_000))
+            schedule = tasks_pb2.TaskSchedule(name=f"large {number}", cron="0 0 * * *", task=task)
+            await ask("Tasks/SetSchedule", tasks_pb2.TaskSetScheduleRequest(schedule=schedule))
+        await self._leader.server.store.flush()
+
+    async def _recover(self) -> None:
+        """Undo what would make the member refuse everything else, and sometimes restart it much later."""
+        leader = self._leader
+        if self._rng.random() < 0.12:
+            await self._quiet()
+            await leader.restart(self._rng.choice([0, 61, 86_400, 8 * 86_400]))
+        if leader.server.auth.is_on:
+            login = await self._ask("Auth/Authenticate", pb.AuthenticateRequest(name="root", password="root"))
+            leader.token = pb.AuthenticateResponse.FromString(login).token
+        for alarm in leader.server.alarms.active:
+            disarm = pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE, memberID=alarm.memberID, alarm=alarm.alarm)
+            await self._ask("Maintenance/Alarm", disarm)
+        for lease in (1, 2, 3):
+            with suppress(KvError):  # it exists
+                await self._ask("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=lease, TTL=600))
+        # Without a worker now and then, hardly any request would name an attempt that exists.
+        work = tasks_pb2.TaskWorkRequest(worker=3, queues=QUEUES, capacity=self._rng.choice([0, 2, 10]))
+        await self._send([(_method("/kvstore.v1.Tasks/Work"), [work])], 0.01)
+
+    async def _quiet(self) -> None:
+        for task in self._open:
+            task.cancel()
+        await asyncio.gather(*self._open, return_exceptions=True)
+        await asyncio.sleep(0.01)
+
+    # -- the verdict ---------------------------------------------------------------------------------
+
+    def _compare(self, followers: Followers) -> None:
+        found: dict[str, dict[str, object]] = {}
+
+        async def catch_up() -> None:
+            leader, first = self._leader, followers.steady.store.applied_index + 1
+            last = leader.server.store.applied_index
+            found["the leader"] = await hashes(leader.server.store)
+            await followers.follow([leader.log.pop(index) for index in range(first, last + 1)])
+            for name, store in (("steady", followers.steady.store), ("erratic", followers.erratic.store)):
+                found[f"the {name} follower"] = await hashes(store) | {"rows": state_hash(store)}
+
+        self._run(catch_up(), is_leader=False)
+        steady = found.pop("the steady follower")
+        for name, other in found.items():
+            differing = [part for part in other if other[part] != steady[part]]
+            if differing:
+                raise Finding(f"{name} differs from the steady follower in {differing} at {steady['state']}")
+        if followers.steady.seconds_max > ENTRY_SECONDS_MAX:
+            raise Finding(f"an entry took {followers.steady.seconds_max:.0f} s")
+        self.counts["comparisons"] += 1
+
+
+def _method(path: str) -> MethodDescriptor:
+    _, service, name = path.split("/")
+    return pb.DESCRIPTOR.pool.FindServiceByName(service).methods_by_name[name]
