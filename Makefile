@@ -7,7 +7,7 @@ RUN_READY := $(VENV)/.run-ready
 DEV_READY := $(VENV)/.dev-ready
 CODE := raft kvstore proto tests bench docs examples deploy .ci
 TYPED := raft kvstore
-PYTEST := $(BIN)/pytest -rs
+PYTEST := $(BIN)/pytest -rfEs
 # One more than there are cores: tests often wait for their members.
 WORKERS ?= $(shell expr $$(nproc 2>/dev/null || echo 2) + 1)
 # Other tests replace constants and functions inside of modules, which compiled ones do not notice.
@@ -68,7 +68,7 @@ test-all: $(DEV_READY) ## the whole suite with many more random cases, and new s
 
 .PHONY: test-newest-python
 test-newest-python: $(NEWEST)/.ready ## TLS and real members on NEWEST_PYTHON from conda-forge (micromamba)
-	set -f; $(NEWEST)/bin/pytest -rs -o cache_dir=.pytest_cache/newest $(NEWEST_TESTS) $(ARGS)
+	set -f; $(NEWEST)/bin/pytest -rfEs -o cache_dir=.pytest_cache/newest $(NEWEST_TESTS) $(ARGS)
 
 $(NEWEST)/.ready: $(DEV_READY)
 	rm -rf $(NEWEST)

@@ -1,6 +1,7 @@
 """What every test shares: how much hypothesis tries, whose turn it is in a parallel run, and certificates."""
 
 import fcntl
+import gc
 import os
 import signal
 from collections import Counter
@@ -69,6 +70,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     counts = Counter([item.path for item in items])
     slow = {item.path for item in items if item.get_closest_marker("slow")}
     items.sort(key=lambda item: (rank.get(item.path, len(rank)), item.path not in slow, -counts[item.path]))
+
+
+def pytest_collection_finish() -> None:
+    """A full garbage collection would scan all collected tests, and stall the members that run in this process."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)  # around pytest-timeout's: waiting counts for nothing

@@ -171,6 +171,7 @@ async def test_a_counted_loop_makes_exactly_so_many_calls(url: str, member: Fake
     await disconnect(opened)
 
 
+@pytest.mark.load_sensitive
 async def test_a_closed_loop_counts_all_writes_and_times_those_of_the_window(url: str, member: FakeMember) -> None:
     opened = await connect([url], 3)
     measured = await Load(opened, put, []).closed(in_flight=6, seconds=0.2)
@@ -180,6 +181,7 @@ async def test_a_closed_loop_counts_all_writes_and_times_those_of_the_window(url
     await disconnect(opened)
 
 
+@pytest.mark.load_sensitive
 async def test_an_open_loop_begins_calls_when_they_are_due_and_times_them_from_then(url: str) -> None:
     opened = await connect([url], 2)
     measured = await Load(opened, put, []).paced(rate=500, seconds=0.4)
@@ -187,6 +189,7 @@ async def test_an_open_loop_begins_calls_when_they_are_due_and_times_them_from_t
     await disconnect(opened)
 
 
+@pytest.mark.load_sensitive
 async def test_an_open_loop_shows_a_server_that_stands_still() -> None:
     """Calls that were due meanwhile waited too, although the generator could not have sent them later."""
     loop = asyncio.get_running_loop()

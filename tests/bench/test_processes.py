@@ -20,6 +20,7 @@ EFFORT = Effort(seconds=0.3, keys=600, seed=300, watchers=20)
 ROOT = Path(__file__).parent.parent.parent
 
 
+@pytest.mark.load_sensitive
 async def test_measurements_of_a_member() -> None:
     async with cluster("kvstore", size=1) as (members, leader):
         scene = Scene(members, leader, EFFORT)

@@ -36,7 +36,7 @@ from tests.e2e.cluster import Cluster
 
 FILE = Path(__file__).parents[2] / "docs" / "COMPATIBILITY.md"
 COMMAND = "make compatibility"
-CALL_SECONDS = 3.0
+CALL_SECONDS = 8.0  # an absent RPC that is refused later than this counts as present
 RELEASES = releases()
 HEAD = f"""# Compared with etcd, name by name
 

@@ -25,6 +25,7 @@ from raft.transport.base import Transport
 from raft.transport.grpc import GrpcTransport, PeerIdentity
 from raft.transport.memory import MemoryNetwork, MemoryTransport
 from raft.types import Configuration, Entry, EntryKind, Index, NodeId, Role, SnapshotMeta, Term
+from tests.clock import StallFreeClock
 
 
 async def until(condition: Callable[[], bool], seconds: float = 30.0) -> None:
@@ -263,7 +264,7 @@ class Cluster:
     def build(self, node_id: NodeId) -> Member:
         transport = self._transport(node_id)
         runtime = Runtime(
-            clock=self.clocks[node_id] if self._clock else Runtime().clock,
+            clock=self.clocks[node_id] if self._clock else StallFreeClock(tick_ms=20),
             rng=SeededRng(self._random.random().__hash__()),
             # A real thread would race with a clock that the test moves.
             executor=self.executors[node_id] if self._hold or self._clock else None,

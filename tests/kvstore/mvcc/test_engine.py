@@ -33,6 +33,7 @@ async def until_told(told: list[bool], wanted: list[bool]) -> None:
             await asyncio.sleep(0.005)
 
 
+@pytest.mark.load_sensitive
 async def test_a_hold_ends_by_itself_and_a_failed_release_is_tried_again(settings: tuple[Engine, list[bool]]) -> None:
     engine, told = settings
     await engine.hold_compactions()

@@ -24,7 +24,9 @@ from kvstore.server.data.bootstrap import OpenMember, open_member
 from kvstore.server.server import KvServer
 from kvstore.services import register
 from kvstore.settings.config import ServerConfig
+from raft.runtime import Runtime
 from raft.transport.grpc import GrpcTransport, PeerIdentity
+from tests.clock import StallFreeClock
 from tests.ports import free_ports
 
 HEARTBEAT_MS, ELECTION_MS = 30, 300
@@ -70,7 +72,11 @@ class LiveMember:
             server_factory=make_peer_server,
             channel_factory=make_peer_channel,
         )
-        self.server = KvServer(self.config, self.member, transport, wall_clock=lambda: time.time_ns() + self.skew_ns)
+        is_short = self.config.election_timeout <= ELECTION_MS
+        runtime = Runtime(clock=StallFreeClock(self.config.heartbeat_interval)) if is_short else Runtime()
+        self.server = KvServer(
+            self.config, self.member, transport, runtime=runtime, wall_clock=lambda: time.time_ns() + self.skew_ns
+        )
 
     async def start(self) -> None:
         await self.open()

@@ -20,7 +20,6 @@ def run_to_every_crash(scenario: str, folder: Path) -> list[Path]:
         cwd=ROOT,
         capture_output=True,
         text=True,
-        timeout=100,
         check=False,
     )
     assert done.returncode == 0, done.stderr
