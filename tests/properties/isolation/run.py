@@ -264,7 +264,7 @@ class Steps:
             self._read_at = member.server.store.applied_index
             world.state = await State.read(member)
         for call, responses in received.items():
-            call.may_close |= not call.is_entitled or call.password != call.user.password
+            call.may_close |= self._has_reason_to_close(call, before)
             for response in responses:
                 reads.check_response(world, call, response)
                 if call.request.method == "Tasks/Work":
@@ -274,6 +274,13 @@ class Steps:
         self._writes.check(before, user, ended)
         self._obligations.check(before)
         return [] if new_call is None else received[new_call]
+
+    def _has_reason_to_close(self, call: Call, before: State) -> bool:
+        if call.request.method == "Tasks/Work":  # it may hold tasks of the queues of an earlier stream on its lease
+            held = [status.task.queue for status in before.held_by(call.request.message.worker)]
+            if not all(call.user.may_work_on(queue, self._world.state.subscriptions) for queue in held):
+                return True
+        return not call.is_entitled or call.password != call.user.password
 
     def _delivered(self, stream: Call, response: Any) -> None:
         world = self._world
