@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Final, final
 
 from google.protobuf.message import Message
@@ -9,6 +10,7 @@ from google.protobuf.message import Message
 from kvstore.errors import RESPONSE_DROPPED, KvError
 from kvstore.gateway.mapping import IN_PLACE_BYTES, json_of
 from kvstore.memory import SMALL_BYTES, Backlog, Reservation, ResponseBudget
+from kvstore.mvcc.slices import in_thread
 
 PIECE_BYTES: Final = 128 << 10  # of a body; the HTTP server buffers whatever it is given, and cannot take it back
 _COPIES: Final = 6  # the parsed message, base64 strings, the JSON text and its bytes
@@ -37,11 +39,11 @@ class Converter:
             if not envelope:  # a stream counts its message until the next one is requested
                 memory.add(len(encoded))
             async with self._turn:
-                message, items = await asyncio.to_thread(_parsed, kind, encoded)
+                message, items = await in_thread(partial(_parsed, kind, encoded))
                 size = _COPIES * len(encoded) + _ITEM_BYTES * items
                 if size > self._budget.limit // _UNRESERVED_FRACTION:
                     memory.add(size)
-                return await asyncio.to_thread(json_of, message, envelope)
+                return await in_thread(partial(json_of, message, envelope))
         except KvError:
             raise RESPONSE_DROPPED.fresh() from None
         finally:
