@@ -55,7 +55,7 @@ class Crew:
         self._logs: dict[str, TaskLog] = {}
         self._holders: dict[int, int] = {}  # token -> the worker that got it
         self._is_over = False
-        self._schedule_is_over = False
+        self._tasks_are_done = self._schedule_is_over = False
         self._read: dict[tuple[int, int], tuple[bytes, list[int]]] = {}  # place -> key and tokens of what was read
         self._handed: set[tuple[int, int]] = set()  # places of changes that came to a reader
         self._newest = 0  # all changes up to this revision are read
@@ -75,7 +75,9 @@ class Crew:
         submitted = [id_ for id_, log in self._logs.items() if log.is_submitted]
         states = [read_status(store, id_) for store in stores[:1] for id_ in submitted]
         done = bool(stores) and all(one is not None and one.state == pb.DONE for one in states)
-        done = done and self._schedule_is_over and self._is_read()
+        done = done and self._is_read()
+        self._tasks_are_done = self._tasks_are_done or (done and len(submitted) == len(self._logs))
+        done = done and self._schedule_is_over
         self._is_over = self._is_over or (done and len(submitted) == len(self._logs))
         return self._is_over
 
@@ -142,8 +144,9 @@ class Crew:
         while not world.stopping:
             await self._ask(_SET_SCHEDULE, pb.TaskSetScheduleRequest(schedule=schedule))
             await asyncio.sleep(rng.exponential(2 * SECOND) / SECOND)
-        while not await self._ask(_SET_SCHEDULE, pb.TaskSetScheduleRequest(schedule=schedule)):
-            await asyncio.sleep(BACKOFF_SECONDS)
+        # A timer in the past makes the leader scan from there, which would hide any timer that it had lost before.
+        while not self._tasks_are_done:
+            await asyncio.sleep(0.1)
         # A member of an earlier version computes the next time from its own wall clock, which may be far behind.
         schedule.name, schedule.next_ms = "late", 1000
         command = pb.TaskCommand(set_schedule={"schedule": schedule}).SerializeToString()
