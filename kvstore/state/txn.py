@@ -106,7 +106,7 @@ def put(group: WriteGroup, request: PutRequest, answer: bool) -> bytes:
     cost = group.begin_metered_request()
     if group.feature_level >= schema.LEVEL_GUARDED:
         _charge_put(group, request, cost)
-    run = _Run(group, group.meter(cost.ranges) if answer else None)
+    run = _Run(group, group.meter(cost.ranges) if answer and request.prev_kv else None)
     return run.checked(run.put(group, request))
 
 
