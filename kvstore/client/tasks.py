@@ -15,8 +15,9 @@ import grpc.aio
 
 from kvstore.client.calls import Calls
 from kvstore.client.endpoints import EOF, Endpoint, EndpointPool, to_client_error
-from kvstore.client.errors import ClientError, PreconditionFailed, Unavailable, Unimplemented
+from kvstore.client.errors import ClientError, PreconditionFailed, Unavailable, Unimplemented, from_status
 from kvstore.client.types import TxnResult
+from kvstore.errors import APPLIED, Code
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.pb.tasks_pb2 import Task, TaskState
@@ -403,7 +404,9 @@ class _Ends:
         else:
             refused = []
             for end, found in zip(ends, response.attempts, strict=True):
-                if found.code:
+                if found.error.startswith(APPLIED):  # to send it again would run its txn again
+                    end.fail(from_status(Code(found.code), found.error, mutation=True))
+                elif found.code:
                     refused.append(end)  # it may only need another login, or patience
                 else:
                     end.succeed(found.response)
