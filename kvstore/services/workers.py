@@ -203,6 +203,8 @@ class WorkerStream:
 
     def _may_have(self, who: Identity, delivery: Delivery) -> bool:
         store = self._server.store
+        if refuse_work_guarded(store.auth, [delivery.queue], who, self._server.tasks.ledger) is not None:
+            return False  # its subscription has more keys now, so apply would not let the user end this attempt
         return refuse_task(store.auth, who, read_options(TaskRows(store), delivery.item), store) is None
 
     # To the worker
