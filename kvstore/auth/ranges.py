@@ -37,6 +37,10 @@ class Ranges:
             return top is None
         return top is None or (low < top and high <= top)
 
+    def end_of(self, key: bytes) -> bytes | None:
+        """The end of the interval that holds the key, which must be in the set."""
+        return self._highs[bisect_right(self._lows, key) - 1]
+
     @property
     def is_everything(self) -> bool:
         return self.covers(b"\0", None)

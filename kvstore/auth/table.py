@@ -141,6 +141,11 @@ class AuthTable:
         allowed = self._allowed_of(name)
         return allowed is not None and (allowed.is_root or allowed.write.is_everything)
 
+    def writable_until(self, name: str, key: bytes) -> bytes | None:
+        """The first key after this one that the user may not write; None if there is none. It may write this one."""
+        allowed = self._allowed_of(name)
+        return None if allowed is None or allowed.is_root else allowed.write.end_of(key)
+
     def _refuse_keys(self, who: Identity, key: bytes, range_end: bytes, write: bool) -> KvError | None:
         refused = self.refuse_stale(who)
         if refused is not None or not self.enabled:

@@ -122,13 +122,14 @@ class LeaseOverlay:
     def deleted_unseen(self, lease: int) -> None:
         self._untidy.add(lease)
 
-    def keys(self, lease: int) -> Iterator[bytes]:
-        """Keys that may be bound to the lease at this moment, in key order."""
+    def keys(self, lease: int, start: bytes = b"") -> Iterator[bytes]:
+        """Keys from `start` on that may be bound to the lease at this moment, in key order."""
         changed = self._bound.get(lease, {})
-        added = sorted(key for key, bound in changed.items() if bound)
+        added = sorted(key for key, bound in changed.items() if bound and key >= start)
         if lease in self._dropped or lease in self._ended:
             return iter(added)
-        stored = (key for key in _stored_keys(self._store.scan(*schema.leased_rows(lease))) if key not in changed)
+        low, high = schema.leased_rows(lease)
+        stored = (key for key in _stored_keys(self._store.scan(low + start, high)) if key not in changed)
         return merge(stored, added)
 
     def end(self, lease: int, hidden_from: int) -> None:
@@ -176,7 +177,9 @@ class LeaseOverlay:
 
 
 def _stored_keys(scan: Scan) -> Iterator[bytes]:
-    while rows := scan.keys(_CHUNK):
+    count = 1  # some callers want only the first
+    while rows := scan.keys(count):
+        count = _CHUNK
         for row in rows:
             yield row[_HEAD_BYTES:]
 

@@ -135,15 +135,17 @@ def _leases(request: Request, op: str | None) -> Iterator[int]:
 
 
 async def _refuse_lease(group: WriteGroup, table: AuthTable, who: Identity, lease: int) -> KvError | None:
-    if not group.has_lease(lease):
-        return None
+    """It looks at one key in each range that the user may write, so a lease with many keys costs no more."""
     budget = group.budget()
-    for key in group.leases.keys(lease):
+    keys = group.leases.keys(lease) if group.has_lease(lease) else iter(())
+    while (key := next(keys, None)) is not None:
         kv = group.get_latest(key)
         if kv is not None and lease_of(kv) == lease:
             refused = table.refuse_write(who, key)
-            if refused is not None:
+            end = None if refused is not None else table.writable_until(who.user, key)
+            if end is None:
                 return refused
+            keys = group.leases.keys(lease, end)
         await budget.pause_if_spent()
     return None
 

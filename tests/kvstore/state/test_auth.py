@@ -139,6 +139,18 @@ async def test_what_changes_between_the_front_and_apply_is_seen(members: Members
     assert await members.refused(pb.PutRequest(key=b"b"), "ann") == errors.PERMISSION_DENIED
 
 
+async def test_the_check_of_a_lease_reads_one_key_in_each_permitted_range(members: Members, monkeypatch) -> None:
+    await members.must(pb.LeaseGrantRequest(ID=7, TTL=100), permission("web", b"p", b"q"), user="root")
+    keys = [b"%b%d" % (prefix, number) for prefix in (b"b", b"p") for number in range(500)]
+    await members.must(*[pb.PutRequest(key=key, lease=7) for key in keys], user="root")
+    read = []
+    monkeypatch.setattr(auth, "lease_of", lambda kv: read.append(kv) or 7)
+    assert await members.refused(pb.PutRequest(key=b"c", lease=7), "ann") is None
+    assert len(read) == 2
+    await members.must(pb.PutRequest(key=b"n", lease=7), user="root")  # where her first range ends
+    assert await members.refused(pb.PutRequest(key=b"c", lease=7), "ann") == errors.PERMISSION_DENIED
+
+
 async def test_leases_bind_whom_their_keys_bind(members: Members) -> None:
     """CVE-2026-44283: attaching a key to a lease or ending it touches its other keys, at all levels of a txn."""
     await members.must(pb.LeaseGrantRequest(ID=7, TTL=100), user="ann")
