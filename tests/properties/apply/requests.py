@@ -92,32 +92,40 @@ class Requests:
             return self.make(descriptor)
 
     def sweep(self, descriptor: Descriptor) -> list[Message]:
-        """Copies of an accepted request that differ in one field: each extreme number, or a list of each length."""
+        """Copies of an accepted request that differ in one field: a number, or a list."""
         rng = self._rng
         request = rng.choice(self._accepted[descriptor]) if self._accepted[descriptor] else self.make(descriptor)
-        places = [
+        lists = list(_lists(descriptor))
+        numbers = [
             (at, field)
             for at, part in enumerate(_parts(request))
             for field, _ in part.ListFields()
-            if field.is_repeated or (field.message_type is None and _kind(field) in (int, float))
+            if field.message_type is None and _kind(field) in (int, float)
         ]
-        if not places or request.ByteSize() > 20_000:
-            return [request]
-        at, field = rng.choice(places)
-        copies = []
-        for value in COUNTS if field.is_repeated else EXTREME[_kind(field)]:
-            copy = type(request)()
-            copy.CopyFrom(request)
-            part = list(_parts(copy))[at]
-            if field.is_repeated:
-                self._repeat(getattr(part, field.name), value, 200_000)
-            else:
-                _store(part, field, value)
-            for other in _parts(copy):
-                if other.DESCRIPTOR.name == "Task":
-                    other.ClearField("id")  # or it would only be a repetition
-            copies.append(copy)
+        if request.ByteSize() > 20_000 or not (lists or numbers):
+            return []
+        if lists and (not numbers or rng.random() < 0.6):
+            return list(self._with_long_lists(request, rng.choice(lists)))
+        at, field = rng.choice(numbers)
+        copies = [_anew(request) for _ in EXTREME[_kind(field)]]
+        for copy, value in zip(copies, EXTREME[_kind(field)], strict=True):
+            _store(list(_parts(copy))[at], field, value)
         return copies
+
+    def _with_long_lists(self, request: Message, path: tuple[FieldDescriptor, ...]) -> Iterator[Message]:
+        """The list holds one item many times. Each kind of item is tried a few times."""
+        kinds = [field for field in path[-1].message_type.fields if _is_alternative(field)] or [None]
+        for kind in kinds * 3:
+            items = copy = _anew(request)
+            for field in path:
+                items = getattr(items, field.name)
+            del items[:]
+            self._fill(items.add(), len(path))
+            if kind is not None:
+                items[0].ClearField(kind.name)
+                self._set(items[0], kind, len(path))
+            self._repeat(items, self._rng.choice([100, 128]), 100_000)
+            yield copy
 
     def accepted(self, request: Message) -> None:
         if request.ByteSize() < 20_000:
@@ -201,7 +209,7 @@ class Requests:
 
     def _repeat(self, items: list, count: int, room: int) -> None:
         rng = self._rng
-        item, is_distinct = rng.choice(list(items)), rng.random() < 0.6
+        item, is_distinct = rng.choice(list(items)), rng.random() < 0.4
         size = item.ByteSize() if isinstance(item, Message) else 8
         for number in range(min(count - len(items), room // (size + 8))):
             items.append(item)
@@ -228,6 +236,25 @@ def _parts(message: Message, depth: int = 0) -> Iterator[Message]:
         if field.message_type is not None:
             for part in value[:20] if field.is_repeated else [value]:
                 yield from _parts(part, depth + 1)
+
+
+def _lists(descriptor: Descriptor, path: tuple[FieldDescriptor, ...] = ()) -> Iterator[tuple[FieldDescriptor, ...]]:
+    """The fields that lead to each list of messages that is not itself inside a list."""
+    for field in descriptor.fields:
+        if field.message_type is not None and field.is_repeated:
+            yield (*path, field)
+        elif field.message_type is not None:
+            yield from _lists(field.message_type, (*path, field))
+
+
+def _anew(request: Message) -> Message:
+    """A copy that is no repetition of the request."""
+    copy = type(request)()
+    copy.CopyFrom(request)
+    for part in _parts(copy):
+        if part.DESCRIPTOR.name == "Task":
+            part.id = ""
+    return copy
 
 
 def _is_alternative(field: FieldDescriptor) -> bool:

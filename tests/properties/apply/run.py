@@ -11,7 +11,7 @@ from random import Random
 
 import structlog
 from google.protobuf.descriptor import MethodDescriptor
-from google.protobuf.message import Message
+from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
 from kvstore.errors import KvError
@@ -69,7 +69,8 @@ class Run:
             chosen = rng.choices(methods, weights, k=rng.choice([1, 1, 3, 12]))
             calls = [(method, self._make(method)) for method in chosen]
             if rng.random() < 0.4 and not chosen[0].server_streaming and chosen[0].name != "MemberAdd":
-                calls += [(chosen[0], [request]) for request in self._requests.sweep(chosen[0].input_type)]
+                with suppress(DecodeError):  # a copy is nested too deeply
+                    calls += [(chosen[0], [request]) for request in self._requests.sweep(chosen[0].input_type)]
             self._run(self._send(calls, rng.choice([0.01, 0.01, 0.01, 0.3, 2])))
             if step % (10 if self.store == "empty" else 125) == 0:
                 self._compare(followers)
