@@ -59,6 +59,12 @@ def load(reader: BboltReader, store: MvccStore, bump: int, told: Told) -> Loaded
     return _Loading(reader, store, told).run(bump)
 
 
+def _compact_revision(meta: dict[bytes, bytes]) -> int:
+    """The revision up to which etcd was told to compact, whether it had done it or not."""
+    names = (schema.SCHEDULED_COMPACTION, schema.FINISHED_COMPACTION)
+    return max([schema.split_revision(meta[name])[0] for name in names if name in meta], default=0)
+
+
 @final
 class _Loading:
     def __init__(self, reader: BboltReader, store: MvccStore, told: Told) -> None:
@@ -75,9 +81,11 @@ class _Loading:
     def run(self, bump: int) -> Loaded:
         self._load_auth()
         self._load_alarms()
-        compact = self._compact_revision()
+        meta = dict(self._rows(schema.META))
+        compact = _compact_revision(meta)
         self._load_leases()
         self._load_tasks()
+        self._load_feature_level(meta)
         self._load_keys(compact)
         self._write()
         keys, keys_bytes = self._bind_leases()
@@ -97,12 +105,6 @@ class _Loading:
         for page in self._reader.rows(bucket):
             yield from page
             self._told(sum([len(key) + len(value) for key, value in page]))
-
-    def _compact_revision(self) -> int:
-        """The revision up to which etcd was told to compact, whether it had done it or not."""
-        found = dict(self._rows(schema.META))
-        names = (schema.SCHEDULED_COMPACTION, schema.FINISHED_COMPACTION)
-        return max([schema.split_revision(found[name])[0] for name in names if name in found], default=0)
 
     def _load_auth(self) -> None:
         users = {_name(row): _parsed(User, row, value) for row, value in self._rows(schema.AUTH_USERS)}
@@ -168,6 +170,15 @@ class _Loading:
             except (AssertionError, DecodeError, StructError, UnicodeDecodeError) as error:
                 raise BboltError(f"the tasks make no sense: {error}") from error
             self._format = rows.FORMAT_3
+
+    def _load_feature_level(self, meta: dict[bytes, bytes]) -> None:
+        if schema.FEATURE_LEVEL in meta:
+            level = schema.split_u64(schema.FEATURE_LEVEL, meta[schema.FEATURE_LEVEL])
+            if level > rows.LEVEL_NEWEST:
+                raise BboltError(f"it has feature level {level}: restore it with the version that wrote it")
+            self._format = rows.FORMAT_7
+            self._put(rows.FEATURE_LEVEL, rows.pack_u64(level))
+            self._put(rows.META_FORMAT, rows.pack_u64(self._format))
 
     def _load_keys(self, compact: int) -> None:
         last = (0, 0)

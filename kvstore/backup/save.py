@@ -93,6 +93,7 @@ class Pinned:
         self.budget = self.view.big_write_budget()  # the work takes seconds, and nobody is in a hurry
         self.state = store.state
         self.auth = store.auth
+        self.feature_level = store.feature_level
         self.members = cluster.members()
         self.removed = cluster.removed()
         self.alarms = read_alarms(store)
@@ -115,6 +116,8 @@ class Pinned:
         }
         if self.storage_version:
             found[schema.STORAGE_VERSION] = self.storage_version.encode()
+        if self.has_tasks and self.feature_level:
+            found[schema.FEATURE_LEVEL] = schema.pack_u64(self.feature_level)
         if state.compact_revision:
             # Finished too, because the file has nothing that this compaction would still remove.
             compacted = schema.revision_row(state.compact_revision, 0)

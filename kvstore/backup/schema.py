@@ -6,6 +6,7 @@
                      scheduledCompactRev, finishedCompactRev    -> REVISION "_" SUB
                      confState                     -> JSON
                      storageVersion                -> "3.6.0"; an older database has none
+                     kvstoreFeatureLevel           -> u64; only beside tasks, whose rows depend on it
     members          id in hexadecimal             -> JSON       members_removed    id in hexadecimal -> "removed"
     alarm            AlarmMember                   -> ""
     kvstoreTasks     our own rows of tasks, as they are in the store
@@ -38,6 +39,7 @@ CONSISTENT_INDEX: Final = b"consistent_index"
 TERM: Final = b"term"
 CONF_STATE: Final = b"confState"
 STORAGE_VERSION: Final = b"storageVersion"
+FEATURE_LEVEL: Final = b"kvstoreFeatureLevel"
 SCHEDULED_COMPACTION: Final = b"scheduledCompactRev"
 FINISHED_COMPACTION: Final = b"finishedCompactRev"
 FIRST_WITH_VERSION: Final = (3, 6)

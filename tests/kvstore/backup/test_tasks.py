@@ -10,6 +10,7 @@ from kvstore.bbolt.reader import BboltError, BboltReader
 from kvstore.mvcc import schema as rows
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskCompleteRequest, TaskState, TaskSubmitRequest, TaskWorkRequest
 from kvstore.state.applier import AppliedResult
 from kvstore.state.task_reads import list_tasks
@@ -39,6 +40,18 @@ def load_file(path: Path, folder: Path) -> None:
             load(reader, store, 0, lambda _: None)
     finally:
         store.close()
+
+
+async def test_a_restore_keeps_the_feature_level(tmp_path: Path) -> None:
+    state = await state_with_tasks(tmp_path / "s")
+    await state.apply(FeatureLevel(level=rows.LEVEL_GUARDED))
+    await state.put(b"large", bytes(5000))
+    await save(state.store, tmp_path / "file")
+    load_file(tmp_path / "file", tmp_path / "again")
+    again = State(tmp_path / "again")
+    assert (again.store.format, again.store.feature_level) == (rows.FORMAT_7, rows.LEVEL_GUARDED)
+    state.close()
+    again.close()
 
 
 async def test_tasks_go_on_after_a_restore(tmp_path: Path) -> None:
