@@ -2,16 +2,22 @@
 
 One entry can scan the same range thousands of times, so a scan must cost in proportion to the keys that it returns.
 Scans therefore remember the intervals in which they found only deleted or overwritten rows, and later ones skip these.
+Rows that were deleted earlier, but that RocksDB still steps over, show only in the time that a step takes. So the gaps
+of a slow step are remembered too, which changes no result.
 
 A set of intervals is a sorted list of rows of `latest`: low, high, low, high, and so on.
 """
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable
-from typing import final
+from typing import Final, final
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.latest import LatestScan
+from kvstore.mvcc.slices import Clock
+
+_STEP_NS: Final = 100_000  # a step is slow if it takes longer than this, and _ROW_NS for each row
+_ROW_NS: Final = 10_000
 
 
 def add_interval(intervals: list[bytes], low: bytes, high: bytes) -> None:
@@ -40,7 +46,9 @@ class OverlayScan(LatestScan):
         obsolete: list[bytes],
         low: bytes,
         high: bytes | None,
+        clock: Clock,
     ) -> None:
+        self._clock = clock
         self._scan_stored = scan_stored
         self._overlay = overlay
         self._written = written
@@ -67,13 +75,15 @@ class OverlayScan(LatestScan):
                 return
             self._scan_end = min(self._obsolete[index], self._high) if index < len(self._obsolete) else self._high
             self._scan = self._scan_stored(self._at, self._scan_end)
+        began = self._clock()
         rows = self._scan.rows(count)
+        is_slow = self._clock() - began > _STEP_NS + _ROW_NS * len(rows)
         is_short = len(rows) < count and not self._scan.is_unfiltered  # rows of a revoked lease may be left out
         for row, kv in rows:
             if row[1:] in self._overlay:
                 self._has_skipped = True
                 continue
-            if self._has_skipped or is_short:
+            if self._has_skipped or is_short or is_slow:
                 add_interval(self._obsolete, self._at, row)
             self._ahead.append((row, kv))
             self._at, self._has_skipped = row + b"\0", False

@@ -8,6 +8,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_kv
 
 _CHUNK_BYTES: Final = 256 << 10  # at most so many bytes are read at once, since values may be large
+_KEYS_BYTES: Final = 2 << 20  # the same for keys alone, which are rarely large
 LARGE: Final = schema.EVENT[0]  # the first byte of a row of `latest` that names an event instead of having the KeyValue
 
 
@@ -95,13 +96,15 @@ class Scan:
         iterator, high = self._iterator, self._high
         key_of, move = iterator.key, iterator.next
         iterator.seek(self._at)
-        while len(found) < count:
+        size = 0
+        while len(found) < count and size < _KEYS_BYTES:
             key = key_of()
             if key is None or key >= high:
                 break
             found.append(key)
+            size += len(key)
             move()
-        self._advance(found[-1] if found else None, len(found) == count)
+        self._advance(found[-1] if found else None, len(found) == count or size >= _KEYS_BYTES)
         return found
 
     def skip_to(self, row: bytes) -> None:

@@ -61,6 +61,7 @@ class WriteGroup(Reader):
         self._sorted: list[bytes] | None = None  # the live keys of the overlay, from the first scan on
         self._cleared: list[bytes] = []  # the intervals of big deletes (overlay.py)
         self._obsolete: list[bytes] = []  # these, and others that scans need not read
+        self._has_scanned = False
         self._deleted_bytes = 0
         self._events_bytes = 0
         self._cost: EntryCost | None = None
@@ -118,9 +119,11 @@ class WriteGroup(Reader):
         return latest_scan(self._store.scan(low_row, high_row), self.ended)
 
     def scan_latest(self, low: bytes, high: bytes | None) -> LatestScan:
-        if not (self._overlay or self._obsolete or self.ended):
+        is_first, self._has_scanned = not self._has_scanned, True
+        if is_first and not (self._overlay or self._obsolete or self.ended):
             return self._scan_stored(*schema.latest_rows(low, high))
-        return OverlayScan(self._scan_stored, self._overlay, self._written_keys(), self._obsolete, low, high)
+        clock = self._store.options.clock
+        return OverlayScan(self._scan_stored, self._overlay, self._written_keys(), self._obsolete, low, high, clock)
 
     def has_lease(self, lease: int) -> bool:
         return self.leases.get(lease) is not None

@@ -45,6 +45,9 @@ from kvstore.pb.rpc_pb2 import WatchCreateRequest
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 TOO_MANY: Final = "etcdserver: too many watches on the stream"
+NO_MEMORY: Final = (
+    "kvstore: the watches on this member take half of --max-response-memory-bytes, and no more are allowed"
+)
 
 CHUNK: Final = 256  # events encoded at once
 SLICES_MAX: Final = 16  # slices of catch-up that are kept for other watchers that lack the same; 16 MB at most
@@ -73,6 +76,11 @@ class WatchSink(Protocol):
     def queued_bytes(self) -> int: ...
 
     def send(self, messages: list[bytes]) -> None: ...
+
+
+def _footprint(key: bytes, range_end: bytes) -> int:
+    """About how much memory a watcher takes, with its place in the index."""
+    return 1024 + 2 * (len(key) + len(range_end))
 
 
 def _nobody() -> None:
@@ -148,6 +156,7 @@ class WatchHub:
         self._recent_first = self.revision + 1  # all from here on are in `_recent`
         self._recent_bytes = 0
         self._recent_events = 0
+        self.watcher_bytes = 0  # of memory, about
         self.sent_events = 0  # to all watchers
         self._deliveries = 0
         self._unflushed_bytes = 0  # of large responses that streams have not passed to their sinks, which count them
@@ -295,6 +304,7 @@ class WatchHub:
 
     def admit(self, watcher: Watcher) -> None:
         """Add a new watcher, synced or unsynced."""
+        self.watcher_bytes += _footprint(watcher.key, watcher.range_end)
         if watcher.next_revision > self.revision:
             self._make_synced(watcher)
         else:
@@ -303,6 +313,7 @@ class WatchHub:
     def remove(self, watcher: Watcher) -> None:
         assert not watcher.removed
         watcher.removed = True
+        self.watcher_bytes -= _footprint(watcher.key, watcher.range_end)
         if watcher.synced:
             self._index.remove(*watcher.bounds, watcher)
         else:
@@ -549,7 +560,10 @@ class WatchStream:
             return DUPLICATE_ID
         if len(self.watchers) >= self.hub.limits.watches_per_stream_max:
             return TOO_MANY
-        return None
+        is_full = (
+            self.hub.watcher_bytes + _footprint(request.key, request.range_end) > self.hub.store.responses.limit // 2
+        )
+        return NO_MEMORY if is_full else None
 
     def _watcher(self, request: WatchCreateRequest) -> Watcher:
         watch_id = request.watch_id

@@ -1,5 +1,6 @@
 """The time and memory that one entry takes are bounded, and the bounds are the same on every member."""
 
+import itertools
 import random
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,7 +14,7 @@ from kvstore.memory import ResponseBudget
 from kvstore.mvcc import entry_cost, schema, transaction
 from kvstore.mvcc.entry_cost import COMPARES_TOO_COSTLY, COPIES_TOO_COSTLY
 from kvstore.mvcc.scans import Scan
-from kvstore.mvcc.store import StoreOptions
+from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
@@ -187,3 +188,19 @@ async def test_scans_of_a_group_match_a_dictionary(state: State, monkeypatch: py
             found += scan.rows(rng.randint(1, 9))
         expected = [one for one in sorted(live) if schema.contains(low, high, one)]
         assert found == [(schema.LATEST + one, group.get_latest(one)) for one in expected]
+
+
+async def test_an_entry_steps_over_rows_that_were_deleted_earlier_only_twice(tmp_path: Path, monkeypatch) -> None:
+    """RocksDB's tombstones cannot be counted, so here every step takes a millisecond by the store's clock."""
+    state = State(tmp_path / "slow", options=StoreOptions(clock=itertools.count(step=10**6).__next__))
+    await state.apply(*[pb.PutRequest(key=key) for key in (b"a", b"m", b"z")])
+    scanned = []
+    scan = MvccStore.scan
+    monkeypatch.setattr(
+        MvccStore, "scan", lambda store, low, high: scanned.append((low, high)) or scan(store, low, high)
+    )
+    compare = pb.Compare(key=b"a", range_end=b"zz", target=pb.Compare.VERSION, version=1)
+    (result,) = await state.apply(pb.TxnRequest(compare=[compare] * 20, success=[{"request_put": {"key": b"won"}}]))
+    assert result.revision == 5
+    assert sum([low <= b"lb" < high for low, high in scanned]) == 2
+    state.close()
