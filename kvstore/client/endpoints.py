@@ -15,7 +15,7 @@ import grpc.aio
 
 from kvstore.client.credentials import Credentials, TokenChannel, error_of
 from kvstore.client.errors import ClientError, NotConnected, Unavailable, from_status
-from kvstore.errors import Code, KvError
+from kvstore.errors import AUTH_OLD_REVISION, Code, KvError
 from kvstore.pb import history_pb2_grpc, peer_pb2_grpc, rpc_pb2_grpc, tasks_pb2_grpc
 
 T = TypeVar("T")
@@ -112,14 +112,21 @@ class Endpoint:
         return self._credentials.refused(KvError(error.code, error.message))
 
     async def ask(self, call: Callable[[], Awaitable[T]], timeout: float) -> T:
-        """Make the call; if its token is refused, log in again and repeat it."""
-        try:
-            return await call()
-        except grpc.aio.AioRpcError as failure:
-            if not self.wants_login(failure):
-                raise
-        await self.connect(timeout, timeout)
-        return await call()
+        """Make the call; if its token is refused, log in again and repeat it.
+
+        Each change of any user or role makes all JWTs old, so for that reason it is repeated until the timeout.
+        """
+        loop = asyncio.get_running_loop()
+        end, is_repeated = loop.time() + timeout, False
+        while True:
+            try:
+                return await call()
+            except grpc.aio.AioRpcError as failure:
+                may_repeat = not is_repeated or (error_of(failure) == AUTH_OLD_REVISION and loop.time() < end)
+                if not (self.wants_login(failure) and may_repeat):
+                    raise
+            is_repeated = True
+            await self.connect(timeout, timeout)
 
     async def _connect(self, timeout: float) -> None:
         state = self.channel.get_state(try_to_connect=True)
