@@ -80,7 +80,6 @@ class Task(_message.Message):
     WAITS_FOR_FIELD_NUMBER: _builtins.int
     THEN_FIELD_NUMBER: _builtins.int
     ORDER_FIELD_NUMBER: _builtins.int
-    THEN_QUEUE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """chosen by the client, so that a repeated Submit does no harm; empty: drawn"""
     queue: _builtins.str
@@ -117,8 +116,6 @@ class Task(_message.Message):
     """the id of such a task, which has to be there"""
     order: _builtins.bytes
     """set by the cluster: those of a queue that have the same one run one after the other"""
-    then_queue: _builtins.str
-    """set by the cluster while authentication is on: the queue of the task `then`"""
     def __init__(
         self,
         *,
@@ -140,11 +137,10 @@ class Task(_message.Message):
         waits_for: _builtins.int = ...,
         then: _builtins.str = ...,
         order: _builtins.bytes = ...,
-        then_queue: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "retries", b"retries"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "backoff_max_ms", b"backoff_max_ms", "backoff_ms", b"backoff_ms", "delay_ms", b"delay_ms", "heartbeat_timeout_ms", b"heartbeat_timeout_ms", "id", b"id", "keep_ms", b"keep_ms", "name", b"name", "order", b"order", "payload", b"payload", "priority", b"priority", "queue", b"queue", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "start_time_ms", b"start_time_ms", "start_timeout_ms", b"start_timeout_ms", "then", b"then", "then_queue", b"then_queue", "unique_key", b"unique_key", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "backoff_max_ms", b"backoff_max_ms", "backoff_ms", b"backoff_ms", "delay_ms", b"delay_ms", "heartbeat_timeout_ms", b"heartbeat_timeout_ms", "id", b"id", "keep_ms", b"keep_ms", "name", b"name", "order", b"order", "payload", b"payload", "priority", b"priority", "queue", b"queue", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "start_time_ms", b"start_time_ms", "start_timeout_ms", b"start_timeout_ms", "then", b"then", "unique_key", b"unique_key", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__retries: _TypeAlias = _typing.Literal["retries"]  # noqa: Y015
     _WhichOneofArgType__retries: _TypeAlias = _typing.Literal["_retries", b"_retries"]  # noqa: Y015
@@ -776,7 +772,7 @@ class TaskListResponse(_message.Message):
     AFTER_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
     after: _builtins.str
-    """where the next page begins"""
+    """where the next page begins; not always an id"""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -1659,7 +1655,6 @@ class TaskDelivery(_message.Message):
     IS_CANCELLED_FIELD_NUMBER: _builtins.int
     THEN_FIELD_NUMBER: _builtins.int
     LATE_FIELD_NUMBER: _builtins.int
-    THEN_QUEUE_FIELD_NUMBER: _builtins.int
     heartbeat_ms: _builtins.int
     keep_ms: _builtins.int
     unique_key: _builtins.str
@@ -1672,7 +1667,6 @@ class TaskDelivery(_message.Message):
     """the last task of its group"""
     late: _builtins.int
     """number of the timer by which it has to start"""
-    then_queue: _builtins.str
     def __init__(
         self,
         *,
@@ -1684,11 +1678,10 @@ class TaskDelivery(_message.Message):
         is_cancelled: _builtins.bool = ...,
         then: _builtins.str = ...,
         late: _builtins.int = ...,
-        then_queue: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "keep_ms", b"keep_ms", "late", b"late", "progress", b"progress", "then", b"then", "then_queue", b"then_queue", "unique_key", b"unique_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "keep_ms", b"keep_ms", "late", b"late", "progress", b"progress", "then", b"then", "unique_key", b"unique_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

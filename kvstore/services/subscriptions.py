@@ -28,9 +28,9 @@ from kvstore.services.tasks import TaskService, queue_info
 from kvstore.state.applier import AppliedResult
 from kvstore.state.command import Op
 from kvstore.state.subscriptions import QUEUE
-from kvstore.state.task_ids import qualified
 from kvstore.state.task_reads import list_tasks
 from kvstore.state.task_rights import SUBSCRIPTION_RIGHTS
+from kvstore.task_ids import qualified
 from kvstore.topics import PREFIX
 
 SUBSCRIPTION_NAME_BYTES_MAX: Final = NAME_BYTES_MAX - len(QUEUE)  # it is part of the name of a queue

@@ -11,10 +11,10 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskSchedule, TaskWorkRequest
 from kvstore.state.ledger import Ledger
 from kvstore.state.subscriptions import is_subscription
-from kvstore.state.task_ids import QUALIFIED
 from kvstore.state.task_limits import check_room
 from kvstore.state.task_rights import refuse_guarded
 from kvstore.state.task_rows import TaskRows
+from kvstore.task_ids import QUALIFIED
 
 DEFAULT_QUEUE: Final = "default"
 NAME_BYTES_MAX: Final = 128  # of a queue, a task's id, a unique key
@@ -82,7 +82,6 @@ def fill_in(tasks: Sequence[Task]) -> None:
         check_id(task.then)
         task.DiscardUnknownFields()
         task.ClearField("order")
-        task.ClearField("then_queue")
         if task.unique_key:
             check_name("a unique key", task.unique_key)
         if task.unique_key and (task.then or task.waits_for):
@@ -104,6 +103,8 @@ def fill_in_schedule(schedule: TaskSchedule) -> None:
     """The same for a schedule. Raises KvError."""
     schedule.DiscardUnknownFields()
     check_name("the name of a schedule", schedule.name)
+    if schedule.name.startswith(QUALIFIED):  # the ids of its tasks begin with its name
+        raise bad_request(f"the name of a schedule may not begin with {QUALIFIED}")
     if len(schedule.name.encode()) > SCHEDULE_NAME_BYTES_MAX:
         raise bad_request(f"the name of a schedule has {SCHEDULE_NAME_BYTES_MAX} bytes at most")
     if schedule.every_ms > TIME_MS_MAX:

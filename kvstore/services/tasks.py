@@ -37,6 +37,7 @@ from kvstore.services.task_checks import (
     fill_in,
     fill_in_schedule,
 )
+from kvstore.services.task_cursors import Cursors
 from kvstore.services.txn_screen import TxnScreen
 from kvstore.services.workers import Workers
 from kvstore.state.applier import AppliedResult, Result
@@ -78,6 +79,7 @@ class TaskService:
         self._workers = Workers(server)
         self._delete_limit = DeleteLimit(server)
         self._waiting: dict[str, list[Waiter]] = {}  # for the end of a task, by its id
+        self._cursors = Cursors()
         self._background = Background()
         self._screen = TxnScreen(server, self._background)
         server.tasks.on_news.append(self._news)
@@ -255,7 +257,7 @@ class TaskService:
             self._waiting.setdefault(request.id, []).append(Waiter(call, login, asyncio.get_running_loop().time()))
 
     async def _list(self, call: Call, request: pb.TaskListRequest) -> None:
-        """Tasks that the caller may not see are left out, and a page never ends at one: `after` would tell its id."""
+        """Tasks that the caller may not see are left out."""
         await self._server.linearizable()
         store = self._server.store
         if request.queue:
@@ -264,7 +266,10 @@ class TaskService:
             self._may_list_all(call)
         wanted = min(request.limit or 100, LISTED_MAX)
         found: list[pb.TaskStatus] = []
-        after, seen, looked, size = request.after, request.after, 0, 0
+        seen, after = self._cursors.read(request.after)
+        # If another member made the cursor, the page passes all hidden tasks: else the client might never get on.
+        may_end_hidden = after is not None
+        after, looked, size = after or seen, 0, 0
         budget, is_full, auth = store.budget(), False, store.auth
         following = partial(list_tasks, store, prefix=request.prefix, state=request.state)
         page = following(after, PAGE_TASKS)
@@ -272,13 +277,13 @@ class TaskService:
         while page and not is_full and not call.cancelled:
             for status in page:
                 after, looked = status.task.id, looked + 1
-                if auth.enabled and self._may_see(who, status.task) is not None:
-                    continue
-                seen = after
-                if request.queue in ("", status.task.queue) and request.state in (TaskState.UNKNOWN, status.state):
-                    found.append(status)
-                    size += status.ByteSize()
-                is_full = len(found) == wanted or size >= PAGE_BYTES or looked >= LOOKED_MAX
+                if not auth.enabled or self._may_see(who, status.task) is None:
+                    seen = after
+                    if request.queue in ("", status.task.queue) and request.state in (TaskState.UNKNOWN, status.state):
+                        found.append(status)
+                        size += status.ByteSize()
+                has_looked = looked >= LOOKED_MAX and (may_end_hidden or seen == after)
+                is_full = len(found) == wanted or size >= PAGE_BYTES or has_looked
                 if is_full:
                     break
             # The next page is read before the pause, so that a short list is of one moment.
@@ -287,7 +292,8 @@ class TaskService:
                 await budget.pause_if_spent()
             if store.auth is not auth:
                 raise AUTH_OLD_REVISION.fresh()  # what was found so far may be forbidden by now; clients ask again
-        self.reply(call, pb.TaskListResponse(tasks=found, more=bool(page), after=seen))
+        cursor = self._cursors.make(seen, after) if page else seen
+        self.reply(call, pb.TaskListResponse(tasks=found, more=bool(page), after=cursor))
 
     async def _schedules(self, call: Call, request: pb.TaskSchedulesRequest) -> None:
         await self._server.linearizable()

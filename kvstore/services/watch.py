@@ -137,6 +137,7 @@ class WatchHandler:
     def check_again(self) -> None:
         """Users or roles have changed. Unlike at etcd, a watch ends when its user may no longer read its keys."""
         if not self._watches.watchers:
+            self._login = Login(self._server.auth, self.stream)  # its next watch is checked from the beginning
             return
         try:
             who = self._login.identity()

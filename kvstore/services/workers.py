@@ -216,7 +216,8 @@ class WorkerStream:
         self._send_unsent()
 
     def _send_unsent(self) -> None:
-        while self._unsent and self.stream.queued_bytes < MESSAGE_BYTES:
+        """One message. If more remain it is a full one, so `drained` follows."""
+        if self._unsent and self.stream.queued_bytes < MESSAGE_BYTES:
             self._send_some()
         if self._is_leaving and not self._unsent:
             self.stream.close()

@@ -40,6 +40,7 @@ HELD: Final = b"h"
 TIMERS: Final = b"t"
 DELIVERY: Final = b"d"  # the kind of a timer that brings a delivery back
 WINDOW: Final = 256  # of a queue's waiting items, in memory
+SHARE: Final = 10  # items of a queue that may be held however many of other queues are
 SECOND: Final = 1_000_000_000
 MILLISECOND: Final = 1_000_000
 
@@ -172,11 +173,16 @@ class Ledger:
         self.load()
 
     def limit(self, starts: int, held: int) -> None:
-        """From now on hand out at most `starts` items, and only while fewer than `held` are held."""
+        """From now on hand out at most `starts` items. While `held` or more are held, a queue gets only its share."""
         self._starts_left, self._held_max = starts, held
 
-    def _may_start(self) -> bool:
-        if self._starts_left and len(self.held) < self._held_max:
+    def _has_share(self, queue: Queue) -> bool:
+        return len(self.held) < self._held_max or queue.running < SHARE
+
+    def _may_start(self, queue: Queue, now: int) -> bool:
+        if not queue.is_open(now):
+            return False
+        if self._starts_left and self._has_share(queue):
             return True
         self._is_behind = True
         return False
@@ -258,7 +264,7 @@ class Ledger:
             self.write(delivery)
             return
         delivery.at, delivery.since = 0, now
-        if not queue.row.waiting and queue.is_open(now) and self._may_start():
+        if not queue.row.waiting and self._may_start(queue, now):
             holder = self._next_holder(queue)
             if holder is not None:
                 self._hold(delivery, queue, holder, now)
@@ -390,13 +396,11 @@ class Ledger:
 
     def opened(self, now: int) -> list[str]:
         """Queues that can hand something out though no request has touched them, by their rate or after a `limit`."""
-        if len(self.held) >= self._held_max:
-            return []
         queues = self.queues if self._is_behind else self._limited
         waiting = [queue for queue in queues.values() if queue.row.waiting and queue.is_open(now)]
-        found = [queue.name for queue in waiting if self._next_holder(queue) is not None]
-        self._is_behind = self._is_behind and bool(found)
-        return found[:_OPENED_MAX]
+        ready = [queue for queue in waiting if self._next_holder(queue) is not None]
+        self._is_behind = self._is_behind and bool(ready)
+        return [queue.name for queue in ready if self._has_share(queue)][:_OPENED_MAX]
 
     def _hold(self, delivery: Delivery, queue: Queue, holder: Holder, now: int) -> None:
         token = delivery.number = self.next_number()
@@ -434,13 +438,13 @@ class Ledger:
     def match(self, now: int) -> None:
         """At the end of each request: whoever has got room is served, and whatever may go on."""
         for holder in self._freed.values():
-            while holder.has_room and self._may_start():
+            while holder.has_room:
                 queue = self._next_queue(holder, now)
                 if queue is None:
                     break
                 self._hold_first(queue, holder, now)
         for name, queue in list(self._touched.items()):
-            while queue.row.waiting and queue.is_open(now) and self._may_start():
+            while queue.row.waiting and self._may_start(queue, now):
                 found = self._next_holder(queue)
                 if found is None:
                     break
@@ -474,7 +478,8 @@ class Ledger:
         found: Queue | None = None
         for name in holder.queues:
             queue = self.queues[name]
-            if queue.row.waiting and (found is None or queue.row.served < found.row.served) and queue.is_open(now):
+            is_earlier = found is None or queue.row.served < found.row.served
+            if queue.row.waiting and is_earlier and self._may_start(queue, now):
                 found = queue
         return found
 

@@ -1,6 +1,7 @@
 """Groups of tasks: one task starts when all the others are done.
 
     g ID                  -> how many it still waits for
+    b ID                  -> the queue of the last task of its group; from LEVEL_GUARDED on
 
 The last task of a group is made first, so that the others can name it. When one of them dies, the last one fails as
 well; it begins by itself when that one has been retried and is done.
@@ -18,6 +19,7 @@ NO_GROUP: Final = KvError(
     Code.FAILED_PRECONDITION, "kvstore: `then` names no task that waits for others, or it has started already"
 )
 GROUPS: Final = b"g"  # how their rows begin
+_BOUND: Final = b"b"
 _COUNT: Final = Struct(">I")
 
 
@@ -48,6 +50,18 @@ class Groups:
             return False
         self._rows.put(GROUPS + id_.encode(), _COUNT.pack(left - 1) if left > 1 else None)
         return left == 1
+
+    def bind(self, id_: str, last_queue: str) -> None:
+        """Let the task count only for a last task in this queue, even if another queue reuses that one's id."""
+        self._rows.put(_BOUND + id_.encode(), last_queue.encode())
+
+    def bound_queue(self, id_: str) -> str | None:
+        found = self._rows.get(_BOUND + id_.encode())
+        return None if found is None else found.decode()
+
+    def unbind(self, id_: str) -> None:
+        if self.bound_queue(id_) is not None:
+            self._rows.put(_BOUND + id_.encode(), None)
 
     def forget(self, id_: str) -> None:
         if self.left(id_) is not None:

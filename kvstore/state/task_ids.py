@@ -1,40 +1,29 @@
 """Task ids are one namespace, but permissions are by queue. So an id must not give one queue power over another.
 
-A task whose id is taken by a task of another queue is made under a qualified id, which no client may choose. A task of
-a group remembers the queue of the group's last task, so it never counts for a later task of another queue with that id.
+A task whose id is taken by a task of another queue is made under a qualified id, which no client may choose.
 """
 
 from collections.abc import Sequence
-from hashlib import blake2b
-from typing import Final
 
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.state.task_reads import queue_of
 from kvstore.state.task_rows import TaskRows
-
-QUALIFIED: Final = "kvstore/id/"  # + a hash of the queue, a slash and the id that was asked for
-
-
-def qualified(queue: str, id_: str) -> str:
-    return f"{QUALIFIED}{blake2b(queue.encode(), digest_size=8).hexdigest()}/{id_}"
+from kvstore.task_ids import qualified
 
 
 def id_in_queue(rows: TaskRows, queue: str, id_: str) -> str:
     """The id under which this queue has the task, or will have it."""
     other = qualified(queue, id_)
-    if queue_of(rows, other) is not None:  # the task that had taken the id may be gone by now
+    if queue_of(rows, other) == queue:  # the task that had taken the id may be gone by now
         return other
     return id_ if queue_of(rows, id_) in (None, queue) else other
 
 
 def isolate(rows: TaskRows, tasks: Sequence[Task]) -> None:
-    """Give the tasks of one request the ids that they have in their queues, and bind them to their groups."""
+    """Give the tasks of one request the ids that they have in their queues, also in `then`."""
     last_tasks = {task.id: task for task in tasks if task.waits_for}
     for task in tasks:
         task.id = id_in_queue(rows, task.queue, task.id)
     for task in tasks:
         if task.then in last_tasks:
-            last = last_tasks[task.then]
-            task.then, task.then_queue = last.id, last.queue
-        elif task.then:
-            task.then_queue = queue_of(rows, task.then) or ""
+            task.then = last_tasks[task.then].id

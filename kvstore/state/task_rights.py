@@ -32,8 +32,12 @@ def rights_key(queue: str) -> bytes:
     return RIGHTS + queue.encode()
 
 
+def is_job_queue(queue: str) -> bool:
+    return queue == BACKUP_QUEUE or queue.startswith(MEMBER_QUEUE)
+
+
 def _refuse_jobs(table: AuthTable, who: Identity, queue: str) -> KvError | None:
-    return table.refuse_root(who) if queue == BACKUP_QUEUE or queue.startswith(MEMBER_QUEUE) else None
+    return table.refuse_root(who) if is_job_queue(queue) else None
 
 
 # -- what a user may see -----------------------------------------------------------------------------

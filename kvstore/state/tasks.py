@@ -39,6 +39,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskCompleteResponse,
     TaskDeleteScheduleRequest,
     TaskDeleteSubscriptionRequest,
+    TaskDelivery,
     TaskEnd,
     TaskFailRequest,
     TaskFailResponse,
@@ -310,7 +311,11 @@ class Tasks:
         return self._rows.get(_unique_row(task.queue, task.unique_key)) if task.unique_key else None
 
     def _create_all(self, tasks: Sequence[Task], now: int) -> list[str]:
-        return [task.id if self._is_known(task.id) else self._create(task, now) for task in tasks]
+        joining = [task for task in tasks if task.then and self._is_guarded and not self._is_known(task.id)]
+        ids = [task.id if self._is_known(task.id) else self._create(task, now) for task in tasks]
+        for task in joining:
+            self._groups.bind(task.id, queue_of(self._rows, task.then) or "")
+        return ids
 
     def _create(self, task: Task, now: int) -> str:
         """Returns its id, or that of the task that has its unique key."""
@@ -468,13 +473,14 @@ class Tasks:
         if state != DONE:
             self._rows.put(DEAD + delivery.item.encode(), b"")
         self._ended.append(delivery.item)
-        if note.then and self._is_same_group(note.then, note.then_queue):
+        if note.then and self._is_same_group(delivery.item, note.then):
             self._one_ended(delivery.item, note.then, state, now)
         return state
 
-    def _is_same_group(self, then: str, then_queue: str) -> bool:
+    def _is_same_group(self, id_: str, then: str) -> bool:
         """False if the group's last task is gone, and a task of another queue has its id now."""
-        return not then_queue or queue_of(self._rows, then) == then_queue
+        bound = self._groups.bound_queue(id_)
+        return bound is None or bound == queue_of(self._rows, then)
 
     def _one_ended(self, id_: str, then: str, state: "TaskState.ValueType", now: int) -> None:
         """Of the tasks that the last one of a group waits for."""
@@ -495,7 +501,7 @@ class Tasks:
         if not is_dead or self._groups.left(then) is None or read_end(self._rows, then) is not None:
             return
         dead, last = read_options(self._rows, id_), read_options(self._rows, then)
-        if self._is_guarded and not (dead.then == then and self._is_same_group(then, dead.then_queue)):
+        if self._is_guarded and not (dead.then == then and self._is_same_group(id_, then)):
             return  # one of the ids was taken by another task before this timer came
         if not self._cancel_if_no_room(last, now):
             error = f"the task {id_} of its group is dead; retry that one, and this one follows"
@@ -633,6 +639,8 @@ class Tasks:
         self._forget_end(task, end)
         if task.waits_for:
             self._groups.forget(task.id)
+        if task.then:
+            self._groups.unbind(task.id)
         size = self._rows.delete_large(TASKS + task.id.encode(), task.ByteSize())
         self.ledger.totals.bytes -= size + TASK_BYTES
 
@@ -712,9 +720,10 @@ def _delivery(task: Task) -> Delivery:
         queue=task.queue, item=task.id, priority=task.priority, hold_ms=task.run_timeout_ms, order=task.order
     )
     if task.heartbeat_timeout_ms or task.keep_ms or task.unique_key or task.then:
-        note = delivery.task
-        note.heartbeat_ms, note.keep_ms, note.unique_key = task.heartbeat_timeout_ms, task.keep_ms, task.unique_key
-        note.then, note.then_queue = task.then, task.then_queue
+        note = TaskDelivery(
+            heartbeat_ms=task.heartbeat_timeout_ms, keep_ms=task.keep_ms, unique_key=task.unique_key, then=task.then
+        )
+        delivery.task.CopyFrom(note)
     return delivery
 
 

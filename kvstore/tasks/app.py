@@ -168,10 +168,13 @@ class App:
         last.waits_for = len(tasks)
         for number, task in enumerate(tasks):
             task.id, task.then = group_task_id(last.id, number), last.id
-        everything = [last, *tasks]
-        for at in range(0, len(everything), GROUP_TASKS):
-            await self.client.tasks.submit(everything[at : at + GROUP_TASKS])
-        return Handle(self.client, last.id)
+        submitted = await self.client.tasks.submit([last, *tasks[: GROUP_TASKS - 1]])
+        last_id = submitted.ids[0]  # another one if a task of another queue has taken it
+        for task in tasks:
+            task.then = last_id
+        for at in range(GROUP_TASKS - 1, len(tasks), GROUP_TASKS):
+            await self.client.tasks.submit(tasks[at : at + GROUP_TASKS])
+        return Handle(self.client, last_id)
 
     async def schedule(self, name: str, task: Task, **when: Unpack[ScheduleOptions]) -> None:
         """Have a task made again and again, until `client.tasks.delete_schedule`:

@@ -27,6 +27,7 @@ from kvstore.client.errors import (
 from kvstore.client.session import Session
 from kvstore.client.tasks import WorkStream
 from kvstore.pb.tasks_pb2 import Task, TaskAttempt, TaskWorkResponse
+from kvstore.task_ids import QUALIFIED, asked_id
 from kvstore.tasks.app import App, group_task_id
 from kvstore.tasks.change import Attempt, running
 from kvstore.tasks.child import Child, ChildFailed
@@ -200,19 +201,22 @@ class Worker:
 
     async def _results(self, task: Task) -> list[Any]:
         """Of the other tasks of its group."""
+        tasks, group = self._app.client.tasks, asked_id(task.id)
         found: dict[str, bytes] = {}
-        after = prefix = f"{task.id}/"
-        while after:
-            page, after = await self._app.client.tasks.find(prefix=prefix, after=after, limit=RESULTS_MAX)
-            found |= {one.id: one.result for one in page if one.then == task.id}
+        for prefix in (f"{group}/", QUALIFIED):  # the second one has those whose ids were taken in other queues
+            after = prefix if len(found) < task.waits_for else ""
+            while after:
+                page, after = await tasks.find(prefix=prefix, after=after, limit=RESULTS_MAX)
+                ours = [one for one in page if one.then == task.id and asked_id(one.id).startswith(f"{group}/")]
+                found |= {asked_id(one.id): one.result for one in ours}
         if len(found) < task.waits_for:
             # A list leaves out what its user may not see. NotFound: the group's tasks have ids of their own.
-            missing = next(id_ for number in count() if (id_ := group_task_id(task.id, number)) not in found)
+            missing = next(id_ for number in count() if (id_ := group_task_id(group, number)) not in found)
             with suppress(NotFound):
                 with suppress(PermissionDenied):
-                    await self._app.client.tasks.get(missing)
+                    await tasks.get(missing)
                 raise PermissionError(f"the group's result {missing} is in a queue that this worker may not read")
-        return [json.loads(result) if result else None for result in found.values()]
+        return [json.loads(found[id_]) if found[id_] else None for id_ in sorted(found)]
 
     async def _call_in_turn(self, task: Task, attempt: Attempt) -> bytes:
         is_ahead = self._turns.locked()

@@ -67,6 +67,22 @@ async def test_an_id_of_another_queue_neither_blocks_a_task_nor_repeats_it(users
     assert (await ann.tasks.get(first.ids[0])).state == "waiting"
     with pytest.raises(InvalidRequest, match="chosen by the cluster"):
         await eve.tasks.submit([Task(id=first.ids[0], queue="eve")])
+    with pytest.raises(InvalidRequest, match="may not begin"):
+        await eve.tasks.set_schedule(first.ids[0], Task(queue="eve"), every=1)
+
+
+@pytest.mark.parametrize("remembered", [True, False])
+async def test_a_list_passes_the_tasks_of_others_in_pages_and_names_none(users: Users, monkeypatch, remembered) -> None:
+    monkeypatch.setattr("kvstore.services.tasks.LOOKED_MAX", 4)
+    ann = await users.add("ann", ("read", "kvstore/tasks/ann"))
+    others = [Task(id=f"secret {number}", queue="bob") for number in range(10)]
+    await users.root.tasks.submit([Task(id="a", queue="ann"), *others, Task(id="z", queue="ann")])
+    pages, after = [], ""
+    while not pages or after:
+        page, after = await ann.tasks.find("ann", after=after + "unknown" * bool(after and not remembered))
+        pages.append([one.id for one in page])
+        assert "secret" not in after
+    assert pages == ([["a"], [], ["z"]] if remembered else [["a"], ["z"]])
 
 
 async def test_a_worker_is_its_users_and_so_is_its_lease(users: Users) -> None:
@@ -103,6 +119,44 @@ async def test_a_group_whose_results_may_not_be_read_fails_and_says_why(users: U
             finally:
                 for worker in running:
                     worker.stop()
+
+
+@pytest.mark.parametrize("taken", ["album", "album/000001"])
+async def test_a_group_gets_its_results_though_another_queue_has_one_of_its_ids(
+    users: Users, monkeypatch, taken
+) -> None:
+    monkeypatch.setattr("kvstore.tasks.app.GROUP_TASKS", 2)
+    await users.root.tasks.submit([Task(id=taken, queue="eve", waits_for=1)])
+    async with App(users.address, user="root", password="root") as app:
+        same = app.task(name="same")(lambda number: number)
+        last = app.task(name="last", retries=0)(lambda: current().results)
+        worker = Worker(app)
+        running = asyncio.create_task(worker.run())
+        try:
+            handle = await app.submit_group([same.task(number) for number in range(3)], last.using(id="album"))
+            assert await handle.result() == [0, 1, 2]
+        finally:
+            worker.stop()
+            await running
+
+
+async def test_the_memory_of_watches_is_limited(tmp_path) -> None:
+    async with RunningMember(tmp_path / "state") as member, Client(member.url) as client:
+        member.server.store.responses.limit = 6_000_000
+        async with client.watch(b"a" * 1_000_000):
+            with pytest.raises(WatchCanceled, match="no more are allowed"):
+                async with client.watch(b"b" * 1_000_000) as refused:
+                    await anext(refused.events())
+        async with client.watch(b"b" * 1_000_000):
+            assert member.server.hub.watcher_count == 1
+
+
+async def test_long_keys_are_scanned_a_few_at_a_time(tmp_path) -> None:
+    async with RunningMember(tmp_path / "state") as member, Client(member.url) as client:
+        for number in range(5):
+            await client.put(b"%d" % number * 700_000)
+        scan = member.server.store.scan(b"l", b"m")
+        assert [len(scan.keys(256)) for _ in range(3)] == [3, 2, 0]
 
 
 async def test_a_worker_gets_large_tasks_a_few_at_a_time(tmp_path) -> None:

@@ -60,6 +60,7 @@ async def test_raising_the_level_removes_the_empty_rows_of_earlier_versions(tmp_
 async def test_what_an_entry_may_not_start_is_started_by_the_next_ones(guarded, monkeypatch) -> None:
     monkeypatch.setattr(tasks, "STARTS_MAX", 4)
     monkeypatch.setattr(tasks, "RUNNING_MAX", 9)
+    monkeypatch.setattr("kvstore.state.ledger.SHARE", 2)
     await guarded.submit(*[Task(id=str(number), queue="q") for number in range(11)])
     await guarded.work(100)
     ledger, running = guarded.state.applier.tasks.ledger, []
@@ -69,6 +70,9 @@ async def test_what_an_entry_may_not_start_is_started_by_the_next_ones(guarded, 
     assert [*running, len(ledger.held)] == [4, 8, 9]
     await guarded.complete(guarded.handed[0])
     assert [one.item for one in guarded.handed] == [str(number) for number in range(10)]
+    await guarded.submit(*[Task(id=f"other {number}", queue="other") for number in range(3)])
+    await guarded.work(100, worker=6, queues=("other",))
+    assert ledger.queues["other"].running == 2
 
 
 async def test_schedules_with_large_payloads_are_made_a_few_at_a_time(guarded) -> None:
@@ -114,6 +118,11 @@ async def test_apply_limits_the_number_of_queues(guarded, monkeypatch) -> None:
     refused = await guarded.ask(submit={"tasks": [Task(id="x", queue="x"), Task(id="y", queue="y")]})
     assert isinstance(refused, KvError)
     assert "2 queues" in refused.message
+    assert (
+        await guarded.submit(Task(id="backup", queue="kvstore/backup"), Task(id="hash", queue="kvstore/member/1"))
+    ).ids
+    for id_ in ("backup", "hash"):
+        await guarded.ask(cancel={"id": id_})
     await guarded.work(5)
     for attempt in guarded.handed[:5]:
         await guarded.complete(attempt)

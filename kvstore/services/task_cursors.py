@@ -1,0 +1,32 @@
+"""Where the next page of a list of tasks begins, without telling the id of a task that the caller may not see.
+
+Such a cursor is the last id that the caller may know, and a random handle by which this member remembers the real
+position. The separator sorts before every character of an id, so any other member goes on right after the known id.
+"""
+
+import secrets
+from typing import Final, final
+
+KEPT_MAX: Final = 10_000
+_SEPARATOR: Final = "\x01"
+
+
+@final
+class Cursors:
+    def __init__(self) -> None:
+        self._positions: dict[str, str] = {}  # by handle, the oldest first
+
+    def make(self, seen: str, position: str) -> str:
+        """seen: the last id up to `position` that the caller may know."""
+        if seen == position:
+            return seen
+        if len(self._positions) >= KEPT_MAX:
+            del self._positions[next(iter(self._positions))]
+        handle = secrets.token_hex(16)
+        self._positions[handle] = position
+        return seen + _SEPARATOR + handle
+
+    def read(self, cursor: str) -> tuple[str, str | None]:
+        """Return what `make` was given. The position is None if this member does not know it."""
+        seen, _, handle = cursor.partition(_SEPARATOR)
+        return seen, self._positions.get(handle) if handle else seen
