@@ -245,6 +245,7 @@ def _make_ports(config: ServerConfig, server: "KvServer", front: str) -> "tuple[
         relays=config.relays,
         measure_calls=config.measure_calls,
         responses=server.store.responses,
+        uploads=server.store.responses.for_uploads(),
     )
     rpc = make_server(options, front)
     http = HttpPorts(config, server, tls, rpc.local)

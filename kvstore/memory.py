@@ -8,6 +8,9 @@ Code that builds a response grows a `Reservation`. A transport counts what it ha
 
 Small responses are never refused, so that lease renewals and ordinary requests continue. Nothing here may influence
 the replicated state.
+
+Uploads, which are requests that have arrived only in part, have a second budget, so that they cannot starve responses.
+A transport counts them with `Backlog.hold`.
 """
 
 import os
@@ -24,6 +27,12 @@ SMALL_BYTES: Final = 32 << 10
 STALE_SECONDS: Final = 5.0
 LIMIT_MIN: Final = 16 << 20  # several of the largest values must fit
 _DEFAULT_FRACTION: Final = 4  # the rest is for RocksDB, the log, requests, and what the allocator does not return
+PART_BYTES: Final = 64  # what Python needs to keep one more piece of an upload, however short it is
+
+UPLOAD_DROPPED: Final = KvError(
+    Code.RESOURCE_EXHAUSTED,
+    "kvstore: incomplete requests have used up their memory on this member, and this one was dropped: try again later",
+)
 
 
 def usable_bytes(root: Path = Path("/")) -> int:
@@ -65,6 +74,10 @@ class ResponseBudget:
     def unlimited() -> "ResponseBudget":
         return ResponseBudget(sys.maxsize)
 
+    def for_uploads(self) -> "ResponseBudget":
+        """Return a separate budget of half the size."""
+        return ResponseBudget(self.limit // 2)
+
     @property
     def is_tight(self) -> bool:
         """Whether streams that can hold their messages back should do so while their clients lag."""
@@ -91,6 +104,10 @@ class ResponseBudget:
         ceiling = self.limit + self.limit // 2
         if self.used > ceiling:
             self._drop(ceiling, self.clock())
+
+    def make_room(self, size: int) -> None:
+        """Drop backlogs of any age until `size` more bytes fit or none is left."""
+        self._drop(self.limit - size, self.clock())
 
     def _drop(self, target: int, queued_before: float) -> None:
         while self.used > target and self.backlogs:
@@ -136,7 +153,7 @@ class Reservation:
 
 @final
 class Backlog:
-    """The bytes that are queued for one call or stream until its client reads them."""
+    """The bytes that are queued for one call or stream until its client reads them, or has sent the rest."""
 
     __slots__ = ("_abort", "_budget", "size")
 
@@ -157,6 +174,13 @@ class Backlog:
         budget.used += size
         if not self.size:
             del budget.backlogs[self]
+
+    def hold(self, size: int) -> None:
+        """Set the size of an upload that has made progress. Those that have stalled the longest make room for it."""
+        self.add(-self.size)
+        if size and self._abort is not None:
+            self._budget.make_room(size)
+            self.add(size)
 
     def close(self) -> None:
         self.add(-self.size)

@@ -41,6 +41,14 @@ class Documents:
             )
         return found
 
+    @property
+    def held_bytes(self) -> int:
+        return len(self._held)
+
+    def discard(self) -> None:
+        """Free the incomplete document. Nothing may be fed after this."""
+        self._held.clear()
+
     def rest(self) -> bytes:
         """The text after the last complete document; b"" if that is only space."""
         return bytes(self._held).strip(_SPACE)

@@ -29,6 +29,7 @@ class Handovers:
                 Gateway(local, bytes_max) if config.enable_grpc_gateway else None,
                 hosts=config.host_whitelist,
                 origins=config.cors,
-            )
+            ),
+            uploads=local.counts.uploads,
         )
         self.metrics = Http1Handover(make_app(pages, metrics_only=True))

@@ -23,6 +23,8 @@ from kvstore.gateway.documents import Documents
 from kvstore.gateway.mapping import MappingError, message_of
 from kvstore.gateway.responses import Converter, Dropped, send_counted
 from kvstore.gateway.routes import ROUTES, Route
+from kvstore.gateway.uploads import next_chunk
+from kvstore.memory import PART_BYTES, UPLOAD_DROPPED, ResponseBudget
 from kvstore.rpc.local import LocalMethods, Origin
 
 Scope = MutableMapping[str, Any]
@@ -75,6 +77,7 @@ class Gateway:
         self._methods = methods
         self._message_bytes_max = message_bytes_max
         self._budget = methods.counts.responses
+        self._uploads = methods.counts.uploads
         self._converter = Converter(self._budget)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -107,7 +110,7 @@ class Gateway:
             pass
 
     async def _call(self, route: Route, body: "_Body", origin: Origin, send: Send) -> None:
-        document = await self.answer(route, await body.whole(), origin)
+        document = await self.answer(route, await body.whole(self._uploads), origin)
         await _answer(send, 200, document, FROM_GRPC)
 
     async def _stream(self, route: Route, body: "_Body", origin: Origin, send: Send) -> None:
@@ -152,7 +155,9 @@ class Gateway:
         documents = Documents(BODY_FACTOR * self._message_bytes_max)
         count = 0
         try:
-            async for chunk in chunks:
+            while (
+                chunk := await next_chunk(chunks, self._uploads, documents.held_bytes, documents.discard)
+            ) is not None:
                 for document in documents.feed(chunk):
                     yield await self._encoded(route, document)
                     count += 1
@@ -162,7 +167,7 @@ class Gateway:
             if rest or not (route.asks_many or count):
                 yield await self._encoded(route, rest)
         except KvError as error:
-            if count:
+            if count and error != UPLOAD_DROPPED:
                 return
             if route.asks_many and error.code == Code.INVALID_ARGUMENT:
                 raise KvError(Code.UNKNOWN, error.message) from None  # the code that etcd sends
@@ -217,13 +222,16 @@ class _Body:
                 return
             yield message.get("body", b"")
 
-    async def whole(self) -> bytes:
+    async def whole(self, uploads: ResponseBudget) -> bytes:
         """Raises KvError, and _Gone."""
         parts: list[bytes] = []
         size = 0
-        async for chunk in self.chunks():
+        held = 0
+        chunks = self.chunks()
+        while (chunk := await next_chunk(chunks, uploads, held, parts.clear)) is not None:
             parts.append(chunk)
             size += len(chunk)
+            held = 0 if self._at_end.is_set() else size + PART_BYTES * len(parts)
             if size > self._bytes_max:
                 raise too_large(size, self._bytes_max)
         if self._is_gone:

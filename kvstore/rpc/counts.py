@@ -64,10 +64,13 @@ class Served:
 class Counts:
     """All methods of a front."""
 
-    def __init__(self, *, measured: bool = False, responses: ResponseBudget | None = None) -> None:
+    def __init__(
+        self, *, measured: bool = False, responses: ResponseBudget | None = None, uploads: ResponseBudget | None = None
+    ) -> None:
         """measured: also measure how long each unary call takes (--metrics=extensive)."""
         self._measured = measured
         self.responses = responses or ResponseBudget.unlimited()
+        self.uploads = uploads or ResponseBudget.unlimited()
         self.seconds: dict[str, Histogram] = {}  # by path
         self._all: list[MethodCounts] = []
         self.received_bytes: Callable[[], int] = lambda: 0  # from clients

@@ -351,7 +351,7 @@ class GrpcioServer(RpcServer):
         self._unread = Unread(options.responses)
         self._stream_methods: list[StreamMethod] = []
         self._unknown = UnknownMethods()
-        self.counts = Counts(measured=options.measure_calls, responses=options.responses)
+        self.counts = Counts(measured=options.measure_calls, responses=options.responses, uploads=options.uploads)
         self.local = LocalMethods(self.counts)
         self._server.add_generic_rpc_handlers((self._hot,))
 

@@ -25,6 +25,7 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.protocols.websockets.wsproto_impl import WSProtocol
 from uvicorn.server import ServerState
 
+from kvstore.memory import Backlog, ResponseBudget
 from kvstore.rpc.address import bound_url, can_listen, host_port, listen, port_of, remove_file, serve
 from kvstore.rpc.admission import Admission
 from kvstore.rpc.presence import Presence
@@ -52,8 +53,10 @@ class Http1Limits:
 class Http1Handover:
     """Serves connections that speak HTTP/1.1. Make it on the loop. app: an ASGI 3 application without a lifespan."""
 
-    def __init__(self, app: Any, limits: Http1Limits | None = None) -> None:
+    def __init__(self, app: Any, limits: Http1Limits | None = None, uploads: ResponseBudget | None = None) -> None:
+        """uploads: counts incomplete WebSocket messages, which the application cannot see."""
         self.app = app
+        self.uploads = uploads or ResponseBudget.unlimited()
         self.limits = limits or Http1Limits()
         self._config = Config(
             app,
@@ -268,6 +271,7 @@ class _WebSocket(WSProtocol):
     def __init__(self, handover: Http1Handover, config: Config, server_state: ServerState, app_state: Any) -> None:
         super().__init__(config, server_state, app_state)
         self._handover = handover
+        self._upload = Backlog(handover.uploads, self._drop_upload)
         self.stillness = _Stillness()
         self.presence = Presence()
 
@@ -280,8 +284,16 @@ class _WebSocket(WSProtocol):
     def data_received(self, data: bytes) -> None:
         if not self.transport.is_closing():
             super().data_received(data)
+            # Older versions of uvicorn have no buffer. A pong leaves its length as it is, and is no progress.
+            if hasattr(self, "buffer") and self.buffer.length != self._upload.size:
+                self._upload.hold(self.buffer.length)
+
+    def _drop_upload(self) -> None:
+        self.buffer.clear()
+        self.transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        self._upload.close()
         self._handover.closed(self)
         super().connection_lost(exc)
 

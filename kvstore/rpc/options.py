@@ -53,6 +53,8 @@ class ServerOptions:
     measure_calls: bool = False  # how long unary calls take, for /metrics
     # Counts what clients have not read. The peers' port has no limit, since Raft bounds its own messages.
     responses: ResponseBudget = field(default_factory=ResponseBudget.unlimited, compare=False)
+    # Counts requests that have arrived only in part. The peers' port has no limit here either.
+    uploads: ResponseBudget = field(default_factory=ResponseBudget.unlimited, compare=False)
 
     @property
     def receive_bytes_max(self) -> int:

@@ -81,7 +81,8 @@ class UnaryCall(ServerStream):
             self._data(data, is_last)
 
     def _data(self, data: bytes, is_last: bool) -> None:
-        if self._session is None:
+        session = self._session
+        if session is None:
             return  # answered already: the client may go on sending
         deframer = self._deframer
         if deframer is None:
@@ -97,13 +98,17 @@ class UnaryCall(ServerStream):
                 self._reject(SECOND_MESSAGE)
                 return
             self.request = messages[0]
-        if is_last:
-            if not deframer.is_between_messages:
-                self._reject(CUT_MESSAGE)
-            elif not hasattr(self, "request"):
-                self._reject(NO_MESSAGE)
-            else:
-                self._method.add(self)
+        if not is_last:  # a whole message counts too, since it waits for the end of the stream
+            session.hold(
+                self._stream_id, deframer.memory_bytes + (len(self.request) if hasattr(self, "request") else 0)
+            )
+        elif not deframer.is_between_messages:
+            self._reject(CUT_MESSAGE)
+        elif not hasattr(self, "request"):
+            self._reject(NO_MESSAGE)
+        else:
+            session.hold(self._stream_id, 0)
+            self._method.add(self)
 
     def closed(self) -> None:
         if self._session is not None:
@@ -113,6 +118,9 @@ class UnaryCall(ServerStream):
             self._leave()
 
     def stop(self, error: KvError) -> None:
+        if self._deframer is not None and not self._half_closed:
+            self._deframer.discard()
+            self.request = b""
         if self._session is not None:
             self._cancelled = True
             self._count_if_early()
@@ -266,11 +274,14 @@ class HotStream(ServerStream):
     # ServerStream
 
     def data(self, data: bytes, is_last: bool) -> None:
-        if self._is_ended:
+        session = self._session
+        if session is None or self._is_ended:
             return
         self._half_closed = is_last
         try:
             messages = self._deframer.feed(data) if data else []
+            if self._deframer.buffered_bytes or session.uploads:
+                session.hold(self._stream_id, self._deframer.memory_bytes)
             if messages:
                 self._counts.received += len(messages)
                 self._handler.received(messages)
@@ -301,6 +312,7 @@ class HotStream(ServerStream):
         if not self._is_ended:
             self._counts.ended(Code.CANCELLED)
         self._is_ended = True
+        self._deframer.discard()  # the handler refers to this object, so both may wait for the garbage collector
         self._forget_deadline(session)
         try:
             self._handler.closed()
@@ -308,6 +320,7 @@ class HotStream(ServerStream):
             log.exception("stream handler failed")
 
     def stop(self, error: KvError) -> None:
+        self._deframer.discard()
         self.close(error)
 
     def expire(self) -> None:

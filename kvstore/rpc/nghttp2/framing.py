@@ -9,6 +9,7 @@ from struct import Struct
 from typing import Final, final
 
 from kvstore.errors import Code, KvError
+from kvstore.memory import PART_BYTES
 
 HEAD_BYTES: Final = 5
 IDENTITY, GZIP, DEFLATE = "identity", "gzip", "deflate"
@@ -63,6 +64,15 @@ class Deframer:
     @property
     def is_between_messages(self) -> bool:
         return not self.buffered_bytes and self._missing < 0
+
+    @property
+    def memory_bytes(self) -> int:
+        return self.buffered_bytes + PART_BYTES * len(self._parts)
+
+    def discard(self) -> None:
+        """Free the incomplete message. Nothing may be fed after this."""
+        if self._parts:
+            self._parts = []
 
     def feed(self, data: bytes) -> list[bytes]:
         """The messages that these bytes complete. Raises KvError, after which the stream cannot go on."""

@@ -26,7 +26,7 @@ class Nghttp2Server(RpcServer):
         self._server = Server(options)
         self._shared = self._server.shared
         self._unknown = UnknownMethods()
-        self.counts = Counts(measured=options.measure_calls, responses=options.responses)
+        self.counts = Counts(measured=options.measure_calls, responses=options.responses, uploads=options.uploads)
         self.counts.received_bytes = lambda: self._shared.flusher.received_bytes
         self.counts.sent_bytes = lambda: self._shared.flusher.sent_bytes
         self.counts.versions = self._shared.versions

@@ -93,6 +93,10 @@ class HandlerStream(ServerStream):
             messages = self._deframer.feed(data) if data else []
             if is_last and not self._deframer.is_between_messages:
                 raise CUT_MESSAGE.fresh()
+            is_waiting = self._task is None and not is_last  # then a whole message waits for the end of the stream
+            if is_waiting or self._deframer.buffered_bytes or self.session.uploads:
+                whole = self._messages_bytes + sum(map(len, messages)) if is_waiting else 0
+                self.session.hold(self._stream_id, self._deframer.memory_bytes + whole)
             if len(messages) == 1 and not is_last and self._is_taken_at_once(messages[0]):
                 return
             self._take(messages)
@@ -197,6 +201,7 @@ class HandlerStream(ServerStream):
             shared.deadlines.remove(self, self._grain)
             self._grain = 0
         self._messages.clear()
+        self._deframer.discard()
         callbacks, self.callbacks = self.callbacks, []
         for callback in callbacks:
             callback()

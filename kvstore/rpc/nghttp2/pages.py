@@ -12,6 +12,7 @@ from urllib.parse import unquote
 import structlog
 
 from kvstore.errors import KvError
+from kvstore.memory import PART_BYTES, UPLOAD_DROPPED
 from kvstore.rpc.http2.frames import Reason
 from kvstore.rpc.nghttp2.serving import Method, Request, ServerSession, ServerStream
 
@@ -61,6 +62,8 @@ class PageStream(ServerStream):
             return
         self._body.append((data, not is_last))
         self._body_bytes += len(data)
+        if not is_last:
+            self._hold()
         self._changed.set()
         self._on_time()
         if not is_last and not self._has_begun:  # once it is answered, a stream may send more whenever it likes
@@ -82,11 +85,17 @@ class PageStream(ServerStream):
 
     def stop(self, error: KvError) -> None:
         self._task.cancel()
-        self._reset(Reason.CANCEL)
+        self._body.clear()
+        self._reset(Reason.ENHANCE_YOUR_CALM if error is UPLOAD_DROPPED else Reason.CANCEL)
 
     def expire(self) -> None:
         self._grain = 0
         self._reset(Reason.CANCEL)
+
+    def _hold(self) -> None:
+        """The application counts what it has taken."""
+        if self._session is not None:
+            self._session.hold(self._stream_id, self._body_bytes + PART_BYTES * len(self._body))
 
     def _expect_more(self) -> None:
         if self._session is not None:
@@ -124,6 +133,7 @@ class PageStream(ServerStream):
             await self._changed.wait()
         body, more = self._body.popleft()
         self._body_bytes -= len(body)
+        self._hold()
         return {"type": "http.request", "body": body, "more_body": more}
 
     async def _send(self, message: dict[str, Any]) -> None:

@@ -10,9 +10,11 @@ import re
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import Final, final
 
 from kvstore.errors import INVALID_CLIENT_API_VERSION, Code, KvError
+from kvstore.memory import UPLOAD_DROPPED, Backlog
 from kvstore.rpc.generated import common_name
 from kvstore.rpc.http2.connection import Connection
 from kvstore.rpc.http2.frames import Headers, Reason, Violation
@@ -89,7 +91,7 @@ class ServerStream(ABC):
 
     @abstractmethod
     def stop(self, error: KvError) -> None:
-        """The server ends it."""
+        """The server ends it. What it holds of an incomplete request must be freed at once."""
 
     def drained(self) -> None:  # noqa: B027  # most need not know
         """The connection has taken all that was queued. Called once after each `Session.watch_queue`."""
@@ -183,6 +185,7 @@ class ServerSession(Session):
         self.outbox = self.connection.outbox
         self.shared = shared
         self.streams: dict[int, ServerStream] = {}
+        self.uploads: dict[int, Backlog] = {}  # of the streams that hold a part of a request
         self.unanswered = 0  # hot unary calls
         self.streams_begun = 0  # how many of the calls were streams
         self._waiting: dict[int, ServerStream] = {}  # until what they have queued is taken
@@ -242,6 +245,9 @@ class ServerSession(Session):
 
     def _close_streams(self) -> None:
         closed, self.connection.closed = self.connection.closed, []
+        if self.uploads:
+            for stream_id in closed:
+                self.hold(stream_id, 0)
         for stream_id in closed:
             if self._waiting:
                 self._waiting.pop(stream_id, None)
@@ -364,6 +370,22 @@ class ServerSession(Session):
             except (OSError, RuntimeError) as error:  # our caller may be applying an entry, which must not fail
                 self._loop.call_soon(self.abort, str(error))
 
+    def hold(self, stream_id: int, size: int) -> None:
+        """The stream now holds so many bytes of an incomplete request. This may stop other streams, never this one."""
+        upload = self.uploads.get(stream_id)
+        if size and not self.is_closed:
+            if upload is None:
+                upload = Backlog(self.shared.options.uploads, partial(self._drop_upload, stream_id))
+                self.uploads[stream_id] = upload
+            upload.hold(size)
+        elif upload is not None:
+            del self.uploads[stream_id]
+            upload.close()
+
+    def _drop_upload(self, stream_id: int) -> None:
+        del self.uploads[stream_id]
+        self.streams[stream_id].stop(UPLOAD_DROPPED)
+
     def watch_queue(self, stream_id: int, stream: ServerStream) -> None:
         """Call `stream.drained` once nothing is queued on it."""
         self._waiting[stream_id] = stream
@@ -404,6 +426,8 @@ class ServerSession(Session):
         self.shared.forget(self)
         streams, self.streams = self.streams, {}
         self._waiting.clear()
+        for stream_id in list(self.uploads):
+            self.hold(stream_id, 0)
         self.connection.discard()
         for stream in streams.values():
             stream.closed()

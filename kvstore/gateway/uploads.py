@@ -1,0 +1,34 @@
+"""Keeps the JSON gateway within the member's memory budget for incomplete requests (kvstore/memory.py)."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+
+from kvstore.memory import UPLOAD_DROPPED, Backlog, ResponseBudget
+
+
+async def next_chunk(
+    chunks: AsyncIterator[bytes], budget: ResponseBudget, held_bytes: int, discard: Callable[[], None]
+) -> bytes | None:
+    """Return the next chunk, or None after the last. What the caller holds counts for as long as the client takes.
+
+    If other uploads need that memory, this calls `discard` and raises KvError.
+    """
+    if not held_bytes:
+        return await anext(chunks, None)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(None) as timeout:
+
+            def abort() -> None:
+                discard()
+                timeout.reschedule(0)
+
+            upload = Backlog(budget, abort)
+            try:
+                upload.hold(held_bytes)
+                chunk = await anext(chunks, None)
+                if upload.size:  # a chunk may arrive between the drop and the timeout
+                    return chunk
+            finally:
+                upload.close()
+    raise UPLOAD_DROPPED.fresh()
