@@ -8,6 +8,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import is_delete
 from kvstore.mvcc.history_log import StoredEvent, events_of
 from kvstore.mvcc.history_records import Records
+from kvstore.mvcc.meter import metered
 from kvstore.mvcc.store import EngineReader
 from kvstore.pb.history_pb2 import Change, Place, ReadHistoryRequest
 
@@ -31,7 +32,8 @@ async def read_history(reader: EngineReader, request: ReadHistoryRequest) -> Asy
     # Whoever follows the writes reads a few new revisions at a time, and must not rest as a long search does.
     budget = reader.budget() if last - request.from_revision < _FEW else reader.background_budget()
     range_ = schema.range_bounds(request.key, request.range_end)
-    async with aclosing(events_of(reader, *range_, first, end, backwards=request.backwards)) as lists:
+    found = events_of(reader, *range_, first, end, backwards=request.backwards)
+    async with aclosing(metered(found, reader.responses, lambda event: len(event[1]))) as lists:
         async for events in lists:
             changes: list[Change] = []
             for at in range(0, len(events), _STEP):

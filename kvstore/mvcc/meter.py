@@ -1,11 +1,16 @@
 """Meters for what a read costs: the keys and bytes that it examines, and the memory of its response."""
 
-from typing import Final, final
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
+from typing import Final, TypeVar, final
 
 from kvstore.errors import KvError
 from kvstore.memory import Reservation, ResponseBudget
 
 _KV_OVERHEAD_BYTES: Final = 256  # a bytes object, its list slots, and what sorting or joining needs for it
+_STREAMED_COPIES: Final = 5  # as read, parsed, in the response and encoded, and the next part while it is read
+
+T = TypeVar("T")
 
 
 @final
@@ -71,6 +76,21 @@ class Meter:
 def _footprint(kvs: list[bytes]) -> int:
     # Each byte exists twice while the response is encoded.
     return 2 * sum(map(len, kvs)) + _KV_OVERHEAD_BYTES * len(kvs)
+
+
+async def metered(
+    parts: AsyncGenerator[list[T], None], budget: ResponseBudget, size_of: Callable[[T], int]
+) -> AsyncGenerator[list[T], None]:
+    """The parts of a streamed response. Each counts for the budget until the next one has come. Raises KvError."""
+    memory = Reservation(budget)
+    try:
+        async with aclosing(parts):
+            async for part in parts:
+                memory.release()
+                memory.add(_STREAMED_COPIES * sum(map(size_of, part)))
+                yield part
+    finally:
+        memory.release()
 
 
 def unmetered() -> Meter:

@@ -36,6 +36,7 @@ WINDOW: Final = 1000  # changes in a queue; when half of them are done, the next
 FED_MAX: Final = 500  # in one entry
 KEY_BYTES_MAX: Final = 1024  # of a key that is shown beside its task, so that a feed is never too large
 PASSED_MAX: Final = 10_000  # revisions without a wanted change, until the place is moved
+READS_MAX: Final = 16  # subscriptions that read events at the same time; each holds their values meanwhile
 LOOK_SECONDS: Final = 0.5  # whether this member leads
 RETRY_SECONDS: Final = 0.2
 RETRY_SECONDS_MAX: Final = 10.0  # as while the cluster has an alarm
@@ -48,6 +49,7 @@ class Feeders:
         self._leads = False  # when `look` was called last
         self._feeders: dict[str, tuple[int, asyncio.Task[None]]] = {}  # by queue, with the subscription's id
         self._full: dict[str, asyncio.Event] = {}  # by queue: set when there is room again
+        self._reads = asyncio.Semaphore(READS_MAX)
         self._background = Background()
         server.tasks.on_news.append(self._news)
 
@@ -119,19 +121,28 @@ class Feeders:
 
     async def _read(self, queue: str, source: Subscription, first: int, last: int) -> None:
         """Propose what the subscription wants of these revisions."""
+        begin, end = schema.event_from(first if first > 1 else 0), schema.event_from(last + 1)  # 0: whatever is known
+        while begin < end:
+            async with self._reads:
+                await asyncio.sleep(0)  # or all subscriptions would read in one turn of the loop
+                found, begin = await self._find(queue, source, begin, end)
+            while found:
+                room = min(await self._room(queue), FED_MAX)
+                await self._propose(queue, source, found[min(room, len(found)) - 1].place, found[:room])
+                del found[:room]
+
+    async def _find(self, queue: str, source: Subscription, begin: bytes, end: bytes) -> tuple[list[Fed], bytes]:
+        """The wanted changes among the next events, and where to go on. No value is kept while a feeder waits."""
         pattern, bounds = pattern_of(source), schema.range_bounds(source.key, source.range_end)
-        begin = schema.event_from(first if first > 1 else 0)  # 0: with whatever is known
         place, kind = schema.event_row(source.place.revision, source.place.sub), source.kind
-        async with aclosing(events_of(self._server.store, *bounds, begin, schema.event_from(last + 1))) as lists:
+        async with aclosing(events_of(self._server.store, *bounds, begin, end)) as lists:
             async for events in lists:
                 keyed = [(row, event_key(event)) for row, event in events if row > place and _is_of(kind, event)]
                 # Messages of a topic have few keys.
                 common = {key: _fed(queue, key) for key in {key for _, key in keyed} if is_wanted(pattern, key)}
-                found = [_placed(common[key], row) for row, key in keyed if key in common]
-                while found:
-                    room = min(await self._room(queue), FED_MAX)
-                    await self._propose(queue, source, found[min(room, len(found)) - 1].place, found[:room])
-                    del found[:room]
+                if events:
+                    return [_placed(common[key], row) for row, key in keyed if key in common], events[-1][0] + b"\0"
+        return [], end
 
     async def _room(self, queue: str) -> int:
         """How many changes the queue can take, which is at least one."""

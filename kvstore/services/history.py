@@ -17,6 +17,7 @@ from kvstore.mvcc.history_digest import digest
 from kvstore.mvcc.history_records import check_known, first_known, revision_at, revision_since, time_of
 from kvstore.mvcc.history_size import history_bytes
 from kvstore.mvcc.history_state import differences, state_at
+from kvstore.mvcc.meter import metered
 from kvstore.mvcc.schema import range_bounds
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.watch import EMPTY_RANGE
@@ -82,7 +83,7 @@ class HistoryService(HistoryServicer):
             revision=revision,
             time=time_of(store, revision),
         )
-        found = state_at(store, *range_bounds(request.key, request.range_end), revision)
+        found = metered(state_at(store, *range_bounds(request.key, request.range_end), revision), store.responses, len)
         yield answer()
         async with aclosing(limited(found, request.limit)) as pages:
             async for kvs, more in pages:

@@ -84,12 +84,15 @@ async def _watched(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> A
                 raise KvError(Code.INVALID_ARGUMENT, message.cancel_reason)
             if message.canceled:
                 return
-            if message.events and message.events[-1].kv.mod_revision > done:
+            revisions = [message.events[at].kv.mod_revision for at in (0, -1)] if message.events else []
+            progress = 0 if revisions or message.created else message.header.revision
+            del message  # it has the values, and there may be thousands of readers that wait
+            if revisions and revisions[-1] > done:
                 # All that there is by now: whoever is slower than the writers would else fall behind more and more.
-                begin, done = max(message.events[0].kv.mod_revision, done + 1), hub.store.current_revision
+                begin, done = max(revisions[0], done + 1), hub.store.current_revision
                 yield begin, done
-            elif not (message.events or message.created):
-                done = max(message.header.revision, done)
+            elif progress:
+                done = max(progress, done)
                 yield done + 1, done
     finally:
         stream.close()

@@ -138,6 +138,24 @@ async def test_several_clients_that_do_not_read_lose_their_oldest_responses(memb
     assert 0 < member.budget.dropped < 16
 
 
+@pytest.mark.parametrize("method", ["Read", "StateAt"])
+async def test_what_a_history_stream_holds_counts(member: Member, method: str) -> None:
+    async def request() -> AsyncIterator[bytes]:
+        yield ALL.SerializeToString()  # these requests have their keys in the same fields
+
+    async def stall(stream: Any) -> None:
+        while len(await anext(stream)) < len(VALUE):
+            pass
+
+    streams = [member.running.local.stream(f"/kvstore.v1.History/{method}", request(), Origin()) for _ in range(4)]
+    await stall(streams[0])
+    assert member.budget.used > 4 * len(VALUE)
+    ended = [await asyncio.gather(stall(stream), return_exceptions=True) for stream in streams[1:]]
+    assert ended[-1] == [errors.RESPONSE_MEMORY_FULL]
+    for stream in streams:
+        await stream.aclose()
+
+
 async def test_a_sorted_stream_that_is_not_read_is_dropped(member: Member) -> None:
     by_revision = pb.RangeRequest(key=b"k0", range_end=b"k7", sort_target=pb.RangeRequest.MOD)
     await member.stall("KV/RangeStream", by_revision, 1)

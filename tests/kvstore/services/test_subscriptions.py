@@ -2,6 +2,7 @@
 
 import asyncio
 import sys
+import tracemalloc
 from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -174,3 +175,18 @@ async def test_a_deletion_does_not_reach_a_member_that_would_stop_at_it(
     async with Client(member.url) as client:
         with pytest.raises(PreconditionFailed, match="upgrade it"):
             await client.tasks.delete_subscription("mail")
+
+
+async def test_subscriptions_keep_no_copies_of_a_large_value(member: RunningMember) -> None:
+    async with Client(member.url, timeout=60) as client:
+        for number in range(100):
+            await client.set_subscription(f"s{number}", topic="orders")
+        tracemalloc.start()
+        try:
+            await client.publish("orders", bytes(1_000_000))
+            while not all(one.waiting for one in await client.tasks.subscriptions()):
+                await asyncio.sleep(0.01)
+            _, peak = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+    assert peak < 60_000_000
