@@ -160,6 +160,11 @@ STREAM_DROPPED: Final = KvError(
     Code.RESOURCE_EXHAUSTED, "kvstore: the client reads too slowly, and --max-response-memory-bytes is used up"
 )
 
+UPLOAD_DROPPED: Final = KvError(
+    Code.RESOURCE_EXHAUSTED,
+    "kvstore: incomplete requests have used up their memory on this member, and this one was dropped: try again later",
+)
+
 # How the messages about a write that is too costly begin. Clients tell the outcome by them.
 NOT_APPLIED: Final = "kvstore: the request was not applied: "
 APPLIED: Final = "kvstore: the request was applied at revision "

@@ -29,11 +29,6 @@ LIMIT_MIN: Final = 16 << 20  # several of the largest values must fit
 _DEFAULT_FRACTION: Final = 4  # the rest is for RocksDB, the log, requests, and what the allocator does not return
 PART_BYTES: Final = 64  # what Python needs to keep one more piece of an upload, however short it is
 
-UPLOAD_DROPPED: Final = KvError(
-    Code.RESOURCE_EXHAUSTED,
-    "kvstore: incomplete requests have used up their memory on this member, and this one was dropped: try again later",
-)
-
 
 def usable_bytes(root: Path = Path("/")) -> int:
     """Return the lowest of the physical memory, the resource limits and the cgroup limits of this process."""

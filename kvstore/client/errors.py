@@ -151,6 +151,7 @@ _BY_ERROR: Final[dict[KvError, type[ClientError]]] = {
     table.NO_SPACE: NoSpace,
     table.TOO_MANY_REQUESTS: Overloaded,
     table.RESPONSE_MEMORY_FULL: Overloaded,
+    table.UPLOAD_DROPPED: Overloaded,
 }
 _BY_CODE: Final[dict[Code, type[ClientError]]] = {
     Code.INVALID_ARGUMENT: InvalidRequest,

@@ -18,13 +18,13 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, final
 
-from kvstore.errors import Code, KvError
+from kvstore.errors import UPLOAD_DROPPED, Code, KvError
 from kvstore.gateway.documents import Documents
 from kvstore.gateway.mapping import MappingError, message_of
 from kvstore.gateway.responses import Converter, Dropped, send_counted
 from kvstore.gateway.routes import ROUTES, Route
 from kvstore.gateway.uploads import next_chunk
-from kvstore.memory import PART_BYTES, UPLOAD_DROPPED, ResponseBudget
+from kvstore.memory import PART_BYTES, ResponseBudget
 from kvstore.rpc.local import LocalMethods, Origin
 
 Scope = MutableMapping[str, Any]

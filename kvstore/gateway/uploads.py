@@ -4,7 +4,8 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 
-from kvstore.memory import UPLOAD_DROPPED, Backlog, ResponseBudget
+from kvstore.errors import UPLOAD_DROPPED
+from kvstore.memory import Backlog, ResponseBudget
 
 
 async def next_chunk(

@@ -11,8 +11,8 @@ from urllib.parse import unquote
 
 import structlog
 
-from kvstore.errors import KvError
-from kvstore.memory import PART_BYTES, UPLOAD_DROPPED
+from kvstore.errors import UPLOAD_DROPPED, KvError
+from kvstore.memory import PART_BYTES
 from kvstore.rpc.http2.frames import Reason
 from kvstore.rpc.nghttp2.serving import Method, Request, ServerSession, ServerStream
 

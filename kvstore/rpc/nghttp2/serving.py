@@ -13,8 +13,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, final
 
-from kvstore.errors import INVALID_CLIENT_API_VERSION, Code, KvError
-from kvstore.memory import UPLOAD_DROPPED, Backlog
+from kvstore.errors import INVALID_CLIENT_API_VERSION, UPLOAD_DROPPED, Code, KvError
+from kvstore.memory import Backlog
 from kvstore.rpc.generated import common_name
 from kvstore.rpc.http2.connection import Connection
 from kvstore.rpc.http2.frames import Headers, Reason, Violation

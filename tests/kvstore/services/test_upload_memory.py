@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.errors import KvError
+from kvstore.errors import UPLOAD_DROPPED, KvError
 from kvstore.gateway.rpc import Gateway
 from kvstore.gateway.uploads import next_chunk
-from kvstore.memory import UPLOAD_DROPPED, Backlog, ResponseBudget
+from kvstore.memory import Backlog, ResponseBudget
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import ServerOptions, make_channel, make_server
 from kvstore.rpc.http1 import Http1Handover, Http1Listener
