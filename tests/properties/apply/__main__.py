@@ -27,11 +27,12 @@ def _play(seed: int, folder: str, results: Connection) -> None:
         run.play()
     except Exception as error:
         finding = f"{type(error).__name__}: {error}\n{traceback.format_exc()[-4000:]}"
-    results.send((run.store, run.counts, finding, resource.getrusage(resource.RUSAGE_SELF).ru_maxrss >> 10))
+    memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss >> 10
+    results.send((run.store, run.counts, finding, memory, run.step_seconds))
 
 
-def play(seed: int) -> tuple[str, Counter[str], str, int]:
-    """The kind of store, what was counted, the finding or "", and the peak memory in MiB."""
+def play(seed: int) -> tuple[str, Counter[str], str, int, float]:
+    """The kind of store, what was counted, the finding or "", the peak memory in MiB and the longest step."""
     context = multiprocessing.get_context("fork")
     results, sending = context.Pipe(duplex=False)
     with tempfile.TemporaryDirectory(prefix="apply-") as folder, results:
@@ -42,7 +43,7 @@ def play(seed: int) -> tuple[str, Counter[str], str, int]:
             return results.recv()
         except EOFError:
             process.join()
-            return "?", Counter(), f"the process ended with code {process.exitcode}: out of memory or time", 0
+            return "?", Counter(), f"the process ended with code {process.exitcode}: out of memory or time", 0, 0.0
         finally:
             process.kill()
             process.join()
@@ -64,11 +65,11 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--stop", action="store_true", help="stop at the first finding")
     options = parser.parse_args(arguments)
     totals: Counter[str] = Counter()
-    peak = 0
+    peak, longest = 0, 0.0
     for seed in _seeds(options):
-        store, counts, finding, memory = play(seed)
+        store, counts, finding, memory, step = play(seed)
         totals += counts + Counter(seeds=1, findings=int(bool(finding)))
-        peak = max(peak, memory)
+        peak, longest = max(peak, memory), max(longest, step)
         if finding:
             print(f"seed {seed} store {store} hash 0 {finding}", flush=True)
             if options.stop:
@@ -78,7 +79,8 @@ def main(arguments: list[str]) -> int:
     requests = sum([count for name, count in totals.items() if " " in name])
     print(
         f"{totals['seeds']} seeds, {requests} requests, {totals['entries']} entries, "
-        f"{totals['comparisons']} comparisons, at most {peak} MiB, {totals['findings']} findings"
+        f"{totals['comparisons']} comparisons, at most {peak} MiB and {longest:.2f} s for a step, "
+        f"{totals['findings']} findings"
     )
     return 1 if totals["findings"] else 0
 

@@ -219,7 +219,7 @@ class Requests:
 
 def weight(descriptor: Descriptor) -> float:
     """How often to call a method with this request: those with more fields have more to try."""
-    return 1 + sum([len(one.fields) for one in _reachable(descriptor)]) ** 0.75
+    return 2 + sum([len(one.fields) for one in _reachable(descriptor)])
 
 
 def _reachable(descriptor: Descriptor) -> list[Descriptor]:

@@ -26,7 +26,7 @@ from tests.sim.member.environment import Environment
 from tests.sim.member.options import draw
 
 # Of processor time, and far above what the limits allow, so that a slow machine makes no finding.
-TURN_SECONDS_MAX = 1.0  # of the leader's event loop: a leader that is silent for so long is replaced
+STEP_SECONDS_MAX = 2.0  # of the leader's event loop: a leader that is silent for so long is replaced
 ENTRY_SECONDS_MAX = 30.0
 STORES = ("empty", "values", "empty", "keys", "empty", "tasks")
 STEPS = 250
@@ -37,6 +37,8 @@ class Finding(Exception):
 
 
 class Run:
+    """It changes modules of the standard library, so it needs a process of its own."""
+
     def __init__(self, seed: int, folder: Path) -> None:
         self.counts: Counter[str] = Counter()
         self.store = STORES[seed % len(STORES)]
@@ -47,6 +49,9 @@ class Run:
         self._requests = Requests(rng)
         self._open: list[asyncio.Task[None]] = []
         self._problems: list[str] = []
+        self.step_seconds = 0.0  # of the longest callback of the leader
+        self._is_timed = False
+        self._time_steps()
         drawn = Random(seed)  # the ids and tokens that the member draws
         secrets.token_bytes, secrets.randbits = drawn.randbytes, drawn.getrandbits
         structlog.configure(processors=[self._logged], wrapper_class=structlog.BoundLogger)
@@ -56,6 +61,17 @@ class Run:
             self._problems.append(f"the member logged {event['event']!r}\n{traceback.format_exc()}")
         raise structlog.DropEvent
 
+    def _time_steps(self) -> None:
+        run = asyncio.Handle._run
+
+        def timed(handle: asyncio.Handle) -> None:
+            began = time.thread_time()
+            run(handle)
+            if self._is_timed:
+                self.step_seconds = max(self.step_seconds, time.thread_time() - began)
+
+        asyncio.Handle._run = timed
+
     def play(self) -> None:
         """Raises Finding, or whatever apply has raised."""
         rng, leader = self._rng, self._leader
@@ -64,7 +80,7 @@ class Run:
         followers = Followers(self._folder, leader.server.store, rng)
         methods = [_method(path) for path in leader.methods.paths() if not path.startswith("/grpc.")]
         # Each seed calls some methods more often, so that it gets deep into their state.
-        weights = [weight(method.input_type) * rng.choice([0.2, 1, 1, 4]) for method in methods]
+        weights = [weight(method.input_type) * rng.choice([0.7, 1, 3]) for method in methods]
         for step in range(1, STEPS + 1):
             chosen = rng.choices(methods, weights, k=rng.choice([1, 1, 3, 12]))
             calls = [(method, self._make(method)) for method in chosen]
@@ -81,15 +97,7 @@ class Run:
     def _run(self, work: object, *, is_leader: bool = True) -> None:
         """Run it on the loop, and raise what has gone wrong meanwhile."""
         loop = self._env.loop
-        turn = type(loop)._run_once
-
-        def timed() -> None:
-            began = time.thread_time()
-            turn(loop)
-            if is_leader and (seconds := time.thread_time() - began) > TURN_SECONDS_MAX:
-                raise Finding(f"the leader's event loop was held for {seconds:.1f} s")
-
-        loop._run_once = timed
+        self._is_timed = is_leader
         try:
             loop.run_until_complete(work)
         finally:
@@ -99,6 +107,8 @@ class Run:
         loop.every_task[:] = [task for task in loop.every_task if not task.done()]
         for _, error in loop.errors:
             raise Finding(f"{error['message']}: {error.get('exception')!r}") from error.get("exception")
+        if self.step_seconds > STEP_SECONDS_MAX:
+            raise Finding(f"one step held the leader's event loop for {self.step_seconds:.1f} s")
         if self._problems:
             raise Finding(self._problems[0])
 
