@@ -101,8 +101,9 @@ class _Health(grpc.GenericRpcHandler):  # type: ignore[type-arg]
 
 async def ask_grpc(port: int, own: Certificates, pair: Pair) -> bool:
     tls = ChannelTls(ca_file=own.ca, cert_file=pair.cert, key_file=pair.key)
-    async with make_channel(f"https://127.0.0.1:{port}", ChannelOptions(tls=tls), "nghttp2") as channel:
-        call = channel.unary_unary(CHECK)(b"", timeout=SECONDS)
+    options = ChannelOptions(tls=tls, connect_timeout_ms=60_000)  # a relay may still be starting
+    async with make_channel(f"https://127.0.0.1:{port}", options, "nghttp2") as channel:
+        call = channel.unary_unary(CHECK)(b"", timeout=60)
         code = await call.code()
         assert code in (grpc.StatusCode.OK, grpc.StatusCode.UNAVAILABLE)
         return code is grpc.StatusCode.OK

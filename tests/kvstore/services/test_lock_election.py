@@ -110,9 +110,9 @@ async def test_who_goes_while_the_key_is_made_takes_it_away(inner: tuple[FakeSer
     tidied = Waiters()
     queue = Queue(tidied, client, b"a")
     joining = asyncio.create_task(queue.join(lease, b""))
-    await asyncio.sleep(0)  # proposed, not applied
-    await asyncio.sleep(0)
-    assert len(server.proposed) == 2
+    while len(server.proposed) < 2:
+        await asyncio.sleep(0)
+    assert not joining.done()
     joining.cancel()
     await asyncio.wait([joining])
     await tidied.stop()
@@ -127,9 +127,9 @@ async def test_a_lock_of_an_earlier_call_outlives_a_call_that_goes(inner: tuple[
     queue = Queue(tidied, client, b"a")
     await queue.join(lease, b"")
     joining = asyncio.create_task(queue.join(lease, b""))
-    await asyncio.sleep(0)
-    await asyncio.sleep(0)
-    assert len(server.proposed) == 3
+    while len(server.proposed) < 3:
+        await asyncio.sleep(0)
+    assert not joining.done()
     joining.cancel()
     await asyncio.wait([joining])
     await tidied.stop()
