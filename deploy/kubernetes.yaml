@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ 492a70e14429083f
+# Written by `make manifests` from chart/ d408a860ded341b9
 ---
 # Source: kvstore/templates/network.yaml
 # Who reaches a peer port can act as a member, so only members do.
@@ -42,7 +42,6 @@ spec:
       app.kubernetes.io/name: kvstore
       app.kubernetes.io/instance: kvstore
       app.kubernetes.io/component: member
-
 ---
 # Source: kvstore/templates/backup.yaml
 apiVersion: v1
@@ -56,7 +55,6 @@ metadata:
 spec:
   accessModes: [ReadWriteOnce]
   resources: {requests: {storage: 10Gi}}
-
 ---
 # Source: kvstore/templates/network.yaml
 # For clients: any member that is ready.
@@ -74,7 +72,6 @@ spec:
     app.kubernetes.io/component: member
   ports:
     - {name: client, port: 2379, targetPort: client}
-
 ---
 # Source: kvstore/templates/network.yaml
 # Gives each member a name of its own, also before it is ready: members need each other to become it.
@@ -97,7 +94,6 @@ spec:
     - {name: client, port: 2379, targetPort: client}
     - {name: peer, port: 2380, targetPort: peer}
     - {name: metrics, port: 2381, targetPort: metrics}
-
 ---
 # Source: kvstore/templates/members.yaml
 apiVersion: apps/v1
