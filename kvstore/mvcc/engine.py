@@ -301,12 +301,13 @@ class Engine:
             return
         self._holds = True
         await in_thread(lambda: self._set_holding(True))
-        loop.call_at(self._hold_until, self._release)
+        loop.call_at(self._hold_until, self._release, self._hold_until)
 
-    def _release(self) -> None:
+    def _release(self, now: float) -> None:
+        """`now` is the time for which the timer was set: the clock may show a little less."""
         loop = asyncio.get_running_loop()
-        if loop.time() < self._hold_until:
-            loop.call_at(self._hold_until, self._release)
+        if now < self._hold_until:
+            loop.call_at(self._hold_until, self._release, self._hold_until)
         else:
             loop.run_in_executor(None, self._set_holding, False).add_done_callback(self._released)
 
@@ -316,7 +317,7 @@ class Engine:
             self._holds = False
         else:
             self._hold_until += _HOLD_SECONDS
-            self._release()
+            self._release(asyncio.get_running_loop().time())
 
     def _set_holding(self, hold: bool) -> None:
         self._set({"disable_auto_compactions": "true" if hold else "false"})
