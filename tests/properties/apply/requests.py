@@ -18,6 +18,7 @@ BYTES_MAX = 1_600_000  # of a request: a little more than a member accepts
 YEARS_100_MS = 100 * 365 * 86_400_000
 QUEUES = ["a", "b", "kvstore/subscription/a"]
 KEYS = [b"a", b"b", b"k/", b"k/00001", b"\0", b"kvstore/topics/a/"]
+WIDE = [(b"\0", b"\0"), (b"k/", b"k0")]
 
 # By the name of a field, where it has this type.
 USUAL = {
@@ -113,7 +114,7 @@ class Requests:
         return copies
 
     def _with_long_lists(self, request: Message, path: tuple[FieldDescriptor, ...]) -> Iterator[Message]:
-        """The list holds one item many times. Each kind of item is tried a few times."""
+        """The list holds one item many times. Each kind of item is tried a few times, and a wide one by itself."""
         kinds = [field for field in path[-1].message_type.fields if _is_alternative(field)] or [None]
         for kind in kinds * 3:
             items = copy = _anew(request)
@@ -126,6 +127,17 @@ class Requests:
                 self._set(items[0], kind, len(path))
             self._repeat(items, self._rng.choice([100, 128]), 100_000)
             yield copy
+        for kind in kinds:
+            if _may_be_wide((kind or path[-1]).message_type):
+                holder = copy = _anew(request)
+                for field in path[:-1]:
+                    holder = getattr(holder, field.name)
+                holder.Clear()  # its other fields could keep the list from being run
+                for _ in range(100):
+                    item = getattr(holder, path[-1].name).add()
+                    item = getattr(item, kind.name) if kind else item
+                    item.key, item.range_end = WIDE[0]
+                yield copy
 
     def accepted(self, request: Message) -> None:
         if request.ByteSize() < 20_000:
@@ -162,6 +174,8 @@ class Requests:
             )
             if field in chosen or (not _is_alternative(field) and rng.random() < chance):
                 self._set(message, field, depth)
+        if _may_be_wide(descriptor) and rng.random() < 0.2:  # a key and an end that are drawn apart rarely span much
+            message.key, message.range_end = rng.choice(WIDE)
 
     def _set(self, message: Message, field: FieldDescriptor, depth: int) -> None:
         rng, held = self._rng, getattr(message, field.name)
@@ -255,6 +269,11 @@ def _anew(request: Message) -> Message:
         if part.DESCRIPTOR.name == "Task":
             part.id = ""
     return copy
+
+
+def _may_be_wide(descriptor: Descriptor | None) -> bool:
+    """Whether it has a range of keys. Wide deletes are left to chance, because they empty a large store."""
+    return descriptor is not None and "range_end" in descriptor.fields_by_name and "Delete" not in descriptor.name
 
 
 def _is_alternative(field: FieldDescriptor) -> bool:

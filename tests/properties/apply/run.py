@@ -30,6 +30,7 @@ STEP_SECONDS_MAX = 2.0  # of the leader's event loop: a leader that is silent fo
 ENTRY_SECONDS_MAX = 30.0
 STORES = ("empty", "values", "empty", "keys", "empty", "tasks")
 STEPS = 250
+FILLS_MAX = {"values": 5, "keys": 2}  # how often a seed fills its store
 
 
 class Finding(Exception):
@@ -166,11 +167,6 @@ class Run:
         if rng.random() < 0.4:
             await ask("Auth/AuthEnable", pb.AuthEnableRequest())
         await self._recover()
-        for number in range(20 if self.store == "values" else 0):
-            await ask("KV/Put", pb.PutRequest(key=b"k/%05d" % number, value=bytes(1_000_000), lease=number % 2))
-        for at in range(0, 24_000 if self.store == "keys" else 0, 120):
-            puts = [pb.PutRequest(key=b"k/%05d" % number, lease=number % 2) for number in range(at, at + 120)]
-            await ask("KV/Txn", pb.TxnRequest(success=[pb.RequestOp(request_put=put) for put in puts]))
         for number in range(12 if self.store == "tasks" else 0):
             tasks = [tasks_pb2.Task(queue="a", retries=1, keep_ms=5000) for _ in range(1000)]
             tasks[0].payload = bytes(1_000_000)
@@ -179,6 +175,22 @@ class Run:
             schedule = tasks_pb2.TaskSchedule(name=f"large {number}", cron="0 0 * * *", task=task)
             await ask("Tasks/SetSchedule", tasks_pb2.TaskSetScheduleRequest(schedule=schedule))
         await self._leader.server.store.flush()
+
+    async def _refill(self) -> None:
+        """Random deletes and revokes soon empty a large store, and the requests after them would meet a small one."""
+        ask = self._ask
+        if self.counts["fills"] == FILLS_MAX.get(self.store, 0):
+            return
+        last = b"k/%05d" % (19 if self.store == "values" else 23_999)  # it has a lease, and the one before it has none
+        left = await ask("KV/Range", pb.RangeRequest(key=last[:-1] + b"8", range_end=last + b"\0", count_only=True))
+        if pb.RangeResponse.FromString(left).count:
+            return
+        self.counts["fills"] += 1
+        for number in range(20 if self.store == "values" else 0):
+            await ask("KV/Put", pb.PutRequest(key=b"k/%05d" % number, value=bytes(1_000_000), lease=number % 2))
+        for at in range(0, 24_000 if self.store == "keys" else 0, 120):
+            puts = [pb.PutRequest(key=b"k/%05d" % number, lease=number % 2) for number in range(at, at + 120)]
+            await ask("KV/Txn", pb.TxnRequest(success=[pb.RequestOp(request_put=put) for put in puts]))
 
     async def _recover(self) -> None:
         """Undo what would make the member refuse everything else, and sometimes restart it much later."""
@@ -195,6 +207,8 @@ class Run:
         for lease in (1, 2, 3):
             with suppress(KvError):  # it exists
                 await self._ask("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=lease, TTL=600))
+        with suppress(KvError):  # a request that is still open has revoked the lease, or changed the authentication
+            await self._refill()
         # Without a worker now and then, hardly any request would name an attempt that exists.
         work = tasks_pb2.TaskWorkRequest(worker=3, queues=QUEUES, capacity=self._rng.choice([0, 2, 10]))
         await self._send([(_method("/kvstore.v1.Tasks/Work"), [work])], 0.01)
