@@ -15,6 +15,7 @@ import grpc
 import pytest
 
 from kvstore.client import Client, ClientError
+from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import InvalidRequest, PermissionDenied
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import rpc_pb2_grpc
@@ -170,6 +171,29 @@ async def test_a_jwt_outlives_the_member_that_signed_it(make_cluster: MakeCluste
     assert put(others[0], token) == "etcdserver: revision of auth store is old"
     async with ann(*others) as client:
         await client.put("a/1", "x")
+
+
+async def test_the_client_logs_in_again_as_often_as_its_jwt_is_made_old(
+    make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    secret = tmp_path / "secret"
+    secret.write_bytes(b"canary-key that is long enough for HS256")
+    cluster = make_cluster(1, flags=[f"--auth-token=jwt,priv-key={secret},sign-method=HS256,ttl=5m"])
+    cluster.start()
+    await set_up(cluster)
+    [member], roles, connect = cluster.members, ["x", "y", "z"], Endpoint.connect
+    as_root = [("token", token_of(member, "root", ROOT))]
+
+    async def connect_and_add_a_role(endpoint: Endpoint, *timeouts: float) -> None:
+        await connect(endpoint, *timeouts)
+        if roles:
+            request = pb.AuthRoleAddRequest(name=roles.pop())
+            rpc_pb2_grpc.AuthStub(member.channel).RoleAdd(request, timeout=10, metadata=as_root)
+
+    monkeypatch.setattr(Endpoint, "connect", connect_and_add_a_role)
+    async with ann(member) as client:
+        await client.put("a/1", "x")
+    assert roles == []
 
 
 @pytest.mark.parametrize("rpc", FRONTS)
