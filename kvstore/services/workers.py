@@ -227,6 +227,10 @@ class WorkerStream:
         held = {} if holder is None else holder.held
         records = Records(store)
         who = self._login.identity()  # it cannot fail, since `check_again` has dropped such a stream
+        queues = holder.queues if holder is not None and store.auth.enabled else ()
+        if refuse_work_guarded(store.auth, queues, who, self._server.tasks.ledger) is not None:
+            self._close(PERMISSION_DENIED, is_denied=True)  # a subscription has got other keys since the last tick
+            return
         parts = [self._server.header(store.current_revision)]
         cancelled: list[int] = []
         size = 0
