@@ -13,8 +13,9 @@ from kvstore.mvcc.leases import LeaseSweeper
 from kvstore.mvcc.store import MvccStore
 from kvstore.server.state_machine import read_configuration
 from kvstore.state.applier import Applier
+from kvstore.state.ledger import Ledger
 from raft.types import Entry
-from tests.kvstore.state.support import Sinks
+from tests.kvstore.state.support import Sinks, state_hash
 from tests.properties.apply.leader import store_options
 
 ROWS = {"users": schema.AUTH, "cluster": schema.CLUSTER, "leases": schema.LEASE, "tasks": schema.TASK}
@@ -46,6 +47,9 @@ class Follower:
         began = time.thread_time()
         await self._applier.apply(list(entries))
         self.seconds_max = max(self.seconds_max, (time.thread_time() - began) / len(entries))
+
+    async def summary(self) -> dict[str, object]:
+        return await hashes(self.store, self._applier.tasks.ledger) | {"rows": state_hash(self.store)}
 
     async def restart(self) -> None:
         await self.store.flush()
@@ -87,12 +91,15 @@ class Followers:
                 await LeaseSweeper(erratic.store).run()
 
 
-async def hashes(store: MvccStore) -> dict[str, object]:
+async def hashes(store: MvccStore, ledger: Ledger) -> dict[str, object]:
     """Of each part of the state. They do not depend on how far a member's background work has got."""
     found: dict[str, object] = {
         "state": store.state,
         "seen": dict(store.seen),
         "size": store.live.keys + store.task_bytes,
+        # What only some members have in memory may reach their rows only after a rare sequence of entries.
+        "queues in memory": sorted(ledger.queues),
+        "workers in memory": sorted(ledger.holders),
     }
     with store.view() as view:
         for name, kind in ROWS.items():

@@ -24,7 +24,8 @@ WIDE = [(b"\0", b"\0"), (b"k/", b"k0")]
 USUAL = {
     "key": KEYS,
     "range_end": [b"\0", b"\0", b"k0", b"c"],
-    "queue": QUEUES[:2],
+    "queue": [*QUEUES[:2] * 10, *[f"idle{number}" for number in range(8)]],  # some have neither tasks nor workers
+    "waits_for": [0, 1, 2],
     "queues": QUEUES,
     "id": [*"abcdefgh", ""],
     "then": [*"abcd"],

@@ -18,10 +18,10 @@ from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import tasks_pb2
 from kvstore.rpc.base import UNEXPECTED
-from tests.kvstore.state.support import state_hash
 from tests.properties.apply.followers import Followers, hashes
 from tests.properties.apply.leader import Leader
 from tests.properties.apply.requests import QUEUES, Requests, weight
+from tests.sim.member import loop as simulated
 from tests.sim.member.environment import Environment
 from tests.sim.member.options import draw
 
@@ -53,6 +53,8 @@ class Run:
         self.step_seconds = 0.0  # of the longest callback of the leader
         self._is_timed = False
         self._time_steps()
+        # The erratic follower may pause after every row while no simulated time passes. Processor time is capped.
+        simulated.TURNS_MAX = 10**8
         drawn = Random(seed)  # the ids and tokens that the member draws
         secrets.token_bytes, secrets.randbits = drawn.randbytes, drawn.getrandbits
         structlog.configure(processors=[self._logged], wrapper_class=structlog.BoundLogger)
@@ -227,10 +229,10 @@ class Run:
         async def catch_up() -> None:
             leader, first = self._leader, followers.steady.store.applied_index + 1
             last = leader.server.store.applied_index
-            found["the leader"] = await hashes(leader.server.store)
+            found["the leader"] = await hashes(leader.server.store, leader.server.tasks.ledger)
             await followers.follow([leader.log.pop(index) for index in range(first, last + 1)])
-            for name, store in (("steady", followers.steady.store), ("erratic", followers.erratic.store)):
-                found[f"the {name} follower"] = await hashes(store) | {"rows": state_hash(store)}
+            found["the steady follower"] = await followers.steady.summary()
+            found["the erratic follower"] = await followers.erratic.summary()
 
         self._run(catch_up(), is_leader=False)
         steady = found.pop("the steady follower")
