@@ -4,7 +4,7 @@ import pytest
 
 from tests.properties.isolation.run import run, uncalled
 
-SEEDS = (2, 3, 4, 449396837385, 821449896608)  # every fourth seed uses JWT instead of simple tokens
+SEEDS = (2, 3, 4, 449396837385, 821449896608, 166013937382)  # every fourth seed uses JWT instead of simple tokens
 
 
 @pytest.mark.slow

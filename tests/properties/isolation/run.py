@@ -254,6 +254,7 @@ class Steps:
     async def _observe(self, user: User | None, new_call: Call | None = None) -> list[Any]:
         """Run all checks, and return the responses of the step's own call."""
         world, member, before = self._world, self._member, self._world.state
+        workers = world.workers()
         await member.advance()
         received = {call: call.exchange.take_responses() for call in world.calls}
         ended = [call for call in world.calls if not call.exchange.is_open]
@@ -269,6 +270,9 @@ class Steps:
                 reads.check_response(world, call, response)
                 if call.request.method == "Tasks/Work":
                     self._delivered(call, response)
+        for lease, stream in workers.items():
+            if lease in before.leases and lease not in world.state.leases:
+                self._excuse_unsent(stream, before)
         for call in ended:
             self._check_end(call, call is new_call)
         self._writes.check(before, user, ended)
@@ -289,6 +293,14 @@ class Steps:
             world.attempts[attempt.task.id] = Attempt(attempt.task, attempt.token, stream)
             world.deliveries[attempt.task.id] += attempt.token not in self._tokens
             self._tokens.add(attempt.token)
+
+    def _excuse_unsent(self, stream: Call, before: State) -> None:
+        """An attempt that is assigned just before its worker's lease ends counts, since nobody knows if it was sent."""
+        world = self._world
+        for id_, status in world.state.tasks.items():
+            begun = status.attempt - (before.tasks[id_].attempt if id_ in before.tasks else 0)
+            if begun > 0 and status.task.queue in stream.request.message.queues:
+                world.deliveries[id_] += status.attempt > world.deliveries[id_]
 
     def _check_end(self, call: Call, is_new: bool) -> None:
         world, error = self._world, call.exchange.error
