@@ -94,8 +94,12 @@ def check_all_alike(cluster: Cluster) -> int:
 def test_an_entry_that_stopped_an_earlier_build_is_applied(make_cluster, commit, send, tasks, schedules) -> None:
     with old_cluster(make_cluster, commit) as cluster:
         leader = cluster.wait_leader()
-        with suppress(grpc.RpcError):
-            send(cluster, leader)
+        for _ in range(3):  # the error of a request that was lost looks like that of one that stopped the leader
+            with suppress(grpc.RpcError):
+                send(cluster, leader)
+            with suppress(AssertionError):
+                leader.wait_exit(5)
+                break
         assert leader.wait_exit() != 0
         for member in cluster.members:
             member.kill()
