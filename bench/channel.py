@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Final, cast
 
 from bench.h2 import MESSAGE_HEADER, STATUS_UNAVAILABLE, STATUS_UNKNOWN, Done, status_of
-from kvstore.rpc.nghttp2 import engine
+from kvstore.rpc.client import nghttp2
 
 WINDOW_BYTES: Final = 4 << 20  # how much the peer may send ahead, on a stream and on the connection
 CANCEL: Final = 8  # HTTP/2's error code
@@ -90,7 +90,7 @@ class Channel(asyncio.Protocol):
         self._authority = authority.encode()
         self._headers: dict[str, list[tuple[bytes, bytes]]] = {}
         self._streams: dict[int, Stream] = {}
-        self._h2 = engine.client_connection(
+        self._h2 = nghttp2.client_connection(
             header_bytes_max=HEADER_BYTES_MAX, stream_window=WINDOW_BYTES, connection_window=WINDOW_BYTES
         )
         self._loop = asyncio.get_running_loop()
@@ -146,7 +146,7 @@ class Channel(asyncio.Protocol):
                 (b"te", b"trailers"),
                 (b"content-type", b"application/grpc"),
             ]
-        number = engine.open_stream(self._h2, headers)
+        number = nghttp2.open_stream(self._h2, headers)
         if not number:
             raise CallFailedError(path, STATUS_UNAVAILABLE)
         stream = self._streams[number] = Stream(self, number, received, ended)
@@ -156,12 +156,12 @@ class Channel(asyncio.Protocol):
     def send(self, number: int, data: bytes, last: bool) -> None:
         """Sends bytes on a stream. It may have ended already."""
         if number in self._streams:
-            (engine.message if last else engine.data)(self._h2, number, data)
+            (nghttp2.message if last else nghttp2.data)(self._h2, number, data)
             self._changed()
 
     def cancel(self, number: int) -> None:
         if self._streams.pop(number, None) is not None:
-            engine.reset(self._h2, number, CANCEL)
+            nghttp2.reset(self._h2, number, CANCEL)
             self._changed()
 
     @property
@@ -197,23 +197,23 @@ class Channel(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         try:
             self._h2.receive_data(data)
-        except engine.NGH2Error:
+        except nghttp2.NGH2Error:
             self._transport.abort()
             return
         self._flush()
 
-    def _event(self, event: engine.Event) -> None:
-        if isinstance(event, engine.DataReceived):
-            engine.acknowledge(self._h2, event.stream_id, len(event.data))
+    def _event(self, event: nghttp2.Event) -> None:
+        if isinstance(event, nghttp2.DataReceived):
+            nghttp2.acknowledge(self._h2, event.stream_id, len(event.data))
             if (stream := self._streams.get(event.stream_id)) is not None and event.data:
                 stream.data(event.data)
-        elif isinstance(event, engine.ResponseReceived | engine.TrailersReceived):
+        elif isinstance(event, nghttp2.ResponseReceived | nghttp2.TrailersReceived):
             if (stream := self._streams.get(event.stream_id)) is not None:
                 stream.status = status_of(event.headers, stream.status)
-        elif isinstance(event, engine.StreamClosed):
+        elif isinstance(event, nghttp2.StreamClosed):
             if (stream := self._streams.pop(event.stream_id, None)) is not None:
                 stream.ended(STATUS_UNKNOWN if stream.status is None else stream.status)
-        elif isinstance(event, engine.GoAwayReceived | engine.ConnectionClosed):
+        elif isinstance(event, nghttp2.GoAwayReceived | nghttp2.ConnectionClosed):
             self._transport.close()
 
 

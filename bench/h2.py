@@ -16,7 +16,7 @@ import struct
 from collections.abc import Callable
 from typing import Final, cast
 
-from kvstore.rpc.nghttp2 import engine
+from kvstore.rpc.client import nghttp2
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
@@ -69,21 +69,21 @@ def status_in(block: bytes) -> int:
 
 
 def _decoded(answer: bytes) -> int | None:
-    decoder = engine.client_connection(
+    decoder = nghttp2.client_connection(
         header_bytes_max=1 << 16, stream_window=WINDOW_START, connection_window=WINDOW_START
     )
     request = [(b":method", b"POST"), (b":scheme", b"http"), (b":path", b"/"), (b":authority", b"a")]
-    engine.open_stream(decoder, request)
+    nghttp2.open_stream(decoder, request)
     decoder.data_to_send()
     decoder.receive_data(frame(SETTINGS, 0, 0) + answer)
     found = None
     for event in decoder.events():
-        if isinstance(event, engine.ResponseReceived | engine.TrailersReceived):
+        if isinstance(event, nghttp2.ResponseReceived | nghttp2.TrailersReceived):
             found = status_of(event.headers, found)
     return found
 
 
-def status_of(headers: engine.Headers, default: int | None = None) -> int | None:
+def status_of(headers: nghttp2.Headers, default: int | None = None) -> int | None:
     """grpc-status among headers or trailers."""
     return next((int(value) for name, value in headers if name == b"grpc-status"), default)
 

@@ -16,19 +16,23 @@ from typing import Final
 ROOT: Final = Path(__file__).parent.parent
 COPY: Final = ROOT / "build" / "compiled"
 MODULES: Final = {
-    "raft": "apply changes codec commit_news compaction failpoints messages node proposals ready thrift types waiters",
+    "raft": "apply changes codec commit_notifier compaction failpoints messages node proposals ready "
+    "thrifty_replication types varint waiters",
     "raft/core": "election following log membership progress quorum raw_node reads replication roles snapshots state "
     "step transfer ports",
     "raft/storage": "base cache file_system record segment segmented",
-    "kvstore": "measure",
-    "kvstore/mvcc": "encoding events history_records live range scans schema store transaction",
-    "kvstore/state": "applier checks command ledger plain_puts subscriptions task_rows tasks txn",
+    "kvstore/common": "histogram",
+    "kvstore/mvcc": "encoding events history/records live range scans schema store transaction",
+    "kvstore/state": "applier checks command plain_puts txn",
+    "kvstore/state/queues": "ledger rows subscriptions tasks",
     "kvstore/server": "leases lessor members/traffic",
-    "kvstore/server/requests": "batcher entry_clock headers pacing proposal reads",
-    "kvstore/services": "kv lease task_checks tasks workers",
-    "kvstore/rpc/http2": "compression connection frames heads outbox",
-    "kvstore/rpc/nghttp2": "calls client_sending client_session client_stream deadlines engine framing metadata "
-    "serving session",
+    "kvstore/server/requests": "batcher entry_clock headers linger proposal reads",
+    "kvstore/services": "kv lease",
+    "kvstore/services/queues": "checks tasks workers",
+    "kvstore/rpc/http2": "connection frames headers hpack outbox",
+    "kvstore/rpc/wire": "deadlines framing metadata session",
+    "kvstore/rpc/server": "fast_path requests",
+    "kvstore/rpc/client": "nghttp2 sending session stream",
 }
 FILES: Final = [f"{folder}/{name}.py" for folder, names in MODULES.items() for name in names.split()]
 _ERRORS: Final = ("Error", "Exception")

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-import kvstore.failpoints  # noqa: F401  # declares its points
+import kvstore.common.failpoints  # noqa: F401  # declares its points
 from docs import filled
 from raft.failpoints import POINTS
 

@@ -19,8 +19,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, NoReturn, Self, final
 
-from kvstore import app, logs
-from kvstore.event_loop import loop_factory
+from kvstore.common.event_loop import loop_factory
+from kvstore.member import app, logs
 from kvstore.settings.config import ServerConfig, resolve
 
 HOST: Final = "127.0.0.1"

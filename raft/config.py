@@ -61,7 +61,8 @@ class NodeConfig:
     # Where to fsync: inline is faster as long as an fsync takes less than half a millisecond, a thread keeps the
     # loop free.
     sync: Literal["inline", "thread"] = "inline"
-    # Members that no majority needs get their entries together, so much later at most (raft/thrift.py); 0: at once.
+    # Members that no majority needs get their entries together, so much later at most; 0: at once.
+    # See raft/thrifty_replication.py.
     # For as long, followers may gather entries before they apply them (raft/apply.py).
     thrift_seconds: float = 0.0
     proposal_bytes_max: int = 512 * 1024  # of proposals taken in one turn; a larger one is taken alone

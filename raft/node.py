@@ -37,7 +37,7 @@ from typing import Final
 from raft.apply import CommittedQueue
 from raft.changes import Changes, Configurations
 from raft.codec import size_of
-from raft.commit_news import CommitNews
+from raft.commit_notifier import CommitNews
 from raft.compaction import Compactions
 from raft.config import Config, NodeConfig
 from raft.core.ports import Tracer
@@ -53,7 +53,7 @@ from raft.sending import Deputy, Sending
 from raft.snapshot import SnapshotReceiver, repair_log
 from raft.state_machine import StateMachine
 from raft.storage.base import Loaded, LogStorage
-from raft.thrift import Thrift
+from raft.thrifty_replication import Thrift
 from raft.transport.base import Transport
 from raft.types import NO_NODE, ConfigurationChange, HardState, Index, NodeId, Role, Term
 from raft.waiters import AppliedWaiters, LeaderWatch, ReadWaiters

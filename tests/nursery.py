@@ -196,10 +196,10 @@ def import_all(tool: str) -> None:
     if tool == "kvstore":
         import uvloop  # noqa: F401
 
-        import kvstore.app
         import kvstore.gateway.ports
-        import kvstore.rpc.nghttp2.channel
-        import kvstore.rpc.nghttp2.front
+        import kvstore.member.app
+        import kvstore.rpc.client.channel
+        import kvstore.rpc.server.native
         import kvstore.server.lag
         import kvstore.services
 
@@ -217,7 +217,7 @@ def import_all(tool: str) -> None:
 
         return
     import kvstore.client.client
-    import kvstore.rpc.nghttp2.channel
+    import kvstore.rpc.client.channel
 
     if tool == "kvstore worker":
         import kvstore.cli.commands

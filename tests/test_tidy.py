@@ -76,14 +76,14 @@ LAYERS = [
         "only kvstore/server and what assembles the process know that there is a log",
         only=(
             "kvstore/server/",
-            "kvstore/app.py",
+            "kvstore/member/app.py",
             "kvstore/debug/",  # prints logs
-            "kvstore/failpoints.py",  # the mechanism is raft's; it has nothing to do with a log
+            "kvstore/common/failpoints.py",  # the mechanism is raft's; it has nothing to do with a log
         ),
     ),
     Layer("kvstore/", banned("raft.pb", "raft.codec"), "the wire format of the peers is raft's own"),
     Layer(
-        "kvstore/bbolt/",
+        "kvstore/backup/bbolt/",
         banned("asyncio", "grpc", "google", "kvstore.errors", "kvstore.mvcc", "kvstore.pb", "kvstore.backup"),
         "bbolt is a library of its own: it knows pages, and nothing of etcd",
     ),
@@ -128,12 +128,12 @@ LAYERS = [
     Layer("kvstore/rpc/", banned("kvstore.server", "kvstore.state", "kvstore.mvcc"), "rpc knows nothing of keys"),
     Layer(
         "kvstore/client/",
-        banned("kvstore.server", "kvstore.state", "kvstore.mvcc", "kvstore.services", "kvstore.app"),
+        banned("kvstore.server", "kvstore.state", "kvstore.mvcc", "kvstore.services", "kvstore.member.app"),
         "the client talks to a server by the wire only",
     ),
     Layer(
         "kvstore/kvctl/",
-        banned("kvstore.server", "kvstore.state", "kvstore.mvcc", "kvstore.services", "kvstore.app", "grpc"),
+        banned("kvstore.server", "kvstore.state", "kvstore.mvcc", "kvstore.services", "kvstore.member.app", "grpc"),
         "kvctl does what any user of the client can do",
     ),
     *(
@@ -158,9 +158,10 @@ ENTRY_POINTS = {
     "raft": "the library's users import its modules",
     "kvstore/__main__.py": "python -m kvstore",
     "kvstore/cli/commands.py": "the script `kvstore`",
+    "kvstore/client/claims.py": "a former name that programs may import",
     "kvstore/cli/etcd.py": "the script `kvstore-etcd`",
     "kvstore/kvctl/main.py": "the script `kvctl`",
-    "kvstore/rpc/relay/__main__.py": "kvstore/rpc/relay/pool.py runs it",
+    "kvstore/rpc/server/relay/__main__.py": "kvstore/rpc/server/relay/pool.py runs it",
     "kvstore/testing/member.py": "kvstore/testing/cluster.py runs it",
     "kvstore/testing/plugin.py": "pytest finds it by its entry point",
 }
@@ -368,7 +369,7 @@ BAD = [
     (layers, "kvstore/state/applier.py", "from kvstore.server.server import KvServer"),
     (layers, "kvstore/kvctl/main.py", "from kvstore.mvcc.store import MvccStore"),
     (layers, "kvstore/server/server.py", "import rocksdict"),
-    (layers, "kvstore/app.py", "import tests.e2e.cluster"),
+    (layers, "kvstore/member/app.py", "import tests.e2e.cluster"),
     (leftovers, "raft/node.py", "# " + "TO" + "DO later"),
     (machine_paths, "raft/node.py", "PATH = '/" + "work/main'"),
     (docstrings, "raft/node.py", "x = 1"),

@@ -8,7 +8,7 @@ from kvstore.client import Client
 from kvstore.client.consumer import Consumer
 from kvstore.client.subscription import Subscription
 from kvstore.client.watch import Watch
-from kvstore.topics import topic_key
+from kvstore.common.topics import topic_key
 
 
 class Members:

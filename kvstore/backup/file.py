@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.backup import schema
-from kvstore.backup.crc32c import crc32c
-from kvstore.bbolt.reader import BboltError, BboltReader
+from kvstore.backup.bbolt.reader import BboltError, BboltReader
+from kvstore.common.crc32c import crc32c
 
 HASH_BYTES: Final = 32
 SECTOR_BYTES: Final = 512  # the size of a database is a multiple of this

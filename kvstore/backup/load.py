@@ -16,8 +16,8 @@ from google.protobuf.message import DecodeError, Message
 
 from kvstore.auth.table import ROOT, STATE_ROW, AuthTable, role_row, user_row
 from kvstore.backup import schema
+from kvstore.backup.bbolt.reader import BboltError, BboltReader
 from kvstore.backup.file import Told
-from kvstore.bbolt.reader import BboltError, BboltReader
 from kvstore.mvcc import schema as rows
 from kvstore.mvcc.encoding import delete_event, key_value, put_event, varint
 from kvstore.mvcc.leases import LeaseRow, lease_of
@@ -29,8 +29,8 @@ from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.lease_pb2 import Lease
 from kvstore.pb.rpc_pb2 import AlarmMember, AlarmType
 from kvstore.state.alarms import alarm_row
-from kvstore.state.ledger import Ledger
-from kvstore.state.task_rows import TaskRows
+from kvstore.state.queues.ledger import Ledger
+from kvstore.state.queues.rows import TaskRows
 
 INDEX: Final = 1
 TERM: Final = 1

@@ -23,10 +23,10 @@ from typing import IO, Final, final
 import structlog
 
 from kvstore.backup import schema
+from kvstore.backup.bbolt.writer import HEAD_BYTES, BboltWriter
 from kvstore.backup.revisions import Survivors
-from kvstore.bbolt.writer import HEAD_BYTES, BboltWriter
+from kvstore.common.histogram import SNAPSHOT_FILES
 from kvstore.errors import TOO_MANY_REQUESTS, Code, KvError
-from kvstore.measure import SNAPSHOT_FILES
 from kvstore.mvcc import schema as rows
 from kvstore.mvcc.encoding import event_key, event_kv, field, is_delete
 from kvstore.mvcc.leases import read_leases

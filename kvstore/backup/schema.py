@@ -20,7 +20,7 @@ import json
 from struct import Struct
 from typing import Final
 
-from kvstore.bbolt.reader import BboltError
+from kvstore.backup.bbolt.reader import BboltError
 
 ALARM: Final = b"alarm"
 AUTH: Final = b"auth"

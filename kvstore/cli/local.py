@@ -27,7 +27,7 @@ from rich.filesize import decimal
 from rich.live import Live
 from rich.table import Table
 
-from kvstore.logs import FIRST_KEYS
+from kvstore.member.logs import FIRST_KEYS
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from kvstore.rpc import make_channel
 

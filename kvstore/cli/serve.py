@@ -22,6 +22,6 @@ def serve(flags: dict[str, str]) -> int:
 
 def serve_config(config: ServerConfig) -> int:
     load_structlog()
-    from kvstore.app import run
+    from kvstore.member.app import run
 
     return run(config)

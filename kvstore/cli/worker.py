@@ -35,9 +35,9 @@ def worker(
     """
     import asyncio
 
-    from kvstore import logs
     from kvstore.client.errors import ClientError
-    from kvstore.event_loop import loop_factory
+    from kvstore.common.event_loop import loop_factory
+    from kvstore.member import logs
     from kvstore.tasks import Worker
 
     logs.set_up("info", "auto")

@@ -46,8 +46,8 @@ from kvstore.client.types import (
     SnapshotPart,
     Status,
 )
+from kvstore.common.topics import topic_key
 from kvstore.pb import peer_pb2, rpc_pb2
-from kvstore.topics import topic_key
 
 DEFRAGMENT_TIMEOUT_SECONDS: Final = 600.0
 SNAPSHOT_TIMEOUT_SECONDS: Final = 600.0  # a member makes the whole file before it sends the first byte

@@ -16,10 +16,10 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Self
 
-from kvstore.client import claims
-from kvstore.client.claims import Claim, Claimant
+from kvstore.client import lock_queue
 from kvstore.client.errors import ClientError, NotLeader
 from kvstore.client.kv import KvClient
+from kvstore.client.lock_queue import Claim, Claimant
 from kvstore.client.session import SESSION_TTL, Session
 from kvstore.client.types import Bytes, KeyValue
 
@@ -67,12 +67,12 @@ class Election(Claimant):
 
     async def leader(self) -> KeyValue | None:
         """Who leads: its `value` is what the leader has proclaimed. None if nobody does."""
-        found = await claims.first(self._client, self._name)
+        found = await lock_queue.first(self._client, self._name)
         return found.kvs[0] if found.kvs else None
 
     async def observe(self) -> AsyncIterator[KeyValue]:
         """The leader, each new value that it proclaims, then the next leader, and so on without end."""
-        async for found in claims.observe(self._client, self._name):
+        async for found in lock_queue.observe(self._client, self._name):
             yield found.kvs[0]
 
     def _not_held(self) -> NotLeader:

@@ -13,9 +13,9 @@ from contextlib import AsyncExitStack, suppress
 from types import TracebackType
 from typing import Final, Self
 
-from kvstore.client.claims import Claim, Claimant
 from kvstore.client.errors import ClientError
 from kvstore.client.kv import KvClient
+from kvstore.client.lock_queue import Claim, Claimant
 from kvstore.client.session import Session
 from kvstore.client.types import Bytes, Header
 

@@ -1,15 +1,15 @@
-"""Publishing to topics, and streams of events. Both are ordinary keys (kvstore/topics.py)."""
+"""Publishing to topics, and streams of events. Both are ordinary keys (kvstore/common/topics.py)."""
 
 import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from kvstore import topics
 from kvstore.client import txn
 from kvstore.client.errors import NotFound, PreconditionFailed
 from kvstore.client.history import HistoryClient
 from kvstore.client.types import Bytes, TxnResult, to_bytes
+from kvstore.common import topics
 from kvstore.pb.rpc_pb2 import Compare, PutRequest
 
 ID_SECONDS: Final = 600  # how long the id of a message is remembered at least

@@ -14,8 +14,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias, TypedDict
 
-from kvstore import topics
 from kvstore.client.types import Bytes, key_range, to_bytes
+from kvstore.common import topics
 from kvstore.pb import rpc_pb2
 
 Request: TypeAlias = rpc_pb2.RangeRequest | rpc_pb2.PutRequest | rpc_pb2.DeleteRangeRequest | rpc_pb2.TxnRequest

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
-from kvstore import topics
+from kvstore.common import topics
 
 if TYPE_CHECKING:
     # Only for annotations: kvctl uses this module and must start fast, without protobuf.

@@ -28,7 +28,7 @@ from kvstore.gateway.variables import CONTENT_TYPE as VARIABLES_TYPE
 from kvstore.gateway.variables import variables
 from kvstore.mvcc.range import range_
 from kvstore.pb.rpc_pb2 import RangeRequest
-from kvstore.rpc.counts import Counts
+from kvstore.rpc.server.counts import Counts
 from kvstore.version import ETCD_VERSION
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
-from kvstore.measure import Histogram
+from kvstore.common.histogram import Histogram
 
 Labels = TypeVar("Labels", bound=tuple[str, ...])
 

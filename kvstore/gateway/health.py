@@ -21,7 +21,7 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
 from kvstore.errors import KvError
-from kvstore.server.upkeep.alarms import name_of
+from kvstore.server.maintenance.alarms import name_of
 
 if TYPE_CHECKING:
     from kvstore.server.server import KvServer

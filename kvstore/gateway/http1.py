@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, final
 from kvstore.gateway.access import Access
 from kvstore.gateway.app import Pages, make_app
 from kvstore.gateway.rpc import Gateway
-from kvstore.rpc.http1 import Http1Handover
 from kvstore.rpc.options import REQUEST_OVERHEAD_BYTES
+from kvstore.rpc.server.http1 import Http1Handover
 
 if TYPE_CHECKING:
-    from kvstore.rpc.local import LocalMethods
+    from kvstore.rpc.server.local import LocalMethods
     from kvstore.server.server import KvServer
     from kvstore.settings.config import ServerConfig
 

@@ -1,7 +1,7 @@
 """/metrics: the member's state at the moment of the scrape, under etcd's names.
 
 Serving a request costs nothing here. What must be counted as it happens is counted elsewhere: once for each batch of
-changes (`Totals` of kvstore/mvcc/store.py), by the RPC fronts (kvstore/rpc/counts.py), or where it is rare.
+changes (`Totals` of kvstore/mvcc/store.py), by the RPC fronts (kvstore/rpc/server/counts.py), or where it is rare.
 
 Some totals are gauges (proposals_committed_total, keys_total), because they are at etcd and dashboards rely on it.
 """
@@ -18,7 +18,7 @@ from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4, generate_late
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from kvstore import measure
+from kvstore.common import histogram as measure
 from kvstore.gateway.certificates import valid_until
 from kvstore.gateway.families import (
     counter,
@@ -33,10 +33,10 @@ from kvstore.gateway.families import (
 )
 from kvstore.gateway.rpc_metrics import rpc_metrics
 from kvstore.gateway.task_metrics import task_metrics
-from kvstore.mvcc.history_records import first_known
-from kvstore.mvcc.history_size import history_bytes
-from kvstore.rpc.counts import Counts
-from kvstore.server.upkeep.alarms import name_of
+from kvstore.mvcc.history.records import first_known
+from kvstore.mvcc.history.retention import history_bytes
+from kvstore.rpc.server.counts import Counts
+from kvstore.server.maintenance.alarms import name_of
 from kvstore.version import ETCD_VERSION
 
 if TYPE_CHECKING:

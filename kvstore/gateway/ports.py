@@ -17,8 +17,8 @@ import structlog
 
 if TYPE_CHECKING:
     from kvstore.gateway.http1 import Handovers
-    from kvstore.rpc.http1 import Http1Handover, Http1Listener
-    from kvstore.rpc.local import LocalMethods
+    from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
+    from kvstore.rpc.server.local import LocalMethods
     from kvstore.rpc.tls import ServerTls
     from kvstore.server.server import KvServer
     from kvstore.settings.config import ServerConfig
@@ -55,7 +55,7 @@ class HttpPorts:
         return await self._listen(urls, (await self.handovers()).clients, self._tls) if urls else []
 
     async def _listen(self, urls: list[str], handover: "Http1Handover", tls: "ServerTls | None") -> list[str]:
-        from kvstore.rpc.http1 import Http1Listener
+        from kvstore.rpc.server.http1 import Http1Listener
 
         listener = Http1Listener(handover, tls)
         self._listeners.append(listener)

@@ -1,4 +1,4 @@
-"""Keeps the JSON gateway within the member's memory budget for responses (kvstore/memory.py)."""
+"""Keeps the JSON gateway within the member's memory budget for responses (kvstore/common/memory_budget.py)."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -7,9 +7,9 @@ from typing import Any, Final, final
 
 from google.protobuf.message import Message
 
+from kvstore.common.memory_budget import SMALL_BYTES, Backlog, Reservation, ResponseBudget
 from kvstore.errors import RESPONSE_DROPPED, KvError
 from kvstore.gateway.mapping import IN_PLACE_BYTES, json_of
-from kvstore.memory import SMALL_BYTES, Backlog, Reservation, ResponseBudget
 from kvstore.mvcc.slices import in_thread
 
 PIECE_BYTES: Final = 128 << 10  # of a body; the HTTP server buffers whatever it is given, and cannot take it back

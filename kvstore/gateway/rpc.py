@@ -4,7 +4,8 @@
     POST /v3/watch  {...} {...}    ->  200 {"result": ...} ...             a stream: one object a line, sent as it comes
     GET  /v3/watch  (WebSocket)    ->  the same, one text message a line; a token in the subprotocol "Bearer, TOKEN"
 
-The requests go to the same handlers as those of gRPC clients (kvstore/rpc/local.py). These headers are understood:
+The requests go to the same handlers as those of gRPC clients (kvstore/rpc/server/local.py). These headers are
+understood:
 Authorization (a token), Grpc-Timeout, and Grpc-Metadata-NAME for gRPC metadata.
 
 The body of an error has the fields of etcd 3.5 (`error` and `message`) and of 3.6 (`code` and `details`).
@@ -18,14 +19,14 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, final
 
+from kvstore.common.memory_budget import PART_BYTES, ResponseBudget
 from kvstore.errors import UPLOAD_DROPPED, Code, KvError
 from kvstore.gateway.documents import Documents
 from kvstore.gateway.mapping import MappingError, message_of
 from kvstore.gateway.responses import Converter, Dropped, send_counted
 from kvstore.gateway.routes import ROUTES, Route
 from kvstore.gateway.uploads import next_chunk
-from kvstore.memory import PART_BYTES, ResponseBudget
-from kvstore.rpc.local import LocalMethods, Origin
+from kvstore.rpc.server.local import LocalMethods, Origin
 
 Scope = MutableMapping[str, Any]
 Receive = Any

@@ -1,14 +1,14 @@
-"""The metrics about clients and their RPCs, from the counts of the RPC fronts (kvstore/rpc/counts.py)."""
+"""The metrics about clients and their RPCs, from the counts of the RPC fronts (kvstore/rpc/server/counts.py)."""
 
 from collections.abc import Iterable
 from typing import Final
 
 from prometheus_client.metrics_core import Metric
 
+from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import Code
 from kvstore.gateway.families import counter, counters, gauge, histograms, short_counter
-from kvstore.memory import ResponseBudget
-from kvstore.rpc.counts import Counts, Served
+from kvstore.rpc.server.counts import Counts, Served
 
 METHOD: Final = ("grpc_type", "grpc_service", "grpc_method")
 CODE_NAMES: Final = {code: "".join(part.capitalize() for part in code.name.split("_")) for code in Code} | {

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from prometheus_client.metrics_core import Metric
 
 from kvstore.gateway.families import counters, gauges
-from kvstore.state.ledger import SECOND, Ledger
+from kvstore.state.queues.ledger import SECOND, Ledger
 
 
 def task_metrics(ledger: Ledger, now: int) -> Iterable[Metric]:

@@ -1,11 +1,11 @@
-"""Keeps the JSON gateway within the member's memory budget for incomplete requests (kvstore/memory.py)."""
+"""Keeps the JSON gateway within the member's memory budget for incomplete requests (common/memory_budget.py)."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 
+from kvstore.common.memory_budget import Backlog, ResponseBudget
 from kvstore.errors import UPLOAD_DROPPED
-from kvstore.memory import Backlog, ResponseBudget
 
 
 async def next_chunk(

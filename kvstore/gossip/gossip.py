@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import final
 
 from kvstore.gossip.config import Config
+from kvstore.gossip.dissemination import News
 from kvstore.gossip.messages import Claim, Kind, Message, State
-from kvstore.gossip.news import News
 
 
 @dataclass(slots=True)

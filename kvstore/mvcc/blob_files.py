@@ -12,7 +12,7 @@ from pathlib import Path
 from struct import Struct
 from typing import Final
 
-from kvstore.backup.crc32c import crc32c
+from kvstore.common.crc32c import crc32c
 
 _HEAD_BYTES: Final = 30
 _RECORD: Final = Struct("<QQQII")

@@ -21,11 +21,11 @@ from typing import Final, final
 
 from rocksdict import WriteBatch
 
-from kvstore.failpoints import fail_async
+from kvstore.common.failpoints import fail_async
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, event_kv, is_delete
 from kvstore.mvcc.engine import Engine
-from kvstore.mvcc.horizon import Horizon
+from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.live import MARK_BYTES, forget_marks, put_mark
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore

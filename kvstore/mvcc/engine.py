@@ -43,8 +43,8 @@ from rocksdict import (
 )
 from rocksdict import WriteOptions as RocksWriteOptions
 
-from kvstore.failpoints import fail, fail_async
-from kvstore.measure import COMMITS
+from kvstore.common.failpoints import fail, fail_async
+from kvstore.common.histogram import COMMITS
 from kvstore.mvcc import schema
 from kvstore.mvcc.blob_files import damaged_blob
 from kvstore.mvcc.disk_threads import DiskThreads, Rows

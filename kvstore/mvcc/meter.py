@@ -4,8 +4,8 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from typing import Final, TypeVar, final
 
+from kvstore.common.memory_budget import Reservation, ResponseBudget
 from kvstore.errors import KvError
-from kvstore.memory import Reservation, ResponseBudget
 
 _KV_OVERHEAD_BYTES: Final = 256  # a bytes object, its list slots, and what sorting or joining needs for it
 _STREAMED_COPIES: Final = 5  # as read, parsed, in the response and encoded, and the next part while it is read

@@ -9,8 +9,8 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Final, final
 
+from kvstore.common.memory_budget import SMALL_BYTES, Backlog
 from kvstore.errors import STREAM_DROPPED, Code, KvError
-from kvstore.memory import SMALL_BYTES, Backlog
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import key_of, without_value
 from kvstore.mvcc.meter import Meter

@@ -21,11 +21,11 @@ from google.protobuf.message import DecodeError
 from rocksdict import RdictIter, WriteBatch
 
 from kvstore.auth.table import AuthTable
-from kvstore.memory import ResponseBudget
+from kvstore.common.memory_budget import ResponseBudget
 from kvstore.mvcc import schema
 from kvstore.mvcc.counts import COUNTS_MAX, WALKED_MIN, KeyCounts
 from kvstore.mvcc.engine import Engine, StoreDamaged, StoreError, StoreInUse, UnknownStoreFormat, open_read_only
-from kvstore.mvcc.horizon import Horizon
+from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.latest import Ended, LatestScan, hides, latest_scan, load_ended
 from kvstore.mvcc.live import load_live
 from kvstore.mvcc.scans import LARGE, Scan, ScanBack, value_in
@@ -279,7 +279,7 @@ class MvccStore(EngineReader):
         # Must not raise.
         self.on_swap: list[Callable[[], None]] = []
         self.totals = Totals()
-        self.task_bytes = 0  # the size of what clients have written into tasks (kvstore/state/tasks.py)
+        self.task_bytes = 0  # the size of what clients have written into tasks (kvstore/state/queues/tasks.py)
         self._counts: list[KeyCounts] = []  # newest first
         self._counting: KeyCounts | None = None  # what the walk that is under way notes
         self._load()

@@ -19,7 +19,7 @@ from typing import Final, final
 from rocksdict import WriteBatch
 
 from kvstore.auth.changes import AuthChanges
-from kvstore.failpoints import fail_async
+from kvstore.common.failpoints import fail_async
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import delete_event, key_of, key_value, put_event, varint
 from kvstore.mvcc.entry_cost import EntryCost

@@ -29,8 +29,8 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Final, Protocol, final
 
+from kvstore.common.memory_budget import SMALL_BYTES
 from kvstore.errors import COMPACTED, RESPONSE_MEMORY_FULL, KvError
-from kvstore.memory import SMALL_BYTES
 from kvstore.mvcc import watch_encoding as wire
 from kvstore.mvcc.encoding import event_kv
 from kvstore.mvcc.events import AppliedEvent, RevisionEvents, prev_kv, read_events

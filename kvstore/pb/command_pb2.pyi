@@ -498,7 +498,7 @@ Global___ScheduleTime: _TypeAlias = ScheduleTime  # noqa: Y015
 
 @_typing.final
 class TimeCorrections(_message.Message):
-    """The row of all corrections, the oldest first (kvstore/mvcc/time_corrections.py)."""
+    """The row of all corrections, the oldest first (kvstore/mvcc/history/time_corrections.py)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

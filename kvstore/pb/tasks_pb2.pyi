@@ -1458,7 +1458,7 @@ class TasksDue(_message.Message):
     NEXT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def timers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """rows of kvstore/state/ledger.py"""
+        """rows of kvstore/state/queues/ledger.py"""
 
     @_builtins.property
     def tokens(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -1579,7 +1579,7 @@ Global___TasksMark: _TypeAlias = TasksMark  # noqa: Y015
 
 @_typing.final
 class Delivery(_message.Message):
-    """-- What the store keeps (kvstore/state/ledger.py, tasks.py)."""
+    """-- What the store keeps (kvstore/state/queues/ledger.py, tasks.py)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

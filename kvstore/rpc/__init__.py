@@ -14,7 +14,7 @@ from kvstore.rpc.options import ChannelOptions, ServerOptions
 from kvstore.rpc.tls import ChannelTls, ServerTls, tls_for
 
 if TYPE_CHECKING:
-    from kvstore.rpc.server import RpcServer
+    from kvstore.rpc.server.interface import RpcServer
 
 __all__ = [
     "FRONTS",
@@ -54,7 +54,7 @@ def _or_fallback(name: str) -> str:
     """Where libnghttp2's binding cannot be loaded, grpcio does the same, only slower."""
     if name == "nghttp2":
         try:
-            import kvstore.rpc.nghttp2.engine  # noqa: F401
+            import kvstore.rpc.client.nghttp2  # noqa: F401
         except ImportError as error:
             structlog.get_logger(__name__).warning(
                 "the nghttp2 front cannot be loaded: using grpcio, which is slower", reason=str(error)
@@ -66,7 +66,7 @@ def _or_fallback(name: str) -> str:
 def make_server(options: ServerOptions | None = None, front: str | None = None) -> "RpcServer":
     """A server that does not listen yet. Call on the loop that will run it."""
     if (front or default_front()) == "nghttp2":
-        from kvstore.rpc.nghttp2.front import Nghttp2Server
+        from kvstore.rpc.server.native import Nghttp2Server
 
         return Nghttp2Server(options or ServerOptions())
     from kvstore.rpc import grpcio
@@ -81,7 +81,7 @@ def make_channel(target: str, options: ChannelOptions | None = None, front: str 
     likewise. Connects on the first call; call on the loop that will use it.
     """
     if (front or default_front()) == "nghttp2":
-        from kvstore.rpc.nghttp2.channel import Channel
+        from kvstore.rpc.client.channel import Channel
 
         return Channel(target, options or ChannelOptions())
     from kvstore.rpc import grpcio
@@ -92,7 +92,7 @@ def make_channel(target: str, options: ChannelOptions | None = None, front: str 
 def make_peer_server(arguments: list[tuple[str, Any]], front: str | None = None, tls: ServerTls | None = None) -> Any:
     """For the peer transport: a server with grpc.aio's surface and gRPC's arguments, not started."""
     if (front or default_front()) == "nghttp2":
-        from kvstore.rpc.nghttp2.server import Server
+        from kvstore.rpc.server.listener import Server
 
         return Server(ServerOptions.of_grpc(arguments, tls))
     from kvstore.rpc import grpcio
@@ -109,7 +109,7 @@ def make_peer_channel(
     """
     address, tls = host_port(target), tls_for(target, tls)
     if (front or default_front()) == "nghttp2":
-        from kvstore.rpc.nghttp2.channel import Channel
+        from kvstore.rpc.client.channel import Channel
 
         return Channel(address, ChannelOptions.of_grpc(arguments, tls))
     from kvstore.rpc import grpcio

@@ -21,18 +21,25 @@ import grpc
 import grpc.aio
 import structlog
 
+from kvstore.common.memory_budget import SMALL_BYTES, Backlog, ResponseBudget
+from kvstore.common.urls import is_secure
 from kvstore.errors import RESPONSE_DROPPED, STOPPED, STREAM_DROPPED, Code, KvError
-from kvstore.memory import SMALL_BYTES, Backlog, ResponseBudget
 from kvstore.rpc.address import bound_url, can_listen, host_of, host_port, is_unix
-from kvstore.rpc.base import UNEXPECTED, Call, CallHandler, Stream, StreamHandlerFactory
-from kvstore.rpc.counts import Counts, MethodCounts
-from kvstore.rpc.gate import Gate, deliver
-from kvstore.rpc.generated import GenericHandler, MethodHandler, UnknownMethods, WrappingRegistry, abort, common_name
-from kvstore.rpc.local import LocalMethods
 from kvstore.rpc.options import MESSAGE_BYTES_MAX, ChannelOptions, ServerOptions, grpc_arguments
-from kvstore.rpc.server import RpcServer
+from kvstore.rpc.server.base import UNEXPECTED, Call, CallHandler, Stream, StreamHandlerFactory
+from kvstore.rpc.server.counts import Counts, MethodCounts
+from kvstore.rpc.server.gate import Gate, deliver
+from kvstore.rpc.server.generated import (
+    GenericHandler,
+    MethodHandler,
+    UnknownMethods,
+    WrappingRegistry,
+    abort,
+    common_name,
+)
+from kvstore.rpc.server.interface import RpcServer
+from kvstore.rpc.server.local import LocalMethods
 from kvstore.rpc.tls import ChannelTls, ServerTls, tls_for
-from kvstore.urls import is_secure
 
 log = structlog.get_logger(__name__)
 

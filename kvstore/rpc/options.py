@@ -6,7 +6,7 @@ The transport of peers works with any gRPC, so it names its limits as gRPC does;
 from dataclasses import dataclass, field, fields
 from typing import Any, Final
 
-from kvstore.memory import ResponseBudget
+from kvstore.common.memory_budget import ResponseBudget
 from kvstore.rpc.tls import ChannelTls, ServerTls
 
 MESSAGE_BYTES_MAX: Final = 2**31 - 1  # what a gRPC length can say; etcd's send limit

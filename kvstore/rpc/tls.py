@@ -14,8 +14,8 @@ from typing import Any, Final, final
 
 import structlog
 
-from kvstore.rpc.admission import Admission, Allowed, read_revoked
-from kvstore.urls import is_secure
+from kvstore.common.urls import is_secure
+from kvstore.rpc.certificate_policy import Admission, Allowed, read_revoked
 
 log = structlog.get_logger(__name__)
 

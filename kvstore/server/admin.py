@@ -28,7 +28,7 @@ from typing import Any, Final, final
 
 import structlog
 
-from kvstore.failpoints import FailpointError, arm, disarm, listing
+from kvstore.common.failpoints import FailpointError, arm, disarm, listing
 from kvstore.server.lag import LoopLag
 from kvstore.server.server import KvServer
 

@@ -3,8 +3,8 @@
     call --metadata--> identify --> Identity(user, revision) --> Proposal(user, auth_revision) --> decided in apply
                                                              --> table.refuse_read(...)        --> decided at the read
 
-While authentication is on, the front asks the `Guard` (rpc/base.py) before each handler. The rules for all methods are
-one table (kvstore/auth/methods.py). A token may come from a member that has applied more than this one; its index says
+While authentication is on, the front asks the `Guard` (rpc/server/base.py) before each handler. The rules for all
+methods are one table (kvstore/auth/methods.py). A token may come from a member that has applied more than this one; its index says
 how far this member has to apply before it knows the token, and the call waits for that. kvstore/DESIGN.md says what a
 service must do.
 """
@@ -33,8 +33,8 @@ from kvstore.errors import (
 )
 from kvstore.pb.command_pb2 import Authenticate
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, MemberAddRequest, PutRequest, RangeRequest, TxnRequest
-from kvstore.rpc.base import Call, Caller, CallHandler, Stream, StreamHandler, StreamHandlerFactory
-from kvstore.rpc.gate import handle
+from kvstore.rpc.server.base import Call, Caller, CallHandler, Stream, StreamHandler, StreamHandlerFactory
+from kvstore.rpc.server.gate import handle
 from kvstore.server.background import Background
 from kvstore.server.passwords import Passwords
 from kvstore.server.replica import Replica

@@ -23,6 +23,7 @@ from typing import Final, final
 import structlog
 from google.protobuf.message import DecodeError
 
+from kvstore.common.failpoints import fail, fail_async
 from kvstore.errors import (
     LEADER_CHANGED,
     NO_LEADER,
@@ -34,17 +35,16 @@ from kvstore.errors import (
     TOO_MANY_REQUESTS,
     KvError,
 )
-from kvstore.failpoints import fail, fail_async
 from kvstore.mvcc.leases import LeaseChange, keys_of, read_leases
 from kvstore.mvcc.store import ReadView
 from kvstore.pb.command_pb2 import LeaseCheckpoints, LeaseRevoke
 from kvstore.pb.peer_pb2 import KeepAliveLeasesRequest, KeepAliveLeasesResponse
 from kvstore.pb.rpc_pb2 import LeaseCheckpoint, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
-from kvstore.rpc.base import UNEXPECTED
+from kvstore.rpc.server.base import UNEXPECTED
 from kvstore.server.lessor import CHECKPOINTED, REVOKING, SLOT_SECONDS, Due, Lessor
 from kvstore.server.members.leader_calls import KEEP_ALIVE_LEASES, TIME_TO_LIVE, LeaderCalls
 from kvstore.server.replica import Replica
-from kvstore.server.requests.pacing import Company
+from kvstore.server.requests.linger import Company
 from kvstore.server.requests.proposal import Proposal
 from kvstore.settings.config import ServerConfig
 from kvstore.state.applier import Result

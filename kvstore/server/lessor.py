@@ -35,8 +35,8 @@ from collections.abc import Callable, Iterable, Iterator
 from math import ceil
 from typing import Final, final
 
+from kvstore.common.histogram import Histogram
 from kvstore.errors import LEADER_CHANGED, KvError
-from kvstore.measure import Histogram
 from kvstore.mvcc.leases import LeaseChange, LeaseRow
 
 SLOT_SECONDS: Final = 0.25

@@ -21,6 +21,7 @@ from typing import Any, Final, final
 import structlog
 
 from kvstore.backup.save import SnapshotFiles
+from kvstore.common.failpoints import fail, fail_async
 from kvstore.errors import (
     BAD_LEADER_TRANSFEREE,
     NOT_LEADER,
@@ -29,41 +30,40 @@ from kvstore.errors import (
     TIMEOUT_LEADER_FAIL,
     KvError,
 )
-from kvstore.failpoints import fail, fail_async
 from kvstore.mvcc.compaction import Compactor
 from kvstore.mvcc.events import RevisionEvents
 from kvstore.mvcc.watch import WatchHub, WatchLimits
 from kvstore.pb import rpc_pb2
 from kvstore.pb.command_pb2 import MemberPublish
-from kvstore.server import schedule_check
 from kvstore.server.auth import Auth
-from kvstore.server.data.bootstrap import OpenMember
 from kvstore.server.data.catching_up import CatchingUp
+from kvstore.server.data.directory import OpenMember
 from kvstore.server.data.sharing import StateSource
 from kvstore.server.data.snapshots import Snapshots
 from kvstore.server.leases import Leases
+from kvstore.server.maintenance import compaction as auto_compaction
+from kvstore.server.maintenance.alarms import Alarms
+from kvstore.server.maintenance.corruption import Corruption
+from kvstore.server.maintenance.defragment import Defragmenter
+from kvstore.server.maintenance.history_retention import HistoryKeeper
+from kvstore.server.maintenance.quota import Quota
 from kvstore.server.members.admission import Admission
+from kvstore.server.members.autopilot_loop import Steering
 from kvstore.server.members.clocks import Clocks
+from kvstore.server.members.failure_detector import Presence
 from kvstore.server.members.leader_calls import GrpcLeaderCalls, LeaderCalls
 from kvstore.server.members.membership import Membership
 from kvstore.server.members.overview import Overview
 from kvstore.server.members.peers import LOST_DATA, Peers
-from kvstore.server.members.presence import Presence
-from kvstore.server.members.steering import Steering
 from kvstore.server.members.versions import ClusterVersions
+from kvstore.server.queues import schedule_check
+from kvstore.server.queues.timers import TaskClock
 from kvstore.server.requests.batcher import SLOT_SECONDS, Batcher
 from kvstore.server.requests.headers import Headers
-from kvstore.server.requests.pacing import Company
+from kvstore.server.requests.linger import Company
 from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.server.requests.reads import ReadBarrier
 from kvstore.server.state_machine import Housekeeper, Machine, read_configuration
-from kvstore.server.task_clock import TaskClock
-from kvstore.server.upkeep import compaction as auto_compaction
-from kvstore.server.upkeep.alarms import Alarms
-from kvstore.server.upkeep.corruption import Corruption
-from kvstore.server.upkeep.defragment import Defragmenter
-from kvstore.server.upkeep.history import HistoryKeeper
-from kvstore.server.upkeep.quota import Quota
 from kvstore.settings.config import ServerConfig
 from kvstore.state.applier import AppliedResult, Applier, Result
 from kvstore.state.cluster import OTHER_INSTANCE

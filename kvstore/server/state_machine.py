@@ -16,7 +16,7 @@ from typing import Final, Protocol, final
 
 import structlog
 
-from kvstore.measure import APPLIES, COMPACTIONS
+from kvstore.common.histogram import APPLIES, COMPACTIONS
 from kvstore.mvcc.compaction import Compactor
 from kvstore.mvcc.engine import BUFFER_BYTES
 from kvstore.mvcc.leases import LeaseSweeper

@@ -6,25 +6,25 @@ from typing import Any, final
 from kvstore.auth.methods import METHODS
 from kvstore.errors import NOT_SUPPORTED_FOR_LEARNER, KvError
 from kvstore.pb import history_pb2_grpc, peer_pb2_grpc, rpc_pb2_grpc, v3election_pb2_grpc, v3lock_pb2_grpc
-from kvstore.rpc.server import RpcServer
+from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.server import KvServer
 from kvstore.services import health
 from kvstore.services.auth import AuthService
-from kvstore.services.claims import Waiters
 from kvstore.services.cluster import ClusterService
 from kvstore.services.election import ElectionService
-from kvstore.services.feeding import Feeders
-from kvstore.services.history import HistoryService
-from kvstore.services.jobs import MemberJobs
+from kvstore.services.history.service import HistoryService
 from kvstore.services.kv import KvService
 from kvstore.services.lease import LeaseService
 from kvstore.services.lock import LockService
+from kvstore.services.lock_queue import Waiters
 from kvstore.services.maintenance import MaintenanceService
 from kvstore.services.peers import PeersService
 from kvstore.services.permissions import is_only_learner
+from kvstore.services.queues.dispatch import Feeders
+from kvstore.services.queues.jobs import MemberJobs
+from kvstore.services.queues.subscriptions import SubscriptionService
+from kvstore.services.queues.tasks import TaskService
 from kvstore.services.range_stream import RangeStreamService
-from kvstore.services.subscriptions import SubscriptionService
-from kvstore.services.tasks import TaskService
 from kvstore.services.watch import WatchService
 
 

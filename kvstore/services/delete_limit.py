@@ -10,7 +10,7 @@ from typing import Final, TypeVar, final
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, TxnRequest
-from kvstore.rpc.base import Call
+from kvstore.rpc.server.base import Call
 from kvstore.server.server import KvServer
 
 CHUNK: Final = 1024  # keys counted in one step

@@ -21,9 +21,9 @@ from kvstore.pb.v3election_pb2 import (
     ResignResponse,
 )
 from kvstore.pb.v3election_pb2_grpc import ElectionServicer
-from kvstore.rpc.local import LocalMethods
+from kvstore.rpc.server.local import LocalMethods
 from kvstore.server.auth import Auth
-from kvstore.services.claims import Claim, Queue, Waiters, new_lease
+from kvstore.services.lock_queue import Claim, Queue, Waiters, new_lease
 from kvstore.services.loopback import InnerClient
 
 MISSING_LEADER: Final = KvError(Code.UNKNOWN, '"leader" field must be provided')

@@ -10,8 +10,8 @@ from google.protobuf.message import DecodeError
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
 from kvstore.errors import MALFORMED, Code, KvError
-from kvstore.rpc.base import Call, Stream
-from kvstore.rpc.server import RpcServer
+from kvstore.rpc.server.base import Call, Stream
+from kvstore.rpc.server.interface import RpcServer
 
 PREFIX: Final = "/grpc.health.v1.Health/"
 SERVING: Final = HealthCheckResponse(status=HealthCheckResponse.SERVING)

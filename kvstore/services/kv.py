@@ -22,16 +22,16 @@ from google.protobuf.message import DecodeError
 
 from kvstore.auth.requests import refuse_txn
 from kvstore.auth.table import NOBODY, AuthTable, Identity
+from kvstore.common.histogram import RANGES, REQUESTS, Histogram
+from kvstore.common.memory_budget import SMALL_BYTES, STALE_SECONDS
 from kvstore.errors import MALFORMED, NOT_SUPPORTED_FOR_LEARNER, RESPONSE_MEMORY_FULL, Code, KvError
-from kvstore.measure import RANGES, REQUESTS, Histogram
-from kvstore.memory import SMALL_BYTES, STALE_SECONDS
 from kvstore.mvcc.encoding import point_response, range_response
 from kvstore.mvcc.meter import Meter
 from kvstore.mvcc.range import range_, range_small
 from kvstore.mvcc.store import READ_AHEAD, MvccStore
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
-from kvstore.rpc.base import UNEXPECTED, Call
-from kvstore.rpc.server import RpcServer
+from kvstore.rpc.server.base import UNEXPECTED, Call
+from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.background import Background
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer

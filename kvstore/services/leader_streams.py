@@ -7,7 +7,7 @@ and keep-alives). An open stream ends after three election timeouts without a le
 from typing import Final, final
 
 from kvstore.errors import NO_LEADER
-from kvstore.rpc.base import Stream
+from kvstore.rpc.server.base import Stream
 from kvstore.server.server import KvServer
 
 ELECTION_TIMEOUTS: Final = 3

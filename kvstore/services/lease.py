@@ -26,8 +26,8 @@ from kvstore.pb.rpc_pb2 import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
-from kvstore.rpc.base import UNEXPECTED, Call, Stream
-from kvstore.rpc.server import RpcServer
+from kvstore.rpc.server.base import UNEXPECTED, Call, Stream
+from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.background import Background
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer

@@ -7,9 +7,9 @@ from kvstore.errors import Code, KvError
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from kvstore.pb.v3lock_pb2 import LockRequest, LockResponse, UnlockRequest, UnlockResponse
 from kvstore.pb.v3lock_pb2_grpc import LockServicer
-from kvstore.rpc.local import LocalMethods
+from kvstore.rpc.server.local import LocalMethods
 from kvstore.server.auth import Auth
-from kvstore.services.claims import Queue, Waiters
+from kvstore.services.lock_queue import Queue, Waiters
 from kvstore.services.loopback import InnerClient
 
 SESSION_EXPIRED: Final = KvError(Code.UNKNOWN, "mutex: session is expired")

@@ -1,8 +1,8 @@
 """Calls this member's own services on behalf of a client.
 
 Lock and Election are made of keys, leases and watches. They make the same calls that a client could make over the wire,
-in the name of the client, through the ordinary methods of the front (kvstore/rpc/local.py). So the same checks, limits
-and permissions apply as for a plain put or watch.
+in the name of the client, through the ordinary methods of the front (kvstore/rpc/server/local.py). So the same
+checks, limits and permissions apply as for a plain put or watch.
 
 Errors are those of etcd's in-process client: the text stays, and the code becomes Unknown.
 """
@@ -26,8 +26,8 @@ from kvstore.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from kvstore.rpc.generated import ContextCaller
-from kvstore.rpc.local import LocalCall, LocalMethods, Origin
+from kvstore.rpc.server.generated import ContextCaller
+from kvstore.rpc.server.local import LocalCall, LocalMethods, Origin
 from kvstore.server.auth import Auth
 
 LEADER_WANTED: Final = "hasleader"  # would end the inner streams without a leader; the outer call decides that

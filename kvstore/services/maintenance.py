@@ -4,8 +4,8 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from kvstore.backup.save import blobs
+from kvstore.common.histogram import HASHES, HASHES_BY_REVISION
 from kvstore.errors import NO_LEADER
-from kvstore.measure import HASHES, HASHES_BY_REVISION
 from kvstore.mvcc.hash import hash_kv
 from kvstore.pb.rpc_pb2 import (
     AlarmRequest,
@@ -27,8 +27,8 @@ from kvstore.pb.rpc_pb2 import (
     StatusResponse,
 )
 from kvstore.pb.rpc_pb2_grpc import MaintenanceServicer
+from kvstore.server.maintenance.alarms import text_of
 from kvstore.server.server import KvServer
-from kvstore.server.upkeep.alarms import text_of
 from kvstore.services.permissions import while_allowed
 from kvstore.version import ETCD_VERSION
 

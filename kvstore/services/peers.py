@@ -22,8 +22,8 @@ from kvstore.pb.peer_pb2 import (
     TimeResponse,
 )
 from kvstore.pb.peer_pb2_grpc import PeersServicer
+from kvstore.server.maintenance.comparison import NOBODY
 from kvstore.server.server import KvServer
-from kvstore.server.upkeep.comparison import NOBODY
 from kvstore.services.permissions import check_root, identify
 
 

@@ -9,7 +9,7 @@ from kvstore.auth.table import AuthTable, Identity
 from kvstore.errors import KvError
 from kvstore.mvcc.leases import keys_of
 from kvstore.mvcc.store import ReadView
-from kvstore.rpc.generated import ContextCaller
+from kvstore.rpc.server.generated import ContextCaller
 from kvstore.server.auth import Auth, Login
 from kvstore.server.server import KvServer
 

@@ -8,8 +8,8 @@ from typing import Any, Final, final
 from kvstore.mvcc.encoding import field, range_response
 from kvstore.mvcc.range_stream import check_range_stream, range_stream
 from kvstore.pb.rpc_pb2 import RangeRequest
-from kvstore.rpc.generated import one_stream
-from kvstore.rpc.server import RpcServer
+from kvstore.rpc.server.generated import one_stream
+from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.server import KvServer
 from kvstore.services.permissions import check, identify, may_read_range, while_allowed
 from kvstore.state.checks import check_range

@@ -9,7 +9,7 @@ from google.protobuf import descriptor_pool
 from grpc_reflection.v1alpha import _async, reflection_pb2, reflection_pb2_grpc
 
 from kvstore.pb import POOL
-from kvstore.rpc.server import RpcServer
+from kvstore.rpc.server.interface import RpcServer
 
 
 @final

@@ -15,7 +15,7 @@ from kvstore.errors import NOT_APPLIED, RESPONSE_MEMORY_FULL, KvError, not_appli
 from kvstore.mvcc.entry_cost import EntryCost
 from kvstore.mvcc.meter import Meter
 from kvstore.pb.rpc_pb2 import TxnRequest
-from kvstore.rpc.base import UNEXPECTED, Call
+from kvstore.rpc.server.base import UNEXPECTED, Call
 from kvstore.server.background import Background
 from kvstore.server.server import KvServer
 from kvstore.state.txn import measure_txn

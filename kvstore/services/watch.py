@@ -12,12 +12,12 @@ from typing import Final, final
 import structlog
 from google.protobuf.message import DecodeError
 
+from kvstore.common.failpoints import fail_async
 from kvstore.errors import TOO_MANY_REQUESTS, Code, KvError
-from kvstore.failpoints import fail_async
 from kvstore.mvcc.watch import WatchStream
 from kvstore.pb.rpc_pb2 import WatchCreateRequest, WatchRequest
-from kvstore.rpc.base import Stream
-from kvstore.rpc.server import RpcServer
+from kvstore.rpc.server.base import Stream
+from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.auth import LOGGED_OUT, Login
 from kvstore.server.server import KvServer
 from kvstore.services.leader_streams import LeaderStreams

@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.auth.settings import AuthSettings, parse_auth_token
-from kvstore.memory import LIMIT_MIN
+from kvstore.common.memory_budget import LIMIT_MIN
+from kvstore.common.urls import url_problem
 from kvstore.settings.compatible import GATES
 from kvstore.settings.flags import LOCAL_CLIENT, LOCAL_PEER, REQUEST_BYTES_MAX, SETTINGS
 from kvstore.settings.tls import TlsFiles, tls_files
@@ -29,7 +30,6 @@ from kvstore.settings.values import (
     lower_bool,
     variables,
 )
-from kvstore.urls import url_problem
 
 MEMBER_NAME_MAX: Final = 256
 GRPC_OVERHEAD_BYTES: Final = 512 * 1024  # how much larger a message may be than a request
@@ -122,7 +122,7 @@ class ServerConfig:
     repair_from_peers: bool = False
     compact_hash_check: bool = False
     compact_hash_check_time: float = 60.0  # seconds
-    quota_backend_bytes: int = 0  # 0: the default of server/upkeep/quota.py; negative: no limit
+    quota_backend_bytes: int = 0  # 0: the default of server/maintenance/quota.py; negative: no limit
     auth: AuthSettings = field(default_factory=AuthSettings)
     measure_calls: bool = False  # --metrics=extensive
     tracing: TracingSettings | None = None

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from kvstore.common.urls import is_secure
 from kvstore.settings.ciphers import openssl_names
 from kvstore.settings.values import Values
-from kvstore.urls import is_secure
 
 VERSIONS: Final = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
 YEARS_MAX: Final = 100
@@ -22,7 +22,7 @@ GENERATED: Final = {"": "fixtures/client", "peer-": "fixtures/peer"}  # below th
 class TlsFiles:
     """TLS of the clients' ports or of the peers' port.
 
-    kvstore/tls.py makes a ServerTls and a ChannelTls of it. Settings cannot hold those, because `kvstore --help` would
+    member/tls.py makes a ServerTls and a ChannelTls of it. Settings cannot hold those, because `kvstore --help` would
     have to load kvstore.rpc for them.
     """
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from kvstore.urls import unix_path, url_problem
+from kvstore.common.urls import unix_path, url_problem
 
 UNIT_SECONDS: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
 SECONDS_MAX: Final = 10**8  # three years: a larger number without a unit cannot mean seconds

@@ -16,8 +16,8 @@ from typing import Final, Protocol, TypeAlias, final
 
 from kvstore import errors
 from kvstore.auth.changes import TokenChange
+from kvstore.common.failpoints import fail_async
 from kvstore.errors import KvError
-from kvstore.failpoints import fail_async
 from kvstore.mvcc.encoding import field, varint
 from kvstore.mvcc.events import RevisionEvents
 from kvstore.mvcc.leases import LeaseChange
@@ -25,12 +25,12 @@ from kvstore.mvcc.store import READ_AHEAD, MvccStore
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.state import alarms, auth, cluster, features, history, versions
+from kvstore.state import alarms, auth, cluster, features, history_retention, versions
 from kvstore.state.checks import check_delete_range, check_put, check_txn
 from kvstore.state.command import UnknownRequest, parse_batch
 from kvstore.state.leases import apply_checkpoint, apply_grant, leases_to_revoke
 from kvstore.state.plain_puts import Run, runs_of, time_of
-from kvstore.state.tasks import Tasks
+from kvstore.state.queues.tasks import Tasks
 from kvstore.state.txn import AppliedResult, delete_range, is_plain, put, refuse_put, txn, txn_small
 
 __all__ = ["Applier", "ApplySinks", "AppliedResult", "LogEntry", "Result"]
@@ -364,7 +364,7 @@ _SHORT_OPS: Final[dict[str, Callable[[WriteGroup, Request, int], Result]]] = {
     "downgrade": lambda group, request, _: versions.apply_downgrade(group, request.downgrade),
     "cluster_version": lambda group, request, _: versions.apply_cluster_version(group, request.cluster_version),
     "feature_level": lambda group, request, _: features.apply_feature_level(group, request.feature_level),
-    "history": lambda group, request, _: history.apply_history(group, request.history),
+    "history": lambda group, request, _: history_retention.apply_history(group, request.history),
     "member_publish": lambda group, request, _: cluster.apply_publish(group, request.member_publish),
     "member_update": lambda group, request, _: cluster.apply_update(group, request.member_update),
     **{op: lambda group, request, _: auth.apply_auth(group, request) for op in auth.AUTH_OPS},

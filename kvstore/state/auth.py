@@ -19,8 +19,8 @@ from kvstore.mvcc.leases import lease_of
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.pb.rpc_pb2 import TxnRequest
-from kvstore.state.ledger import Ledger
-from kvstore.state.task_rights import refuse_worker
+from kvstore.state.queues.ledger import Ledger
+from kvstore.state.queues.permissions import refuse_worker
 from kvstore.state.txn import AppliedResult
 
 Rule = Callable[[AuthTable, Identity, Request], KvError | None]
@@ -51,7 +51,7 @@ def _lease_revoke(table: AuthTable, who: Identity, request: Request) -> KvError 
 
 
 def _task(table: AuthTable, who: Identity, request: Request) -> KvError | None:
-    """What it does to keys; which queues somebody may use, the tasks tell (state/tasks.py)."""
+    """What it does to keys; which queues somebody may use, the tasks tell (state/queues/tasks.py)."""
     wanted = _txn_of_task(request)
     return None if wanted is None else requests.refuse_txn(table, who, wanted)
 

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from kvstore import errors
+from kvstore.common.urls import url_problem
 from kvstore.pb.rpc_pb2 import (
     CompactionRequest,
     DeleteRangeRequest,
@@ -20,7 +21,6 @@ from kvstore.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from kvstore.urls import url_problem
 
 LEASE_TTL_MAX: Final = 9_000_000_000  # seconds; etcd's
 ALL_OPS_MAX: Final = 20_000  # in one request, unless --max-txn-ops allows more in a txn without nesting

@@ -1,15 +1,15 @@
 """Applies the requests about the cluster's time: a correction, and new times for schedules.
 
-z   -> TimeCorrections (kvstore/mvcc/time_corrections.py)
+z   -> TimeCorrections (kvstore/mvcc/history/time_corrections.py)
 """
 
 from typing import Final
 
 from kvstore.errors import Code, KvError
-from kvstore.mvcc.time_corrections import ROW, offset_of, parse_corrections
+from kvstore.mvcc.history.time_corrections import ROW, offset_of, parse_corrections
 from kvstore.pb.command_pb2 import TimeCorrection, TimeCorrections
-from kvstore.state.ledger import MILLISECOND
-from kvstore.state.task_rows import TaskRows
+from kvstore.state.queues.ledger import MILLISECOND
+from kvstore.state.queues.rows import TaskRows
 
 CORRECTIONS_MAX: Final = 100  # they fit into one small row
 

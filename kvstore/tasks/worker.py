@@ -26,8 +26,8 @@ from kvstore.client.errors import (
 )
 from kvstore.client.session import Session
 from kvstore.client.tasks import WorkStream
+from kvstore.common.task_ids import QUALIFIED, asked_id
 from kvstore.pb.tasks_pb2 import Task, TaskAttempt, TaskWorkResponse
-from kvstore.task_ids import QUALIFIED, asked_id
 from kvstore.tasks.app import App, group_task_id
 from kvstore.tasks.change import Attempt, running
 from kvstore.tasks.child import Child, ChildFailed

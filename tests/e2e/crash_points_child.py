@@ -40,8 +40,8 @@ from rocksdict import WriteBatch
 from kvstore.mvcc.engine import Engine
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
-from kvstore.server.data import bootstrap
-from kvstore.server.data.bootstrap import OpenMember, open_member
+from kvstore.server.data import directory
+from kvstore.server.data.directory import OpenMember, open_member
 from kvstore.server.server import KvServer
 from kvstore.settings.config import ServerConfig
 from kvstore.state.command import Op
@@ -263,7 +263,7 @@ class CrashStorage(SegmentedStorage):
 
 def crash_in_the_store(steps: Steps) -> None:
     """RocksDB has no seam: what this process calls it through is replaced."""
-    open_engine, write, flush, write_identity = Engine.__init__, Engine.write, Engine.flush, bootstrap.write_identity
+    open_engine, write, flush, write_identity = Engine.__init__, Engine.write, Engine.flush, directory.write_identity
 
     def crash_open(self: Engine, path: Path) -> None:
         with steps.step("store: open"):
@@ -277,14 +277,14 @@ def crash_in_the_store(steps: Steps) -> None:
         with steps.step(FLUSHED):
             await flush(self)
 
-    def crash_identity(path: Path, identity: bootstrap.Identity) -> None:
+    def crash_identity(path: Path, identity: directory.Identity) -> None:
         with steps.step("member.json: write"):
             write_identity(path, identity)
 
     Engine.__init__ = crash_open  # type: ignore[method-assign]
     Engine.write = crash_write  # type: ignore[method-assign]
     Engine.flush = crash_flush  # type: ignore[method-assign]
-    bootstrap.write_identity = crash_identity
+    directory.write_identity = crash_identity
 
 
 def settings(folder: Path) -> ServerConfig:
@@ -294,7 +294,7 @@ def settings(folder: Path) -> ServerConfig:
 
 
 def make_server(folder: Path, member: OpenMember) -> KvServer:
-    """As kvstore.app does; without clients' port, and with a port for peers that nobody needs to know."""
+    """As kvstore.member.app does; without clients' port, and with a port for peers that nobody needs to know."""
     identity = member.identity
     peer = PeerIdentity(identity.cluster_id, identity.member_id, identity.instance)
     return KvServer(settings(folder), member, GrpcTransport(peer, ["http://127.0.0.1:0"]))

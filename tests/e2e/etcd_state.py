@@ -7,11 +7,11 @@ import subprocess
 import time
 from pathlib import Path
 
-from kvstore.backup.crc32c import crc32c
 from kvstore.backup.schema import split_revision
 from kvstore.client import Client
 from kvstore.client import txn as ops
 from kvstore.client.types import KeyValue
+from kvstore.common.crc32c import crc32c
 from kvstore.pb.kv_pb2 import KeyValue as KeyValueMessage
 from tests import nursery
 from tests.kvstore.backup.programs import ETCD, ETCDCTL, ETCDUTL

@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from kvstore.mvcc.engine import Engine
-from kvstore.server.data.bootstrap import OpenMember, open_member
+from kvstore.server.data.directory import OpenMember, open_member
 from kvstore.server.data.snapshots import FolderReader, Snapshots, configuration_of
 from kvstore.settings.config import ServerConfig
 from raft.snapshot import ReceivedSnapshot

@@ -24,7 +24,7 @@ from kvstore.rpc.tls import client_context
 from tests.certificates import Certificates
 from tests.e2e.cluster import Cluster, Member, wait_for
 from tests.e2e.test_snapshots import FLAGS
-from tests.e2e.test_tls import flags_of, front_exists, tool
+from tests.e2e.test_tls import flags_of, tool
 
 MakeCluster = Callable[..., Cluster]
 ROOT, ANN, VALUE = "canary-root-password", "canary-ann-password", "canary-value"
@@ -198,8 +198,6 @@ async def test_the_client_logs_in_again_as_often_as_its_jwt_is_made_old(
 
 @pytest.mark.parametrize("rpc", FRONTS)
 async def test_a_certificate_names_its_user(make_cluster: MakeCluster, tmp_path: Path, rpc: str) -> None:
-    if not front_exists(rpc):
-        pytest.skip(f"{rpc} cannot be loaded")
     folder = tmp_path / "certificates"
     folder.mkdir()
     own = Certificates(folder)

@@ -38,7 +38,7 @@ from kvstore.mvcc.hash import hash_kv
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.kv_pb2 import Event, KeyValue
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.server.data.bootstrap import OpenMember, open_member
+from kvstore.server.data.directory import OpenMember, open_member
 from kvstore.server.server import KvServer
 from kvstore.state.command import Op, decode_batch
 from raft.storage.segmented import SegmentedStorage

@@ -17,7 +17,7 @@ from typing import Any
 import grpc
 import pytest
 
-import kvstore.failpoints  # noqa: F401  # declares its points
+import kvstore.common.failpoints  # noqa: F401  # declares its points
 from kvstore.debug.trace import chosen, read_trace
 from kvstore.pb import history_pb2, history_pb2_grpc, rpc_pb2, rpc_pb2_grpc
 from raft.failpoints import PANIC_EXIT, POINTS

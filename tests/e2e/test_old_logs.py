@@ -15,7 +15,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import tasks_pb2
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.pb.tasks_pb2_grpc import TasksStub
-from kvstore.server.upkeep.task_hashes import hash_tasks
+from kvstore.server.maintenance.task_hashes import hash_tasks
 from tests.e2e.builds import build_of, commit_of
 from tests.e2e.cluster import Cluster, Member, wait_for
 from tests.e2e.test_upgrade import upgrade

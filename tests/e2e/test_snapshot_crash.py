@@ -26,7 +26,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.server.data.bootstrap import OpenMember
+from kvstore.server.data.directory import OpenMember
 from kvstore.state.applier import Applier
 from raft.types import Entry, HardState
 from tests.e2e.cluster import clean_environment

@@ -27,23 +27,8 @@ from tests.ports import free_ports
 TOOLS = ["etcdctl", "kvctl"]
 
 
-def front_exists(name: str) -> bool:
-    """The nghttp2 front needs its library, and all of its parts."""
-    if name == "grpcio":
-        return True
-    try:
-        import kvstore.rpc.nghttp2.channel
-        import kvstore.rpc.nghttp2.front
-        import kvstore.rpc.nghttp2.server  # noqa: F401
-    except ImportError:
-        return False
-    return True
-
-
 @pytest.fixture(params=[*FRONTS, "relayed"])
 def front(request: pytest.FixtureRequest) -> str:
-    if not front_exists(request.param):
-        pytest.skip(f"{request.param} cannot be loaded")
     return str(request.param)
 
 
@@ -299,8 +284,6 @@ def test_http_on_the_port_of_grpc(
 def test_kvctl_believes_any_server_when_it_is_told_to(
     one_secure: Callable[[str], Member], certificates: Certificates
 ) -> None:
-    if not front_exists("nghttp2"):
-        pytest.skip("not applicable: grpcio always checks a server's certificate")
     member = one_secure("grpcio")
     pair = certificates.client
     flags = [f"--cert={pair.cert}", f"--key={pair.key}", "--insecure-skip-tls-verify"]

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.failpoints import FailpointError, disarm, listing
+from kvstore.common.failpoints import FailpointError, disarm, listing
 from kvstore.server.admin import CONNECTIONS_MAX, LINE_BYTES_MAX, AdminSocket
 from kvstore.server.lag import LoopLag
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.app import explain
+from kvstore.member.app import explain
 from kvstore.mvcc.engine import Engine, StoreDamaged, StoreError, damaged
 from raft.errors import StorageError
 from raft.storage.segment import damaged as damaged_log

@@ -5,7 +5,7 @@ from collections import Counter
 from pathlib import Path
 from types import ModuleType
 
-import kvstore.failpoints  # noqa: F401  # declares its points
+import kvstore.common.failpoints  # noqa: F401  # declares its points
 from raft.failpoints import POINTS
 
 ROOT = Path(__file__).parent.parent.parent

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.common.memory_budget import SMALL_BYTES, STALE_SECONDS, Backlog, Reservation, ResponseBudget, usable_bytes
 from kvstore.errors import RESPONSE_MEMORY_FULL, KvError
-from kvstore.memory import SMALL_BYTES, STALE_SECONDS, Backlog, Reservation, ResponseBudget, usable_bytes
 
 MIB = 1 << 20
 

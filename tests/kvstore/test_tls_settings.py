@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.member.tls import channel_tls, server_tls
 from kvstore.settings.ciphers import openssl_names
 from kvstore.settings.config import resolve
 from kvstore.settings.values import SettingsError
-from kvstore.tls import channel_tls, server_tls
 
 CLIENT = {
     "listen-client-urls": "https://localhost:2379",

@@ -14,7 +14,7 @@ import grpc
 import pytest
 
 from kvstore.client import SyncClient
-from kvstore.measure import APPLIES
+from kvstore.common.histogram import APPLIES
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.settings.config import TracingSettings
 from tests.e2e.cluster import WAIT_SECONDS, Cluster
@@ -67,11 +67,11 @@ def collector() -> Iterator[Collector]:
 
 def test_parts_end_with_their_request_also_if_apply_is_measured_late(monkeypatch: pytest.MonkeyPatch) -> None:
     memory = importlib.import_module("opentelemetry.sdk.trace.export.in_memory_span_exporter").InMemorySpanExporter()
-    tracing = importlib.import_module("kvstore.tracing").Tracing(
+    tracing = importlib.import_module("kvstore.member.tracing").Tracing(
         TracingSettings("", "", "", 0), memory, lambda: 1, lambda: 1
     )
     moments = iter([1.0, 1.5, 3.0])  # it comes, it is answered, and 1 s later the member tells how long apply took
-    monkeypatch.setattr("kvstore.measure.Histogram.now", lambda: next(moments))
+    monkeypatch.setattr("kvstore.common.histogram.Histogram.now", lambda: next(moments))
     headers = {"traceparent": f"00-{TRACE}-{CALLER}-01"}
     call: Any = SimpleNamespace(request=b"", text=lambda name: headers.get(name, ""), reply=lambda response: None)
     [watched] = tracing.watched("/etcdserverpb.KV/Put", [call])

@@ -48,9 +48,9 @@ async def campaign(session: Session, name: bytes, proposal: bytes) -> None:
 
 
 async def observe(session: Session, name: bytes) -> None:
-    from kvstore.client import claims
+    from kvstore.client import lock_queue
 
     async with session.client() as client:
-        async for found in claims.observe(client, name):
+        async for found in lock_queue.observe(client, name):
             write_result(found, session.write_out)
             flush()

@@ -3,13 +3,13 @@ from typing import Annotated
 import typer
 
 from kvstore.client.types import Change, Message
+from kvstore.common.topics import topic_key
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import flush, write, write_json
 from kvstore.kvctl.history import point, when
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 from kvstore.kvctl.topics import message_json, message_line
-from kvstore.topics import topic_key
 
 
 async def topic_follow(

@@ -37,7 +37,7 @@ from kvstore.rpc.http2.frames import (
     number,
     unpadded,
 )
-from kvstore.rpc.http2.heads import ANY_LENGTH, Head, Heads
+from kvstore.rpc.http2.headers import ANY_LENGTH, Head, Heads
 from kvstore.rpc.http2.outbox import Outbox
 from kvstore.rpc.options import ServerOptions
 

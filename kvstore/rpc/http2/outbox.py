@@ -12,8 +12,7 @@ from functools import partial
 from struct import Struct
 from typing import Final, final
 
-from kvstore.memory import Backlog, ResponseBudget
-from kvstore.rpc.http2.compression import NO_TABLE, encode
+from kvstore.common.memory_budget import Backlog, ResponseBudget
 from kvstore.rpc.http2.frames import (
     CONTINUATION,
     DATA,
@@ -30,6 +29,7 @@ from kvstore.rpc.http2.frames import (
     frame,
     number,
 )
+from kvstore.rpc.http2.hpack import NO_TABLE, encode
 
 FRAMED_BYTES_MAX: Final = 256 * 1024  # beyond this, data waits in queues
 RESPONSE: Final[Headers] = ((b":status", b"200"), (b"content-type", b"application/grpc"))

@@ -13,8 +13,8 @@ from typing import Final, final
 
 import structlog
 
+from kvstore.common.failpoints import fail_async
 from kvstore.errors import TIMEOUT, TIMEOUT_CONNECTION_LOST, Code, KvError
-from kvstore.failpoints import fail_async
 from kvstore.pb.peer_pb2 import CatchUpRequest, CatchUpResponse
 from kvstore.server.data.fetching import fetch
 from kvstore.server.members.leader_calls import CATCH_UP, LeaderCalls

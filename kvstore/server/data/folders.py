@@ -29,7 +29,7 @@ from typing import Final, final
 
 import structlog
 
-from kvstore.failpoints import fail
+from kvstore.common.failpoints import fail
 from raft.types import Index
 
 log = structlog.get_logger(__name__)

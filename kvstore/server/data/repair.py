@@ -28,8 +28,8 @@ from kvstore.pb.rpc_pb2 import HashKVRequest, HashKVResponse
 from kvstore.server.data.fetching import Ask, fetch, into
 from kvstore.server.data.folders import StateFolders, sync_directory, sync_file
 from kvstore.server.data.snapshots import FolderWriter
-from kvstore.server.members.joining import hear
 from kvstore.server.members.leader_calls import HASH_KV, ChannelFactory, MemberChannels
+from kvstore.server.members.static_join import hear
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster import Member
 from raft.snapshot import SnapshotFailed

@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.backup import file, load
+from kvstore.backup.bbolt.reader import BboltError
 from kvstore.backup.file import SnapshotFileError, Told
-from kvstore.bbolt.reader import BboltError
 from kvstore.mvcc.store import MvccStore, StoreError
-from kvstore.server.data.bootstrap import (
+from kvstore.server.data.directory import (
     FORMAT,
     LOCK_FILE,
     LOG_DIRECTORY,

@@ -14,8 +14,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, final
 
+from kvstore.common.failpoints import fail_async
 from kvstore.errors import MALFORMED, TOO_MANY_REQUESTS, Code, KvError
-from kvstore.failpoints import fail_async
 from kvstore.mvcc.slices import in_thread
 from kvstore.pb.peer_pb2 import OpenStateRequest, OpenStateResponse, ReadStateRequest, ReadStateResponse
 from kvstore.server.data.snapshots import FolderReader, Snapshots, is_fixed

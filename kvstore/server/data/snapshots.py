@@ -32,7 +32,7 @@ from typing import Final, TypeAlias, final
 
 import structlog
 
-from kvstore.failpoints import fail_async
+from kvstore.common.failpoints import fail_async
 from kvstore.mvcc import schema
 from kvstore.mvcc.slices import in_thread
 from kvstore.mvcc.store import MvccStore, StoreError, StoreOptions

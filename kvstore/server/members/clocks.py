@@ -4,7 +4,7 @@ Every member asks every voter for its wall clock (the call Clock), and carries t
 clock. So a new leader already has the readings, and a failover does not wait for them.
 
     log time        what entries and timers hold; it never goes back (requests/entry_clock.py)
-    cluster time    what clients see: the log time less what operators have corrected (mvcc/time_corrections.py)
+    cluster time    what clients see: the log time less what operators have corrected (mvcc/history/time_corrections.py)
     agreed time     what a majority of the wall clocks confirms; the cluster time if that is within their bounds
 
 A member that has just started does not know how long the cluster was down. If it leads before it has seen a fresh
@@ -18,7 +18,7 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from kvstore.errors import Code, KvError
-from kvstore.mvcc.time_corrections import read_offset
+from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb.command_pb2 import TimeCommand
 from kvstore.pb.peer_pb2 import ClockResponse
 from kvstore.server.background import Background

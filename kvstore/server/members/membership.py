@@ -21,6 +21,7 @@ from typing import Final, NoReturn, final
 
 import structlog
 
+from kvstore.common.failpoints import fail_async
 from kvstore.errors import (
     LEADER_CHANGED,
     LEARNER_NOT_READY,
@@ -39,13 +40,12 @@ from kvstore.errors import (
     Code,
     KvError,
 )
-from kvstore.failpoints import fail_async
 from kvstore.pb import rpc_pb2
 from kvstore.pb.command_pb2 import MemberChange
 from kvstore.pb.peer_pb2 import ChangeMembersResponse
+from kvstore.server.members.failure_detector import Presence
 from kvstore.server.members.leader_calls import CHANGE_MEMBERS, LeaderCalls
 from kvstore.server.members.peers import Peers, endpoints_of
-from kvstore.server.members.presence import Presence
 from kvstore.server.replica import Replica
 from kvstore.state.cluster import Member, invited_id, member_id, token_hash
 from kvstore.state.command import Op

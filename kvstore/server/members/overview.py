@@ -12,9 +12,9 @@ from google.protobuf.message import DecodeError
 
 from kvstore.errors import Code, KvError
 from kvstore.pb.peer_pb2 import Link, LookRequest, NextStep, PeerStatus, Standing
+from kvstore.server.members.autopilot_loop import Steering
 from kvstore.server.members.leader_calls import LOOK, LeaderCalls
 from kvstore.server.members.peers import Peers
-from kvstore.server.members.steering import Steering
 from kvstore.server.replica import Replica
 from kvstore.version import VERSION
 

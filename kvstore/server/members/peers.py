@@ -23,6 +23,7 @@ from typing import Final, final
 import structlog
 from google.protobuf.message import DecodeError
 
+from kvstore.common.urls import url_problem
 from kvstore.errors import MALFORMED, NO_LEADER, KvError
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import MemberChange, MemberPublish
@@ -32,7 +33,6 @@ from kvstore.server.members.leader_calls import MEMBERS, LeaderCalls
 from kvstore.server.members.traffic import PeerTraffic
 from kvstore.server.replica import Replica
 from kvstore.state.cluster import Member
-from kvstore.urls import url_problem
 from kvstore.version import ETCD_VERSION
 from raft.errors import PeerRefused
 from raft.transport.grpc import GrpcTransport, PeerIdentity

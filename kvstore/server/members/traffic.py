@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, final
 
-from kvstore.measure import Histogram
+from kvstore.common.histogram import Histogram
 from raft.messages import Heartbeat, HeartbeatResponse, Message
 
 

@@ -26,10 +26,10 @@ from typing import Final, final
 
 import structlog
 
+from kvstore.common.failpoints import fail
+from kvstore.common.histogram import REQUESTS, Histogram
 from kvstore.errors import LEADER_CHANGED, REQUEST_TOO_LARGE, STOPPED, TIMEOUT, TOO_MANY_REQUESTS, Code, KvError
-from kvstore.failpoints import fail
-from kvstore.measure import REQUESTS, Histogram
-from kvstore.server.requests.pacing import Company
+from kvstore.server.requests.linger import Company
 from kvstore.server.requests.proposal import Proposal
 from kvstore.state.applier import Result
 from kvstore.state.command import CommandError, Op, decode_batch, encode_batch, encode_head, encode_tail, is_readable

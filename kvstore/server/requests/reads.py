@@ -19,9 +19,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, Protocol, final
 
+from kvstore.common.failpoints import fail_async
 from kvstore.errors import STOPPED, TOO_MANY_REQUESTS, KvError
-from kvstore.failpoints import fail_async
-from kvstore.server.requests.pacing import Company
+from kvstore.server.requests.linger import Company
 from raft.errors import Stopped
 from raft.types import Index
 

@@ -11,10 +11,10 @@ import random
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
-from kvstore import topics
 from kvstore.client import Client as OurClient
 from kvstore.client import Message, txn
 from kvstore.client.errors import ClientError
+from kvstore.common import topics
 from tests.e2e.history import CALL_SECONDS, Endpoint
 from tests.jepsen.record import Writer
 from tests.jepsen.workloads.base import KEYS, Client, Workload

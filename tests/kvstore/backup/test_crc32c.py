@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.backup.crc32c import crc32c
+from kvstore.common.crc32c import crc32c
 
 
 def by_definition(data: bytes, value: int = 0) -> int:

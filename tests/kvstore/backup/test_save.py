@@ -14,9 +14,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.backup import save as save_module
+from kvstore.backup.bbolt.writer import BboltWriter
 from kvstore.backup.revisions import RevisionSet
 from kvstore.backup.save import BLOB_BYTES, NO_SPACE, SnapshotFiles, SpooledFile, blobs
-from kvstore.bbolt.writer import BboltWriter
 from kvstore.errors import TOO_MANY_REQUESTS, KvError
 from kvstore.mvcc import schema as rows
 from kvstore.mvcc.compaction import Compactor

@@ -10,10 +10,10 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from kvstore.bbolt import format as fmt
-from kvstore.bbolt import reader as reader_module
-from kvstore.bbolt.format import BRANCH_ELEMENT, LEAF_ELEMENT, PAGE, PAGE_BYTES, PageKind
-from kvstore.bbolt.reader import BboltError, BboltReader
+from kvstore.backup.bbolt import format as fmt
+from kvstore.backup.bbolt import reader as reader_module
+from kvstore.backup.bbolt.format import BRANCH_ELEMENT, LEAF_ELEMENT, PAGE, PAGE_BYTES, PageKind
+from kvstore.backup.bbolt.reader import BboltError, BboltReader
 from tests.kvstore.bbolt.files import decode, encode
 
 GOOD = encode(

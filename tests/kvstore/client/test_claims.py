@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from kvstore.client import claims, errors
+from kvstore.client import errors, lock_queue
 from kvstore.client.client import Client
 from kvstore.client.session import Session
 from kvstore.client.types import Event, GetResult, Header, KeyValue, WatchResponse
@@ -56,8 +56,8 @@ class Scripted:
 
 async def test_an_end_is_looked_for_from_the_revision_of_the_look_on() -> None:
     client = Scripted([], [[events(("DELETE", b"", 8))], [errors.Compacted("compacted")]])
-    await claims.wait_deleted(cast(Client, client), b"e/1", 7)
-    await claims.wait_deleted(cast(Client, client), b"e/1", 7)
+    await lock_queue.wait_deleted(cast(Client, client), b"e/1", 7)
+    await lock_queue.wait_deleted(cast(Client, client), b"e/1", 7)
     assert client.watched == [{"key": b"e/1", "start_revision": 8, "only": "DELETE"}] * 2
 
 
@@ -71,7 +71,7 @@ async def test_an_observer_looks_again_where_it_cannot_know() -> None:
             [],
         ],
     )
-    observed = claims.observe(cast(Client, client), b"e")
+    observed = lock_queue.observe(cast(Client, client), b"e")
     assert [(await anext(observed)).value for _ in range(4)] == [b"one", b"uno", b"two", b"three"]
     assert [one["start_revision"] for one in client.watched] == [4, 5, 10]
 

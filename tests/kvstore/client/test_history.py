@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.client import CaughtUp, Client, errors, txn
 from kvstore.client.history import nanoseconds
-from kvstore.mvcc import history_log, history_state
+from kvstore.mvcc.history import log, state
 from kvstore.pb import history_pb2_grpc
 from kvstore.pb.history_pb2 import ReadHistoryRequest, ReadHistoryResponse
 from kvstore.rpc import make_channel
@@ -51,10 +51,10 @@ class Breaking:
 @pytest.fixture
 async def breaking(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Client, Client, Breaking]]:
     """A client of the member itself, one that is behind what breaks, and that."""
-    for module in (history_log, history_state):
+    for module in (log, state):
         monkeypatch.setattr(module, "LIST_EVENTS", 2)
-    monkeypatch.setattr(history_log, "_CHUNK", 2)
-    monkeypatch.setattr(history_state, "_STEP", 2)
+    monkeypatch.setattr(log, "_CHUNK", 2)
+    monkeypatch.setattr(state, "_STEP", 2)
     async with RunningMember(tmp_path / "state") as member, make_channel(member.url) as channel:
         server = grpc.aio.server()
         forward = Breaking(history_pb2_grpc.HistoryStub(channel))

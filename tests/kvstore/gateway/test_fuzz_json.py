@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 
 from kvstore.gateway.routes import ROUTES
 from kvstore.gateway.rpc import Gateway
-from kvstore.rpc.base import Call, Stream
-from kvstore.rpc.gate import Gate
-from kvstore.rpc.local import LocalMethods
+from kvstore.rpc.server.base import Call, Stream
+from kvstore.rpc.server.gate import Gate
+from kvstore.rpc.server.local import LocalMethods
 
 LIMIT = 4000
 EXAMPLES = 300

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from google.protobuf.json_format import MessageToDict
 
+from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import COMPACTED, Code, KvError
 from kvstore.gateway.access import Access
 from kvstore.gateway.documents import Documents
@@ -17,13 +18,12 @@ from kvstore.gateway.mapping import MappingError, parse
 from kvstore.gateway.responses import Converter
 from kvstore.gateway.routes import ROUTES
 from kvstore.gateway.rpc import Gateway
-from kvstore.memory import ResponseBudget
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.rpc.base import Call, Stream
-from kvstore.rpc.gate import Gate
-from kvstore.rpc.http1 import Http1Handover, Http1Limits, Http1Listener
-from kvstore.rpc.local import LocalMethods
+from kvstore.rpc.server.base import Call, Stream
+from kvstore.rpc.server.gate import Gate
+from kvstore.rpc.server.http1 import Http1Handover, Http1Limits, Http1Listener
+from kvstore.rpc.server.local import LocalMethods
 from tests.websocket import WebSocket
 
 SECONDS = 20.0

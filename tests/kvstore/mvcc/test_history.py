@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from kvstore.mvcc import history_log
 from kvstore.mvcc.compaction import Compactor
-from kvstore.mvcc.history import read_history
+from kvstore.mvcc.history import log
+from kvstore.mvcc.history.changes import read_history
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.history_pb2 import Change, Place, ReadHistoryRequest
 from kvstore.state.command import Op, encode_batch, encode_request
@@ -26,8 +26,8 @@ async def read(state: State, **fields: Any) -> list[Change]:
 
 
 async def test_history_tells_every_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(history_log, "LIST_EVENTS", 2)
-    monkeypatch.setattr(history_log, "_CHUNK", 2)
+    monkeypatch.setattr(log, "LIST_EVENTS", 2)
+    monkeypatch.setattr(log, "_CHUNK", 2)
     state = State(tmp_path / "s")
     sequence = 0
     for index in range(1, 6):

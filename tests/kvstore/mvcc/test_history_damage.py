@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc.history import read_history
+from kvstore.mvcc.history.changes import read_history
 from kvstore.mvcc.store import MvccStore, StoreDamaged
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.history_pb2 import ReadHistoryRequest

@@ -7,8 +7,8 @@ import pytest
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.compaction import Compactor
-from kvstore.mvcc.history_records import check_known, first_known, revision_at, revision_since, time_of
-from kvstore.mvcc.history_size import SECOND_NS, daily_bytes, due_revision, history_bytes
+from kvstore.mvcc.history.records import check_known, first_known, revision_at, revision_since, time_of
+from kvstore.mvcc.history.retention import SECOND_NS, daily_bytes, due_revision, history_bytes
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import HistoryCommand

@@ -10,12 +10,14 @@ from typing import TypeVar
 import pytest
 
 from kvstore.errors import KvError
-from kvstore.mvcc import history_log, history_records, history_state, schema
+from kvstore.mvcc import schema
 from kvstore.mvcc.compaction import Compactor
 from kvstore.mvcc.encoding import event_kv, is_delete
 from kvstore.mvcc.hash import hash_kv
-from kvstore.mvcc.history_size import history_bytes
-from kvstore.mvcc.history_state import differences, state_at
+from kvstore.mvcc.history import log, records
+from kvstore.mvcc.history import state as history_state
+from kvstore.mvcc.history.retention import history_bytes
+from kvstore.mvcc.history.state import differences, state_at
 from kvstore.mvcc.range import range_
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import EntryRecord
@@ -64,9 +66,9 @@ async def test_past_states_equal_a_model(
 ) -> None:
     monkeypatch.setattr(history_state, "KEYS_MAX", keys_max)
     monkeypatch.setattr(history_state, "LIST_EVENTS", 5)
-    monkeypatch.setattr(history_log, "LIST_EVENTS", 7)
-    monkeypatch.setattr(history_log, "INDEXED_MAX", indexed_max)
-    monkeypatch.setattr(history_log, "_CHUNK", 3)
+    monkeypatch.setattr(log, "LIST_EVENTS", 7)
+    monkeypatch.setattr(log, "INDEXED_MAX", indexed_max)
+    monkeypatch.setattr(log, "_CHUNK", 3)
     state, rng = State(tmp_path / "s"), Random(f"{keys_max} {indexed_max}")
     states = await written(state, rng, 150)
     newest = len(states) - 1
@@ -170,13 +172,13 @@ async def test_a_store_of_an_earlier_version_gets_its_index(tmp_path: Path) -> N
 
 async def test_times_name_revisions(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
-    assert history_records.revision_at(state.store, 5) == 1
+    assert records.revision_at(state.store, 5) == 1
     for time in (100, 200, 300):
         state.time = time
         await state.apply(pb.PutRequest(key=b"a"), pb.PutRequest(key=b"b"))
-    at = {time: history_records.revision_at(state.store, time) for time in (99, 100, 199, 200, 250, 299, 300, 999)}
+    at = {time: records.revision_at(state.store, time) for time in (99, 100, 199, 200, 250, 299, 300, 999)}
     assert at == {99: 1, 100: 3, 199: 3, 200: 5, 250: 5, 299: 5, 300: 7, 999: 7}
-    assert [history_records.time_of(state.store, revision) for revision in (1, 2, 3, 4, 7)] == [0, 100, 100, 200, 300]
+    assert [records.time_of(state.store, revision) for revision in (1, 2, 3, 4, 7)] == [0, 100, 100, 200, 300]
     state.close()
 
 
@@ -189,13 +191,13 @@ async def test_what_only_a_snapshot_file_could_tell_is_refused(tmp_path: Path) -
     batch.delete_range(schema.record_row(0), schema.record_row(5))
     batch.put(schema.record_row(4), EntryRecord(index=1, term=1).SerializeToString())  # as kvstore/backup/load.py does
     state.store.write(batch)
-    history_records.check_known(state.store, 2)  # not compacted: the rows are there
+    records.check_known(state.store, 2)  # not compacted: the rows are there
     await state.apply(pb.CompactionRequest(revision=4))
     for revision in (2, 3):
         with pytest.raises(KvError, match="begins with a snapshot file, at revision 4"):
-            history_records.check_known(state.store, revision)
-    history_records.check_known(state.store, 4)
+            records.check_known(state.store, revision)
+    records.check_known(state.store, 4)
     with pytest.raises(KvError, match="when its changes were made is not known"):
-        history_records.revision_at(state.store, 99)
-    assert history_records.revision_at(state.store, 100) == state.store.current_revision
+        records.revision_at(state.store, 99)
+    assert records.revision_at(state.store, 100) == state.store.current_revision
     state.close()

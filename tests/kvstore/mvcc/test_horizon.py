@@ -11,11 +11,11 @@ from kvstore.mvcc import compaction, schema
 from kvstore.mvcc.compaction import Compactor
 from kvstore.mvcc.encoding import event_key, event_kv
 from kvstore.mvcc.hash import hash_kv
-from kvstore.mvcc.history_digest import digest
-from kvstore.mvcc.history_log import events_of
-from kvstore.mvcc.history_size import due_horizon, due_revision
-from kvstore.mvcc.history_state import state_at
-from kvstore.mvcc.horizon import Horizon
+from kvstore.mvcc.history.digest import digest
+from kvstore.mvcc.history.horizon import Horizon
+from kvstore.mvcc.history.log import events_of
+from kvstore.mvcc.history.retention import due_horizon, due_revision
+from kvstore.mvcc.history.state import state_at
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import HistoryBudget, PrefixAge

@@ -22,7 +22,7 @@ from kvstore.rpc import (
     make_peer_server,
     make_server,
 )
-from kvstore.rpc.server import RpcServer
+from kvstore.rpc.server.interface import RpcServer
 from tests.certificates import Certificates
 from tests.kvstore.rpc.pairs import Pair
 

@@ -6,7 +6,6 @@ skipped, and the reason names the front.
 """
 
 import asyncio
-import importlib.util
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from itertools import product
@@ -16,15 +15,6 @@ import uvloop
 NGHTTP2 = "nghttp2"
 GRPCIO = "grpcio"
 
-
-def _is_here(*modules: str) -> bool:
-    if importlib.util.find_spec("kvstore.rpc.nghttp2") is None:
-        return False
-    return all(importlib.util.find_spec(f"kvstore.rpc.nghttp2.{module}") is not None for module in modules)
-
-
-SERVER_IS_HERE = _is_here("front", "server")
-CHANNEL_IS_HERE = _is_here("channel")
 
 LOOPS: Mapping[str, Callable[[], asyncio.AbstractEventLoop]] = {
     "uvloop": uvloop.new_event_loop,
@@ -46,10 +36,6 @@ class Pair:
     @property
     def missing(self) -> str | None:
         """Why this pair cannot be run."""
-        if self.server == NGHTTP2 and not SERVER_IS_HERE:
-            return f"{self}: the nghttp2 front has no server"
-        if self.client == NGHTTP2 and not CHANNEL_IS_HERE:
-            return f"{self}: the nghttp2 front has no channel"
         return None
 
 

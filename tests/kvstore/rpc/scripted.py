@@ -8,7 +8,7 @@ from typing import cast
 
 from ngh2 import Configuration, Connection, Event, RequestReceived, Role, Setting
 
-from kvstore.rpc.nghttp2 import framing
+from kvstore.rpc.wire import framing
 
 HEAD = [(b":status", b"200"), (b"content-type", b"application/grpc")]
 OK = [(b"grpc-status", b"0")]

@@ -9,7 +9,7 @@ import grpc.aio
 
 from kvstore.errors import COMPACTED, Code, KvError
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
-from kvstore.rpc.base import Call, Stream
+from kvstore.rpc.server.base import Call, Stream
 from tests.kvstore.rpc.ends import Ends
 
 LIMIT = 100_000 + 512 * 1024  # of one message, with the options below

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.rpc import make_server
 from kvstore.rpc.address import IDLE_SECONDS, PROBE_SECONDS, PROBES, can_listen, listen
-from kvstore.rpc.http1 import Http1Handover, Http1Listener
+from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
 
 HERE, ALSO_HERE, ELSEWHERE = "127.0.0.1", "127.0.0.2", "2001:db8::1"  # the last is nobody's: RFC 3849
 

@@ -16,14 +16,14 @@ from kvstore.rpc import (
     ChannelTls,
     ServerOptions,
     ServerTls,
-    client_address,
+    certificate_address,
     make_channel,
     make_peer_server,
     make_server,
 )
-from kvstore.rpc.admission import Allowed, read_revoked
-from kvstore.rpc.base import Call
-from kvstore.rpc.http1 import Http1Handover, Http1Listener
+from kvstore.rpc.certificate_policy import Allowed, read_revoked
+from kvstore.rpc.server.base import Call
+from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
 from kvstore.rpc.tls import TlsVersions, client_context
 from kvstore.services import health
 from tests.certificates import Certificates, Pair
@@ -141,8 +141,8 @@ async def test_only_the_allowed_hosts(listener: Opened, own: Certificates) -> No
 async def test_s76_a_revoked_certificate_is_refused_without_a_restart(
     listener: Opened, own: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.rpc.nghttp2.server.RELOAD_SECONDS", 0.02)
-    monkeypatch.setattr("kvstore.rpc.http1.RELOAD_SECONDS", 0.02)
+    monkeypatch.setattr("kvstore.rpc.server.listener.RELOAD_SECONDS", 0.02)
+    monkeypatch.setattr("kvstore.rpc.server.http1.RELOAD_SECONDS", 0.02)
     crl = own.revoke()
     port, ask = await listener(tls_of(own, crl_file=crl))
     other = own.authority.sign("other-client")
@@ -176,8 +176,8 @@ async def test_a_slow_lookup_holds_up_its_own_connection_only(
     def addresses_of(name: str) -> list[str]:
         raise OSError
 
-    monkeypatch.setattr(client_address, "names_of", names_of)
-    monkeypatch.setattr(client_address, "addresses_of", addresses_of)
+    monkeypatch.setattr(certificate_address, "names_of", names_of)
+    monkeypatch.setattr(certificate_address, "addresses_of", addresses_of)
     server = make_peer_server([], "nghttp2", tls_of(own, of_its_address=True))
     server.add_generic_rpc_handlers((_Health(),))
     port = server.add_insecure_port("127.0.0.1:0")
@@ -200,7 +200,7 @@ async def test_a_lookup_without_end_ends_with_the_handshakes_time(
     own: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     known = threading.Event()
-    monkeypatch.setattr(client_address, "names_of", lambda host: known.wait(SECONDS))
+    monkeypatch.setattr(certificate_address, "names_of", lambda host: known.wait(SECONDS))
     options = ServerOptions(tls=tls_of(own, of_its_address=True), handshake_timeout_ms=300)
     server = make_server(options, "nghttp2")
     health.register(server)

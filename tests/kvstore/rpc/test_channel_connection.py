@@ -11,10 +11,11 @@ import pytest
 from ngh2 import PingReceived, RequestReceived, StreamClosed
 
 from kvstore.rpc import ChannelOptions, ChannelTls
-from kvstore.rpc.nghttp2 import engine, framing
-from kvstore.rpc.nghttp2.channel import Channel
-from kvstore.rpc.nghttp2.client_session import ClientSession
-from kvstore.rpc.nghttp2.session import Session
+from kvstore.rpc.client import nghttp2
+from kvstore.rpc.client.channel import Channel
+from kvstore.rpc.client.session import ClientSession
+from kvstore.rpc.wire import framing
+from kvstore.rpc.wire.session import Session
 from tests.certificates import Certificates
 from tests.kvstore.rpc.scripted import HEAD, Peer, echo, scripted, silent
 from tests.kvstore.rpc.test_channel_endings import FAST, failure
@@ -190,7 +191,7 @@ async def test_a_server_that_is_pinged_too_often_is_pinged_half_as_often() -> No
             assert len(server.peers) == connections
             assert session_of(channel)._keepalive_seconds == seconds
             peer = server.peers[-1]
-            peer.connection.send_goaway(engine.ErrorCode.ENHANCE_YOUR_CALM, debug_data=b"too_many_pings")
+            peer.connection.send_goaway(nghttp2.ErrorCode.ENHANCE_YOUR_CALM, debug_data=b"too_many_pings")
             peer.flush()
             await peer.lost.wait()
 
@@ -202,7 +203,7 @@ async def test_unread_messages_hold_the_sender_back_and_reading_lets_it_go_on() 
         if path == "/flood":
             peer.connection.send_response(stream_id, HEAD)
             for number in range(count):
-                engine.data(peer.connection, stream_id, framing.frame(bytes([number]) * 10_000))
+                nghttp2.data(peer.connection, stream_id, framing.frame(bytes([number]) * 10_000))
             peer.connection.send_trailers(stream_id, [(b"grpc-status", b"0")])
         else:
             echo(peer, stream_id, path)
@@ -224,8 +225,8 @@ async def test_a_message_larger_than_the_window_arrives(is_behind_another: bool)
     def script(peer: Peer, stream_id: int, path: str) -> None:
         peer.connection.send_response(stream_id, HEAD)
         if is_behind_another:
-            engine.data(peer.connection, stream_id, framing.frame(b"small"))
-        engine.data(peer.connection, stream_id, framing.frame(b"x" * 1_000_000))
+            nghttp2.data(peer.connection, stream_id, framing.frame(b"small"))
+        nghttp2.data(peer.connection, stream_id, framing.frame(b"x" * 1_000_000))
         peer.connection.send_trailers(stream_id, [(b"grpc-status", b"0")])
 
     async with scripted(script) as server, Channel(server.target, SMALL_WINDOWS) as channel:
@@ -244,9 +245,9 @@ async def test_bytes_of_cancelled_streams_are_given_back() -> None:
             echo(peer, stream_id, path)
             return
         peer.connection.send_response(stream_id, HEAD)
-        engine.data(peer.connection, stream_id, framing.frame(b"x" * 9_000))
+        nghttp2.data(peer.connection, stream_id, framing.frame(b"x" * 9_000))
         peer.flush()
-        engine.data(peer.connection, stream_id, framing.frame(b"x" * 9_000))
+        nghttp2.data(peer.connection, stream_id, framing.frame(b"x" * 9_000))
 
     async with scripted(script) as server, Channel(server.target, SMALL_WINDOWS) as channel:
         for round_ in range(100):
@@ -273,7 +274,7 @@ async def test_a_connection_whose_window_has_shrunk_is_replaced() -> None:
             return
         peer.connection.send_response(stream_id, HEAD)
         peer.flush()
-        engine.data(peer.connection, stream_id, framing.frame(b"x" * 16_000))
+        nghttp2.data(peer.connection, stream_id, framing.frame(b"x" * 16_000))
         frame = peer.connection.data_to_send()
         peer.transport.write(frame[:15_000])
         pieces.append(frame[15_000:])

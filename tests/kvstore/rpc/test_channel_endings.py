@@ -11,9 +11,10 @@ import pytest
 from ngh2 import RequestReceived
 
 from kvstore.rpc import ChannelOptions
-from kvstore.rpc.nghttp2 import engine, framing
-from kvstore.rpc.nghttp2.channel import Channel
-from kvstore.rpc.nghttp2.engine import Connection, StreamClosed
+from kvstore.rpc.client import nghttp2
+from kvstore.rpc.client.channel import Channel
+from kvstore.rpc.client.nghttp2 import Connection, StreamClosed
+from kvstore.rpc.wire import framing
 from tests.kvstore.rpc.scripted import HEAD, OK, Peer, echo, scripted, silent, unary_response
 
 FAST = ChannelOptions(reconnect_backoff_ms_min=5, reconnect_backoff_ms_max=20)
@@ -36,12 +37,12 @@ def head_only(*headers: tuple[bytes, bytes]) -> Ending:
 
 
 def reset_with(code: int) -> Ending:
-    return lambda c, sid: engine.reset(c, sid, code)
+    return lambda c, sid: nghttp2.reset(c, sid, code)
 
 
 def body_without_status(connection: Connection, stream_id: int) -> None:
     connection.send_response(stream_id, HEAD)
-    engine.message(connection, stream_id, framing.frame(b"x"))
+    nghttp2.message(connection, stream_id, framing.frame(b"x"))
 
 
 @pytest.mark.parametrize(
@@ -147,7 +148,7 @@ async def test_calls_that_goaway_leaves_unprocessed_are_sent_again_unless_someth
         idle = channel.stream_stream("/idle")()
         begun = channel.stream_stream("/begun")()
         await begun.write(b"kept nowhere")
-        await server.until(lambda: len(server.peers[0].saw(engine.DataReceived)) == 2)
+        await server.until(lambda: len(server.peers[0].saw(nghttp2.DataReceived)) == 2)
         server.script = echo
         server.peers[0].connection.send_goaway(0, last_stream_id=0)
         server.peers[0].flush()
@@ -165,7 +166,7 @@ async def test_the_end_of_an_unprocessed_call_may_cancel_another_one() -> None:
         for call in (first, second):
             await call.write(b"kept nowhere")
         first.add_done_callback(lambda _: second.cancel())
-        await server.until(lambda: len(server.peers[0].saw(engine.DataReceived)) == 2)
+        await server.until(lambda: len(server.peers[0].saw(nghttp2.DataReceived)) == 2)
         server.peers[0].connection.send_goaway(0, last_stream_id=0)
         server.peers[0].flush()
         assert (await first.code(), await second.code()) == (S.UNAVAILABLE, S.CANCELLED)
@@ -179,7 +180,7 @@ async def test_a_refused_call_is_sent_again_once() -> None:
     def script(peer: Peer, stream_id: int, path: str) -> None:
         refusals.append(path)
         if path == "/never" or refusals.count(path) == 1:
-            engine.reset(peer.connection, stream_id, engine.ErrorCode.REFUSED_STREAM)
+            nghttp2.reset(peer.connection, stream_id, nghttp2.ErrorCode.REFUSED_STREAM)
         else:
             echo(peer, stream_id, path)
 
@@ -210,7 +211,7 @@ async def test_calls_wait_for_the_peers_limit_of_streams() -> None:
 async def test_a_dropped_stream_is_cancelled() -> None:
     def script(peer: Peer, stream_id: int, path: str) -> None:
         peer.connection.send_response(stream_id, HEAD)
-        engine.data(peer.connection, stream_id, framing.frame(b"x"))
+        nghttp2.data(peer.connection, stream_id, framing.frame(b"x"))
 
     async with scripted(script) as server, Channel(server.target, FAST) as channel:
         async for message in channel.unary_stream("/x")(b""):
@@ -220,7 +221,7 @@ async def test_a_dropped_stream_is_cancelled() -> None:
         await server.until(lambda: bool(server.peers[0].saw(StreamClosed)))
         [closed] = server.peers[0].saw(StreamClosed)
         assert isinstance(closed, StreamClosed)
-        assert closed.error_code == engine.ErrorCode.CANCEL
+        assert closed.error_code == nghttp2.ErrorCode.CANCEL
 
 
 async def test_early_status_stops_the_writer() -> None:

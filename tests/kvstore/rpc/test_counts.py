@@ -12,8 +12,8 @@ from kvstore.errors import COMPACTED, Code, KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import rpc_pb2_grpc
 from kvstore.rpc import FRONTS, ServerOptions, make_server
-from kvstore.rpc.base import Call, Stream
-from kvstore.rpc.local import Origin
+from kvstore.rpc.server.base import Call, Stream
+from kvstore.rpc.server.local import Origin
 
 PUT, WATCH, LIST, SNAPSHOT = (
     "/etcdserverpb.KV/Put",
@@ -150,7 +150,7 @@ async def test_generated_code(served: Any) -> None:
 
 async def test_versions_of_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     """They come with each call. Whatever is no version, or one version too many, counts as unknown."""
-    monkeypatch.setattr("kvstore.rpc.nghttp2.serving.VERSIONS_MAX", 5)
+    monkeypatch.setattr("kvstore.rpc.server.requests.VERSIONS_MAX", 5)
     served = Served("nghttp2")
     [url] = await served.server.start(["http://127.0.0.1:0"])
 

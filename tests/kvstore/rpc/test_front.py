@@ -5,12 +5,12 @@ import socket
 
 import pytest
 
-from kvstore.memory import ResponseBudget
+from kvstore.common.memory_budget import ResponseBudget
 from kvstore.rpc import ServerOptions, make_server
-from kvstore.rpc.base import Call
-from kvstore.rpc.counts import MethodCounts
-from kvstore.rpc.gate import Gate
 from kvstore.rpc.grpcio import CallCollector, Unread, server_arguments
+from kvstore.rpc.server.base import Call
+from kvstore.rpc.server.counts import MethodCounts
+from kvstore.rpc.server.gate import Gate
 from tests.kvstore.rpc.pairs import PAIRS
 
 

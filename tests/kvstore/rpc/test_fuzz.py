@@ -11,9 +11,8 @@ from typing import Any
 import pytest
 
 from kvstore.rpc import ServerOptions
-from kvstore.rpc.base import Call
+from kvstore.rpc.server.base import Call
 from tests.kvstore.rpc.ends import until
-from tests.kvstore.rpc.pairs import SERVER_IS_HERE
 from tests.kvstore.rpc.raw import CHAT, PREFACE, REQUEST, RST, SETTINGS, block, call, data, frame, headers, message
 from tests.kvstore.rpc.services import Front
 
@@ -118,14 +117,13 @@ class Transport:
         return ("127.0.0.1", 1) if name == "peername" else default
 
 
-@pytest.mark.skipif(not SERVER_IS_HERE, reason="the nghttp2 front has no server")
 @pytest.mark.parametrize(
     "count", [pytest.param(600, id="600"), pytest.param(30_000, id="30000", marks=pytest.mark.long)]
 )
 async def test_in_process(count: int) -> None:
     """Without sockets, and cut in pieces anywhere."""
-    from kvstore.rpc.nghttp2.acceptor import Acceptor
-    from kvstore.rpc.nghttp2.front import Nghttp2Server
+    from kvstore.rpc.server.acceptor import Acceptor
+    from kvstore.rpc.server.native import Nghttp2Server
 
     def echo(calls: list[Call]) -> None:
         for asked in calls:
@@ -166,10 +164,9 @@ class Broken(Transport):
         super().write(data)
 
 
-@pytest.mark.skipif(not SERVER_IS_HERE, reason="the nghttp2 front has no server")
 async def test_a_transport_that_has_closed_itself_is_not_written_to(capfd: pytest.CaptureFixture[str]) -> None:
-    from kvstore.rpc.nghttp2.acceptor import Acceptor
-    from kvstore.rpc.nghttp2.front import Nghttp2Server
+    from kvstore.rpc.server.acceptor import Acceptor
+    from kvstore.rpc.server.native import Nghttp2Server
 
     front = Nghttp2Server(ServerOptions())
     shared = front._shared

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from kvstore.rpc.http1 import Http1Handover, Http1Limits, Http1Listener
+from kvstore.rpc.server.http1 import Http1Handover, Http1Limits, Http1Listener
 from kvstore.rpc.tls import ServerTls, client_context
 from tests.certificates import Certificates
 

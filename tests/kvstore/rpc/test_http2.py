@@ -9,10 +9,10 @@ import ngh2
 import pytest
 
 from kvstore.rpc import ServerOptions
-from kvstore.rpc.http2 import compression
+from kvstore.rpc.http2 import hpack as compression
 from kvstore.rpc.http2.connection import WASTE_MAX, WASTE_PER_SECOND, Connection
 from kvstore.rpc.http2.frames import Reason, Violation
-from kvstore.rpc.http2.heads import Heads
+from kvstore.rpc.http2.headers import Heads
 from kvstore.rpc.http2.outbox import OK, RESPONSE
 from tests.kvstore.rpc import raw
 from tests.kvstore.rpc.raw import END_HEADERS, HEADERS, PREFACE, REQUEST, RST, SETTINGS, block, frame, headers, message

@@ -13,12 +13,12 @@ from kvstore.gateway.access import Access
 from kvstore.gateway.rpc import Gateway
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import ChannelOptions, ChannelTls, ServerOptions, ServerTls, make_channel, make_server
-from kvstore.rpc.base import Call, Stream
-from kvstore.rpc.http1 import Http1Handover
-from kvstore.rpc.nghttp2 import engine
-from kvstore.rpc.nghttp2.deadlines import GRAIN_SECONDS
-from kvstore.rpc.nghttp2.pages import REQUEST_SECONDS
+from kvstore.rpc.client import nghttp2
+from kvstore.rpc.server.asgi import REQUEST_SECONDS
+from kvstore.rpc.server.base import Call, Stream
+from kvstore.rpc.server.http1 import Http1Handover
 from kvstore.rpc.tls import client_context
+from kvstore.rpc.wire.deadlines import GRAIN_SECONDS
 from tests.certificates import Certificates
 from tests.kvstore.rpc.ends import until
 
@@ -30,7 +30,7 @@ class Client(asyncio.Protocol):
     """One connection. It keeps what it receives, by stream."""
 
     def __init__(self) -> None:
-        self.connection = engine.client_connection(
+        self.connection = nghttp2.client_connection(
             header_bytes_max=65536, stream_window=1 << 20, connection_window=1 << 24
         )
         self.heads: dict[int, dict[bytes, bytes]] = {}
@@ -50,12 +50,12 @@ class Client(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self.connection.receive_data(data)
         for event in self.connection.events():
-            if isinstance(event, engine.ResponseReceived):
+            if isinstance(event, nghttp2.ResponseReceived):
                 self.heads[event.stream_id] = dict(event.headers)
-            elif isinstance(event, engine.DataReceived):
+            elif isinstance(event, nghttp2.DataReceived):
                 self.bodies[event.stream_id] = self.bodies.get(event.stream_id, b"") + event.data
-                engine.acknowledge(self.connection, event.stream_id, len(event.data))
-            elif isinstance(event, engine.StreamClosed):
+                nghttp2.acknowledge(self.connection, event.stream_id, len(event.data))
+            elif isinstance(event, nghttp2.StreamClosed):
                 self.ended.add(event.stream_id)
         self.flush()
         self.changed.set()
@@ -72,11 +72,11 @@ class Client(asyncio.Protocol):
             (b":path", path.encode()),
             *more,
         ]
-        stream_id = engine.open_stream(self.connection, head)
+        stream_id = nghttp2.open_stream(self.connection, head)
         if body:
-            engine.data(self.connection, stream_id, body)
+            nghttp2.data(self.connection, stream_id, body)
         if end:
-            engine.end(self.connection, stream_id)
+            nghttp2.end(self.connection, stream_id)
         self.flush()
         return stream_id
 
@@ -187,10 +187,10 @@ async def test_a_stream_goes_on_and_ends_with_its_reader(certificates: Certifica
         watch = client.ask("POST", "/v3/watch", b'{"create_request":{}}', end=False)
         line = b'{"result":{"watch_id":"1"}}\n'
         await client.until(lambda: client.bodies.get(watch) == line)
-        engine.data(client.connection, watch, b'{"create_request":{}}')
+        nghttp2.data(client.connection, watch, b'{"create_request":{}}')
         client.flush()
         await client.until(lambda: client.bodies.get(watch) == line * 2)
-        engine.reset(client.connection, watch, engine.ErrorCode.CANCEL)
+        nghttp2.reset(client.connection, watch, nghttp2.ErrorCode.CANCEL)
         client.flush()
         await asyncio.wait_for(port.streams[0].is_closed.wait(), SECONDS)
         # A lost connection ends it too.
@@ -215,7 +215,7 @@ async def test_what_is_wrong_is_one_streams_end(certificates: Certificates) -> N
 async def test_a_request_that_does_not_arrive_is_cut(
     certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.rpc.nghttp2.pages.REQUEST_SECONDS", 0.05)
+    monkeypatch.setattr("kvstore.rpc.server.asgi.REQUEST_SECONDS", 0.05)
     async with served(certificates) as port:
         client = await port.connect()
         late = client.ask("POST", "/v3/kv/put", b"{", end=False)
@@ -235,13 +235,13 @@ async def test_a_request_has_time_as_long_as_more_of_it_arrives(certificates: Ce
         await until(lambda: session.streams.get(watch) and session.streams[watch]._body_bytes == 0)
         until_when = session.streams[watch]._grain
         await until(lambda: shared.loop.time() > until_when * GRAIN_SECONDS - REQUEST_SECONDS + GRAIN_SECONDS)
-        engine.data(client.connection, watch, b":")
+        nghttp2.data(client.connection, watch, b":")
         client.flush()
         await until(lambda: session.streams[watch]._grain > until_when)
-        engine.data(client.connection, watch, b"{}}")
+        nghttp2.data(client.connection, watch, b"{}}")
         client.flush()
         await client.until(lambda: client.bodies.get(watch))
-        engine.data(client.connection, watch, b'{"progress_request":{}}')
+        nghttp2.data(client.connection, watch, b'{"progress_request":{}}')
         client.flush()
         await client.until(lambda: client.bodies[watch].count(b"\n") == 2)
         assert not session.streams[watch]._grain

@@ -6,7 +6,7 @@ import struct
 from typing import Any
 
 from kvstore.rpc.address import listen, serve
-from kvstore.rpc.presence import ABSENT_SECONDS, Presence
+from kvstore.rpc.server.tcp_liveness import ABSENT_SECONDS, Presence
 
 
 class Transport(asyncio.BaseTransport):

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.rpc.address import can_listen, host_port, listen
-from kvstore.rpc.base import Call
+from kvstore.rpc.server.base import Call
 from tests.kvstore.rpc.ends import Ends, soon
 
 
@@ -90,7 +90,7 @@ async def test_a_path_that_is_too_long_is_told(folder: Path) -> None:
 
 
 async def test_http_has_them_too(folder: Path) -> None:
-    from kvstore.rpc.http1 import Http1Handover, Http1Listener
+    from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
 
     listener = Http1Listener(Http1Handover(None))
     assert await listener.start(["unix://http"]) == ["unix://http"]

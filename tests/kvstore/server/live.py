@@ -20,7 +20,7 @@ from kvstore.errors import Code, KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import rpc_pb2_grpc
 from kvstore.rpc import make_peer_channel, make_peer_server, make_server
-from kvstore.server.data.bootstrap import OpenMember, open_member
+from kvstore.server.data.directory import OpenMember, open_member
 from kvstore.server.server import KvServer
 from kvstore.services import register
 from kvstore.settings.config import ServerConfig

@@ -7,13 +7,13 @@ from unittest.mock import create_autospec
 import pytest
 
 from kvstore import errors
+from kvstore.common.histogram import Histogram
 from kvstore.errors import KvError
-from kvstore.measure import Histogram
 from kvstore.pb.command_pb2 import RequestBatch
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.server.requests import batcher as batching
 from kvstore.server.requests.batcher import Batcher
-from kvstore.server.requests.pacing import Company
+from kvstore.server.requests.linger import Company
 from kvstore.server.requests.proposal import Proposal
 from kvstore.state.applier import AppliedResult, Result
 from kvstore.state.command import Op, decode_batch, encode_batch, encode_request

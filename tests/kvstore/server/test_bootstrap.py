@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.server.data.bootstrap import BootstrapError, OpenMember, open_member
+from kvstore.server.data.directory import BootstrapError, OpenMember, open_member
 from kvstore.settings.config import ServerConfig
 from raft.types import Entry, HardState
 

@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
-from kvstore.server.data.bootstrap import BootstrapError, OpenMember, first_members, open_member
+from kvstore.server.data.directory import BootstrapError, OpenMember, first_members, open_member
 from kvstore.server.data.folders import StateFolders
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster import ClusterTable

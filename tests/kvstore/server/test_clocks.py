@@ -13,16 +13,16 @@ from structlog.testing import capture_logs
 
 from kvstore.client import Client
 from kvstore.client.errors import ClientError
-from kvstore.mvcc.history_records import newest_at, time_of
-from kvstore.mvcc.time_corrections import date_of, read_offset
+from kvstore.mvcc.history.records import newest_at, time_of
+from kvstore.mvcc.history.time_corrections import date_of, read_offset
 from kvstore.pb.command_pb2 import TimeCorrection
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskSchedule
 from kvstore.server.members import clocks
 from kvstore.server.members.leader_calls import CLOCK
-from kvstore.services.jobs import MemberJobs
+from kvstore.services.queues.jobs import MemberJobs
 from kvstore.state.command import Op
-from kvstore.state.schedules import read_schedule
-from kvstore.state.task_rows import TaskRows
+from kvstore.state.queues.rows import TaskRows
+from kvstore.state.queues.schedules import read_schedule
 from tests.kvstore.server.live import Live, LiveMember, until
 
 SECOND = 10**9

@@ -8,8 +8,8 @@ import pytest
 
 from kvstore.errors import COMPACTED, TIMEOUT, KvError
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.server.upkeep import compaction as auto_compaction
-from kvstore.server.upkeep.compaction import Newest, Periodic, policy
+from kvstore.server.maintenance import compaction as auto_compaction
+from kvstore.server.maintenance.compaction import Newest, Periodic, policy
 from kvstore.settings.config import ServerConfig
 from tests.e2e.cluster import Cluster, wait_for
 

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from kvstore.errors import TIMEOUT_CONNECTION_LOST
+from kvstore.server.maintenance import comparison
+from kvstore.server.maintenance.comparison import Comparison
 from kvstore.server.members.leader_calls import HASH_RANGES
-from kvstore.server.upkeep import comparison
-from kvstore.server.upkeep.comparison import Comparison
 from tests.kvstore.state.support import State
 
 DAMAGED = 2

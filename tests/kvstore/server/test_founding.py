@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from kvstore.pb.peer_pb2 import Founder, MemberView
-from kvstore.server.data.bootstrap import BootstrapError
-from kvstore.server.members import founding, newcomer
-from kvstore.server.members.founding import Do, members_of, next_step
+from kvstore.server.data.directory import BootstrapError
+from kvstore.server.members import auto_join, bootstrap
+from kvstore.server.members.bootstrap import Do, members_of, next_step
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster import cluster_id, member_id
 from tests.kvstore.server.live import Live, LiveMember, until
@@ -23,8 +23,8 @@ URLS = ["http://a:1", "http://b:1", "http://c:1"]
 
 @pytest.fixture(autouse=True)
 def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(founding, "LOOK_SECONDS", 0.05)
-    monkeypatch.setattr(newcomer, "LOOK_SECONDS", 0.5)
+    monkeypatch.setattr(bootstrap, "LOOK_SECONDS", 0.05)
+    monkeypatch.setattr(auto_join, "LOOK_SECONDS", 0.5)
 
 
 class Founders:
@@ -34,7 +34,7 @@ class Founders:
         self.all = {url: Founder(name=url[7], addresses=URLS, token="t") for url in URLS}
         self.down: set[str] = set()
 
-    def look(self, at: str) -> founding.Step:
+    def look(self, at: str) -> bootstrap.Step:
         seen = {
             url: MemberView(ticket=one.name, founder=one)
             for url, one in self.all.items()
@@ -111,7 +111,7 @@ async def test_three_found_a_cluster_and_a_fourth_and_a_lost_one_join_it(tmp_pat
 
 
 async def test_a_founder_that_ended_after_its_promise_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    write, ended = founding._write_promise, []
+    write, ended = bootstrap._write_promise, []
 
     def write_and_end(path: Path, promise: str) -> None:
         write(path, promise)
@@ -119,7 +119,7 @@ async def test_a_founder_that_ended_after_its_promise_goes_on(tmp_path: Path, mo
             ended.append(promise)
             raise OSError("it ends here")
 
-    monkeypatch.setattr(founding, "_write_promise", write_and_end)
+    monkeypatch.setattr(bootstrap, "_write_promise", write_and_end)
     async with Live(tmp_path, 0) as live:
         *early, late = configs(live, "m1", "m2", "m3")
         waiting = [asyncio.create_task(start(live, one)) for one in early]

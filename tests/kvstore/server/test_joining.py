@@ -16,8 +16,8 @@ from kvstore.errors import Code
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import InviteRequest, ListPeersRequest, SetVotersRequest
 from kvstore.pb.peer_pb2_grpc import PeersStub
-from kvstore.server.data.bootstrap import BootstrapError
-from kvstore.server.members import autopilot, membership, newcomer, steering
+from kvstore.server.data.directory import BootstrapError
+from kvstore.server.members import auto_join, autopilot, autopilot_loop, membership
 from kvstore.server.members.leader_calls import JOIN, MEMBERS
 from kvstore.server.members.peers import REMOVED_FILE
 from kvstore.settings.config import ServerConfig
@@ -28,8 +28,8 @@ from tests.ports import free_ports
 
 @pytest.fixture(autouse=True)
 def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(newcomer, "WAIT_SECONDS", 0.0)
-    monkeypatch.setattr(newcomer, "LOOK_SECONDS", 0.3)
+    monkeypatch.setattr(auto_join, "WAIT_SECONDS", 0.0)
+    monkeypatch.setattr(auto_join, "LOOK_SECONDS", 0.3)
 
 
 def joining(live: Live, name: str, *addresses: str, **settings: Any) -> ServerConfig:
@@ -239,7 +239,7 @@ async def test_by_hand_one_learner_at_a_time_as_with_etcd(tmp_path: Path) -> Non
 async def test_learners_that_ask_for_it_get_a_vote_and_others_do_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(steering, "LOOK_SECONDS", 0.05)
+    monkeypatch.setattr(autopilot_loop, "LOOK_SECONDS", 0.05)
     async with Live(tmp_path, 1) as live:
         leader = await live.leader()
         by_hand = await live.add("by-hand", learner=True)
@@ -253,7 +253,7 @@ async def test_learners_that_ask_for_it_get_a_vote_and_others_do_not(
 
 
 async def test_the_autopilot_can_be_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(steering, "LOOK_SECONDS", 0.05)
+    monkeypatch.setattr(autopilot_loop, "LOOK_SECONDS", 0.05)
     async with Live(tmp_path, 1, autopilot=False) as live:
         leader = await live.leader()
         new = await joined(live, joining(live, "m2", peer_url(leader), vote_after=0.1))
@@ -263,7 +263,7 @@ async def test_the_autopilot_can_be_off(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 async def test_a_spare_takes_the_vote_of_a_silent_voter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(steering, "LOOK_SECONDS", 0.05)
+    monkeypatch.setattr(autopilot_loop, "LOOK_SECONDS", 0.05)
     async with Live(tmp_path, 3, voters_max=3, replace_after=1.0) as live:
         leader, lost = await live.leader(), await live.follower()
         spare = await joined(live, joining(live, "m4", peer_url(leader), vote_after=0.1))
@@ -290,7 +290,7 @@ async def test_a_spare_takes_the_vote_of_a_silent_voter(tmp_path: Path, monkeypa
 
 
 async def test_of_too_many_voters_some_become_spares(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(steering, "LOOK_SECONDS", 0.05)
+    monkeypatch.setattr(autopilot_loop, "LOOK_SECONDS", 0.05)
     monkeypatch.setattr(autopilot, "STEADY_SECONDS", 0.2)
     async with Live(tmp_path, 1, replace_after=1.0, election_timeout=3000) as live:
         first = await live.leader()
@@ -333,7 +333,7 @@ async def test_older_members_have_to_be_upgraded_before_a_number_of_voters_is_wa
 
 async def test_the_longest_silent_learner_makes_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(membership, "JOINED_LEARNERS_MAX", 2)
-    monkeypatch.setattr(newcomer, "WAIT_SECONDS", 60.0)
+    monkeypatch.setattr(auto_join, "WAIT_SECONDS", 60.0)
     async with Live(tmp_path, 1, replace_after=0.001) as live:
         leader = await live.leader()
         gone, stays = [await joined(live, joining(live, name, peer_url(leader))) for name in ("m2", "m3")]

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.errors import LEASE_NOT_FOUND, NO_LEADER, NOT_LEADER, TIMEOUT, TIMEOUT_CONNECTION_LOST, Code, KvError
 from kvstore.rpc import make_peer_channel
-from kvstore.rpc.base import UNEXPECTED
+from kvstore.rpc.server.base import UNEXPECTED
 from kvstore.server.members.leader_calls import MEMBERS, TIME_TO_LIVE, GrpcLeaderCalls, Method, ask_members
 from raft.transport.grpc import GrpcTransport, PeerIdentity
 

@@ -10,7 +10,7 @@ import pytest
 from kvstore import errors
 from kvstore.errors import Code
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.server.data.bootstrap import BootstrapError
+from kvstore.server.data.directory import BootstrapError
 from kvstore.server.members.peers import LOST_DATA, REMOVED
 from raft.errors import PeerRefused
 from tests.kvstore.server.live import Live, LiveMember, refused, until

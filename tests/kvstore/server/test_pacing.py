@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 
-from kvstore.server.requests.pacing import ENOUGH, VAIN_MAX, WAIT_SECONDS, Company
+from kvstore.server.requests.linger import ENOUGH, VAIN_MAX, WAIT_SECONDS, Company
 
 
 class Timer(asyncio.TimerHandle):

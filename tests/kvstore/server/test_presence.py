@@ -9,8 +9,8 @@ import grpc.aio
 from kvstore.errors import TIMEOUT_CONNECTION_LOST
 from kvstore.gossip.messages import Claim, Kind, Message, State
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.server.members.failure_detector import _encode
 from kvstore.server.members.leader_calls import GOSSIP
-from kvstore.server.members.presence import _encode
 from tests.kvstore.server.live import Live, LiveMember, until
 
 

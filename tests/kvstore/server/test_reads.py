@@ -6,7 +6,7 @@ import pytest
 
 from kvstore import errors
 from kvstore.errors import KvError
-from kvstore.server.requests import pacing, reads
+from kvstore.server.requests import linger, reads
 from kvstore.server.requests.reads import ReadBarrier
 from raft.errors import Stopped
 
@@ -74,7 +74,7 @@ async def test_all_who_wait_share_a_round() -> None:
 async def test_a_round_waits_for_readers_that_were_just_answered_but_not_for_ever(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(pacing, "WAIT_SECONDS", 0.5)
+    monkeypatch.setattr(linger, "WAIT_SECONDS", 0.5)
     world = World()
     world.ask("a")
     world.ask("b")

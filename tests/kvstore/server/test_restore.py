@@ -15,7 +15,7 @@ import pytest
 from kvstore.mvcc.hash import hash_kv
 from kvstore.mvcc.store import MvccStore
 from kvstore.server.data import restore as module
-from kvstore.server.data.bootstrap import OpenMember, first_members, open_member
+from kvstore.server.data.directory import OpenMember, first_members, open_member
 from kvstore.server.data.restore import RestoreError, restore
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster import cluster_id

@@ -6,7 +6,7 @@ from kvstore import errors
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.server.data.bootstrap import open_member
+from kvstore.server.data.directory import open_member
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.settings.config import ServerConfig

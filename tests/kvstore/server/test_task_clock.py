@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 
 from kvstore.client import Client
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskSchedule
-from kvstore.server import task_calendar, task_clock
+from kvstore.server.queues import cron, timers
 from kvstore.state.command import Op
 from tests.kvstore.services.member import FakeServer, RunningMember
 
@@ -20,7 +20,7 @@ class Rig:
     def __init__(self, server: FakeServer, client: Client) -> None:
         self.server = server
         self.tasks = client.tasks
-        self.clock = task_clock.TaskClock(server, server.tasks)  # type: ignore[arg-type]
+        self.clock = timers.TaskClock(server, server.tasks)  # type: ignore[arg-type]
 
     async def poll(self) -> None:
         self.clock._look()
@@ -38,14 +38,14 @@ class Rig:
 
 @pytest.fixture
 async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
-    monkeypatch.setattr(task_clock, "LOOK_SECONDS", 3600)
+    monkeypatch.setattr(timers, "LOOK_SECONDS", 3600)
     async with RunningMember(tmp_path / "state") as member, Client(member.url) as client:
         await client.tasks.submit([Task()])
         yield Rig(member.server, client)
 
 
 async def test_one_look_goes_on_until_nothing_is_due(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(task_clock, "TIMERS_MAX", 2)
+    monkeypatch.setattr(timers, "TIMERS_MAX", 2)
     await rig.tasks.submit([Task(delay_ms=1000) for _ in range(7)])
     rig.server.clock += 2
     rig.clock._look()
@@ -75,7 +75,7 @@ async def test_a_stored_line_that_is_too_long_is_not_parsed(rig: Rig, monkeypatc
     for name in ("deleted", "replaced"):
         await rig.store(name, cron="0-59," * 50_000 + "0 * * * *", next_ms=60_000)
     with monkeypatch.context() as patch, capture_logs() as logged:
-        patch.setattr(task_calendar, "CronSim", lambda *_: pytest.fail("the line was parsed"))
+        patch.setattr(cron, "CronSim", lambda *_: pytest.fail("the line was parsed"))
         await rig.poll()
     assert {line["schedule"] for line in logged if "1024 bytes" in line.get("reason", "")} == {"deleted", "replaced"}
     assert [one.next_ms for one in await rig.tasks.schedules()] == [0, 0]
@@ -101,10 +101,10 @@ async def test_the_calendar_work_of_one_look_is_bounded(rig: Rig, monkeypatch: p
 
     def slow(schedule: TaskSchedule, after_ms: int, offset_ms: int) -> int:
         computed.append(schedule.name)
-        rig.server.clock += task_clock.CALENDAR_SECONDS * 0.6
+        rig.server.clock += timers.CALENDAR_SECONDS * 0.6
         return after_ms + 3_600_000
 
-    monkeypatch.setattr(task_clock, "next_time", slow)
+    monkeypatch.setattr(timers, "next_time", slow)
     for name in "abcdefg":
         await rig.store(name, cron="* * * * *", next_ms=60_000)
     rig.clock._look()

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.server.data.bootstrap import BootstrapError, open_member
+from kvstore.server.data.directory import BootstrapError, open_member
 from kvstore.server.members import peers, versions
 from kvstore.state.versions import Versions
 from tests.kvstore.server.live import Live, refused, until
@@ -93,6 +93,6 @@ async def test_an_older_member_does_not_start(tmp_path: Path, monkeypatch: pytes
         (member,) = live.running
         await until(lambda: all_at(live, (3, 6)), "a cluster version")
         await member.stop()
-        monkeypatch.setattr("kvstore.server.data.bootstrap.ETCD_VERSION", "3.5.9")
+        monkeypatch.setattr("kvstore.server.data.directory.ETCD_VERSION", "3.5.9")
         with pytest.raises(BootstrapError, match=r"at version 3\.6\.0 and this member at 3\.5\.9"):
             await open_member(member.config)

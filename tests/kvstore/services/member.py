@@ -17,15 +17,15 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import make_server
 from kvstore.server.auth import Auth
 from kvstore.server.leases import Leases
+from kvstore.server.maintenance.alarms import Alarms
+from kvstore.server.maintenance.defragment import Defragmenter
+from kvstore.server.maintenance.history_retention import HistoryKeeper
+from kvstore.server.maintenance.quota import Quota
 from kvstore.server.members.clocks import Clocks
 from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.members.versions import ClusterVersions
+from kvstore.server.queues.timers import TaskClock
 from kvstore.server.requests.proposal import Proposal
-from kvstore.server.task_clock import TaskClock
-from kvstore.server.upkeep.alarms import Alarms
-from kvstore.server.upkeep.defragment import Defragmenter
-from kvstore.server.upkeep.history import HistoryKeeper
-from kvstore.server.upkeep.quota import Quota
 from kvstore.services import register
 from kvstore.state.applier import AppliedResult, Applier, Result
 from kvstore.state.cluster import Member

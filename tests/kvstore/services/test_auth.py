@@ -23,7 +23,7 @@ from kvstore.pb.history_pb2 import ReadHistoryRequest
 from kvstore.pb.history_pb2_grpc import HistoryStub
 from kvstore.pb.rpc_pb2_grpc import AuthStub, KVStub, LeaseStub, WatchStub
 from kvstore.rpc import make_channel
-from kvstore.rpc.base import Stream
+from kvstore.rpc.server.base import Stream
 from kvstore.server import auth as auth_module
 from kvstore.server import passwords as passwords_module
 from kvstore.server.auth import Auth

@@ -12,8 +12,8 @@ from kvstore.embedded import Member
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import tasks_pb2
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.rpc.local import Origin
-from kvstore.services import workers
+from kvstore.rpc.server.local import Origin
+from kvstore.services.queues import workers
 from kvstore.state.checks import ALL_OPS_MAX
 from kvstore.tasks import App, TaskFailed, current
 from kvstore.tasks.worker import Worker
@@ -73,7 +73,7 @@ async def test_an_id_of_another_queue_neither_blocks_a_task_nor_repeats_it(users
 
 @pytest.mark.parametrize("remembered", [True, False])
 async def test_a_list_passes_the_tasks_of_others_in_pages_and_names_none(users: Users, monkeypatch, remembered) -> None:
-    monkeypatch.setattr("kvstore.services.tasks.LOOKED_MAX", 4)
+    monkeypatch.setattr("kvstore.services.queues.tasks.LOOKED_MAX", 4)
     ann = await users.add("ann", ("read", "kvstore/tasks/ann"))
     others = [Task(id=f"secret {number}", queue="bob") for number in range(10)]
     await users.root.tasks.submit([Task(id="a", queue="ann"), *others, Task(id="z", queue="ann")])

@@ -10,9 +10,9 @@ import pytest
 from kvstore.client import Client
 from kvstore.errors import TIMEOUT, KvError
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.server.upkeep import task_hashes
-from kvstore.server.upkeep.task_hashes import TaskHashes
-from kvstore.services import jobs
+from kvstore.server.maintenance import task_hashes
+from kvstore.server.maintenance.task_hashes import TaskHashes
+from kvstore.services.queues import jobs
 from tests.kvstore.services.member import RunningMember
 
 

@@ -18,10 +18,10 @@ from kvstore.pb.v3election_pb2_grpc import ElectionStub
 from kvstore.pb.v3lock_pb2 import LockRequest, UnlockRequest
 from kvstore.pb.v3lock_pb2_grpc import LockStub
 from kvstore.rpc import make_channel
-from kvstore.rpc.local import LocalStream, Origin
-from kvstore.services import claims
-from kvstore.services.claims import Queue, Waiters
+from kvstore.rpc.server.local import LocalStream, Origin
+from kvstore.services import lock_queue
 from kvstore.services.election import NOT_LEADER
+from kvstore.services.lock_queue import Queue, Waiters
 from kvstore.services.loopback import InnerClient, origin_of
 from kvstore.state.command import Op
 from tests.kvstore.services.member import FakeServer, RunningMember
@@ -106,7 +106,7 @@ async def test_who_goes_takes_the_key_away(peer: Peer, way: str) -> None:
 async def test_who_goes_while_the_key_is_made_takes_it_away(inner: tuple[FakeServer, InnerClient]) -> None:
     """In etcd the key stays until its lease ends."""
     server, client = inner
-    lease = await claims.new_lease(client)
+    lease = await lock_queue.new_lease(client)
     tidied = Waiters()
     queue = Queue(tidied, client, b"a")
     joining = asyncio.create_task(queue.join(lease, b""))
@@ -122,7 +122,7 @@ async def test_who_goes_while_the_key_is_made_takes_it_away(inner: tuple[FakeSer
 
 async def test_a_lock_of_an_earlier_call_outlives_a_call_that_goes(inner: tuple[FakeServer, InnerClient]) -> None:
     server, client = inner
-    lease = await claims.new_lease(client)
+    lease = await lock_queue.new_lease(client)
     tidied = Waiters()
     queue = Queue(tidied, client, b"a")
     await queue.join(lease, b"")

@@ -9,7 +9,7 @@ import pytest
 from kvstore.errors import NO_SPACE
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import make_channel
-from kvstore.server.upkeep.quota import DEFAULT_BYTES, Quota
+from kvstore.server.maintenance.quota import DEFAULT_BYTES, Quota
 from kvstore.state.command import Op
 from tests.kvstore.server.live import until
 from tests.kvstore.services.member import RunningMember

@@ -11,13 +11,13 @@ import pytest
 from google.protobuf.message import Message
 
 from kvstore import errors
+from kvstore.common.memory_budget import STALE_SECONDS, Reservation, ResponseBudget
 from kvstore.errors import KvError
 from kvstore.gateway.rpc import Gateway
-from kvstore.memory import STALE_SECONDS, Reservation, ResponseBudget
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.rpc_pb2_grpc import LeaseStub, WatchStub
 from kvstore.rpc import FRONTS, ServerOptions, make_channel, make_server
-from kvstore.rpc.local import Origin
+from kvstore.rpc.server.local import Origin
 from kvstore.services import kv
 from tests.kvstore.rpc import raw
 from tests.kvstore.services import member as fake

@@ -15,7 +15,7 @@ from kvstore.client.errors import PreconditionFailed, Unavailable
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.services import feeding, subscriptions
+from kvstore.services.queues import dispatch, subscriptions
 from kvstore.state.cluster import Member
 from kvstore.state.command import Op
 from tests.kvstore.services.member import RunningMember
@@ -41,16 +41,16 @@ async def read(client: Client, name: str, count: int) -> list[bytes]:
 async def test_a_queue_has_a_few_changes_and_all_are_counted(
     member: RunningMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(feeding, "WINDOW", 4)
+    monkeypatch.setattr(dispatch, "WINDOW", 4)
     monkeypatch.setattr(subscriptions, "WINDOW", 4)
-    monkeypatch.setattr(feeding, "FED_MAX", 2)
+    monkeypatch.setattr(dispatch, "FED_MAX", 2)
     async with Client(member.url) as client:
         for number in range(10):
             await client.publish("orders", str(number), key="ann")
         await client.publish("other", "x")
         await client.set_subscription("mail", topic="ord*")
         queues = member.server.tasks.ledger.queues
-        while feeding.fed(member.server.tasks.ledger, "kvstore/subscription/mail") < 4:
+        while dispatch.fed(member.server.tasks.ledger, "kvstore/subscription/mail") < 4:
             await client.get("x")
         assert queues["kvstore/subscription/mail"].row.waiting == 1, "the others wait for the first one of their key"
         assert [one.waiting for one in await client.tasks.subscriptions()] == [10]

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.common.memory_budget import Backlog, ResponseBudget
 from kvstore.errors import UPLOAD_DROPPED, KvError
 from kvstore.gateway.rpc import Gateway
 from kvstore.gateway.uploads import next_chunk
-from kvstore.memory import Backlog, ResponseBudget
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import ServerOptions, make_channel, make_server
-from kvstore.rpc.http1 import Http1Handover, Http1Listener
+from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
 from tests.kvstore.rpc import raw
 from tests.kvstore.services import member as fake
 from tests.kvstore.services.test_response_memory import until

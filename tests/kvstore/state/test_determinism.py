@@ -10,7 +10,7 @@ from kvstore.errors import KvError
 from kvstore.mvcc import transaction
 from kvstore.mvcc.compaction import Compactor
 from kvstore.mvcc.hash import hash_kv
-from kvstore.mvcc.history_digest import digest
+from kvstore.mvcc.history.digest import digest
 from kvstore.mvcc.leases import LeaseSweeper
 from kvstore.mvcc.store import StoreOptions
 from kvstore.pb.command_pb2 import HistoryCommand

@@ -6,13 +6,13 @@ from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
 from kvstore.pb.tasks_pb2 import CANCELLED, Task, TaskCommand, TasksDue
-from kvstore.state import task_limits, tasks
 from kvstore.state.applier import AppliedResult
 from kvstore.state.command import UnknownRequest
-from kvstore.state.ledger import MILLISECOND
-from kvstore.state.schedules import list_schedules
-from kvstore.state.task_reads import list_tasks, read_options
-from kvstore.state.task_rows import PIECE_BYTES, TaskRows
+from kvstore.state.queues import limits, tasks
+from kvstore.state.queues.ledger import MILLISECOND
+from kvstore.state.queues.reads import list_tasks, read_options
+from kvstore.state.queues.rows import PIECE_BYTES, TaskRows
+from kvstore.state.queues.schedules import list_schedules
 from tests.kvstore.state.support import State, entry
 from tests.kvstore.state.test_tasks import WORKER, Cluster, cluster  # noqa: F401
 
@@ -60,7 +60,7 @@ async def test_raising_the_level_removes_the_empty_rows_of_earlier_versions(tmp_
 async def test_what_an_entry_may_not_start_is_started_by_the_next_ones(guarded, monkeypatch) -> None:
     monkeypatch.setattr(tasks, "STARTS_MAX", 4)
     monkeypatch.setattr(tasks, "RUNNING_MAX", 9)
-    monkeypatch.setattr("kvstore.state.ledger.SHARE", 2)
+    monkeypatch.setattr("kvstore.state.queues.ledger.SHARE", 2)
     await guarded.submit(*[Task(id=str(number), queue="q") for number in range(11)])
     await guarded.work(100)
     ledger, running = guarded.state.applier.tasks.ledger, []
@@ -111,7 +111,7 @@ async def test_options_are_read_wherever_the_pieces_end(guarded, name) -> None:
 
 
 async def test_apply_limits_the_number_of_queues(guarded, monkeypatch) -> None:
-    monkeypatch.setattr(task_limits, "QUEUES_ALL_MAX", 2)
+    monkeypatch.setattr(limits, "QUEUES_ALL_MAX", 2)
     for name in "abcde":  # the last task of a group is in no queue until it may start
         await guarded.submit(Task(id=name, queue=name, waits_for=1))
     await guarded.submit(*[Task(id=f"of {name}", queue="q", then=name) for name in "abcde"])

@@ -41,12 +41,12 @@ from kvstore.pb.tasks_pb2 import (
 )
 from kvstore.state.applier import AppliedResult, Result
 from kvstore.state.command import UnknownRequest
-from kvstore.state.ledger import MILLISECOND, SECOND, Ledger, timers_until
-from kvstore.state.schedules import NO_SCHEDULE, list_schedules
-from kvstore.state.task_groups import NO_GROUP
-from kvstore.state.task_options import backoff_ms
-from kvstore.state.task_reads import list_tasks, read_status
-from kvstore.state.tasks import NO_TASK, NOT_YOURS
+from kvstore.state.queues.groups import NO_GROUP
+from kvstore.state.queues.ledger import MILLISECOND, SECOND, Ledger, timers_until
+from kvstore.state.queues.options import backoff_ms
+from kvstore.state.queues.reads import list_tasks, read_status
+from kvstore.state.queues.schedules import NO_SCHEDULE, list_schedules
+from kvstore.state.queues.tasks import NO_TASK, NOT_YOURS
 from tests.kvstore.state.support import State, entry, state_hash
 
 WORKER = 5

@@ -11,8 +11,8 @@ import pytest
 from kvstore.errors import KvError
 from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.tasks_pb2 import FAILED, RUNNING, WAITING, Task
-from kvstore.services.task_checks import fill_in
-from kvstore.state.task_reads import list_tasks
+from kvstore.services.queues.checks import fill_in
+from kvstore.state.queues.reads import list_tasks
 from tests.kvstore.state.test_tasks import MAIL, WORKER, Cluster, ack, cluster, feed_of_two  # noqa: F401
 
 IDS = ["a", "b", "c", "mail/1/2.0", "mail/1/3.0"]

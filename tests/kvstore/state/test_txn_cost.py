@@ -9,8 +9,8 @@ import pytest
 from google.protobuf.message import Message
 
 from kvstore import errors
+from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import KvError
-from kvstore.memory import ResponseBudget
 from kvstore.mvcc import entry_cost, schema, transaction
 from kvstore.mvcc.entry_cost import COMPARES_TOO_COSTLY, COPIES_TOO_COSTLY
 from kvstore.mvcc.scans import Scan

@@ -9,8 +9,8 @@ from pathlib import Path
 from kvstore.auth.settings import AuthSettings
 from kvstore.mvcc.store import StoreOptions
 from kvstore.rpc import make_server
-from kvstore.rpc.local import Origin
-from kvstore.server.data.bootstrap import open_member
+from kvstore.rpc.server.local import Origin
+from kvstore.server.data.directory import open_member
 from kvstore.server.server import KvServer
 from kvstore.services import register
 from kvstore.settings.config import ServerConfig

@@ -17,7 +17,7 @@ from google.protobuf.message_factory import GetMessageClass
 from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import tasks_pb2
-from kvstore.rpc.base import UNEXPECTED
+from kvstore.rpc.server.base import UNEXPECTED
 from tests.properties.apply.followers import Followers, hashes
 from tests.properties.apply.leader import Leader
 from tests.properties.apply.requests import QUEUES, Requests, weight

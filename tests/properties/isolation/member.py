@@ -17,13 +17,13 @@ from kvstore.auth.settings import AuthSettings, JwtOptions
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.store import StoreOptions
 from kvstore.pb import POOL
-from kvstore.rpc.base import CallHandler, StreamHandlerFactory
-from kvstore.rpc.counts import Counts
-from kvstore.rpc.gate import Gate
-from kvstore.rpc.generated import WrappingRegistry
-from kvstore.rpc.local import LocalMethods, Origin
-from kvstore.rpc.server import RpcServer
-from kvstore.server.data.bootstrap import open_member
+from kvstore.rpc.server.base import CallHandler, StreamHandlerFactory
+from kvstore.rpc.server.counts import Counts
+from kvstore.rpc.server.gate import Gate
+from kvstore.rpc.server.generated import WrappingRegistry
+from kvstore.rpc.server.interface import RpcServer
+from kvstore.rpc.server.local import LocalMethods, Origin
+from kvstore.server.data.directory import open_member
 from kvstore.server.server import KvServer
 from kvstore.services import register
 from kvstore.settings.config import ServerConfig

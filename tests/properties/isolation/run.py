@@ -16,8 +16,8 @@ import structlog
 
 from kvstore import errors
 from kvstore.pb import rpc_pb2 as rpc
-from kvstore.rpc.base import UNEXPECTED
-from kvstore.rpc.local import Origin
+from kvstore.rpc.server.base import UNEXPECTED
+from kvstore.rpc.server.local import Origin
 from tests.properties.isolation import admin_requests, key_requests, reads, task_requests
 from tests.properties.isolation.member import AS_ROOT, PATHS, Exchange, Member
 from tests.properties.isolation.model import User
@@ -79,7 +79,7 @@ def _patched(seed: int) -> Iterator[None]:
     with (
         patch("secrets.randbits", rng.getrandbits),
         patch("secrets.token_bytes", rng.randbytes),
-        patch("kvstore.server.requests.pacing.WAIT_SECONDS", 0),
+        patch("kvstore.server.requests.linger.WAIT_SECONDS", 0),
     ):
         yield
 

@@ -10,9 +10,9 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, final
 
 from kvstore.errors import Code, KvError
-from kvstore.rpc.base import Call, CallHandler, Stream, StreamHandler, StreamHandlerFactory
-from kvstore.rpc.local import LocalMethods
-from kvstore.rpc.server import RpcServer
+from kvstore.rpc.server.base import Call, CallHandler, Stream, StreamHandler, StreamHandlerFactory
+from kvstore.rpc.server.interface import RpcServer
+from kvstore.rpc.server.local import LocalMethods
 from tests.sim.member.environment import Environment
 from tests.sim.member.loop import SECOND, Process
 

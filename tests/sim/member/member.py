@@ -1,6 +1,6 @@
 """Member: one member of the cluster, its data directory and its lives.
 
-Each life does what a process does in kvstore/app.py: open the data directory, create KvServer and services, start. The
+Each life does what a process does in member/app.py: open the data directory, create KvServer and services, start. The
 log files, the rows, the transport and the front are simulated. When `wait_failed` returns, the life ends.
 """
 
@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final, final
 
 from kvstore.mvcc.store import StoreOptions
-from kvstore.server.data.bootstrap import BootstrapError, OpenMember, first_members, open_member
+from kvstore.server.data.directory import BootstrapError, OpenMember, first_members, open_member
 from kvstore.server.server import KvServer
 from kvstore.services import Services, register
 from kvstore.settings.config import ServerConfig
@@ -208,7 +208,7 @@ class Member:
         self.cut_next = 0
 
     async def stop(self) -> None:
-        """Stop as kvstore/app.py does after a SIGTERM. Runs as a task of the process."""
+        """Stop as kvstore/member/app.py does after a SIGTERM. Runs as a task of the process."""
         server, opened, services, process = self.server, self._open, self._services, self.process
         assert server is not None
         assert opened is not None

@@ -19,7 +19,7 @@ from kvstore.errors import COMPACTED, FUTURE_REVISION, LEADER_CHANGED, TIMEOUT, 
 from kvstore.mvcc.hash import damaged_key, hash_kv
 from kvstore.pb import history_pb2
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.server.members import joining
+from kvstore.server.members import static_join
 from tests.e2e.checkers import Undecided, check_linearizable
 from tests.e2e.history import Outcome
 from tests.e2e.watches import check_watch_logs
@@ -65,13 +65,13 @@ class Phases:
         raft_log.addHandler(handler)
         level, raft_log.level = raft_log.level, logging.INFO if world.tracing else logging.ERROR
         asyncio.set_event_loop(world.loop)
-        real_ask, joining.ask_members = joining.ask_members, self._ask_members
+        real_ask, static_join.ask_members = static_join.ask_members, self._ask_members
         try:
             world.loop.run_until_complete(self._main())
         except Stuck as error:
             raise Violation(str(error)) from error
         finally:
-            joining.ask_members = real_ask
+            static_join.ask_members = real_ask
             asyncio.set_event_loop(None)
             raft_log.removeHandler(handler)
             raft_log.propagate, raft_log.level = True, level

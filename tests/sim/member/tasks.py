@@ -14,12 +14,12 @@ from kvstore.pb import rpc_pb2
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.kv_pb2 import Event
 from kvstore.server.requests.proposal import Proposal
-from kvstore.services.feeding import fed
+from kvstore.services.queues.dispatch import fed
 from kvstore.state.command import Op
-from kvstore.state.schedules import NO_SCHEDULE, read_schedule
-from kvstore.state.task_reads import read_status
-from kvstore.state.task_rows import TaskRows
-from kvstore.state.tasks import NOT_YOURS
+from kvstore.state.queues.reads import read_status
+from kvstore.state.queues.rows import TaskRows
+from kvstore.state.queues.schedules import NO_SCHEDULE, read_schedule
+from kvstore.state.queues.tasks import NOT_YOURS
 from tests.sim.member.clients import BACKOFF_SECONDS
 from tests.sim.member.leases import keep_alive
 from tests.sim.member.loop import SECOND

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, final
 
 from kvstore.mvcc.leases import LeaseChange
-from kvstore.server.data.bootstrap import BootstrapError
+from kvstore.server.data.directory import BootstrapError
 from kvstore.server.members.autopilot import Plan
 from kvstore.server.server import KvServer
 from raft.errors import PeerRefused

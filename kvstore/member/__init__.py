@@ -1,0 +1,1 @@
+"""The wiring of one member process: startup and shutdown, TLS, logging and tracing."""

@@ -1,0 +1,424 @@
+"""Runs one member as a process: starts it, serves, and stops it.
+
+    settings -> data directory -> node -> replay -> clients' port -> published -> "ready to serve client requests"
+
+The clients' port opens once everything known to be committed has been applied again. That needs no quorum, and neither
+do serializable reads. "ready" is logged when this member's name and URLs have gone through the log, which proves that
+there is a quorum.
+
+Exit codes: 0 after SIGTERM or SIGINT, 1 when the process cannot go on. The first signal hands leadership over, lets
+calls under way finish and makes the state durable. A second one ends the process at once.
+
+After an error of the disk or of apply it is unknown what is stored, so nothing more may be answered. The process logs
+one line and ends with os._exit, which skips all handlers that could still send something.
+"""
+
+import asyncio
+import contextlib
+import errno
+import gc
+import os
+import signal
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+from kvstore.common.event_loop import loop_factory
+from kvstore.common.failpoints import FailpointError, arm_all
+from kvstore.member import logs
+from kvstore.member.tls import channel_tls, make_certificates, server_tls, tls_problem
+from kvstore.settings.config import ServerConfig
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine
+
+    from kvstore.gateway.ports import HttpPorts
+    from kvstore.member.tracing import Tracing
+    from kvstore.mvcc.store import StoreOptions
+    from kvstore.rpc.server.interface import RpcServer
+    from kvstore.server.admin import AdminSocket
+    from kvstore.server.data.directory import Identity, OpenMember
+    from kvstore.server.lag import LoopLag
+    from kvstore.server.server import KvServer
+    from kvstore.state.cluster import Member
+    from raft.core.ports import Tracer
+
+STOP_GRACE_SECONDS: Final = 2.0  # for calls under way; watches are ended at once
+STREAMS_MAX: Final = 2**31 - 1  # the most that HTTP/2 can express; etcd's default is higher and means "no limit"
+FAILED: Final = 1
+DISK_ERRORS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS)
+
+
+def run(config: ServerConfig) -> int:
+    """Serve until the process is told to stop. Returns the exit code."""
+    os.umask(0o077)
+    logs.set_up(config.log_level, config.log_format)
+    import structlog
+
+    from kvstore.server.data.directory import BootstrapError
+
+    log = structlog.get_logger("kvstore")
+    for note in config.notes:
+        log.warning(note)
+    try:
+        arm_all(config.failpoints)
+    except FailpointError as error:
+        log.error(f"--failpoints: {error}")
+        return FAILED
+    if config.failpoints:
+        log.warning("failpoints are armed: this member will fail on purpose", failpoints=config.failpoints)
+    problem = _auth_problem(config)
+    if problem:
+        log.error(problem)
+        return FAILED
+    try:
+        with asyncio.Runner(loop_factory=loop_factory()) as runner:
+            runner.run(_serve(config))
+            return 0
+    except BootstrapError as error:
+        log.error(str(error))
+    except OSError as error:
+        log.error(error.strerror or str(error))
+    except Exception:  # nothing above would log it
+        log.exception("this member ends because of a bug")
+    return FAILED
+
+
+async def _serve(config: ServerConfig) -> None:
+    await serve(config, _on_signals(), _settle, die)
+
+
+async def serve(
+    config: ServerConfig,
+    stopping: asyncio.Event,
+    ready: Callable[[], None],
+    die: Callable[[BaseException], NoReturn],
+) -> None:
+    """Run a member until `stopping` is set.
+
+    ready: called when it serves clients. die: called when it cannot go on; nothing may be answered after that.
+    """
+    while await _run(config, stopping, ready, die):
+        ready = _already
+
+
+def _already() -> None:
+    """It has served before."""
+
+
+async def _run(
+    config: ServerConfig,
+    stopping: asyncio.Event,
+    ready: Callable[[], None],
+    die: Callable[[BaseException], NoReturn],
+) -> bool:
+    """Returns when the member has stopped: whether it is to start again, since its state must be replaced."""
+    import structlog
+
+    from kvstore.mvcc.store import StoreError
+    from kvstore.rpc import make_peer_channel, make_peer_server
+    from kvstore.server.data.directory import open_member
+    from kvstore.server.lag import LoopLag, wants_lag
+    from kvstore.server.server import KvServer
+    from kvstore.services import register
+    from raft.transport.grpc import GrpcTransport, PeerIdentity
+
+    log = structlog.get_logger("kvstore")
+    lag = LoopLag() if wants_lag() or config.admin_socket is not None else None
+    front = await _check_front(config)
+
+    others: list[Member] = []  # who can help if the store turns out to be damaged
+    store_options = _store_options(config, others, die)
+    peers: dict[str, Any] = {
+        "channel_factory": partial(make_peer_channel, front=front, tls=channel_tls(config.peer_tls)),
+        "server_factory": partial(make_peer_server, front=front, tls=server_tls(config.peer_tls)),
+    }
+    member = await _unless_stopped(open_member(config, store_options=store_options, **peers), stopping)
+    if member is None:
+        return False
+    others += member.cluster.members()
+    identity = member.identity
+    log.info("starting", **_who(identity), applied=member.store.applied_index, rpc=front)
+    own = PeerIdentity(identity.cluster_id, identity.member_id, identity.instance)
+    transport = GrpcTransport(own, list(config.listen_peer_urls), **peers)
+    server = KvServer(config, member, transport, tracer=_raft_tracer(config))
+    rpc, http = _make_ports(config, server, front)
+    tracing = _open_tracing(config, server, rpc)
+    services = register(rpc, server)
+    services.start()
+    admin = await _open_admin(config, server, lag)
+    starting = asyncio.create_task(_start(config, server, rpc, http, ready))
+    await _until_stopped(server, starting, stopping, die)
+    starting.cancel()
+    log.info("stopping")
+    await server.hand_over()
+    await asyncio.gather(rpc.stop(STOP_GRACE_SECONDS), http.stop(STOP_GRACE_SECONDS))
+    await services.stop()
+    try:
+        await server.stop()
+    except (OSError, StoreError) as error:
+        die(error)
+    member.store.close()
+    member.release()
+    if tracing is not None:
+        await asyncio.to_thread(tracing.close)
+    if admin is not None:
+        await admin.close()
+    if lag is not None:
+        lag.close()
+    log.info("stopped")
+    return server.corruption.damaged.is_set() and not stopping.is_set()
+
+
+def _store_options(
+    config: ServerConfig, others: "list[Member]", die: Callable[[BaseException], NoReturn]
+) -> "StoreOptions":
+    from kvstore.common.memory_budget import ResponseBudget
+    from kvstore.mvcc.engine import Engine
+    from kvstore.mvcc.store import StoreDamaged, StoreError, StoreOptions
+    from kvstore.server.data.repair import mark
+
+    def unreadable(error: StoreError) -> None:
+        if config.repair_from_peers and isinstance(error, StoreDamaged):
+            if not others:
+                return  # it is being opened, and open_member repairs it
+            mark(config.data_dir, str(error), others)  # for the next start
+        die(error)
+
+    responses = ResponseBudget(config.max_response_memory_bytes)
+    return StoreOptions(engine=partial(Engine, on_unreadable=unreadable), responses=responses)
+
+
+async def _unless_stopped(opening: "Coroutine[Any, Any, OpenMember]", stopping: asyncio.Event) -> "OpenMember | None":
+    """A new member may wait for others for long. None if a signal has ended that."""
+    opened, stopped = asyncio.create_task(opening), asyncio.create_task(stopping.wait())
+    await asyncio.wait([opened, stopped], return_when=asyncio.FIRST_COMPLETED)
+    stopped.cancel()
+    if opened.done():
+        return opened.result()
+    opened.cancel()
+    await asyncio.wait([opened])
+    return None
+
+
+def _who(identity: "Identity") -> dict[str, Any]:
+    return {
+        "name": identity.name,
+        "member": f"{identity.member_id:x}",
+        "cluster": f"{identity.cluster_id:x}",
+        "boot": identity.boot,
+    }
+
+
+async def _until_stopped(
+    server: "KvServer",
+    starting: "asyncio.Task[None]",
+    stopping: asyncio.Event,
+    die: Callable[[BaseException], NoReturn],
+) -> None:
+    """Wait until it is to stop or to be repaired. If the member fails or cannot start, this does not return."""
+    failed = asyncio.create_task(server.wait_failed())
+    ends = [failed, *[asyncio.create_task(event.wait()) for event in (stopping, server.corruption.damaged)]]
+    await asyncio.wait([*ends, starting], return_when=asyncio.FIRST_COMPLETED)
+    if not any(end.done() for end in ends):
+        error = starting.exception()
+        if error is not None:
+            die(error)
+        await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+    if failed.done():
+        die(failed.result())
+    for end in ends:
+        end.cancel()
+
+
+def _make_ports(config: ServerConfig, server: "KvServer", front: str) -> "tuple[RpcServer, HttpPorts]":
+    """Create the ports for clients. They do not listen yet."""
+    from kvstore.gateway.ports import HttpPorts
+    from kvstore.rpc import ServerOptions, make_server
+
+    tls = server_tls(config.client_tls)
+    options = ServerOptions(
+        max_request_bytes=config.max_request_bytes,
+        max_concurrent_streams=min(config.max_concurrent_streams, STREAMS_MAX),
+        tls=tls,
+        relays=config.relays,
+        measure_calls=config.measure_calls,
+        responses=server.store.responses,
+        uploads=server.store.responses.for_uploads(),
+    )
+    rpc = make_server(options, front)
+    http = HttpPorts(config, server, tls, rpc.local)
+    rpc.http1 = http.shared
+    server.on_results = rpc.flush
+    return rpc, http
+
+
+async def _start(
+    config: ServerConfig, server: "KvServer", rpc: "RpcServer", http: "HttpPorts", ready: Callable[[], None]
+) -> None:
+    """Start the member, open its ports, and log the line that scripts wait for."""
+    import structlog
+
+    log = structlog.get_logger("kvstore")
+    metrics_urls = await http.start_metrics()
+    await server.start()
+    urls = await rpc.start(list(config.listen_client_urls))
+    http_urls = await http.start_clients()
+    others = {"http_urls": http_urls, "metrics_urls": metrics_urls}
+    log.info(
+        "listening",
+        client_urls=urls,
+        peer_urls=server.transport.listening,
+        **{name: found for name, found in others.items() if found},
+    )
+    await server.published.wait()
+    ready()
+    log.info("ready to serve client requests", client_urls=urls)
+
+
+def _settle() -> None:
+    """Let the process take less time and memory from now on, after the start."""
+    import ctypes
+
+    # The objects that exist now will mostly stay, so the garbage collector need not check them, nor run as often.
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(50_000, 20, 20)
+    # Return memory that the start has freed to the system. Only glibc holds it back, and only glibc has this call.
+    with contextlib.suppress(AttributeError):
+        ctypes.CDLL(None).malloc_trim(0)
+
+
+async def _check_front(config: ServerConfig) -> str:
+    """Choose the gRPC front, and check addresses and certificates.
+
+    This happens before the data directory is created, so that a wrong setting does not leave one behind.
+    """
+    import structlog
+
+    from kvstore.rpc import choose_front, default_front
+    from kvstore.rpc.address import can_listen, host_port
+    from kvstore.server.data.directory import BootstrapError
+
+    if config.rpc:
+        choose_front(config.rpc)
+    front = default_front()
+    if front == "grpcio" and config.relays:
+        raise BootstrapError("--rpc=grpcio has no relays: leave out --relays, or use --rpc=nghttp2")
+    if front == "grpcio" and not config.listen_client_http_urls:
+        structlog.get_logger("kvstore").info(
+            "--rpc=grpcio serves no HTTP/1.1 (/health, /version, /metrics) on the clients' port: "
+            "--listen-client-http-urls gives it one"
+        )
+    for urls in (
+        config.listen_peer_urls,
+        config.listen_client_urls,
+        config.listen_client_http_urls,
+        config.listen_metrics_urls,
+    ):
+        for url in urls:
+            await can_listen(host_port(url))
+    problem = tls_problem(config, front)
+    if problem:
+        raise BootstrapError(problem)
+    make_certificates(config)
+    return front
+
+
+def _auth_problem(config: ServerConfig) -> str:
+    """Why the keys of --auth-token cannot be used, or "" if they can."""
+    from kvstore.server.auth import jwt_tokens
+
+    try:
+        jwt_tokens(config.auth.jwt)
+    except OSError as error:
+        return f"--auth-token: {error.filename} cannot be read: {error.strerror}"
+    except ValueError as error:
+        return f"--auth-token: {error}"
+    return ""
+
+
+async def _open_admin(config: ServerConfig, server: "KvServer", lag: "LoopLag | None") -> "AdminSocket | None":
+    if config.admin_socket is None or lag is None:
+        return None
+    from kvstore.server.admin import AdminSocket
+
+    admin = AdminSocket(config.admin_socket, server, lag)
+    await admin.start()
+    return admin
+
+
+def _open_tracing(config: ServerConfig, server: "KvServer", rpc: "RpcServer") -> "Tracing | None":
+    if config.tracing is None:
+        return None
+    import structlog
+
+    from raft.errors import Stopped
+
+    try:
+        from opentelemetry.exporter.otlp.proto.grpc.trace_exporter import OTLPSpanExporter
+
+        from kvstore.member.tracing import Tracing
+    except ModuleNotFoundError as error:
+        structlog.get_logger("kvstore").warning(
+            "no traces are sent: a package is missing", package=error.name, what_to_do="install kvstore-raft[tracing]"
+        )
+        return None
+
+    def last_index() -> int:
+        try:
+            return server.node.last_index
+        except Stopped:  # or not yet started
+            return 0
+
+    exporter = OTLPSpanExporter(config.tracing.address, insecure=True)
+    tracing = Tracing(config.tracing, exporter, last_index, lambda: server.store.applied_index)
+    rpc.watched = tracing.watched
+    return tracing
+
+
+def _raft_tracer(config: ServerConfig) -> "Tracer | None":
+    """Writes the trace for `kvctl debug trace`. Each line goes to the kernel at once, so that a crash loses none."""
+    if config.raft_trace is None:
+        return None
+    from raft.trace import JsonlTracer
+
+    return JsonlTracer(config.raft_trace.open("a", buffering=1).write, time.monotonic_ns)
+
+
+def _on_signals() -> asyncio.Event:
+    """An event that the first SIGTERM or SIGINT sets. The second one ends the process."""
+    stopping = asyncio.Event()
+    loop = asyncio.get_running_loop()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, _signalled, stopping)
+    return stopping
+
+
+def _signalled(stopping: asyncio.Event) -> None:
+    if stopping.is_set():
+        logs.flush()
+        os._exit(FAILED)
+    stopping.set()
+
+
+def die(error: BaseException) -> NoReturn:
+    """Log the reason and end the process before it can send anything else."""
+    import structlog
+
+    structlog.get_logger("kvstore").critical(
+        "this member cannot go on", reason=explain(error), error=type(error).__name__
+    )
+    logs.flush()
+    os._exit(FAILED)
+
+
+def explain(error: BaseException) -> str:
+    """One line for the operator that says what to do next. Errors about damage already say it themselves."""
+    from raft.errors import StorageError
+
+    text = "; ".join([" ".join(str(error).split()) or repr(error), *getattr(error, "__notes__", ())])
+    if type(error) is StorageError or (isinstance(error, OSError) and error.errno in DISK_ERRORS):
+        return f"the disk failed: {text}; free space or replace it, then start this member again"
+    return text

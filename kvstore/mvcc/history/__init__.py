@@ -1,0 +1,1 @@
+"""The history of keys, which outlives compaction: queries, retention and digests."""

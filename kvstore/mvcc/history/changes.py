@@ -1,0 +1,79 @@
+"""History: every change of a range of keys, with who made it and when, including those before the compact revision."""
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import Final
+
+from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import is_delete
+from kvstore.mvcc.history.log import StoredEvent, events_of
+from kvstore.mvcc.history.records import Records
+from kvstore.mvcc.meter import metered
+from kvstore.mvcc.store import EngineReader
+from kvstore.pb.history_pb2 import Change, Place, ReadHistoryRequest
+
+_FEW: Final = 5_000  # revisions
+_STEP: Final = 64  # changes that are made without a pause
+
+
+async def read_history(reader: EngineReader, request: ReadHistoryRequest) -> AsyncGenerator[list[Change], None]:
+    """Changes in order, in lists that each fit into a message. No list is empty. The request's times are not read.
+
+    The last revision is the reader's current one, even if the request asks for later ones.
+    """
+    last = min(request.to_revision if request.to_revision > 0 else reader.current_revision, reader.current_revision)
+    # Revision 1 is the empty store, so it means the same as 0: everything that is known.
+    first = schema.event_from(request.from_revision if request.from_revision > 1 else 0)
+    end = schema.event_from(last + 1)
+    if request.HasField("after"):
+        first, end = _behind(request.after, first, end, backwards=request.backwards)
+    records = Records(reader)
+    left = request.limit
+    # Whoever follows the writes reads a few new revisions at a time, and must not rest as a long search does.
+    budget = reader.budget() if last - request.from_revision < _FEW else reader.background_budget()
+    range_ = schema.range_bounds(request.key, request.range_end)
+    found = events_of(reader, *range_, first, end, backwards=request.backwards)
+    async with aclosing(metered(found, reader.responses, lambda event: len(event[1]))) as lists:
+        async for events in lists:
+            changes: list[Change] = []
+            for at in range(0, len(events), _STEP):
+                changes += _chosen(records, request, events[at : at + _STEP])
+                await budget.pause_if_spent()
+            if 0 < left <= len(changes):
+                yield changes[:left]
+                return
+            if changes:
+                yield changes
+            left -= len(changes) if left else 0
+
+
+def _chosen(records: Records, request: ReadHistoryRequest, events: list[StoredEvent]) -> list[Change]:
+    if request.kind != Change.ANY:
+        events = [event for event in events if is_delete(event[1]) == (request.kind == Change.DELETE)]
+    changes = [change_of(records, event) for event in events]
+    return [change for change in changes if change.user == request.user] if request.user else changes
+
+
+def _behind(place: Place, first: bytes, end: bytes, *, backwards: bool) -> tuple[bytes, bytes]:
+    row = schema.event_row(max(place.revision, 0), place.sub)
+    return (first, min(end, row)) if backwards else (max(first, row + b"\0"), end)
+
+
+def change_of(records: Records, stored: StoredEvent) -> Change:
+    change = about(records, *schema.split_event(stored[0]))
+    change.event.ParseFromString(stored[1])
+    return change
+
+
+def about(records: Records, revision: int, sub: int) -> Change:
+    """A change without its event: who made it, and when."""
+    record, origin = records.of(revision)
+    return Change(
+        time=record.time,
+        index=record.index,
+        term=record.term,
+        member=origin.member,
+        user=origin.user,
+        request_id=origin.request_id,
+        sub=sub,
+    )

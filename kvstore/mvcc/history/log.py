@@ -1,0 +1,157 @@
+"""The events of a range of keys between two revisions, in either direction.
+
+The log has them in order of revisions, so finding those of a few keys there means reading those of all others. Rows of
+`versions` lead from a key to its events. So events are found by these rows if they are few, and otherwise, or where an
+earlier version has removed such rows, they are read from the log.
+
+Reading much of the log takes half a core at most, as compaction does: it can last for minutes, and others want to read
+and write meanwhile. Nothing is held between two lists: no view, and no iterator that would keep old files in use.
+"""
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import Final
+
+from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import event_key
+from kvstore.mvcc.history.records import forgotten
+from kvstore.mvcc.store import EngineReader
+
+StoredEvent = tuple[bytes, bytes]  # the row's key, which is the event's place, and the encoded event
+
+INDEXED_MAX: Final = 10_000  # rows of `versions` that are looked at, which takes 5 ms
+LIST_EVENTS: Final = 1024
+LIST_BYTES: Final = 512 << 10
+_FEW: Final = 100  # revisions that are read from the log, whichever keys are wanted: the index would cost more
+_CHUNK: Final = 256
+_SHORT: Final = 40  # chunks of the log that are read without a rest, which takes 15 ms
+
+
+async def events_of(
+    reader: EngineReader,
+    low: bytes,
+    high: bytes | None,
+    first: bytes,
+    end: bytes,
+    *,
+    backwards: bool = False,
+) -> AsyncGenerator[list[StoredEvent], None]:
+    """Events on the keys of [low, high) whose rows are in [first, end), in lists of limited size. No list is empty.
+
+    first: `event_from(0)` is where all these keys have a history. Raises KvError if some of them are forgotten.
+    """
+    first = _known(reader, low, high, first)
+    middle = min(max(first, schema.event_from(reader.indexed_revision)), end)
+    places = await _indexed(reader, low, high, middle, end)
+    parts = [(first, middle, None), (middle, end, places)] if places is not None else [(first, end, None)]
+    for part_first, part_end, rows in reversed(parts) if backwards else parts:
+        found = (
+            _logged(reader, low, high, part_first, part_end, backwards)
+            if rows is None
+            else _read(reader, low, high, rows[::-1] if backwards else rows)
+        )
+        async with aclosing(found) as lists:
+            async for events in lists:
+                yield events
+
+
+async def _indexed(
+    reader: EngineReader, low: bytes, high: bytes | None, first: bytes, end: bytes
+) -> list[bytes] | None:
+    """The rows of the events, in order; None if it is cheaper to read the log."""
+    if first >= end:
+        return []
+    if low <= b"\0" and high is None:
+        return None
+    revisions = _revisions(first, end)
+    if revisions <= _FEW:
+        return None
+    rows_max = min(INDEXED_MAX, revisions)
+    scan = reader.scan(*schema.version_rows(low, high))
+    budget = reader.budget()
+    found: list[bytes] = []
+    passed = 0
+    while rows := scan.keys(min(_CHUNK, rows_max + 1 - passed)):
+        passed += len(rows)
+        if passed > rows_max:
+            return None
+        found += [schema.event_row(*schema.split_version(row)[1:]) for row in rows]
+        await budget.pause_if_spent()
+    return sorted(row for row in found if first <= row < end)
+
+
+async def _read(
+    reader: EngineReader, low: bytes, high: bytes | None, rows: list[bytes]
+) -> AsyncGenerator[list[StoredEvent], None]:
+    budget = reader.budget()
+    found: list[StoredEvent] = []
+    size = 0
+    for row in rows:
+        event = reader.get(row)
+        if event is None:
+            _known(reader, low, high, row)
+            raise AssertionError(f"there is a version without its event: {row!r}")
+        found.append((row, event))
+        size += len(event)
+        if size >= LIST_BYTES or len(found) >= LIST_EVENTS:
+            yield found
+            found, size = [], 0
+        await budget.pause_if_spent()
+    if found:
+        yield found
+
+
+async def _logged(
+    reader: EngineReader, low: bytes, high: bytes | None, first: bytes, end: bytes, backwards: bool
+) -> AsyncGenerator[list[StoredEvent], None]:
+    everything, part = low <= b"\0" and high is None, _part(low, high)
+    budget, chunks = reader.budget(), 0
+    more = first < end
+    while more:
+        found: list[StoredEvent] = []
+        size = 0
+        first = _known(reader, low, high, first)
+        scan = reader.scan_back(first, end) if backwards else reader.scan(first, end)
+        while size < LIST_BYTES and len(found) < LIST_EVENTS:
+            rows = scan.rows(_CHUNK)
+            if not rows:
+                more = False
+                break
+            chunks += 1
+            if chunks == _SHORT:
+                budget = reader.background_budget()
+            chosen = rows
+            if not everything:
+                chosen = [row for row in rows if part in row[1] and schema.contains(low, high, event_key(row[1]))]
+            found += chosen
+            size += sum([len(event) for _, event in chosen])
+            if backwards:
+                end = rows[-1][0]
+            else:
+                first = rows[-1][0] + b"\0"
+            await budget.pause_if_spent()
+        del scan
+        if found:
+            yield found
+
+
+def _known(reader: EngineReader, low: bytes, high: bytes | None, first: bytes) -> bytes:
+    """Where to begin to read. Raises KvError if events from there on are forgotten."""
+    revision = reader.horizon.highest(low, high)
+    begin = schema.event_from(revision)
+    if first in (begin, schema.event_from(0)):
+        return begin
+    if first < begin:
+        raise forgotten(reader, f"revision {schema.split_event(first + bytes(4))[0]}", revision)
+    return first
+
+
+def _revisions(first: bytes, end: bytes) -> int:
+    """How many there are between two places."""
+    return schema.split_event(end + bytes(4))[0] - schema.split_event(first + bytes(4))[0]
+
+
+def _part(low: bytes, high: bytes | None) -> bytes:
+    """What every key of [low, high) contains. To look for it in an event is faster than to read the event's key."""
+    is_prefix = low.strip(b"\xff") and high == schema.after(low)
+    return low if is_prefix or high == low + b"\0" else b""

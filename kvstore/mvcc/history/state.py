@@ -1,0 +1,123 @@
+"""The keys of a range as they were at a revision, and how two revisions differ, also before the compact revision.
+
+A state is a walk over the rows of `versions`, like a Range at an old revision. For a difference, the events between the
+two revisions name the keys that changed, and `versions` has what they were before and after.
+
+Memory is limited: at most KEYS_MAX changed keys are looked at together, the first ones in key order. Then the same
+events are read again for the next ones.
+"""
+
+import asyncio
+from bisect import insort
+from collections.abc import AsyncGenerator
+from typing import Final
+
+from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import event_key, key_of
+from kvstore.mvcc.events import kv_at
+from kvstore.mvcc.history.log import LIST_BYTES, LIST_EVENTS, events_of
+from kvstore.mvcc.history.records import check_known
+from kvstore.mvcc.range import source_of
+from kvstore.mvcc.store import MvccStore, ReadView
+from kvstore.pb.kv_pb2 import KeyValue
+
+KEYS_MAX: Final = 50_000  # they take some 5 MB
+_STEP: Final = 16  # keys
+_POLL_SECONDS: Final = 0.05
+
+
+async def _known_view(store: MvccStore, low: bytes, high: bytes | None, revision: int) -> ReadView:
+    """A view that has the state at this revision. Raises KvError if it is forgotten.
+
+    Waits while the rows of `versions` are written that an earlier version of kvstore has removed.
+    """
+    while store.compacted_revision and revision < store.compact_revision:  # noqa: ASYNC110
+        await asyncio.sleep(_POLL_SECONDS)
+    check_known(store, revision, (low, high))
+    return store.view()
+
+
+async def state_at(
+    store: MvccStore, low: bytes, high: bytes | None, revision: int
+) -> AsyncGenerator[list[bytes], None]:
+    """The KeyValues of [low, high), in lists of limited size. There may be empty ones."""
+    ended = False
+    while not ended:
+        found: list[bytes] = []
+        size = 0
+        with await _known_view(store, low, high, revision) as view:
+            source, budget = source_of(view, low, high, revision), view.budget()
+            while not source.ended and size < LIST_BYTES and len(found) < LIST_EVENTS:
+                kvs = source.kvs(_STEP)
+                found += kvs
+                size += sum(map(len, kvs))
+                await budget.pause_if_spent()
+            ended = source.ended
+        yield found
+        if found:
+            low = key_of(found[-1]) + b"\0"
+
+
+Difference = tuple[bytes | None, bytes | None]  # the KeyValue before and after
+
+
+async def differences(
+    store: MvccStore, low: bytes, high: bytes | None, old: int, new: int
+) -> AsyncGenerator[list[Difference], None]:
+    """Keys whose value is another one, or that exist only at one of two revisions, old <= new; in key order."""
+    if old <= 1:  # all keys are new, whatever is known of the changes that made them
+        async for kvs in state_at(store, low, high, new):
+            yield [(None, kv) for kv in kvs]
+        return
+    while True:
+        with await _known_view(store, low, high, old) as view:
+            keys, until = await _changed(view, low, high, old, new)
+        while keys:
+            pairs: list[Difference] = []
+            size = done = 0
+            with await _known_view(store, low, high, old) as view:
+                budget = view.budget()
+                for key in keys:
+                    before, after = kv_at(view, key, old), kv_at(view, key, new)
+                    if _value(before) != _value(after):
+                        pairs.append((before, after))
+                        size += len(before or b"") + len(after or b"")
+                    done += 1
+                    if size >= LIST_BYTES or len(pairs) >= LIST_EVENTS:
+                        break
+                    await budget.pause_if_spent()
+            del keys[:done]
+            if pairs:
+                yield pairs
+        if until == high or until is None:
+            return
+        low = until
+
+
+async def _changed(
+    view: ReadView, low: bytes, high: bytes | None, old: int, new: int
+) -> tuple[list[bytes], bytes | None]:
+    """The keys of [low, high) that changed after revision `old`, up to `new`, in order, and where they end.
+
+    If there are more than KEYS_MAX, they end before `high`.
+    """
+    keys: list[bytes] = []
+    known: set[bytes] = set()
+    budget = view.background_budget()
+    async for events in events_of(view, low, high, schema.event_from(old + 1), schema.event_from(new + 1)):
+        # Key by key, because fifty thousand keys at once would take long.
+        for _, event in events:
+            key = event_key(event)
+            if key in known or (high is not None and key >= high):
+                continue
+            insort(keys, key)
+            known.add(key)
+            if len(keys) > KEYS_MAX:
+                high = keys.pop()
+                known.remove(high)
+            await budget.pause_if_spent()
+    return keys, high
+
+
+def _value(kv: bytes | None) -> bytes | None:
+    return None if kv is None else KeyValue.FromString(kv).value

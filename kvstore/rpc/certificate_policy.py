@@ -1,0 +1,127 @@
+"""Which certificates are let in, among those that an authority has signed: not revoked, and with an allowed name.
+
+TLS itself does not check this, so it is done after the handshake, by every listener and by whoever connects to a peer.
+A certificate is revoked when its serial number is in the list, whatever the list's date is, as at etcd. At the peers'
+port the certificate must also belong to the machine that shows it, which may have to be looked up (client_address.py).
+
+Open connections are checked again when the files change. Python 3.11 does not tell which CA a connection's chain ends
+at, so the removal of any CA closes all connections that were verified before it. Trusted clients reconnect.
+"""
+
+import ssl
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, final
+from weakref import WeakSet
+
+import structlog
+
+from kvstore.rpc import certificate_address
+
+log = structlog.get_logger(__name__)
+
+PEM_BEGIN: Final = b"-----BEGIN"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Allowed:
+    """The certificate must have one of these names. When there are none, any name will do."""
+
+    names: tuple[str, ...] = ()  # common names
+    hosts: tuple[str, ...] = ()  # host names or addresses for which a server could use the certificate
+
+    def refusal(self, certificate: Any) -> str:
+        """Why it is not let in; "" when it is. certificate: from SSLSocket.getpeercert."""
+        if not (self.names or self.hosts):
+            return ""
+        if not certificate:
+            return "no certificate was shown"
+        found = [value for entry in certificate.get("subject", ()) for name, value in entry if name == "commonName"]
+        if any(name in self.names for name in found):
+            return ""
+        if any(_is_named(certificate, host) for host in self.hosts):
+            return ""
+        shown = ", ".join(found) or "none"
+        return f"its certificate (common name: {shown}) has none of the allowed names"
+
+
+def _is_named(certificate: Any, host: str) -> bool:
+    """As a client that connects to `host` checks it (RFC 6125): only the alternative names count."""
+    alternatives = certificate.get("subjectAltName", ())
+    if certificate_address.is_address(host):
+        return certificate_address.is_among(host, [name for kind, name in alternatives if kind == "IP Address"])
+    label, _, rest = host.lower().partition(".")
+    wanted = {f"{label}.{rest}" if rest else label, f"*.{rest}"} if rest else {label}
+    return any(kind == "DNS" and name.lower() in wanted for kind, name in alternatives)
+
+
+def read_revoked(file: Path) -> frozenset[int]:
+    """Serial numbers. Raises OSError, or ValueError when it is no list of revoked certificates."""
+    from cryptography import x509  # takes 8 MB, which only a member with such a list needs
+
+    content = file.read_bytes()
+    load = x509.load_pem_x509_crl if content.lstrip().startswith(PEM_BEGIN) else x509.load_der_x509_crl
+    return frozenset(revoked.serial_number for revoked in load(content))
+
+
+@final
+class Admission:
+    """Decides for one listener or channel, and closes the connections that it no longer trusts."""
+
+    def __init__(self, allowed: Allowed, *, of_its_address: bool = False) -> None:
+        """of_its_address: after `admits`, a connection must pass `admits_address` too."""
+        self._allowed = allowed
+        self.of_its_address = of_its_address
+        self._revoked: frozenset[int] = frozenset()
+        self._trusted: frozenset[bytes] = frozenset()
+        self._contexts: WeakSet[ssl.SSLContext] = WeakSet()  # those that were made since a CA was last removed
+        self._watched: list[Any] = []  # transports
+
+    def update(self, context: ssl.SSLContext, trusted: frozenset[bytes], revoked: frozenset[int]) -> None:
+        """New connections are made with `context`, which trusts the CAs in `trusted`."""
+        if not self._trusted <= trusted:
+            self._contexts.clear()
+        self._contexts.add(context)
+        self._trusted, self._revoked = trusted, revoked
+        self.forget_closed()
+        for transport in self._watched:
+            if self.refusal(transport):
+                transport.abort()
+
+    def watch(self, transport: Any) -> None:
+        """Close this connection when its certificate is no longer trusted."""
+        if _certificate(transport):
+            self._watched.append(transport)
+
+    def forget_closed(self) -> None:
+        self._watched = [transport for transport in self._watched if not transport.is_closing()]
+
+    def admits(self, transport: Any) -> bool:
+        """Whether the connection may stay; it is watched from now on. A refusal is logged, since our CA signed it."""
+        self.watch(transport)
+        return _is_admitted(transport, self.refusal(transport))
+
+    async def admits_address(self, transport: Any) -> bool:
+        """Whether the certificate belongs to the machine that has shown it. This may take seconds."""
+        host = transport.get_extra_info("peername")[0]
+        return _is_admitted(transport, await certificate_address.refusal(_certificate(transport), host))
+
+    def refusal(self, transport: Any) -> str:
+        """Why a connection is not let in after its handshake; "" when it is."""
+        certificate = _certificate(transport)
+        if certificate and self._revoked and int(str(certificate["serialNumber"]), 16) in self._revoked:
+            return f"its certificate {certificate['serialNumber']} is revoked"
+        secure = transport.get_extra_info("ssl_object")  # a relay checks the CA of its connections itself
+        if certificate and isinstance(secure, ssl.SSLObject) and secure.context not in self._contexts:
+            return "a CA has been removed since its certificate was verified"
+        return self._allowed.refusal(certificate)
+
+
+def _certificate(transport: Any) -> Any:
+    return transport.get_extra_info("peercert")
+
+
+def _is_admitted(transport: Any, reason: str) -> bool:
+    if reason:
+        log.warning("a connection is refused", peer=str(transport.get_extra_info("peername")), reason=reason)
+    return not reason

@@ -1,0 +1,292 @@
+"""One connection at a time to one server: made when it is needed, and made again, as gRPC's channels do it.
+
+    IDLE ----call----> CONNECTING --settings have come--> READY --lost, GOAWAY, drained--> IDLE
+                           |                                ^
+                        failure                             | success
+                           v                                |
+                   TRANSIENT_FAILURE  -- attempts go on, with back-off
+
+Calls wait for the first attempt. In TRANSIENT_FAILURE they fail at once with the reason of the last attempt, unless
+they were made with `wait_for_ready`. A connection that takes no more calls goes on until its last one ends.
+"""
+
+import asyncio
+import os
+import random
+import socket
+import ssl
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final, cast, final
+
+import grpc
+
+from kvstore.rpc.address import connect, host_of, host_port, is_unix
+from kvstore.rpc.client.nghttp2 import Headers
+from kvstore.rpc.client.session import ClientSession
+from kvstore.rpc.client.stream import Method, Stream
+from kvstore.rpc.options import ChannelOptions
+from kvstore.rpc.tls import RELOAD_SECONDS, ChannelTls, LiveTls, tls_for
+from kvstore.rpc.wire.deadlines import Deadlines
+from kvstore.rpc.wire.framing import ACCEPTED
+from kvstore.rpc.wire.metadata import CONTENT_TYPE
+from kvstore.rpc.wire.session import Flusher
+
+BACKOFF_FACTOR: Final = 1.6  # gRPC's connection back-off
+BACKOFF_JITTER: Final = 0.2
+TLS_END_SECONDS: Final = 1.0  # gRPC's servers answer no close_notify, and HTTP/2 has said goodbye before it
+USER_AGENT: Final = b"grpc-python-kvstore/1"
+
+State = grpc.ChannelConnectivity
+
+
+@final
+class Connector:
+    def __init__(self, target: str, options: ChannelOptions) -> None:
+        self.state = State.IDLE
+        self._options = options
+        self._loop = asyncio.get_running_loop()
+        self._flusher = Flusher(self._loop)
+        self._deadlines = Deadlines(self._loop)
+        self._keepalive_seconds = options.keepalive_time_ms / 1000
+        self._waiting: dict[Stream, None] = {}  # calls without a connection, in the order of their arrival
+        self._address = host_port(target)
+        self._authority = "localhost" if is_unix(self._address) else self._address  # as gRPC's clients do
+        self._tls = tls_for(target, options.tls)
+        self._live: LiveTls | None = None  # from the first attempt on
+        self._reload_timer: asyncio.TimerHandle | None = None
+        self._session: ClientSession | None = None  # the one that takes calls
+        self._sessions: set[ClientSession] = set()  # all, also those that take no more
+        self._watchers: list[asyncio.Future[None]] = []  # of the state
+        self._dialing: asyncio.Task[None] | None = None
+        self._retry: asyncio.TimerHandle | None = None
+        self._failures = 0  # attempts in a row
+        self._reason = ""  # why the last one failed
+
+    # For calls
+
+    def method(
+        self, path: str, serialize: Callable[[Any], bytes] | None, deserialize: Callable[[bytes], Any] | None
+    ) -> Method:
+        return Method(
+            path=path,
+            head=self._request_head(path),
+            serialize=serialize,
+            deserialize=deserialize,
+            receive_bytes_max=self._options.receive_bytes_max,
+            loop=self._loop,
+            deadlines=self._deadlines,
+            connect=self._start,
+            waiting=self._waiting,
+        )
+
+    def _request_head(self, path: str) -> Headers:
+        tls = self._tls
+        authority = tls.server_name if tls is not None and tls.server_name is not None else self._authority
+        return [
+            (b":method", b"POST"),
+            (b":scheme", b"http" if tls is None else b"https"),
+            (b":path", path.encode()),
+            (b":authority", authority.encode()),
+            (b"te", b"trailers"),
+            (b"content-type", CONTENT_TYPE),
+            (b"user-agent", USER_AGENT),
+            (b"grpc-accept-encoding", ACCEPTED),
+        ]
+
+    def _start(self, stream: Stream) -> None:
+        session = self._session
+        if session is not None:
+            if session.open(stream):
+                return
+            session.drain()
+        if self.state is State.TRANSIENT_FAILURE and stream.is_refused_while_failing:
+            stream.end(grpc.StatusCode.UNAVAILABLE, self._reason)
+            return
+        if self.state is State.SHUTDOWN:
+            stream.end(grpc.StatusCode.CANCELLED, "Channel closed!")
+            return
+        stream.has_waited = True
+        self._waiting[stream] = None
+        self.connect()
+
+    def _streams(self) -> list[Stream]:
+        """All that have not ended."""
+        return [*self._waiting, *[stream for session in self._sessions for stream in session.streams.values()]]
+
+    # For the channel
+
+    def connect(self) -> None:
+        """Unless there is a connection, or an attempt at one."""
+        if self.state is State.IDLE:
+            self._set(State.CONNECTING)
+            self._dial()
+
+    async def changed(self) -> None:
+        """Returns after the next change of state."""
+        watcher = self._loop.create_future()
+        self._watchers.append(watcher)
+        await watcher
+
+    async def close(self, grace: float | None) -> None:
+        self._set(State.SHUTDOWN)
+        if grace:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(grace):
+                    for stream in self._streams():
+                        while stream.code is None:
+                            await stream.waiter()
+        for stream in self._streams():
+            stream.cancel()
+        self._session = None
+        for timer in (self._retry, self._reload_timer):
+            if timer is not None:
+                timer.cancel()
+        if self._dialing is not None:
+            self._dialing.cancel()
+        for session in list(self._sessions):
+            session.flush()  # resets of what was cancelled
+            session.close("Channel closed!")
+        self._deadlines.close()
+
+    # Inside
+
+    def _retired(self, session: ClientSession) -> None:
+        """It takes no more calls, and may be gone."""
+        self._keepalive_seconds = max(self._keepalive_seconds, session.next_keepalive_seconds)
+        if session.is_closed:
+            self._sessions.discard(session)
+        if session is self._session:
+            self._session = None
+            self._set(State.IDLE)
+            if self._waiting or session.is_worn_out:  # the next call need not wait for another one then
+                self.connect()
+
+    def _set(self, state: grpc.ChannelConnectivity) -> None:
+        if state is self.state or self.state is State.SHUTDOWN:
+            return
+        self.state = state
+        watchers, self._watchers = self._watchers, []
+        for watcher in watchers:
+            if not watcher.done():
+                watcher.set_result(None)
+
+    def _dial(self) -> None:
+        self._retry = None
+        self._dialing = self._loop.create_task(self._attempt())
+
+    async def _attempt(self) -> None:
+        began = self._loop.time()
+        session: ClientSession | None = None
+        try:
+            async with asyncio.timeout(self._options.connect_timeout_ms / 1000):
+                session = await self._connected()
+                await session.ready
+        except Exception as error:  # whatever it is, calls wait to hear of it
+            self._failed(began, error, session)
+            return
+        except asyncio.CancelledError:
+            if session is not None:
+                session.abort("Channel closed!")
+            raise
+        finally:
+            self._dialing = None
+        self._succeeded(session)
+
+    async def _connected(self) -> ClientSession:
+        tls = self._tls
+        live = None if tls is None else self._load(tls)
+        name = None if tls is None else tls.server_name or host_of(self._address)
+        made: list[ClientSession] = []
+
+        def make() -> ClientSession:
+            made.append(ClientSession(self._flusher, self._options, self._keepalive_seconds, self._retired))
+            return made[-1]
+
+        try:
+            await connect(
+                self._address,
+                make,
+                ssl=None if live is None else live.context.current,
+                server_hostname=name,
+                ssl_shutdown_timeout=None if tls is None else TLS_END_SECONDS,
+            )
+        except BaseException:
+            # uvloop closes the transport of a cancelled attempt and never tells the protocol.
+            for session in made:
+                session.abort("the attempt to connect is over")
+            raise
+        session = made[-1]
+        if live is not None:
+            assert session.transport is not None
+            secure = cast(ssl.SSLObject, session.transport.get_extra_info("ssl_object"))
+            if secure.selected_alpn_protocol() != "h2":
+                session.abort("no HTTP/2")
+                raise ConnectionError("the server did not agree to speak HTTP/2 (ALPN h2)")
+            refusal = live.admission.refusal(session.transport)
+            if refusal:
+                session.abort(refusal)
+                raise ConnectionError(f"the server is not let in: {refusal}")
+            live.admission.watch(session.transport)
+            if self._reload_timer is None:
+                self._reload_timer = self._loop.call_later(RELOAD_SECONDS, self._reload, live)
+        return session
+
+    def _load(self, tls: ChannelTls) -> LiveTls:
+        """Read the files for an attempt. If they have become unusable, the last good ones stay in use."""
+        if self._live is None:
+            self._live = LiveTls(tls)
+        else:
+            with suppress(OSError, ValueError):
+                self._live.load()  # even if no file has changed, since the system's CAs may have
+        return self._live
+
+    def _reload(self, live: LiveTls) -> None:
+        """Close the connections to a server that is no longer trusted."""
+        is_in_use = self._sessions or self._dialing is not None
+        self._reload_timer = self._loop.call_later(RELOAD_SECONDS, self._reload, live) if is_in_use else None
+        with suppress(OSError, ValueError):
+            live.load_if_changed()
+
+    def _succeeded(self, session: ClientSession) -> None:
+        if session.is_closed or session.is_draining:
+            self._failed(self._loop.time(), ConnectionError("the server went away at once"), session)
+            return
+        self._failures = 0
+        self._sessions.add(session)
+        self._session = session
+        self._set(State.READY)
+        waiting = list(self._waiting)
+        self._waiting.clear()
+        for stream in waiting:
+            self._start(stream)
+            stream.wake()  # its writers
+
+    def _failed(self, began: float, error: Exception, session: ClientSession | None) -> None:
+        if session is not None:
+            session.abort(str(error))
+        self._reason = f"failed to connect to all addresses; last error: UNKNOWN: {self._address}: {_text(error)}"
+        options = self._options
+        backoff = min(
+            options.reconnect_backoff_ms_min / 1000 * BACKOFF_FACTOR**self._failures,
+            options.reconnect_backoff_ms_max / 1000,
+        )
+        self._failures = min(self._failures + 1, 100)
+        backoff *= random.uniform(1 - BACKOFF_JITTER, 1 + BACKOFF_JITTER)
+        self._retry = self._loop.call_at(began + backoff, self._dial)
+        self._set(State.TRANSIENT_FAILURE)
+        for stream in [stream for stream in self._waiting if stream.is_refused_while_failing]:
+            self._waiting.pop(stream, None)
+            stream.end(grpc.StatusCode.UNAVAILABLE, self._reason)
+
+
+def _text(error: Exception) -> str:
+    if isinstance(error, TimeoutError):
+        return "Failed to connect to remote host: timed out"
+    if isinstance(error, socket.gaierror):
+        return f"DNS resolution failed: {error.strerror}"
+    if isinstance(error, ssl.SSLError):
+        return f"Ssl handshake failed: {error}"
+    if isinstance(error, OSError) and error.errno:
+        return f"Failed to connect to remote host: {os.strerror(error.errno)} ({error.errno})"
+    return f"Failed to connect to remote host: {error}"

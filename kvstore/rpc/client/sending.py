@@ -1,0 +1,69 @@
+"""What a client sends on one HTTP/2 connection, by the ids of its streams.
+
+Receive windows are opened by hand, as messages are read: with the library's own way, bytes of the connection's window
+are lost when a stream is reset in the middle of a frame. So the bytes that the peer has not got back are counted here.
+"""
+
+from collections.abc import Callable
+from typing import Final, Generic, TypeVar
+
+from kvstore.rpc.client import nghttp2
+from kvstore.rpc.options import ChannelOptions
+from kvstore.rpc.wire.session import Flusher, Session
+
+S = TypeVar("S")
+
+QUEUED_BYTES_MAX: Final = 64 * 1024  # a write waits while more than this of its stream is held back by flow control
+
+
+class ClientSending(Session, Generic[S]):
+    """S: what stands for a stream. The session above knows it, and this half does not have to."""
+
+    def __init__(self, flusher: Flusher, options: ChannelOptions, keepalive_seconds: float) -> None:
+        super().__init__(flusher, keepalive_seconds, options.keepalive_timeout_ms / 1000)
+        self.connection = nghttp2.client_connection(
+            header_bytes_max=options.metadata_bytes_max,
+            stream_window=options.stream_window_bytes,
+            connection_window=options.connection_window_bytes,
+        )
+        self.streams: dict[int, S] = {}
+        self.blocked: dict[int, Callable[[], None]] = {}  # by stream: what wakes its writers when there is room again
+        self.outstanding = 0  # bytes received and not given back
+        self._has_reset = False  # any stream
+        self._started: set[int] = set()  # streams of which messages were sent that nobody keeps
+
+    def send(self, stream_id: int, body: bytes) -> bool:
+        self._started.add(stream_id)
+        if not nghttp2.data(self.connection, stream_id, body):
+            return False
+        self.touch()
+        return True
+
+    def has_sent(self, stream_id: int) -> bool:
+        return stream_id in self._started
+
+    def is_full(self, stream_id: int) -> bool:
+        return not self.is_closed and self.connection.queued_body_size(stream_id) > QUEUED_BYTES_MAX
+
+    def half_close(self, stream_id: int) -> None:
+        nghttp2.end(self.connection, stream_id)
+        self.touch()
+
+    def reset(self, stream_id: int, code: int) -> None:
+        """What still comes on the stream is given back as it comes."""
+        if self.streams.pop(stream_id, None) is None:
+            return
+        self._forget(stream_id)
+        self._has_reset = True
+        nghttp2.reset(self.connection, stream_id, code)
+        self.touch()
+
+    def _forget(self, stream_id: int) -> None:
+        self.blocked.pop(stream_id, None)
+        self._started.discard(stream_id)
+
+    def give_back(self, size: int, stream_id: int) -> None:
+        self.outstanding -= size
+        if not self.is_closed:
+            nghttp2.acknowledge(self.connection, stream_id, size)
+            self.touch()

@@ -1,0 +1,325 @@
+"""The client's side of one HTTP/2 connection: what the server says, and to which stream it goes.
+
+When the peer has got back every received byte and the connection's window is small all the same, the window has drifted
+(client_sending.py). The connection then takes no more calls, and another one is made.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, final
+
+import grpc
+
+from kvstore.errors import KvError
+from kvstore.rpc.client import nghttp2
+from kvstore.rpc.client.nghttp2 import (
+    ConnectionClosed,
+    DataReceived,
+    ErrorCode,
+    GoAwayReceived,
+    Headers,
+    PingAcknowledged,
+    ResponseReceived,
+    SettingsReceived,
+    StreamClosed,
+    TrailersReceived,
+)
+from kvstore.rpc.client.sending import ClientSending
+from kvstore.rpc.client.status import NO_TRAILERS, STATUS, Ending, of_head, of_reset, of_trailers
+from kvstore.rpc.client.stream import Stream
+from kvstore.rpc.http2.headers import size_of
+from kvstore.rpc.options import ChannelOptions
+from kvstore.rpc.wire.framing import ENCODINGS, IDENTITY
+from kvstore.rpc.wire.session import Flusher
+
+HEADER_LIST_SETTING: Final = 6  # SETTINGS_MAX_HEADER_LIST_SIZE
+HEADER_BYTES_MAX: Final = 1024 * 1024  # more would end the connection
+WRITE_BYTES: Final = 256 * 1024  # what is taken out of the Connection at a time
+FRAME_BYTES: Final = 16 * 1024  # a frame that has come in part counts against the window before it is seen here
+
+
+@final
+class ClientSession(ClientSending[Stream]):
+    def __init__(
+        self,
+        flusher: Flusher,
+        options: ChannelOptions,
+        keepalive_seconds: float,
+        retired: Callable[["ClientSession"], None],
+    ) -> None:
+        """retired: called when it takes no more calls, and again when the connection is gone."""
+        super().__init__(flusher, options, keepalive_seconds)
+        self.ready: asyncio.Future[None] = self._loop.create_future()  # the server's settings have come; or OSError
+        self.is_draining = False  # it takes no new calls
+        self.is_worn_out = False  # its window has drifted
+        self.next_keepalive_seconds = keepalive_seconds  # for the connection after this one
+        self._retired = retired
+        self._options = options
+        self._window_min = options.connection_window_bytes // 2 - FRAME_BYTES
+        self._peer_header_bytes_max = HEADER_BYTES_MAX
+        self._farewell = ""  # the text of the peer's GOAWAY
+        # Most answers begin and end alike. Headers that equal the last good ones need no second look.
+        self._plain_head: Headers = ()
+        self._plain_end: Headers = ()
+        self._plain_ending: Ending = NO_TRAILERS
+        self._handlers: dict[type[nghttp2.Event], Callable[[nghttp2.Event], None]] = {
+            ResponseReceived: self._on_response,  # type: ignore[dict-item]
+            DataReceived: self._on_data,  # type: ignore[dict-item]
+            TrailersReceived: self._on_trailers,  # type: ignore[dict-item]
+            StreamClosed: self._on_closed,  # type: ignore[dict-item]
+            SettingsReceived: self._on_settings,  # type: ignore[dict-item]
+            GoAwayReceived: self._on_goaway,  # type: ignore[dict-item]
+            PingAcknowledged: self._on_pong,  # type: ignore[dict-item]
+            ConnectionClosed: self._on_connection_closed,  # type: ignore[dict-item]
+        }
+
+    # For the connector
+
+    def open(self, stream: Stream) -> bool:
+        """False when this connection takes no more."""
+        head = stream.request_headers()
+        if stream.extra and size_of(head) > self._peer_header_bytes_max:
+            size, most = size_of(head), self._peer_header_bytes_max
+            text = f"to-be-sent initial metadata size exceeds peer limit ({size} vs. {most})"
+            stream.end(grpc.StatusCode.RESOURCE_EXHAUSTED, text)
+            return True
+        stream_id = nghttp2.open_stream(self.connection, head)
+        if not stream_id:
+            return False
+        self.streams[stream_id] = stream
+        stream.session = self
+        stream.stream_id = stream_id
+        body = stream.body
+        if body is not None:
+            stream.is_half_closed = True
+            nghttp2.message(self.connection, stream_id, body)
+        elif stream.is_half_closed:
+            nghttp2.end(self.connection, stream_id)
+        if not self.is_touched:
+            self.flusher.touch(self)
+        return True
+
+    def drain(self) -> None:
+        """Take no new calls. The connection ends with the last one under way."""
+        if not self.is_draining:
+            self._retire()
+        if not self.streams:
+            self.close("drained")
+
+    def _retire(self) -> None:
+        self.is_draining = True
+        self._retired(self)
+
+    # For Session
+
+    def receive(self, data: bytes) -> None:
+        connection = self.connection
+        try:
+            connection.receive_data(data)
+        except nghttp2.NGH2Error as error:
+            self.fail(str(error))
+            return
+        self._dispatch()
+        if connection.want_write or not connection.want_read:
+            self.touch()
+
+    def send_all(self) -> None:
+        connection = self.connection
+        try:
+            has_room = not self.is_paused
+            while has_room and (data := connection.data_to_send(WRITE_BYTES)):
+                has_room = self.write(data) and len(data) == WRITE_BYTES
+        except nghttp2.NGH2Error as error:
+            self.fail(str(error))
+            return
+        if not connection.want_read and not connection.want_write and self._transport is not None:
+            self._transport.close()  # HTTP/2 is over here: nothing is left to send or to receive
+        self._dispatch()  # a stream is closed when its last frame has left, and the peer may send nothing more
+        self._flushed()
+
+    def ping(self, opaque: bytes) -> None:
+        with suppress(nghttp2.NGH2Error):  # the connection is closing
+            self.connection.ping(opaque)
+
+    def fail(self, reason: str) -> None:
+        """The peer broke the protocol. Try to send what is queued, perhaps a GOAWAY, and close."""
+        with suppress(nghttp2.NGH2Error):  # the library may have ended the connection already
+            self.write(self.connection.data_to_send())
+        self.close(reason)
+
+    def _dispatch(self) -> None:
+        """Pass the events to their handlers. Sending causes events too."""
+        for event in self.connection.events():
+            if self.is_closed:
+                return
+            handler = self._handlers.get(type(event))
+            if handler is not None:
+                handler(event)
+
+    def _flushed(self) -> None:
+        if self.is_closed:
+            return
+        if self.blocked:
+            for stream_id in [stream_id for stream_id in self.blocked if not self.is_full(stream_id)]:
+                self.blocked.pop(stream_id)()
+        if self._has_reset and not self.outstanding and not self.is_draining and not self.is_closed:
+            self._check_window()
+
+    def _check_window(self) -> None:
+        if self.connection.local_window_size < self._window_min:
+            self.is_worn_out = True
+            self.drain()
+
+    def is_in_use(self) -> bool:
+        return bool(self.streams) or self._options.keepalive_without_calls
+
+    def lost(self, reason: str) -> None:
+        if not self.ready.done():
+            self.ready.set_exception(ConnectionError(reason))
+            self.ready.exception()  # nobody may be waiting any more
+        streams, self.streams = self.streams, {}
+        self.blocked.clear()
+        text = f"Socket closed: {self._farewell or reason}"
+        self._retire()
+        for stream in streams.values():
+            stream.end(grpc.StatusCode.UNAVAILABLE, text)
+
+    # Events
+
+    def _on_response(self, event: ResponseReceived) -> None:
+        stream = self.streams.get(event.stream_id)
+        if stream is None:
+            return
+        headers = event.headers
+        if event.end_stream:
+            ending = of_trailers(headers) or of_head(headers) or NO_TRAILERS
+            self._finish(stream, ending, headers)
+        elif headers == self._plain_head:
+            stream.on_head(headers, IDENTITY)
+        else:
+            self._look_at_head(stream, headers)
+
+    def _look_at_head(self, stream: Stream, headers: Headers) -> None:
+        bad = of_head(headers)
+        size = size_of(headers)
+        encoding = ENCODINGS.get(dict(headers).get(b"grpc-encoding", b"identity"))
+        if bad is not None:
+            stream.abandon(*bad)
+        elif size > self._options.metadata_bytes_max:
+            stream.abandon(*self._too_large(size))
+        elif encoding is None:
+            stream.abandon(grpc.StatusCode.INTERNAL, "the server compresses in a way that was not offered")
+        else:
+            if encoding == IDENTITY:
+                self._plain_head = headers
+            stream.on_head(headers, encoding)
+
+    def _too_large(self, size: int) -> Ending:
+        text = f"received metadata size exceeds limit ({size} vs. {self._options.metadata_bytes_max})"
+        return grpc.StatusCode.RESOURCE_EXHAUSTED, text
+
+    def _on_data(self, event: DataReceived) -> None:
+        data = event.data
+        size = len(data)
+        stream = self.streams.get(event.stream_id)
+        self.outstanding += size
+        if stream is None:
+            self.give_back(size, event.stream_id)
+            return
+        try:
+            free = stream.on_data(data)
+        except KvError as error:
+            self.give_back(size, event.stream_id)
+            stream.fail(error)
+            return
+        if free:
+            self.outstanding -= free
+            nghttp2.acknowledge(self.connection, event.stream_id, free)
+
+    def _on_trailers(self, event: TrailersReceived) -> None:
+        stream = self.streams.get(event.stream_id)
+        if stream is None:
+            return
+        headers = event.headers
+        if headers != self._plain_end:
+            ending = of_trailers(headers) or NO_TRAILERS
+            size = size_of(headers)
+            if size > self._options.metadata_bytes_max:
+                ending, headers = self._too_large(size), ()
+            else:
+                self._plain_end = headers
+                self._plain_ending = ending
+        else:
+            ending = self._plain_ending
+        self._finish(stream, ending, headers)
+
+    def _finish(self, stream: Stream, ending: Ending, headers: Headers) -> None:
+        """The server has ended the call. It hears no more of us either."""
+        if not stream.is_half_closed or self.connection.queued_body_size(stream.stream_id):
+            self.reset(stream.stream_id, ErrorCode.NO_ERROR)
+        else:
+            del self.streams[stream.stream_id]
+        deframer = stream.deframer
+        if ending[0] is grpc.StatusCode.OK and deframer is not None and not deframer.is_between_messages:
+            ending = (grpc.StatusCode.INTERNAL, "the server ended the call within a message")
+        stream.on_trailers(ending, headers)
+
+    def _on_closed(self, event: StreamClosed) -> None:
+        stream = self.streams.pop(event.stream_id, None)
+        if stream is not None:
+            self._closed(stream, event)
+        if self.is_draining and not self.streams:
+            self.close("drained")
+
+    def _closed(self, stream: Stream, event: StreamClosed) -> None:
+        """It ended without a status."""
+        is_retried = event.error_code == ErrorCode.REFUSED_STREAM and self._can_send(event) and stream.may_retry
+        self._forget(stream.stream_id)
+        if is_retried:
+            stream.retry()
+            return
+        code, details = of_reset(event.error_code) if event.error_code else NO_TRAILERS
+        if event.local_error is not None:
+            details = str(event.local_error)
+            if "header" in details and "exceeds" in details:
+                code = grpc.StatusCode.RESOURCE_EXHAUSTED
+        if code is grpc.StatusCode.CANCELLED and stream.grain and stream.deadline <= self._loop.time():
+            code, details = STATUS[4], "Deadline Exceeded"
+        stream.end(code, details)
+
+    @staticmethod
+    def _can_send(event: StreamClosed) -> bool:
+        return event.local_error is None or isinstance(event.local_error, nghttp2.ConnectionClosingError)
+
+    def _on_settings(self, event: SettingsReceived) -> None:
+        limit = event.settings.get(HEADER_LIST_SETTING, HEADER_BYTES_MAX)
+        self._peer_header_bytes_max = min(limit, HEADER_BYTES_MAX)
+        if not self.ready.done():
+            self.ready.set_result(None)
+
+    def _on_goaway(self, event: GoAwayReceived) -> None:
+        if event.error_code:
+            text = event.debug_data.decode("utf-8", "replace")
+            self._farewell = f"GOAWAY received; Error code: {event.error_code}; Debug Text: {text}"
+        if event.error_code == ErrorCode.ENHANCE_YOUR_CALM and event.debug_data == b"too_many_pings":
+            self.next_keepalive_seconds *= 2  # as gRPC asks of its clients
+        self._retire()
+        for stream_id in [stream_id for stream_id in self.streams if stream_id > event.last_stream_id]:
+            stream = self.streams.pop(stream_id, None)
+            if stream is None:
+                continue  # the end of another one has cancelled it
+            nghttp2.reset(self.connection, stream_id, ErrorCode.CANCEL)
+            is_retried = stream.may_retry
+            self._forget(stream_id)
+            if is_retried:
+                stream.retry()
+            else:
+                stream.end(grpc.StatusCode.UNAVAILABLE, self._farewell or "the server goes away: not processed")
+        self.drain()
+
+    def _on_pong(self, event: PingAcknowledged) -> None:
+        self.pong(event.opaque_data)
+
+    def _on_connection_closed(self, event: ConnectionClosed) -> None:
+        self.fail(self._farewell or f"HTTP/2 error {event.error_code}")

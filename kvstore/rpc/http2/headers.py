@@ -1,0 +1,115 @@
+"""The headers of requests (RFC 9113 section 8).
+
+A client sends the same few again and again, mostly as the same bytes; only gRPC's timeout differs from call to call. So
+that is set apart, and a connection remembers what it has made of the rest.
+
+Any :authority will do. etcd's clients send "http://host:port" (3.4) or "#initially=[...]" (3.5.0) there.
+"""
+
+import re
+from typing import Final, final
+
+from kvstore.rpc.http2.frames import Header, Headers, Reason, Violation
+from kvstore.rpc.http2.hpack import ENTRY_BYTES, Decoder
+
+BYTES_MAX: Final = 1024 * 1024  # more ends the connection, so this is far above the limit that refuses a single call
+REMEMBERED_BYTES: Final = 8 * 1024  # by a connection
+ANY_LENGTH: Final = -1
+
+_TIMEOUT: Final = b"grpc-timeout"
+_NAME: Final = re.compile(rb"[0-9a-z!#$%&'*+.^_`|~-]+")
+_VALUE: Final = re.compile(rb"(?![ \t])[\t\x20-\x7e\x80-\xff]*+(?<![ \t])")
+_PSEUDO: Final = frozenset([b":method", b":scheme", b":path", b":authority"])
+_OF_HTTP1: Final = frozenset([b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"])
+
+
+def size_of(headers: Headers) -> int:
+    """As SETTINGS_MAX_HEADER_LIST_SIZE counts."""
+    return sum([len(name) + len(value) + ENTRY_BYTES for name, value in headers])
+
+
+def _are_valid(headers: Headers, found: dict[bytes, bytes]) -> bool:
+    """Pseudo headers come first, each once."""
+    pseudo = len(_PSEUDO.intersection(found))
+    return (
+        all(_NAME.fullmatch(name) for name, _ in headers[pseudo:])
+        and all(_VALUE.fullmatch(value) for _, value in headers)
+        and _OF_HTTP1.isdisjoint(found)
+        and found.get(b"te", b"trailers").lower() == b"trailers"
+    )
+
+
+@final
+class Fields:
+    """All headers of a block but the timeout."""
+
+    __slots__ = ("found", "headers", "is_request", "is_trailer", "length", "size")
+
+    def __init__(self, headers: Headers) -> None:
+        """Raises Violation."""
+        self.headers = headers
+        self.found = found = dict(headers)  # the last of equal names
+        self.size = size_of(headers)
+        if self.size > BYTES_MAX:
+            raise Violation(f"more than {BYTES_MAX} bytes of headers", Reason.ENHANCE_YOUR_CALM)
+        lengths = [value for name, value in headers if name == b"content-length"]
+        has_length = len(lengths) == 1 and lengths[0].isdigit() and len(lengths[0]) < 19
+        self.length = int(lengths[0]) if has_length else ANY_LENGTH
+        is_valid = _are_valid(headers, found) and (has_length or not lengths)
+        has_path = found.get(b":path", b"").startswith((b"/", b"*"))
+        self.is_request = is_valid and has_path and bool(found.get(b":method") and found.get(b":scheme"))
+        self.is_trailer = is_valid and _PSEUDO.isdisjoint(found)
+
+
+@final
+class Head:
+    __slots__ = ("fields", "timeout")
+
+    def __init__(self, fields: Fields, timeout: bytes | None) -> None:
+        self.fields = fields
+        self.timeout = timeout
+
+
+@final
+class Heads:
+    """Those of one connection."""
+
+    def __init__(self) -> None:
+        self._decoder = Decoder()
+        self._by_block: dict[bytes, Head] = {}
+        self._fields: dict[tuple[Header, ...], Fields] = {}
+        self._bytes = 0
+        self._last = Fields([])
+        self._timeout_at = 0  # where it was among the last headers
+
+    def read(self, block: bytes) -> Head:
+        """Raises Violation."""
+        head = self._by_block.get(block)
+        if head is not None:
+            return head
+        changes = self._decoder.changes
+        head = self._head_of(self._decoder.decode(block))
+        if self._decoder.changes != changes:
+            self._by_block.clear()
+        else:
+            self._by_block[block] = head
+            self._bytes += len(block) + ENTRY_BYTES
+        if self._bytes > REMEMBERED_BYTES:
+            self._by_block, self._fields, self._bytes = {}, {}, 0
+        return head
+
+    def _head_of(self, headers: list[Header]) -> Head:
+        timeout, at = None, self._timeout_at
+        if at >= len(headers) or headers[at][0] != _TIMEOUT:
+            at = self._timeout_at = [*[name for name, _ in headers], _TIMEOUT].index(_TIMEOUT)
+        if at < len(headers):
+            timeout = headers[at][1]
+            if len(timeout) < ENTRY_BYTES:  # a longer one is invalid, and must count in the size
+                del headers[at]
+        if headers != self._last.headers:
+            rest = tuple(headers)
+            if rest not in self._fields:
+                self._fields[rest] = Fields(headers)
+                self._bytes += self._fields[rest].size
+            self._last = self._fields[rest]
+        return Head(self._last, timeout)

@@ -1,0 +1,1 @@
+"""The gRPC server: connections, request parsing and dispatch to handlers."""

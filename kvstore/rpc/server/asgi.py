@@ -1,0 +1,195 @@
+"""Requests over HTTP/2 that are not gRPC go to the same ASGI application as those over HTTP/1.1. Only with TLS.
+
+With TLS, curl and Go's clients offer HTTP/2 and get it, so /health and /v3/ must work there too. Without TLS, HTTP/2
+always means gRPC. etcd does the same.
+"""
+
+import asyncio
+from collections import deque
+from typing import Any, Final, final
+from urllib.parse import unquote
+
+import structlog
+
+from kvstore.common.memory_budget import PART_BYTES
+from kvstore.errors import UPLOAD_DROPPED, KvError
+from kvstore.rpc.http2.frames import Reason
+from kvstore.rpc.server.requests import Method, Request, ServerSession, ServerStream
+
+log = structlog.get_logger(__name__)
+
+UNREAD_BYTES_MAX: Final = 8 * 1024 * 1024  # of a body, received and not taken by the application
+WRITE_AHEAD_BYTES: Final = 64 * 1024  # the application waits while more than this is queued
+REQUEST_SECONDS: Final = 10.0  # a request is cancelled when nothing more of its body arrives for so long
+
+
+@final
+class PageMethod(Method):
+    def __init__(self, app: Any) -> None:
+        self.app = app
+
+    def open(self, session: ServerSession, stream_id: int, request: Request) -> ServerStream:
+        return PageStream(self.app, session, stream_id, request)
+
+
+@final
+class PageStream(ServerStream):
+    """One request."""
+
+    def __init__(self, app: Any, session: ServerSession, stream_id: int, head: Request) -> None:
+        self._session: ServerSession | None = session  # None: gone
+        self._stream_id = stream_id
+        self._is_head = head.found.get(b":method") == b"HEAD"
+        self._body: deque[tuple[bytes, bool]] = deque()
+        self._body_bytes = 0
+        self._changed = asyncio.Event()
+        self._drained = asyncio.Event()
+        self._start: tuple[tuple[bytes, bytes], ...] | None = (
+            None  # the head, which leaves with the first part of the body
+        )
+        self._has_begun = False
+        self._is_ended = False  # by us
+        shared = session.shared
+        shared.calls_open += 1
+        self._grain = 0
+        self._expect_more()
+        self._task = shared.loop.create_task(self._run(app, _scope(session, head)))
+
+    # ServerStream
+
+    def data(self, data: bytes, is_last: bool) -> None:
+        if self._is_ended:
+            return
+        self._body.append((data, not is_last))
+        self._body_bytes += len(data)
+        if not is_last:
+            self._hold()
+        self._changed.set()
+        self._on_time()
+        if not is_last and not self._has_begun:  # once it is answered, a stream may send more whenever it likes
+            self._expect_more()
+        if self._body_bytes > UNREAD_BYTES_MAX:
+            self._reset(Reason.ENHANCE_YOUR_CALM)
+
+    def drained(self) -> None:
+        self._drained.set()
+
+    def closed(self) -> None:
+        session, self._session = self._session, None
+        if session is None:
+            return
+        self._on_time(session)
+        session.shared.calls_open -= 1
+        self._changed.set()
+        self._drained.set()
+
+    def stop(self, error: KvError) -> None:
+        self._task.cancel()
+        self._body.clear()
+        self._reset(Reason.ENHANCE_YOUR_CALM if error is UPLOAD_DROPPED else Reason.CANCEL)
+
+    def expire(self) -> None:
+        self._grain = 0
+        self._reset(Reason.CANCEL)
+
+    def _hold(self) -> None:
+        """The application counts what it has taken."""
+        if self._session is not None:
+            self._session.hold(self._stream_id, self._body_bytes + PART_BYTES * len(self._body))
+
+    def _expect_more(self) -> None:
+        if self._session is not None:
+            shared = self._session.shared
+            self._grain = shared.deadlines.add(self, shared.loop.time() + REQUEST_SECONDS)
+
+    def _on_time(self, session: ServerSession | None = None) -> None:
+        session = session or self._session
+        if self._grain and session is not None:
+            session.shared.deadlines.remove(self, self._grain)
+            self._grain = 0
+
+    def _reset(self, code: Reason) -> None:
+        self._is_ended = True
+        session = self._session
+        if session is not None:
+            session.connection.reset(self._stream_id, code)
+            session.touch()
+
+    # The application
+
+    async def _run(self, app: Any, scope: dict[str, Any]) -> None:
+        try:
+            await app(scope, self._receive, self._send)
+        except Exception:
+            log.exception("the application failed")
+        if not self._is_ended:
+            self._reset(Reason.INTERNAL_ERROR)
+
+    async def _receive(self) -> dict[str, Any]:
+        while not self._body:
+            if self._session is None or self._is_ended:
+                return {"type": "http.disconnect"}
+            self._changed.clear()
+            await self._changed.wait()
+        body, more = self._body.popleft()
+        self._body_bytes -= len(body)
+        self._hold()
+        return {"type": "http.request", "body": body, "more_body": more}
+
+    async def _send(self, message: dict[str, Any]) -> None:
+        session = self._session
+        if session is None or self._is_ended:
+            return
+        if message["type"] == "http.response.start":
+            from email.utils import formatdate  # the application has loaded it already
+
+            date = formatdate(usegmt=True).encode()
+            self._start = ((b":status", b"%d" % message["status"]), *message["headers"], (b"date", date))
+            return
+        body = b"" if self._is_head else message.get("body", b"")
+        self._write(session, body, is_last=not message.get("more_body"))
+        session.touch()
+        while self._session is not None and session.outbox.queued(self._stream_id) > WRITE_AHEAD_BYTES:
+            self._drained.clear()
+            session.watch_queue(self._stream_id, self)
+            await self._drained.wait()
+
+    def _write(self, session: ServerSession, body: bytes, *, is_last: bool) -> None:
+        outbox, stream_id = session.outbox, self._stream_id
+        if not self._has_begun:
+            assert self._start is not None, "a body before its head"
+            self._has_begun = True
+            self._on_time()
+            if is_last and not body:
+                self._is_ended = True
+                outbox.end(stream_id, self._start)
+                return
+            outbox.begin(stream_id, self._start)
+        outbox.data(stream_id, body)
+        if is_last:
+            self._is_ended = True
+            outbox.end(stream_id)
+
+
+def _scope(session: ServerSession, head: Request) -> dict[str, Any]:
+    found = head.found
+    raw, _, query = found.get(b":path", b"/").partition(b"?")
+    name = session.transport.get_extra_info("peername") if session.transport is not None else None
+    headers = [(name, value) for name, value in head.headers if name[:1] != b":"]
+    if b"host" not in found:
+        headers.append((b"host", found.get(b":authority", b"")))
+    return {
+        "type": "http",
+        "asgi": {"version": "3.0", "spec_version": "2.4"},
+        "http_version": "2",
+        "method": found.get(b":method", b"GET").decode("latin-1"),
+        "scheme": "https",
+        "path": unquote(raw.decode("latin-1")),
+        "raw_path": raw,
+        "query_string": query,
+        "root_path": "",
+        "headers": headers,
+        "client": name[:2] if isinstance(name, tuple) else None,
+        "server": None,
+        "state": {},
+    }

@@ -1,0 +1,91 @@
+"""What a front has served, by method: calls begun, messages each way, and how calls ended (grpc_server_* of /metrics).
+
+Hot methods count once for a list of requests wherever they can. So they do not count calls that end well at all: those
+are the calls begun, less the failed ones and those under way (`open`).
+"""
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Final, final
+
+from kvstore.common.histogram import Histogram
+from kvstore.common.memory_budget import ResponseBudget
+from kvstore.errors import Code
+
+SECONDS: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)  # Prometheus' own bounds
+
+
+@final
+class MethodCounts:
+    """For one method and one way to it: by the network, or from inside this process."""
+
+    __slots__ = ("codes", "kind", "open", "path", "received", "seconds", "sent", "started")
+
+    def __init__(self, path: str, kind: str = "unary", open_: Callable[[], int] | None = None) -> None:
+        """kind: unary, client_stream, server_stream or bidi_stream. open_: how many calls are under way, for a method
+        that does not count calls that end well."""
+        self.path = path
+        self.kind = kind
+        self.open = open_
+        self.started = 0
+        self.received = 0
+        self.sent = 0
+        self.codes: Counter[Code] = Counter()
+        self.seconds: Histogram | None = None  # of unary calls, when they are measured
+
+    def ended(self, code: Code = Code.OK) -> None:
+        self.codes[code] += 1
+
+
+@final
+class Served:
+    """One method, by all ways."""
+
+    def __init__(self, path: str, kind: str) -> None:
+        self.path = path
+        self.kind = kind
+        self.started = self.received = self.sent = 0
+        self.codes: Counter[Code] = Counter()
+
+    def add(self, counts: MethodCounts) -> None:
+        codes = Counter(counts.codes)
+        received, sent = counts.received, counts.sent
+        if counts.open is not None:
+            codes[Code.OK] = max(0, counts.started - codes.total() - counts.open())
+        if self.kind == "unary":
+            received, sent = counts.started, codes[Code.OK]
+        self.started += counts.started
+        self.received += received
+        self.sent += sent
+        self.codes += codes
+
+
+@final
+class Counts:
+    """All methods of a front."""
+
+    def __init__(
+        self, *, measured: bool = False, responses: ResponseBudget | None = None, uploads: ResponseBudget | None = None
+    ) -> None:
+        """measured: also measure how long each unary call takes (--metrics=extensive)."""
+        self._measured = measured
+        self.responses = responses or ResponseBudget.unlimited()
+        self.uploads = uploads or ResponseBudget.unlimited()
+        self.seconds: dict[str, Histogram] = {}  # by path
+        self._all: list[MethodCounts] = []
+        self.received_bytes: Callable[[], int] = lambda: 0  # from clients
+        self.sent_bytes: Callable[[], int] = lambda: 0  # to clients
+        self.versions: Callable[[], Counter[tuple[str, str]]] = Counter  # calls, by type and the client's API version
+
+    def new(self, path: str, kind: str = "unary", open_: Callable[[], int] | None = None) -> MethodCounts:
+        counts = MethodCounts(path, kind, open_)
+        if self._measured and kind == "unary":
+            counts.seconds = self.seconds.setdefault(path, Histogram(0, 0, SECONDS))
+        self._all.append(counts)
+        return counts
+
+    def served(self) -> list[Served]:
+        found: dict[str, Served] = {}
+        for counts in self._all:
+            found.setdefault(counts.path, Served(counts.path, counts.kind)).add(counts)
+        return [found[path] for path in sorted(found)]

@@ -1,0 +1,448 @@
+"""Hot methods: unary calls that come as lists, and streams that are objects. None of them needs a task.
+
+All calls of a method that one turn of the event loop brought, on whatever connections, go to its handler as one list.
+What it answers at once leaves at the end of the same turn.
+"""
+
+from collections.abc import Mapping
+from typing import Final, final
+
+import structlog
+
+from kvstore.common.memory_budget import SMALL_BYTES
+from kvstore.errors import RESPONSE_DROPPED, Code, KvError
+from kvstore.rpc.http2.frames import Reason
+from kvstore.rpc.http2.outbox import OK, RESPONSE
+from kvstore.rpc.server.base import DEADLINE_EXCEEDED, UNEXPECTED, Call, CallHandler, StreamHandlerFactory
+from kvstore.rpc.server.counts import MethodCounts
+from kvstore.rpc.server.gate import Gate, deliver
+from kvstore.rpc.server.requests import (
+    CUT_MESSAGE,
+    NO_MESSAGE,
+    NO_TIMEOUT,
+    SECOND_MESSAGE,
+    Method,
+    Request,
+    ServerSession,
+    ServerStream,
+    Shared,
+    failure,
+)
+from kvstore.rpc.wire import metadata
+from kvstore.rpc.wire.framing import HEAD_BYTES, Deframer, frame, head_of, is_one_message
+
+log = structlog.get_logger(__name__)
+
+_NO_METADATA: Final[Mapping[str, str | bytes]] = {}
+_JOINED_BYTES: Final = 16 * 1024  # smaller messages are joined before they are sent, larger ones are not copied
+
+
+@final
+class UnaryCall(ServerStream):
+    """A `Call`. It does not inherit from it, since a compiled class can have only one base."""
+
+    __slots__ = (
+        "_cancelled",
+        "_deframer",
+        "_grain",
+        "_half_closed",
+        "_head",
+        "_method",
+        "_session",
+        "_stream_id",
+        "deadline",
+        "request",
+    )
+
+    def __init__(self, method: "CallsMethod", session: ServerSession, stream_id: int, head: Request) -> None:
+        self._method = method
+        self._session: ServerSession | None = session  # None: answered, or gone
+        self._stream_id = stream_id
+        self._head = head
+        self._deframer: Deframer | None = None
+        self._half_closed = False
+        self._cancelled = False
+        self._grain = 0
+        shared = session.shared
+        shared.calls_open += 1
+        session.unanswered += 1
+        self.deadline = head.deadline(shared.loop)
+        if self.deadline != NO_TIMEOUT:
+            self._grain = shared.deadlines.add(self, self.deadline)
+
+    # ServerStream
+
+    def data(self, data: bytes, is_last: bool) -> None:
+        if is_last and self._deframer is None and is_one_message(data, self._method.bytes_max):
+            self._half_closed = True
+            self.request = data[HEAD_BYTES:]
+            self._method.add(self)
+        else:
+            self._data(data, is_last)
+
+    def _data(self, data: bytes, is_last: bool) -> None:
+        session = self._session
+        if session is None:
+            return  # answered already: the client may go on sending
+        deframer = self._deframer
+        if deframer is None:
+            deframer = self._deframer = Deframer(self._method.bytes_max, self._head.encoding)
+        self._half_closed = is_last
+        try:
+            messages = deframer.feed(data)
+        except KvError as error:
+            self._reject(error)
+            return
+        if messages:
+            if hasattr(self, "request") or len(messages) > 1:
+                self._reject(SECOND_MESSAGE)
+                return
+            self.request = messages[0]
+        if not is_last:  # a whole message counts too, since it waits for the end of the stream
+            session.hold(
+                self._stream_id, deframer.memory_bytes + (len(self.request) if hasattr(self, "request") else 0)
+            )
+        elif not deframer.is_between_messages:
+            self._reject(CUT_MESSAGE)
+        elif not hasattr(self, "request"):
+            self._reject(NO_MESSAGE)
+        else:
+            session.hold(self._stream_id, 0)
+            self._method.add(self)
+
+    def closed(self) -> None:
+        if self._session is not None:
+            self._cancelled = True
+            self._count_if_early()
+            self._method.counts.ended(Code.CANCELLED)
+            self._leave()
+
+    def stop(self, error: KvError) -> None:
+        if self._deframer is not None and not self._half_closed:
+            self._deframer.discard()
+            self.request = b""
+        if self._session is not None:
+            self._cancelled = True
+            self._count_if_early()
+            self.fail(error)
+
+    def _reject(self, error: KvError) -> None:
+        """What has come is no valid request."""
+        self._method.counts.started += 1
+        self.fail(error)
+
+    def _count_if_early(self) -> None:
+        """Calls are counted when they are delivered, and this one has ended before."""
+        if not self._half_closed:
+            self._method.counts.started += 1
+
+    @property
+    def is_under_way(self) -> bool:
+        return self._session is not None and self._half_closed
+
+    def is_of(self, method: "CallsMethod") -> bool:
+        return self._method is method
+
+    def expire(self) -> None:
+        self.stop(DEADLINE_EXCEEDED)
+
+    # Call
+
+    @property
+    def metadata(self) -> Mapping[str, str | bytes]:
+        return dict(metadata.decode(self._head.headers)) if self._session is not None else _NO_METADATA
+
+    def text(self, name: str) -> str:
+        return self._head.text(name)
+
+    @property
+    def peer(self) -> str:
+        return self._session.peer if self._session is not None else ""
+
+    @property
+    def common_name(self) -> str:
+        return self._session.common_name if self._session is not None else ""
+
+    @property
+    def time_remaining(self) -> float | None:
+        if self._session is None:
+            return 0.0
+        deadline = self.deadline
+        return None if deadline == NO_TIMEOUT else max(0.0, deadline - self._session.shared.loop.time())
+
+    @property
+    def cancelled(self) -> bool:
+        return self._cancelled
+
+    def reply(self, response: bytes) -> None:
+        session = self._session
+        if session is None:
+            return
+        size = len(response)
+        if size > SMALL_BYTES and not session.shared.options.responses.admits(size, session.outbox.queued_bytes):
+            self.fail(RESPONSE_DROPPED)
+            return
+        self._leave()
+        session.outbox.answer(self._stream_id, response)
+        session.answered(self._stream_id)
+
+    def fail(self, error: KvError) -> None:
+        session = self._session
+        if session is not None:
+            self._method.counts.ended(error.code)
+            self._leave()
+            session.outbox.end(self._stream_id, failure(error))
+            session.touch()
+
+    def _leave(self) -> None:
+        session = self._session
+        assert session is not None
+        self._session = None
+        shared = session.shared
+        shared.calls_open -= 1
+        session.unanswered -= 1
+        if self._grain:
+            shared.deadlines.remove(self, self._grain)
+
+
+@final
+class CallsMethod(Method):
+    """One hot unary method. It gathers the calls of one turn of the loop."""
+
+    def __init__(self, shared: Shared, handler: CallHandler, gate: Gate, counts: MethodCounts) -> None:
+        self.bytes_max = shared.options.receive_bytes_max
+        self.counts = counts
+        counts.open = self._under_way
+        self._shared = shared
+        self._handler = handler
+        self._gate = gate
+        self._calls: list[Call] = []
+
+    def open(self, session: ServerSession, stream_id: int, request: Request) -> ServerStream:
+        return UnaryCall(self, session, stream_id, request)
+
+    def add(self, call: UnaryCall) -> None:
+        if not self._calls:
+            self._shared.flusher.first(self._deliver)
+        self._calls.append(call)
+
+    def _deliver(self) -> None:
+        calls, self._calls = self._calls, []
+        deliver(calls, self._handler, self._gate, self.counts)
+
+    def _under_way(self) -> int:
+        """Walks over all streams. That is for a scrape, which is rare, so that no call has to count itself."""
+        return sum(
+            isinstance(stream, UnaryCall) and stream.is_under_way and stream.is_of(self)
+            for session in self._shared.sessions
+            for stream in session.streams.values()
+        ) - len(self._calls)
+
+
+@final
+class HotStream(ServerStream):
+    """A `Stream`."""
+
+    __slots__ = (
+        "_counts",
+        "_deframer",
+        "_grain",
+        "_half_closed",
+        "_handler",
+        "_has_head",
+        "_head",
+        "_is_ended",
+        "_session",
+        "_stream_id",
+    )
+
+    def __init__(self, method: "StreamMethod", session: ServerSession, stream_id: int, head: Request) -> None:
+        self._session: ServerSession | None = session  # None: gone
+        self._counts = method.counts
+        self._counts.started += 1
+        self._stream_id = stream_id
+        self._head = head
+        self._deframer = Deframer(method.bytes_max, head.encoding)
+        self._has_head = False
+        self._is_ended = False  # by us
+        self._half_closed = False
+        self._grain = 0
+        if head.timeout != NO_TIMEOUT:
+            self._grain = session.shared.deadlines.add(self, head.deadline(session.shared.loop))
+        self._handler = method.factory(self)
+
+    # ServerStream
+
+    def data(self, data: bytes, is_last: bool) -> None:
+        session = self._session
+        if session is None or self._is_ended:
+            return
+        self._half_closed = is_last
+        try:
+            messages = self._deframer.feed(data) if data else []
+            if self._deframer.buffered_bytes or session.uploads:
+                session.hold(self._stream_id, self._deframer.memory_bytes)
+            if messages:
+                self._counts.received += len(messages)
+                self._handler.received(messages)
+            if is_last and not self._is_ended:
+                if self._deframer.is_between_messages:
+                    self._handler.half_closed()
+                else:
+                    self.close(CUT_MESSAGE)
+        except KvError as error:
+            self.close(error)
+        except Exception:  # a bug in a handler must not leave its client waiting
+            log.exception("stream handler failed")
+            self.close(UNEXPECTED)
+
+    def drained(self) -> None:
+        if self._is_ended:
+            return
+        try:
+            self._handler.drained()
+        except Exception:
+            log.exception("stream handler failed")
+            self.close(UNEXPECTED)
+
+    def closed(self) -> None:
+        session, self._session = self._session, None
+        if session is None:
+            return
+        if not self._is_ended:
+            self._counts.ended(Code.CANCELLED)
+        self._is_ended = True
+        self._deframer.discard()  # the handler refers to this object, so both may wait for the garbage collector
+        self._forget_deadline(session)
+        try:
+            self._handler.closed()
+        except Exception:
+            log.exception("stream handler failed")
+
+    def stop(self, error: KvError) -> None:
+        self._deframer.discard()
+        self.close(error)
+
+    def expire(self) -> None:
+        self._grain = 0
+        self.close(DEADLINE_EXCEEDED)
+
+    def _forget_deadline(self, session: ServerSession) -> None:
+        if self._grain:
+            session.shared.deadlines.remove(self, self._grain)
+            self._grain = 0
+
+    # Stream
+
+    @property
+    def metadata(self) -> Mapping[str, str | bytes]:
+        return dict(metadata.decode(self._head.headers)) if self._session is not None else _NO_METADATA
+
+    @property
+    def peer(self) -> str:
+        return self._session.peer if self._session is not None else ""
+
+    @property
+    def common_name(self) -> str:
+        return self._session.common_name if self._session is not None else ""
+
+    def text(self, name: str) -> str:
+        return self._head.text(name)
+
+    @property
+    def queued_bytes(self) -> int:
+        session = self._session
+        return session.outbox.queued(self._stream_id) if session is not None else 0
+
+    def send(self, messages: list[bytes]) -> None:
+        session = self._session
+        if session is None or self._is_ended or not messages:
+            return
+        self._counts.sent += len(messages)
+        outbox, stream_id = session.outbox, self._stream_id
+        if not self._has_head:
+            self._has_head = True
+            outbox.begin(stream_id, RESPONSE)
+        if len(messages) == 1 and len(messages[0]) < _JOINED_BYTES:
+            outbox.data(stream_id, frame(messages[0]))
+        else:
+            self._send_many(messages)
+        session.watch_queue(stream_id, self)
+        session.touch()
+
+    def hurry(self) -> None:
+        if self._session is not None:
+            self._session.hurry()
+
+    def _send_many(self, messages: list[bytes]) -> None:
+        session = self._session
+        assert session is not None
+        outbox, stream_id = session.outbox, self._stream_id
+        parts: list[bytes] = []
+        size = 0
+        for message in messages:
+            parts.append(head_of(message))
+            if len(message) >= _JOINED_BYTES:
+                outbox.data(stream_id, b"".join(parts))
+                outbox.data(stream_id, message)
+                parts, size = [], 0
+                continue
+            parts.append(message)
+            size += len(message)
+            if size >= _JOINED_BYTES:
+                outbox.data(stream_id, b"".join(parts))
+                parts, size = [], 0
+        if parts:
+            outbox.data(stream_id, b"".join(parts))
+        if outbox.queued(stream_id) > session.shared.options.stream_queue_bytes_max:
+            session.connection.reset(stream_id, Reason.ENHANCE_YOUR_CALM)
+
+    def close(self, error: KvError | None = None) -> None:
+        session = self._session
+        if session is None or self._is_ended:
+            return
+        self._is_ended = True
+        self._counts.ended(error.code if error is not None else Code.OK)
+        status = OK if error is None else metadata.status_headers(error)
+        session.outbox.end(self._stream_id, status if self._has_head else (*RESPONSE, *status))
+        self._forget_deadline(session)
+        session.touch()
+
+
+@final
+class StreamMethod(Method):
+    """One hot bidirectional method."""
+
+    def __init__(self, factory: StreamHandlerFactory, bytes_max: int, gate: Gate, counts: MethodCounts) -> None:
+        self.bytes_max = bytes_max
+        self.counts = counts
+        self.factory = gate.opening(factory)
+        self._gate = gate
+
+    def open(self, session: ServerSession, stream_id: int, request: Request) -> ServerStream:
+        session.streams_begun += 1
+        refused = self._gate.refusal()
+        if refused is not None:
+            self.counts.started += 1
+            self.counts.ended(refused.code)
+            return Refused(session, stream_id, refused)
+        return HotStream(self, session, stream_id, request)
+
+
+@final
+class Refused(ServerStream):
+    """A call that was refused at once."""
+
+    __slots__ = ()
+
+    def __init__(self, session: ServerSession, stream_id: int, error: KvError) -> None:
+        session.outbox.end(stream_id, failure(error))
+
+    def data(self, data: bytes, is_last: bool) -> None:
+        pass
+
+    def closed(self) -> None:
+        pass
+
+    def stop(self, error: KvError) -> None:
+        pass

@@ -1,0 +1,392 @@
+"""Methods of generated code: coroutines and asynchronous generators, with a task for each call.
+
+A handler sees its call as a ServicerContext, as with grpc.aio. Behind that stands a HandlerStream: the messages that
+have come, the status that will be sent, and who waits for which of them.
+"""
+
+import asyncio
+import inspect
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import aclosing
+from typing import Any, Final, NoReturn, final
+
+import grpc
+import grpc.aio
+import structlog
+
+from kvstore.errors import Code, KvError
+from kvstore.rpc.http2.frames import Headers
+from kvstore.rpc.http2.outbox import OK, RESPONSE
+from kvstore.rpc.server.base import DEADLINE_EXCEEDED
+from kvstore.rpc.server.certificates import auth_context
+from kvstore.rpc.server.requests import (
+    CUT_MESSAGE,
+    NO_MESSAGE,
+    NO_TIMEOUT,
+    SECOND_MESSAGE,
+    Method,
+    Request,
+    ServerSession,
+    ServerStream,
+)
+from kvstore.rpc.wire import metadata
+from kvstore.rpc.wire.framing import Deframer, frame, head_of
+
+log = structlog.get_logger(__name__)
+
+EOF: Final[Any] = grpc.aio.EOF  # type: ignore[attr-defined]  # missing in the stubs
+WRITE_AHEAD_BYTES: Final = 64 * 1024  # a write returns at once while less than this is queued on the stream
+
+
+@final
+class HandlerMethod(Method):
+    def __init__(self, handler: Any, bytes_max: int, path: str) -> None:
+        self.handler = handler
+        self.bytes_max = bytes_max
+        self.path = path
+        self.is_stream = handler.request_streaming or handler.response_streaming
+        self.behaviour = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
+
+    def open(self, session: ServerSession, stream_id: int, request: Request) -> ServerStream:
+        session.streams_begun += self.is_stream
+        return HandlerStream(self, session, stream_id, request)
+
+
+@final
+class HandlerStream(ServerStream):
+    """One call of a handler."""
+
+    def __init__(self, method: HandlerMethod, session: ServerSession, stream_id: int, head: Request) -> None:
+        self.method = method
+        self.head = head
+        self.session = session
+        self.has_head = False  # the response's headers have been sent
+        self.is_gone = False  # the client, or the connection
+        self.is_ended = False  # the status has been sent
+        self.callbacks: list[Callable[[], None]] = []  # called at the end
+        self.taker: Callable[[bytes], bool] | None = None
+        self._stream_id = stream_id
+        self._deframer = Deframer(method.bytes_max, head.encoding)
+        self._messages: deque[bytes] = deque()
+        self._messages_bytes = 0
+        self._half_closed = False
+        self._reader: asyncio.Future[None] | None = None
+        self._writer: asyncio.Future[None] | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._grain = 0
+        shared = session.shared
+        shared.calls_open += 1
+        self.deadline = head.deadline(shared.loop)
+        if self.deadline != NO_TIMEOUT:
+            self._grain = shared.deadlines.add(self, self.deadline)
+        if method.handler.request_streaming:
+            self._start()
+
+    # ServerStream
+
+    def data(self, data: bytes, is_last: bool) -> None:
+        if self.is_ended:
+            return
+        self._half_closed = is_last
+        try:
+            messages = self._deframer.feed(data) if data else []
+            if is_last and not self._deframer.is_between_messages:
+                raise CUT_MESSAGE.fresh()
+            is_waiting = self._task is None and not is_last  # then a whole message waits for the end of the stream
+            if is_waiting or self._deframer.buffered_bytes or self.session.uploads:
+                whole = self._messages_bytes + sum(map(len, messages)) if is_waiting else 0
+                self.session.hold(self._stream_id, self._deframer.memory_bytes + whole)
+            if len(messages) == 1 and not is_last and self._is_taken_at_once(messages[0]):
+                return
+            self._take(messages)
+        except KvError as error:
+            self.stop(error)
+            return
+        if not self.method.handler.request_streaming and self._half_closed:
+            if not self._messages:
+                self.stop(NO_MESSAGE)
+            elif self._task is None:
+                self._start()
+        if self._reader is not None and not self._reader.done():
+            self._reader.set_result(None)
+
+    def _is_taken_at_once(self, message: bytes) -> bool:
+        """Only while the handler waits for a message, so that this one overtakes none."""
+        return self.taker is not None and self._reader is not None and not self._reader.done() and self.taker(message)
+
+    def _take(self, messages: list[bytes]) -> None:
+        self._messages.extend(messages)
+        self._messages_bytes += sum(map(len, messages))
+        if len(self._messages) > 1 and not self.method.handler.request_streaming:
+            raise SECOND_MESSAGE.fresh()
+        if self._messages_bytes > self.session.shared.options.stream_unread_bytes_max:
+            raise KvError(Code.RESOURCE_EXHAUSTED, "grpc: the handler does not keep up with what the client sends")
+
+    def drained(self) -> None:
+        if self._writer is not None and not self._writer.done():
+            self._writer.set_result(None)
+
+    def closed(self) -> None:
+        self.is_gone = True
+        if not self.is_ended:
+            self._leave()
+        if self._task is not None:
+            self._task.cancel()
+
+    def stop(self, error: KvError) -> None:
+        self.finish(error)
+        if self._task is not None:
+            self._task.cancel()
+
+    def expire(self) -> None:
+        self._grain = 0
+        self.stop(DEADLINE_EXCEEDED)
+
+    # For the context
+
+    async def read(self) -> Any:
+        """The next message, deserialised; EOF after the last."""
+        while not self._messages:
+            if self._half_closed or self.is_gone:
+                return EOF
+            self._reader = asyncio.get_running_loop().create_future()
+            await self._reader
+        message = self._messages.popleft()
+        self._messages_bytes -= len(message)
+        deserializer = self.method.handler.request_deserializer
+        return message if deserializer is None else deserializer(message)
+
+    async def write(self, message: Any) -> None:
+        self._send(message)
+        session = self.session
+        while not self.is_gone and session.outbox.queued(self._stream_id) > WRITE_AHEAD_BYTES:
+            self._writer = session.shared.loop.create_future()
+            session.watch_queue(self._stream_id, self)
+            await self._writer
+
+    def _send(self, message: Any) -> None:
+        serializer = self.method.handler.response_serializer
+        body = message if serializer is None else serializer(message)
+        self.send_head()
+        # A large message is not copied, since its handler holds it too while it waits.
+        for part in (head_of(body), body) if len(body) > WRITE_AHEAD_BYTES else (frame(body),):
+            self.session.outbox.data(self._stream_id, part)
+        self.session.touch()
+
+    def send_head(self, initial: Headers = ()) -> None:
+        """Unless it has been sent."""
+        if not self.has_head:
+            self.has_head = True
+            self.session.outbox.begin(self._stream_id, (*RESPONSE, *initial))
+            self.session.touch()
+
+    def finish(self, error: KvError | None, trailing: Headers = ()) -> None:
+        """Send the status. Only the first one counts."""
+        if self.is_ended:
+            return
+        self._leave()
+        if self.is_gone:
+            return
+        session, stream_id = self.session, self._stream_id
+        status = (*(OK if error is None else metadata.status_headers(error)), *trailing)
+        session.outbox.end(stream_id, status if self.has_head else (*RESPONSE, *status))
+        session.touch()
+
+    def _leave(self) -> None:
+        self.is_ended = True
+        shared = self.session.shared
+        shared.calls_open -= 1
+        if self._grain:
+            shared.deadlines.remove(self, self._grain)
+            self._grain = 0
+        self._messages.clear()
+        self._deframer.discard()
+        callbacks, self.callbacks = self.callbacks, []
+        for callback in callbacks:
+            callback()
+
+    # The task
+
+    def _start(self) -> None:
+        self._task = self.session.shared.loop.create_task(self._run())
+
+    async def _run(self) -> None:
+        # Only the task holds it. A circle would be left to the garbage collector, which stops the loop for 20 to 50 ms.
+        context = ServicerContext(self)
+        try:
+            await self._behave(context)
+            self.finish(context.error(), context.trailing)
+        except grpc.aio.AbortError:
+            self.finish(context.error(), context.trailing)
+        except asyncio.CancelledError:
+            if not self.is_gone and not self.is_ended:
+                self.finish(KvError(Code.CANCELLED, "the call was cancelled by its handler"))
+            raise
+        except KvError as error:
+            self.finish(error, context.trailing)
+        except Exception as error:  # a bug in a handler must not leave its caller waiting
+            if self.is_ended:
+                return
+            log.exception("handler failed", method=self.method.path)
+            chosen = context.error()
+            code = Code.UNKNOWN if chosen is None else chosen.code
+            self.finish(KvError(code, f"Unexpected {type(error)}: {error}"), context.trailing)
+
+    async def _behave(self, context: "ServicerContext") -> None:
+        handler = self.method.handler
+        request: Any = self._requests() if handler.request_streaming else await self.read()
+        answer = self.method.behaviour(request, context)
+        if handler.response_streaming:
+            if inspect.isasyncgen(answer) or isinstance(answer, AsyncIterator):
+                await self._send_all(context, answer)
+            else:  # it writes by context.write
+                await answer
+            if context.error() is None:
+                self.send_head()
+            return
+        if inspect.isawaitable(answer):
+            answer = await answer
+        if context.error() is None:
+            self._send(answer)
+
+    async def _send_all(self, context: "ServicerContext", answers: Any) -> None:
+        if not hasattr(answers, "aclose"):
+            async for answer in answers:
+                await context.write(answer)
+            return
+        async with aclosing(answers):
+            async for answer in answers:
+                await context.write(answer)
+
+    async def _requests(self) -> AsyncIterator[Any]:
+        while (message := await self.read()) is not EOF:
+            yield message
+
+
+@final
+class ServicerContext:
+    """grpc.aio's: what a handler may ask about its call, and say beside its answers."""
+
+    def __init__(self, stream: HandlerStream) -> None:
+        self.trailing: Headers = ()
+        self._stream = stream
+        self._code: Any = None  # a grpc.StatusCode, or whatever `set_code` was given
+        self._details = ""
+        self._is_aborted = False
+
+    def offer_to(self, taker: Callable[[bytes], bool]) -> None:
+        """Not in grpc.aio. A message goes here first, which wakes no task. After False it is read as usual."""
+        self._stream.taker = taker
+
+    # About the call
+
+    def invocation_metadata(self) -> metadata.Metadata:
+        return metadata.decode(self._stream.head.headers)
+
+    def peer(self) -> str:
+        return self._stream.session.peer
+
+    def peer_identities(self) -> Iterable[bytes] | None:
+        return self.auth_context().get("x509_subject_alternative_name") or self.auth_context().get("x509_common_name")
+
+    def peer_identity_key(self) -> str | None:
+        found = self.auth_context()
+        names = ("x509_subject_alternative_name", "x509_common_name")
+        return next((name for name in names if name in found), None)
+
+    def auth_context(self) -> Mapping[str, Iterable[bytes]]:
+        return auth_context(self._stream.session.transport)
+
+    def time_remaining(self) -> float | None:
+        deadline = self._stream.deadline
+        if deadline == NO_TIMEOUT:
+            return None
+        return max(0.0, deadline - asyncio.get_running_loop().time())
+
+    def cancelled(self) -> bool:
+        return self._stream.is_gone
+
+    def done(self) -> bool:
+        return self._stream.is_ended
+
+    def is_active(self) -> bool:
+        return not self._stream.is_ended
+
+    def add_done_callback(self, callback: Callable[["ServicerContext"], None]) -> None:
+        self._stream.callbacks.append(lambda: callback(self))
+
+    # Messages
+
+    async def read(self) -> Any:
+        self._check()
+        return await self._stream.read()
+
+    async def write(self, message: Any) -> None:
+        self._check()
+        await self._stream.write(message)
+
+    # Status and metadata
+
+    async def send_initial_metadata(self, initial_metadata: Any) -> None:
+        self._check()
+        if self._stream.has_head:
+            raise grpc.aio.UsageError("Send initial metadata failed: already sent")
+        self._stream.send_head(metadata.encode(initial_metadata))
+
+    def set_trailing_metadata(self, trailing_metadata: Any) -> None:
+        self.trailing = metadata.encode(trailing_metadata)
+
+    def trailing_metadata(self) -> metadata.Metadata:
+        return metadata.decode(self.trailing)
+
+    def set_code(self, code: Any) -> None:
+        self._code = code
+
+    def set_details(self, details: str) -> None:
+        self._details = details
+
+    def code(self) -> Any:
+        return 0 if self._code is None else self._code
+
+    def details(self) -> str:
+        return self._details
+
+    def set_compression(self, compression: Any) -> None:
+        """No effect: answers are never compressed, and a client cannot insist on it."""
+
+    def disable_next_message_compression(self) -> None:
+        """No effect either."""
+
+    async def abort(self, code: Any, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
+        """Sends the status at once, then raises AbortError, which the handler must let pass."""
+        if self._is_aborted:
+            raise grpc.aio.UsageError("Abort already called!")
+        self._is_aborted = True
+        self._code = code
+        self._details = details
+        if trailing_metadata:
+            self.set_trailing_metadata(trailing_metadata)
+        if self.error() is None:
+            self._code = grpc.StatusCode.UNKNOWN  # an abort is never a success, whatever its code says
+        self._stream.finish(self.error(), self.trailing)
+        raise grpc.aio.AbortError("Locally aborted.")
+
+    async def abort_with_status(self, status: Any) -> NoReturn:
+        await self.abort(status.code, status.details, status.trailing_metadata)
+
+    def error(self) -> KvError | None:
+        """The status that the handler has set; None for OK."""
+        code = self._code
+        if isinstance(code, grpc.StatusCode):
+            code = code.value[0]
+        if code is None or code == 0:
+            return None
+        known = code if isinstance(code, int) and code in Code.__members__.values() else Code.UNKNOWN
+        return KvError(Code(known), self._details)
+
+    def _check(self) -> None:
+        if self._is_aborted:
+            raise grpc.aio.AbortError("Locally aborted.")
+        if self._stream.is_ended:
+            raise grpc.aio.UsageError("RPC already finished.")

@@ -1,0 +1,191 @@
+"""grpc.aio's Server: its ports, its methods, and an orderly end.
+
+All connections share one flusher. A turn of the event loop that brought calls ends with their delivery, as one list for
+each hot method, and then with one write for each connection that has something to say.
+"""
+
+import asyncio
+import socket
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any, Final, NoReturn, final
+
+import grpc
+
+from kvstore.errors import STOPPED
+from kvstore.rpc.address import listen, port_of, remove_file, serve
+from kvstore.rpc.options import ServerOptions
+from kvstore.rpc.server.acceptor import Acceptor
+from kvstore.rpc.server.handlers import HandlerMethod
+from kvstore.rpc.server.relay.pool import Port, Relays
+from kvstore.rpc.server.requests import Method, Shared
+from kvstore.rpc.server.tcp_liveness import LOOK_SECONDS
+from kvstore.rpc.tls import RELOAD_SECONDS, LiveTls, ServerTls
+
+PATHS_MAX: Final = 1_000  # remembered, since a client may ask for any number of paths that nothing serves
+BACKLOG: Final = 4096  # connections the kernel holds while the loop is busy
+
+
+@final
+class _Details(grpc.HandlerCallDetails):
+    def __init__(self, method: str) -> None:
+        self.method = method
+        self.invocation_metadata = ()
+
+
+@final
+class Server:
+    def __init__(self, options: ServerOptions) -> None:
+        """Call on the loop that will run it."""
+        self.shared = Shared(options, self._method)
+        self._options = options
+        self._loop = self.shared.loop
+        self._methods: dict[bytes, Method] = {}  # by path, as registered
+        self._resolved: dict[bytes, Method] = {}  # by path, found by asking the generic handlers
+        self._generic: list[Any] = []
+        self._sockets: list[tuple[socket.socket, ServerTls | None]] = []
+        self._listeners: list[asyncio.Server] = []
+        self._relays: Relays | None = None  # listen in our place
+        self._tls: dict[ServerTls, LiveTls] = {}
+        self._tls_timer: asyncio.TimerHandle | None = None
+        self._look_timer: asyncio.TimerHandle | None = None
+        self._stopped: asyncio.Future[None] = self._loop.create_future()
+
+    # grpc.aio.Server
+
+    def add_generic_rpc_handlers(self, handlers: Sequence[Any]) -> None:
+        self._generic += handlers
+        self._methods = {
+            path: method for path, method in self._methods.items() if not isinstance(method, HandlerMethod)
+        }
+
+    def add_registered_method_handlers(self, service: str, handlers: Mapping[str, Any]) -> None:
+        for name, handler in handlers.items():
+            path = f"/{service}/{name}"
+            self.add_method(path, HandlerMethod(handler, self._options.receive_bytes_max, path))
+
+    def add_insecure_port(self, address: str) -> int:
+        """Binds at once and returns the port. Raises RuntimeError, as gRPC does.
+
+        The port speaks TLS all the same when the server was made with it, for callers that only know an address.
+        """
+        return self.add_port(address, self._options.tls)
+
+    def add_secure_port(self, address: str, credentials: ServerTls) -> int:
+        return self.add_port(address, credentials)
+
+    async def start(self) -> None:
+        seconds = self._options.handshake_timeout_ms / 1000
+        ports = [
+            Port(listening, tls, partial(Acceptor, self.shared, None if tls is None else self._live(tls).admission))
+            for listening, tls in self._sockets
+        ]
+        if self._options.relays:
+            self._relays = Relays(self._options.relays, ports, BACKLOG, seconds)
+        else:
+            for listening, tls, protocol in ports:
+                secure = {} if tls is None else {"ssl": self._live(tls).context, "ssl_handshake_timeout": seconds}
+                self._listeners.append(await serve(listening, protocol, backlog=BACKLOG, **secure))
+            self._sockets.clear()
+        self._look_timer = self._loop.call_later(LOOK_SECONDS, self._look)
+        if self._tls:
+            self._tls_timer = self._loop.call_later(RELOAD_SECONDS, self._reload)
+
+    async def stop(self, grace: float | None) -> None:
+        """No new connections and calls; calls under way have `grace` seconds, then they are cancelled."""
+        shared = self.shared
+        shared.is_stopping = True
+        self._stop_listening()
+        for timer in (self._tls_timer, self._look_timer):
+            if timer is not None:
+                timer.cancel()
+        for transport in list(shared.accepted):
+            transport.abort()
+        for session in list(shared.sessions):
+            session.drain()
+        if grace:
+            await shared.wait_idle(grace)
+        if shared.http1 is not None:
+            await shared.http1.stop(grace or 0)
+        for session in list(shared.sessions):
+            for stream in list(session.streams.values()):
+                stream.stop(STOPPED)
+            session.flush()
+            session.close("the server has stopped")
+        shared.deadlines.close()
+        if self._relays is not None:
+            await self._relays.stop()
+        if not self._stopped.done():
+            self._stopped.set_result(None)
+
+    async def wait_for_termination(self, timeout: float | None = None) -> bool:
+        """True when the timeout came first."""
+        done, _ = await asyncio.wait([self._stopped], timeout=timeout)
+        return not done
+
+    # For front.py
+
+    def add_port(self, address: str, tls: ServerTls | None) -> int:
+        try:
+            found = listen(address, BACKLOG)
+        except OSError as error:
+            raise RuntimeError(f"Failed to bind to address {address}: {error.strerror or error}") from error
+        self._sockets += [(listening, tls) for listening in found]
+        return port_of(found[0])
+
+    def add_method(self, path: str, method: Method) -> None:
+        key = path.encode()
+        assert key not in self._methods, f"{path} is served twice"
+        self._methods[key] = method
+
+    # Inside
+
+    def _stop_listening(self) -> None:
+        if self._relays is not None:
+            self._relays.stop_listening()
+        for listener in self._listeners:
+            for served in listener.sockets:
+                remove_file(served)
+            listener.close()
+        for listening, _ in self._sockets:
+            remove_file(listening)
+            listening.close()
+        self._sockets.clear()
+
+    def _method(self, path: bytes) -> Method:
+        return self._methods.get(path) or self._resolved.get(path) or self._resolve(path)
+
+    def _resolve(self, path: bytes) -> Method:
+        text = path.decode("latin-1")
+        for generic in self._generic:
+            handler = generic.service(_Details(text))
+            if handler is not None:
+                break
+        else:
+            handler = grpc.stream_stream_rpc_method_handler(_not_found)
+        method = HandlerMethod(handler, self._options.receive_bytes_max, text)
+        if len(self._resolved) < PATHS_MAX:
+            self._resolved[path] = method
+        return method
+
+    def _live(self, tls: ServerTls) -> LiveTls:
+        if tls not in self._tls:
+            self._tls[tls] = LiveTls(tls)
+        return self._tls[tls]
+
+    def _look(self) -> None:
+        self._look_timer = self._loop.call_later(LOOK_SECONDS, self._look)
+        now = self._loop.time()
+        for session in list(self.shared.sessions):
+            session.look(now)
+
+    def _reload(self) -> None:
+        """New connections get new certificates."""
+        self._tls_timer = self._loop.call_later(RELOAD_SECONDS, self._reload)
+        for live in self._tls.values():
+            live.refresh()
+
+
+async def _not_found(_: Any, context: Any) -> NoReturn:
+    await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
+    raise AssertionError("abort returned")

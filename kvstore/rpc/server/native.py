@@ -1,0 +1,81 @@
+"""RpcServer over nghttp2. Hot methods (calls.py) and generated code (handlers.py) run on one Server."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, final
+
+from kvstore.common.urls import is_secure
+from kvstore.errors import STOPPED
+from kvstore.rpc.address import bound_url, can_listen, host_port
+from kvstore.rpc.options import ServerOptions
+from kvstore.rpc.server.asgi import PageMethod, PageStream
+from kvstore.rpc.server.base import CallHandler, StreamHandlerFactory
+from kvstore.rpc.server.counts import Counts
+from kvstore.rpc.server.fast_path import CallsMethod, HotStream, StreamMethod
+from kvstore.rpc.server.gate import Gate
+from kvstore.rpc.server.generated import UnknownMethods, WrappingRegistry
+from kvstore.rpc.server.interface import RpcServer
+from kvstore.rpc.server.listener import Server
+from kvstore.rpc.server.local import LocalMethods
+
+
+@final
+class Nghttp2Server(RpcServer):
+    def __init__(self, options: ServerOptions) -> None:
+        self._options = options
+        self._server = Server(options)
+        self._shared = self._server.shared
+        self._unknown = UnknownMethods()
+        self.counts = Counts(measured=options.measure_calls, responses=options.responses, uploads=options.uploads)
+        self.counts.received_bytes = lambda: self._shared.flusher.received_bytes
+        self.counts.sent_bytes = lambda: self._shared.flusher.sent_bytes
+        self.counts.versions = self._shared.versions
+        self.local = LocalMethods(self.counts)
+
+    def add_calls(self, method: str, handler: CallHandler) -> None:
+        self._unknown.add(method)
+        gate = Gate(self, method)
+        self._server.add_method(method, CallsMethod(self._shared, handler, gate, self.counts.new(method)))
+        self.local.add_calls(method, handler, gate)
+
+    def add_stream(self, method: str, factory: StreamHandlerFactory) -> None:
+        self._unknown.add(method)
+        gate = Gate(self, method)
+        counts = self.counts.new(method, "bidi_stream")
+        self._server.add_method(method, StreamMethod(factory, self._options.receive_bytes_max, gate, counts))
+        self.local.add_stream(method, factory, gate)
+
+    def add_servicer(self, add_to_server: Callable[[Any, Any], None], servicer: object) -> None:
+        registry = WrappingRegistry(self._server, self._unknown.services, partial(Gate, self), self.local)
+        add_to_server(servicer, registry)
+
+    def flush(self) -> None:
+        self._shared.flusher.write()
+
+    async def start(self, urls: list[str]) -> list[str]:
+        bound = []
+        tls = self._options.tls
+        for url in urls:
+            address = host_port(url)
+            if is_secure(url) and tls is None:
+                raise ValueError(f"{url}: https:// needs a certificate and its key (http:// does not)")
+            await can_listen(address)
+            try:
+                port = self._server.add_port(address, tls if is_secure(url) else None)
+            except RuntimeError as error:
+                raise OSError(f"cannot listen on {address}: {error}") from None
+            bound.append(bound_url(url, port))
+        self._server.add_generic_rpc_handlers((self._unknown,))
+        if self.http1 is not None:
+            self._shared.http1 = self.http1
+            self._shared.pages = PageMethod(self.http1.app)
+        await self._server.start()
+        return bound
+
+    async def stop(self, grace: float) -> None:
+        # Streams do not end by themselves: waiting for them would always take the whole grace.
+        for session in list(self._shared.sessions):
+            for stream in list(session.streams.values()):
+                if isinstance(stream, (HotStream, PageStream)):
+                    stream.stop(STOPPED)
+        await self._server.stop(grace)

@@ -1,0 +1,153 @@
+"""A relay. It ends when its member closes the link or dies, and by no signal that can be ignored: the member may get
+the same one, and still has answers to send."""
+
+import asyncio
+import itertools
+import pickle
+import signal
+import socket
+import sys
+from functools import partial
+from typing import Final, cast, final
+
+from kvstore.common.event_loop import loop_factory
+from kvstore.rpc.address import serve
+from kvstore.rpc.certificate_policy import Admission
+from kvstore.rpc.server.relay import link
+from kvstore.rpc.server.relay.link import DATA, Link, Note, Orders
+from kvstore.rpc.server.tcp_liveness import LOOK_SECONDS, Presence
+from kvstore.rpc.tls import RELOAD_SECONDS, LiveTls
+
+TOLD_BYTES: Final = link.UNWRITTEN_BYTES_MAX // 8  # fewer are not worth a note
+
+
+@final
+class Client(asyncio.Protocol):
+    def __init__(self, member: "Member", port: int, admission: Admission | None) -> None:
+        self.transport: asyncio.Transport
+        self.is_wanted = True  # the member reads
+        self.presence = Presence()
+        self._member = member
+        self._port = port
+        self._admission = admission
+        self._number = next(member.numbers)
+        self._written = 0  # and not yet told
+        self._is_slow = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        known = {name: transport.get_extra_info(name) for name in ("peername", "sockname", "peercert")}
+        if (tls := transport.get_extra_info("ssl_object")) is not None:
+            known["alpn"] = tls.selected_alpn_protocol()
+        self._member.clients[self._number] = self
+        self._member.tell(link.OPENED, self._number, (self._port, known))
+        # The member checks the certificate too, and logs a refusal. Only the relay knows which CAs the handshake used.
+        if self._admission is not None and not self._admission.admits(transport):
+            self.transport.abort()
+
+    def data_received(self, data: bytes) -> None:
+        self._member.tell(DATA, self._number, data)
+        if self._member.is_slow:
+            self.pace()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._member.clients.pop(self._number, None)
+        self._member.tell(link.LOST, self._number)
+
+    def pace(self) -> None:
+        if not self.transport.is_closing():
+            reads = self.is_wanted and not self._member.is_slow
+            (self.transport.resume_reading if reads else self.transport.pause_reading)()
+
+    def write(self, data: bytes) -> None:
+        if not self.transport.is_closing():
+            self.transport.write(data)
+            self.presence.is_owed = True
+            self._written += len(data)
+            if self._written >= TOLD_BYTES and not self._is_slow:
+                self._tell_written()
+
+    def pause_writing(self) -> None:
+        self._is_slow = True
+
+    def resume_writing(self) -> None:
+        self._is_slow = False
+        self._tell_written()
+
+    def _tell_written(self) -> None:
+        self._member.tell(link.WRITTEN, self._number, self._written)
+        self._written = 0
+
+
+@final
+class Member(Link):
+    def __init__(self) -> None:
+        super().__init__()
+        self.numbers = itertools.count()
+        self.clients: dict[int, Client] = {}
+        self.listeners: list[asyncio.Server] = []
+        self.is_slow = False
+        self.gone: asyncio.Future[None] = self.loop.create_future()
+
+    def handle(self, notes: list[Note]) -> None:
+        for kind, number, value in notes:
+            if kind == link.STOP_LISTENING:
+                self._stop_listening()
+            elif (client := self.clients.get(number)) is None:
+                continue
+            elif kind == DATA:
+                client.write(value)
+            elif kind == link.READING:
+                client.is_wanted = value
+                client.pace()
+            elif kind == link.CLOSE:
+                client.transport.close()
+            else:
+                client.transport.abort()
+
+    def pause_writing(self) -> None:
+        self.is_slow = True
+
+    def resume_writing(self) -> None:
+        self.is_slow = False
+        for client in list(self.clients.values()):
+            client.pace()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._stop_listening()
+        self.gone.set_result(None)
+
+    def look(self) -> None:
+        """Give up clients whose machines have vanished."""
+        self.loop.call_later(LOOK_SECONDS, self.look)
+        for client in list(self.clients.values()):
+            presence, transport = client.presence, client.transport
+            if presence.is_owed and not transport.is_closing() and presence.has_vanished(transport, self.loop.time()):
+                transport.abort()
+
+    def _stop_listening(self) -> None:
+        for listener in self.listeners:
+            listener.close()
+
+
+async def relay(orders: Orders) -> None:
+    loop = asyncio.get_running_loop()
+    _, member = await loop.create_unix_connection(Member, sock=socket.socket(fileno=orders.link))
+    live = {tls: LiveTls(tls) for _, tls in orders.ports if tls is not None}
+    for port, (descriptor, tls) in enumerate(orders.ports):
+        secure = {} if tls is None else {"ssl": live[tls].context, "ssl_handshake_timeout": orders.handshake_seconds}
+        listening = socket.socket(fileno=descriptor)
+        client = partial(Client, member, port, None if tls is None else live[tls].admission)
+        member.listeners.append(await serve(listening, client, backlog=orders.backlog, **secure))
+    member.look()
+    while not member.gone.done():
+        await asyncio.wait([member.gone], timeout=RELOAD_SECONDS)
+        for one in live.values():
+            one.refresh()
+
+
+if __name__ == "__main__":
+    for ignored in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(ignored, signal.SIG_IGN)
+    with asyncio.Runner(loop_factory=loop_factory()) as runner:
+        runner.run(relay(pickle.load(sys.stdin.buffer)))

@@ -1,0 +1,134 @@
+"""The relays of a server. One that ends takes its connections with it, and is replaced."""
+
+import asyncio
+import os
+import pickle
+import socket
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final, NamedTuple, final
+
+import structlog
+
+from kvstore.rpc.server.relay.link import DATA, OPENED, STOP_LISTENING, WRITTEN, Link, Note, Orders
+from kvstore.rpc.server.relay.transport import RelayedTransport
+from kvstore.rpc.tls import ServerTls
+
+log = structlog.get_logger(__name__)
+
+RESTART_SECONDS: Final = 1.0  # between two starts
+EXIT_SECONDS: Final = 2.0  # then it is killed
+
+
+class Port(NamedTuple):
+    listening: socket.socket
+    tls: ServerTls | None
+    protocol: Callable[[], asyncio.Protocol]
+
+
+@final
+class _Relay(Link):
+    def __init__(self, ports: list[Port]) -> None:
+        super().__init__()
+        self.gone = asyncio.Event()
+        self._ports = ports
+        self._clients: dict[int, RelayedTransport] = {}
+
+    def handle(self, notes: list[Note]) -> None:
+        clients = self._clients
+        for kind, number, value in notes:
+            try:
+                if kind == DATA:
+                    clients[number].received(value)
+                elif kind == WRITTEN:
+                    clients[number].written(value)
+                elif kind == OPENED:
+                    self._opened(number, *value)
+                elif number in clients:
+                    clients.pop(number).lost()
+            except Exception:  # a bug on one connection must not end the others
+                log.exception("a connection is cut")
+                if number in clients:
+                    clients[number].abort()
+
+    def _opened(self, number: int, port: int, known: dict[str, Any]) -> None:
+        protocol = self._ports[port].protocol()
+        transport = self._clients[number] = RelayedTransport(self, number, known, protocol)
+        protocol.connection_made(transport)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self.gone.set()
+        while self._clients:
+            self._clients.popitem()[1].lost()
+
+
+@final
+class Relays:
+    def __init__(self, count: int, ports: list[Port], backlog: int, handshake_seconds: float) -> None:
+        """They start at once. Until they are there, the kernel holds new connections."""
+        self._ports = ports
+        self._backlog = backlog
+        self._handshake_seconds = handshake_seconds
+        self._links: set[_Relay] = set()
+        self._is_stopping = False
+        self._tasks = [asyncio.create_task(self._keep_one()) for _ in range(count)]
+
+    def stop_listening(self) -> None:
+        self._is_stopping = True
+        for link in self._links:
+            link.tell(STOP_LISTENING, 0)
+
+    async def stop(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.wait(self._tasks)
+
+    async def _keep_one(self) -> None:
+        loop = asyncio.get_running_loop()
+        while not self._is_stopping:
+            began = loop.time()
+            try:
+                code = await self._run()
+                log.error("a relay has ended, and its clients must connect again", exit_code=code)
+            except OSError as error:
+                log.error("a relay cannot be started; --relays=0 needs none", reason=str(error))
+            await asyncio.sleep(began + RESTART_SECONDS - loop.time())
+
+    async def _run(self) -> int:
+        ours, theirs = socket.socketpair()
+        with theirs:
+            process = self._spawn(theirs)
+        link = _Relay(self._ports)
+        try:
+            await link.loop.create_unix_connection(lambda: link, sock=ours)
+            self._links.add(link)
+            await link.gone.wait()
+        finally:
+            if link in self._links:
+                self._links.remove(link)
+                link.close()
+            code = await asyncio.to_thread(_reap, process)
+        return code
+
+    def _spawn(self, link: socket.socket) -> "subprocess.Popen[bytes]":
+        ports = [(port.listening.fileno(), port.tls) for port in self._ports]
+        process = subprocess.Popen(
+            [sys.executable, "-P", "-m", "kvstore.rpc.server.relay"],
+            env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},  # the same code as ours
+            pass_fds=[link.fileno(), *[descriptor for descriptor, _ in ports]],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,  # what it would log about certificates, we log too
+        )
+        assert process.stdin is not None
+        with process.stdin:
+            pickle.dump(Orders(link.fileno(), ports, self._backlog, self._handshake_seconds), process.stdin)
+        return process
+
+
+def _reap(process: "subprocess.Popen[bytes]") -> int:
+    with suppress(subprocess.TimeoutExpired):
+        return process.wait(EXIT_SECONDS)
+    process.kill()
+    return process.wait()

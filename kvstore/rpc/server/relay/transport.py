@@ -1,0 +1,98 @@
+"""A client's connection to a relay, as a transport in the member."""
+
+import asyncio
+from collections import deque
+from types import SimpleNamespace
+from typing import Any, cast, final
+
+from kvstore.rpc.server.relay.link import ABORT, CLOSE, DATA, READING, UNWRITTEN_BYTES_MAX, Link
+
+
+@final
+class RelayedTransport(asyncio.Transport):
+    def __init__(self, link: Link, number: int, known: dict[str, Any], protocol: asyncio.Protocol) -> None:
+        if "alpn" in known:
+            certificate, alpn = known["peercert"], known["alpn"]
+            tls = SimpleNamespace(getpeercert=lambda: certificate, selected_alpn_protocol=lambda: alpn)
+            known |= {"ssl_object": tls, "sslcontext": tls}
+        super().__init__(known)
+        self._link = link
+        self._number = number
+        self._protocol = protocol
+        self._held: deque[bytes] = deque()  # was on its way when reading paused
+        self._unwritten = 0
+        self._is_full = False
+        self._is_reading = True
+        self._is_closing = False
+
+    # From the relay
+
+    def received(self, data: bytes) -> None:
+        if self._is_closing:
+            return
+        if self._is_reading and not self._held:
+            self._protocol.data_received(data)
+        else:
+            self._held.append(data)
+
+    def written(self, size: int) -> None:
+        self._unwritten -= size
+        if self._is_full and self._unwritten <= UNWRITTEN_BYTES_MAX // 2:
+            self._is_full = False
+            self._protocol.resume_writing()
+
+    def lost(self) -> None:
+        self._is_closing = True
+        protocol, self._protocol = self._protocol, asyncio.Protocol()
+        protocol.connection_lost(None)
+
+    # asyncio.Transport
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        if self._is_closing:
+            return
+        self._link.tell(DATA, self._number, bytes(data))
+        self._unwritten += len(data)
+        if self._unwritten > UNWRITTEN_BYTES_MAX and not self._is_full:
+            self._is_full = True
+            self._protocol.pause_writing()
+
+    def get_write_buffer_size(self) -> int:
+        return self._unwritten
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """They are those of the link."""
+
+    def is_reading(self) -> bool:
+        return self._is_reading
+
+    def pause_reading(self) -> None:
+        self._is_reading = False
+        self._link.tell(READING, self._number, False)
+
+    def resume_reading(self) -> None:
+        self._is_reading = True
+        self._link.loop.call_soon(self._read_held)
+
+    def _read_held(self) -> None:
+        while self._held and self._is_reading and not self._is_closing:
+            self._protocol.data_received(self._held.popleft())
+        self._link.tell(READING, self._number, self._is_reading)
+
+    def get_protocol(self) -> asyncio.BaseProtocol:
+        return self._protocol
+
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self._protocol = cast(asyncio.Protocol, protocol)
+
+    def is_closing(self) -> bool:
+        return self._is_closing
+
+    def close(self) -> None:
+        if not self._is_closing:
+            self._is_closing = True
+            self._link.tell(CLOSE, self._number)
+
+    def abort(self) -> None:
+        self._is_closing = True
+        self._link.tell(ABORT, self._number)

@@ -1,0 +1,133 @@
+"""gRPC's framing: one byte that says whether a message is compressed, four for its length, then the message.
+
+A framed message can be sent to any number of streams. One that is too large is refused by its length, before any of it
+is kept.
+"""
+
+import zlib
+from struct import Struct
+from typing import Final, final
+
+from kvstore.common.memory_budget import PART_BYTES
+from kvstore.errors import Code, KvError
+
+HEAD_BYTES: Final = 5
+IDENTITY, GZIP, DEFLATE = "identity", "gzip", "deflate"
+ENCODINGS: Final = {b"identity": IDENTITY, b"gzip": GZIP, b"deflate": DEFLATE}  # by their names on the wire
+ACCEPTED: Final = b"identity,deflate,gzip"
+
+_HEAD: Final = Struct(">BI")
+_WBITS: Final = {GZIP: 16 + zlib.MAX_WBITS, DEFLATE: zlib.MAX_WBITS}
+
+
+def head_of(message: bytes) -> bytes:
+    return b"\0" + len(message).to_bytes(4, "big")
+
+
+def frame(message: bytes) -> bytes:
+    return b"\0" + len(message).to_bytes(4, "big") + message
+
+
+def is_one_message(data: bytes, bytes_max: int) -> bool:
+    """Whether it is a small one, whole and not compressed, as nearly all data is."""
+    size = len(data) - HEAD_BYTES
+    return 0 <= size <= bytes_max and data.startswith(b"\0\0\0") and data[3] * 256 + data[4] == size
+
+
+def compressed_frame(message: bytes, encoding: str) -> bytes:
+    deflater = zlib.compressobj(wbits=_WBITS[encoding])
+    packed = deflater.compress(message) + deflater.flush()
+    return b"\1" + len(packed).to_bytes(4, "big") + packed
+
+
+def too_large(size: int, bytes_max: int) -> KvError:
+    return KvError(Code.RESOURCE_EXHAUSTED, f"grpc: received message larger than max ({size} vs. {bytes_max})")
+
+
+@final
+class Deframer:
+    """Takes the messages out of one direction of a stream."""
+
+    __slots__ = ("_bytes_max", "_encoding", "_head", "_is_compressed", "_missing", "_parts", "_size", "buffered_bytes")
+
+    def __init__(self, bytes_max: int, encoding: str = IDENTITY) -> None:
+        """bytes_max: of one message, compressed or not."""
+        self._bytes_max = bytes_max
+        self._encoding = encoding
+        self._head = b""  # the beginning of an incomplete head
+        self._missing = -1  # bytes that the current message still lacks; -1: between messages, or within a head
+        self._size = 0  # of the current message
+        self._is_compressed = False
+        self._parts: list[bytes] = []  # of the current message
+        self.buffered_bytes = 0  # of an incomplete head or message
+
+    @property
+    def is_between_messages(self) -> bool:
+        return not self.buffered_bytes and self._missing < 0
+
+    @property
+    def memory_bytes(self) -> int:
+        return self.buffered_bytes + PART_BYTES * len(self._parts)
+
+    def discard(self) -> None:
+        """Free the incomplete message. Nothing may be fed after this."""
+        if self._parts:
+            self._parts = []
+
+    def feed(self, data: bytes) -> list[bytes]:
+        """The messages that these bytes complete. Raises KvError, after which the stream cannot go on."""
+        if self._missing < 0 and not self._head and is_one_message(data, self._bytes_max):
+            return [data[HEAD_BYTES:]]
+        return self._feed(data)
+
+    def _feed(self, data: bytes) -> list[bytes]:
+        messages: list[bytes] = []
+        place, end = 0, len(data)
+        while True:
+            if self._missing < 0:
+                wanted = HEAD_BYTES - len(self._head)
+                self._head += data[place : place + wanted]
+                place = min(place + wanted, end)
+                if len(self._head) < HEAD_BYTES:
+                    break
+                flag, size = _HEAD.unpack(self._head)
+                self._head = b""
+                self._begin(flag, size)
+            part = data[place : place + self._missing] if place or self._missing < end else data
+            if part:
+                self._parts.append(part)
+                self._missing -= len(part)
+                place += len(part)
+            if self._missing:
+                break
+            messages.append(self._complete())
+        self.buffered_bytes = len(self._head) if self._missing < 0 else self._size - self._missing
+        return messages
+
+    def _begin(self, flag: int, size: int) -> None:
+        if flag > 1:
+            raise KvError(Code.INTERNAL, f"grpc: received unexpected payload format {flag}")
+        if size > self._bytes_max:
+            raise too_large(size, self._bytes_max)
+        if flag and self._encoding == IDENTITY:
+            raise KvError(Code.INTERNAL, "grpc: compressed flag set with identity or empty encoding")
+        self._is_compressed = bool(flag)
+        self._size = self._missing = size
+
+    def _complete(self) -> bytes:
+        whole = self._parts[0] if len(self._parts) == 1 else b"".join(self._parts)
+        self._parts = []
+        self._missing = -1
+        return self._inflated(whole) if self._is_compressed else whole
+
+    def _inflated(self, whole: bytes) -> bytes:
+        inflater = zlib.decompressobj(_WBITS[self._encoding])
+        try:
+            message = inflater.decompress(whole, self._bytes_max + 1)
+        except zlib.error as error:
+            raise KvError(Code.INTERNAL, f"grpc: failed to decompress the received message: {error}") from None
+        if len(message) > self._bytes_max:
+            raise too_large(len(message), self._bytes_max)
+        if not inflater.eof:
+            raise KvError(Code.INTERNAL, "grpc: failed to decompress the received message: it is cut off")
+        return message

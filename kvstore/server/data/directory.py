@@ -1,0 +1,408 @@
+"""Opens a member's data directory: creates it at the first start, and checks it at every one.
+
+    DATA/LOCK          flock: one process at a time
+    DATA/member.json   who this is: format, cluster, member, name, instance, boot
+    DATA/log/          the Raft log, term and vote (raft/storage)
+    DATA/CURRENT       which state-INDEX/ is the store (kvstore/mvcc; folders.py)
+
+`instance` is a random number, drawn when the directory is created. The cluster learns it through the log, and peers
+refuse a member that comes back with another one. Such a member has lost its disk: it has forgotten its votes and what
+it acknowledged, and could elect a leader that lacks acknowledged writes (RethinkDB #5289).
+
+`boot` grows at every start and is on the disk before anything is sent, so (member, boot, sequence) identifies a request
+for ever.
+
+If the process ended while a snapshot was being installed, the store may be ahead of the log or have another history.
+Then the log is reset to the snapshot (S-25). In all other cases, a store that does not fit its log is damaged.
+
+member.json says `bootstrapped` once log and store hold their first rows durably. Before that nothing was promised to
+anybody, so both are created again. After that, a missing log or store is damage.
+
+Each refusal to start is a BootstrapError, one line that says what to do.
+"""
+
+import fcntl
+import json
+import os
+import secrets
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from kvstore.common.failpoints import fail
+from kvstore.common.histogram import FSYNCS, WRITES
+from kvstore.mvcc.store import MvccStore, StoreDamaged, StoreError, StoreOptions
+from kvstore.rpc import make_peer_channel, make_peer_server
+from kvstore.server.data.folders import CURRENT_FILE, OLD_STATE, FolderError, StateFolders, sync_directory
+from kvstore.server.data.repair import Repair, is_damaged, mark
+from kvstore.server.data.snapshots import configuration_of
+from kvstore.server.members.auto_join import ServerFactory, check_cluster, join
+from kvstore.server.members.bootstrap import found as found_cluster
+from kvstore.server.members.leader_calls import ChannelFactory
+from kvstore.server.members.peers import Told
+from kvstore.server.members.srv_records import discovered
+from kvstore.server.members.static_join import Joining, JoinRefused, ask_to_join, hear
+from kvstore.settings.config import ServerConfig
+from kvstore.state.cluster import ClusterTable, Member, cluster_id, member_id
+from kvstore.state.versions import long, parse_minor, read_versions
+from kvstore.version import ETCD_VERSION
+from raft.errors import RaftError
+from raft.snapshot import repair_log
+from raft.storage.base import Loaded
+from raft.storage.file_system import OsFileSystem
+from raft.storage.segmented import SegmentedStorage
+from raft.transport.identity import PeerIdentity
+from raft.types import Configuration, HardState, SnapshotMeta
+
+FORMAT: Final = 1  # of member.json and of the directory's layout
+MEMBER_FILE: Final = "member.json"
+LOCK_FILE: Final = "LOCK"
+LOG_DIRECTORY: Final = "log"
+
+
+class BootstrapError(Exception):
+    """This process must not use this directory. The text says why and what to do."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Identity:
+    """The content of member.json. Ids have 64 bits and are never 0."""
+
+    format: int
+    cluster_id: int
+    member_id: int
+    name: str
+    instance: int
+    boot: int
+    bootstrapped: bool
+    joined: bool = False  # it joined a running cluster
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OpenMember:
+    """An open data directory, with everything that a server needs from it."""
+
+    identity: Identity
+    storage: SegmentedStorage
+    loaded: Loaded
+    store: MvccStore
+    cluster: ClusterTable
+    folders: StateFolders
+    lock: int  # file descriptor; the lock is held until it is closed
+    told: Told | None = None  # the members as another one knows them, if this one is known to be behind
+
+    def release(self) -> None:
+        """Release the lock. Close storage and store before."""
+        os.close(self.lock)
+
+
+def random_instance() -> int:
+    return secrets.randbits(63) | 1
+
+
+async def open_member(
+    config: ServerConfig,
+    open_log: Callable[[Path], SegmentedStorage] | None = None,
+    store_options: StoreOptions | None = None,
+    new_instance: Callable[[], int] = random_instance,
+    channel_factory: ChannelFactory = make_peer_channel,
+    server_factory: ServerFactory = make_peer_server,
+) -> OpenMember:
+    """Create or check the directory, and open log and store. Raises BootstrapError.
+
+    channel_factory, server_factory: how to reach the other members, and be reached, for a member that joins them. The
+    other parameters are for tests with small segments or simulated disks and random numbers.
+    """
+    path = config.data_dir
+    lock = take_lock(path)
+    try:
+        found = _read_identity(path)
+        joining = None
+        if config.discovery.domain:
+            config = await discovered(config, has_data=found is not None and found.bootstrapped)
+        if found is not None and found.bootstrapped:
+            if config.join:
+                await check_cluster(config, found.cluster_id, channel_factory)
+        elif config.join:
+            _check_empty(path)
+            founding = await found_cluster(config, channel_factory, server_factory) if config.bootstrap_expect else None
+            if founding is None:
+                joining = await join(config, channel_factory, server_factory)
+            else:
+                config = founding
+        elif config.initial_cluster_state == "existing":
+            _check_empty(path)
+            joining = await ask_to_join(config, channel_factory)
+        members = first_members(config) if joining is None else joining.first
+        identity = _identify(path, config, members, found, joining, new_instance)
+        disk = OsFileSystem(FSYNCS.timed(os.fdatasync), WRITES.timed(os.pwritev))
+        open_log = open_log or partial(SegmentedStorage, segment_bytes=config.log_segment_bytes, file_system=disk)
+        options = store_options or StoreOptions()
+        has_history = joining is None or joining.has_history
+        open_ = partial(_open, path, identity, members, has_history, lock, open_log, options)
+        member = await _open_healthy(config, identity, options, open_, channel_factory)
+        return await _with_told(config, member, joining, channel_factory)
+    except BaseException as error:
+        os.close(lock)
+        if isinstance(error, JoinRefused):
+            raise BootstrapError(str(error)) from error
+        if isinstance(error, (RaftError, StoreError, FolderError)):
+            raise BootstrapError(_guided(path, str(error))) from error
+        if isinstance(error, OSError):
+            raise BootstrapError(_unusable(path, error)) from error
+        raise
+
+
+async def _open_healthy(
+    config: ServerConfig,
+    identity: Identity,
+    options: StoreOptions,
+    open_: Callable[[], Awaitable[OpenMember]],
+    channel_factory: ChannelFactory,
+) -> OpenMember:
+    """Open the directory, with another member's state if its own is damaged."""
+    own = PeerIdentity(identity.cluster_id, identity.member_id, identity.instance)
+    repair = Repair(config=config, identity=own, options=options, channel_factory=channel_factory)
+    if is_damaged(config.data_dir):
+        await repair.run()
+    try:
+        return await open_()
+    except StoreDamaged as error:
+        if not config.repair_from_peers:
+            raise
+        mark(config.data_dir, str(error), [])
+    await repair.run()
+    return await open_()
+
+
+def first_members(config: ServerConfig) -> list[Member]:
+    """The members of --initial-cluster with their ids, in name order."""
+    token = config.initial_cluster_token
+    return [Member(id=member_id(list(urls), token), name=name, peer_urls=urls) for name, urls in config.initial_cluster]
+
+
+def _guided(path: Path, problem: str) -> str:
+    return f"data directory {path} cannot be used: {problem}"
+
+
+def _unusable(path: Path, error: OSError) -> str:
+    return (
+        f"data directory {path} cannot be used: {error.strerror or error}; "
+        "check its owner, mode and free space, or give another --data-dir"
+    )
+
+
+def take_lock(path: Path) -> int:
+    try:
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        lock = os.open(path / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    except OSError as error:
+        raise BootstrapError(_unusable(path, error)) from error
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:
+        owner = os.pread(lock, 32, 0).decode(errors="replace").strip()
+        os.close(lock)
+        raise BootstrapError(
+            f"data directory {path} is in use by another process{f' (pid {owner})' if owner else ''}; "
+            "stop that one first, or give another --data-dir"
+        ) from None
+    os.ftruncate(lock, 0)
+    os.pwrite(lock, f"{os.getpid()}\n".encode(), 0)
+    return lock
+
+
+def _identify(
+    path: Path,
+    config: ServerConfig,
+    members: list[Member],
+    found: Identity | None,
+    joining: Joining | None,
+    new_instance: Callable[[], int],
+) -> Identity:
+    """The member's identity with the next boot number, already on the disk."""
+    if joining is None:
+        own = next(member.id for member in members if member.name == config.name)
+        cluster = cluster_id([member.id for member in members])
+    else:
+        own, cluster = joining.member_id, joining.cluster_id
+    if found is None:
+        _check_empty(path)
+        found = Identity(
+            format=FORMAT,
+            cluster_id=cluster,
+            member_id=own,
+            name=config.name,
+            instance=new_instance(),
+            boot=0,
+            bootstrapped=False,
+        )
+    elif not found.bootstrapped:
+        found = replace(found, cluster_id=cluster, member_id=own, name=config.name)
+    else:
+        _check_same(path, config, found, own, cluster)
+    fail("startBeforeIdentity")
+    identity = replace(found, boot=found.boot + 1, joined=found.joined or joining is not None)
+    write_identity(path, identity)
+    return identity
+
+
+async def _with_told(
+    config: ServerConfig, member: OpenMember, joining: Joining | None, channel_factory: ChannelFactory
+) -> OpenMember:
+    """Add what others know of the members if this one is behind its own addition, as it may not know where they are."""
+    identity = member.identity
+    if joining is not None:
+        return replace(member, told=joining.told)
+    if identity.joined and member.cluster.member(identity.member_id) is None:
+        return replace(member, told=await hear(config, identity.cluster_id, channel_factory))
+    return member
+
+
+def _check_empty(path: Path) -> None:
+    for name in (LOG_DIRECTORY, OLD_STATE, CURRENT_FILE):
+        if (path / name).exists():
+            raise BootstrapError(
+                f"data directory {path} has {name} but no {MEMBER_FILE}; restore that file, or move the directory away"
+            )
+    if (path / "member" / "wal").exists():
+        raise BootstrapError(f"data directory {path} is one of etcd's; give another --data-dir")
+
+
+def _check_same(path: Path, config: ServerConfig, found: Identity, own: int, cluster: int) -> None:
+    if found.name != config.name:
+        raise BootstrapError(
+            f"data directory {path} belongs to member {found.name!r}, not to --name={config.name}; "
+            f"give this member's own --data-dir, or --name={found.name}"
+        )
+    if found.joined or config.initial_cluster_state == "existing" or not config.initial_cluster_given:
+        return  # the id of a member that was added later does not follow from the settings
+    if found.member_id == own:
+        return  # some tools change --initial-cluster when members come and go; as in etcd, the data directory counts
+    if found.cluster_id != cluster:
+        raise BootstrapError(
+            f"data directory {path} belongs to cluster {found.cluster_id:x}, but --initial-cluster and "
+            f"--initial-cluster-token make cluster {cluster:x}; correct them, or give another --data-dir"
+        )
+    if found.member_id != own:
+        raise BootstrapError(
+            f"data directory {path} belongs to member {found.member_id:x}, but --initial-cluster makes this one "
+            f"{own:x}; correct it, or give another --data-dir"
+        )
+
+
+def _read_identity(path: Path) -> Identity | None:
+    try:
+        text = (path / MEMBER_FILE).read_text(encoding="utf-8")
+    except FileNotFoundError:
+        return None
+    try:
+        fields = json.loads(text)
+        if fields["format"] != FORMAT:
+            raise BootstrapError(
+                f"data directory {path} has format {fields['format']}, this version knows {FORMAT}; "
+                "run the version that wrote it, or a newer one"
+            )
+        for name in ("cluster_id", "member_id", "instance"):
+            fields[name] = int(fields[name], 16)
+        return Identity(**fields)
+    except (ValueError, KeyError, TypeError) as error:
+        raise BootstrapError(
+            f"{path / MEMBER_FILE} is damaged ({error}); restore it from a copy, or move the directory away"
+        ) from error
+
+
+def write_identity(path: Path, identity: Identity) -> None:
+    """Write member.json atomically and durably."""
+    fields = asdict(identity)
+    for name in ("cluster_id", "member_id", "instance"):
+        fields[name] = f"{fields[name]:016x}"
+    temporary = path / (MEMBER_FILE + ".new")
+    with temporary.open("w", encoding="utf-8") as file:
+        json.dump(fields, file, indent=2)
+        file.flush()
+        os.fsync(file.fileno())
+    temporary.replace(path / MEMBER_FILE)
+    sync_directory(path)
+
+
+def _check_version(store: MvccStore) -> None:
+    """Refuse to start if this member is older than the cluster version: it may not know all entries."""
+    cluster = read_versions(store.get).cluster
+    if cluster is not None and cluster > (parse_minor(ETCD_VERSION) or cluster):
+        raise BootstrapError(
+            f"the cluster is at version {long(cluster)} and this member at {ETCD_VERSION}: start a newer one, or "
+            f"lower the cluster's first (kvctl downgrade enable)"
+        )
+
+
+async def _open(
+    path: Path,
+    identity: Identity,
+    members: list[Member],
+    has_history: bool,
+    lock: int,
+    open_log: Callable[[Path], SegmentedStorage],
+    store_options: StoreOptions,
+) -> OpenMember:
+    storage = open_log(path / LOG_DIRECTORY)
+    store: MvccStore | None = None
+    try:
+        loaded = storage.load()
+        folders = StateFolders(path)
+        store = MvccStore.open(folders.find(), store_options)
+        cluster = ClusterTable(store)
+        if not identity.bootstrapped:
+            configuration = Configuration(tuple(member.id for member in members))
+            storage.reset(0, 0, configuration)
+            loaded = Loaded(hard_state=HardState(0, 0, 0), configuration=configuration)
+            cluster.bootstrap(members, has_history=has_history)
+            await store.flush()
+            identity = replace(identity, bootstrapped=True)
+            write_identity(path, identity)
+        loaded = _meet_snapshot(folders, storage, loaded, store)
+        _check_whole(folders, storage, loaded, store, cluster)
+        _check_version(store)
+        folders.remove_orphans()
+    except BaseException:
+        with suppress(RaftError, OSError):
+            storage.close()
+        if store is not None:
+            store.close()
+        raise
+    return OpenMember(
+        identity=identity, storage=storage, loaded=loaded, store=store, cluster=cluster, folders=folders, lock=lock
+    )
+
+
+def _meet_snapshot(folders: StateFolders, storage: SegmentedStorage, loaded: Loaded, store: MvccStore) -> Loaded:
+    """Reset the log if the process ended after installing a snapshot and before resetting the log to it."""
+    began_here = folders.installed_index == store.applied_index > 0
+    if not began_here or not loaded.configuration.voters:
+        return loaded  # entries were applied since, so the log has been reset; or there is no log
+    configuration, context = configuration_of(store)
+    return repair_log(storage, loaded, SnapshotMeta(store.applied_index, store.applied_term, configuration, context))
+
+
+def _check_whole(
+    folders: StateFolders, storage: SegmentedStorage, loaded: Loaded, store: MvccStore, cluster: ClusterTable
+) -> None:
+    """Check that the log goes on where the store ends, and does not end before it."""
+    what_to_do = "this member has lost data and must not start again on this directory: move it away"
+    if not loaded.configuration.voters:
+        raise BootstrapError(f"the log in {folders.path / LOG_DIRECTORY} is gone; {what_to_do}")
+    if not cluster.cluster_id:
+        raise BootstrapError(f"the store in {folders.current} is gone; {what_to_do}")
+    if store.applied_index < storage.first_index - 1:
+        raise BootstrapError(
+            f"the store in {folders.current} ends at entry {store.applied_index}, "
+            f"but the log begins at {storage.first_index}; {what_to_do}"
+        )
+    if store.applied_index > storage.last_index:
+        raise BootstrapError(
+            f"the log in {folders.path / LOG_DIRECTORY} ends at entry {storage.last_index}, "
+            f"but the store has applied {store.applied_index}; {what_to_do}"
+        )

@@ -1,0 +1,251 @@
+"""Corruption: checks that all members hold the same data, before a member serves and regularly while it leads.
+
+    leader: its own hash at revision R --> HashKV(R) of all others --> a CORRUPT alarm for each member that differs
+    each member, before it hashes: do its own rows agree with each other (damaged_key in mvcc/hash.py)?
+
+Only hashes of the same revision and the same compact revision are compared; a member at another one is checked next
+time. What the majority has is right. Without a majority nobody can tell which member is damaged, and the alarm names
+member 0.
+
+Tasks are compared too, in a way of their own (task_hashes.py), and judged alike.
+
+A member whose own rows contradict each other knows that it is damaged. It says so, and gets the alarm without a vote.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, final
+
+import structlog
+from google.protobuf.message import DecodeError
+
+from kvstore.common.histogram import HASHES_BY_REVISION
+from kvstore.errors import CORRUPT, MALFORMED, KvError
+from kvstore.mvcc.hash import damaged_key, hash_kv
+from kvstore.mvcc.store import StoreDamaged
+from kvstore.pb.peer_pb2 import RepairRequest
+from kvstore.pb.rpc_pb2 import AlarmMember, AlarmRequest, AlarmType, HashKVRequest, HashKVResponse
+from kvstore.server.data import repair
+from kvstore.server.maintenance.alarms import Alarms
+from kvstore.server.maintenance.comparison import NOBODY, Comparison, differing
+from kvstore.server.maintenance.task_hashes import TaskHashes
+from kvstore.server.members.leader_calls import HASH_KV, REPAIR, LeaderCalls
+from kvstore.server.members.peers import Peers
+from kvstore.server.replica import Replica
+
+log = structlog.get_logger(__name__)
+
+ANSWER_SECONDS: Final = 600.0  # for a member to read all of its data
+KEY_BYTES: Final = 100  # of a key in the log
+RETRY_SECONDS: Final = 1.0
+START_SECONDS: Final = 60.0  # the same at a start, since this member does not serve meanwhile
+
+
+@final
+class Corruption:
+    def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers, alarms: Alarms) -> None:
+        self._replica = replica
+        self._calls = calls
+        self._peers = peers
+        self._alarms = alarms
+        self.tasks = TaskHashes(replica, calls, peers)
+        self.comparison = Comparison(replica, calls, peers)
+        self._one = asyncio.Lock()  # only one hash is computed at a time
+        self._compared_compact_revision = 0
+        self.damaged = asyncio.Event()  # this member must stop, and start again with another one's state
+        calls.methods[HASH_KV] = self.answer
+        calls.methods[REPAIR] = self._answer_repair
+
+    async def start(self, spawn: Callable[[Coroutine[Any, Any, None]], None]) -> None:
+        """Start the checks that the settings ask for. Raises StoreDamaged when this member must not serve."""
+        config = self._replica.config
+        was_repaired = repair.is_repaired(config.data_dir)
+        if config.initial_corrupt_check or was_repaired:
+            try:
+                await self.check_at_start()
+            except StoreDamaged as error:
+                if was_repaired or not config.repair_from_peers:
+                    raise
+                repair.mark(config.data_dir, str(error), self._peers.table())
+                self.damaged.set()
+                await asyncio.get_running_loop().create_future()  # this member is about to stop, and must not serve
+        if was_repaired:
+            log.warning("this member is repaired: it has what the others have")
+            repair.settle(config.data_dir)
+            spawn(self._disarm())
+        if config.corrupt_check_time:
+            spawn(self._run(config.corrupt_check_time, lambda: True))
+        if config.compact_hash_check:
+            spawn(self._run(config.compact_hash_check_time, self._was_compacted))
+
+    # On every member
+
+    async def answer(self, request: bytes) -> bytes:
+        """Answer another member's call `HashKV`. Raises KvError: CORRUPT when this member is damaged."""
+        try:
+            revision = HashKVRequest.FromString(request).revision
+        except DecodeError:
+            raise MALFORMED.fresh() from None
+        if revision > self._replica.store.current_revision:
+            await self._replica.linearizable()  # the asking member has it, so it is on its way here
+        return (await self._own(revision)).SerializeToString()
+
+    async def _own(self, revision: int) -> HashKVResponse:
+        async with self._one:
+            with self._replica.store.view() as view:
+                key = await damaged_key(view)
+                if key is not None:
+                    log.error("the store contradicts itself", key_bytes=len(key), revision=view.current_revision)
+                    raise CORRUPT.fresh()
+                with HASHES_BY_REVISION.time():
+                    value, compact, at = await hash_kv(view, revision)
+                return HashKVResponse(
+                    header=self._replica.header_message(view.current_revision),
+                    hash=value,
+                    compact_revision=compact,
+                    hash_revision=at,
+                )
+
+    async def _ask(self, member: int, revision: int, timeout: float) -> HashKVResponse | KvError:
+        request = HashKVRequest(revision=revision).SerializeToString()
+        try:
+            return HashKVResponse.FromString(await self._calls.ask(member, HASH_KV, request, timeout))
+        except DecodeError:
+            return MALFORMED
+        except KvError as error:
+            return error
+
+    async def _others(self, revision: int, timeout: float) -> dict[int, HashKVResponse | KvError]:
+        members = [member.id for member in self._peers.table() if member.id != self._replica.member_id]
+        answers = await asyncio.gather(*[self._ask(member, revision, timeout) for member in members])
+        return dict(zip(members, answers, strict=True))
+
+    # Repair
+
+    async def repair(self, member: int, reason: str) -> None:
+        """Have a member replace its state by a healthy one's (data/repair.py). Raises KvError."""
+        request = RepairRequest(member=member, reason=reason).SerializeToString()
+        if member == self._replica.member_id:
+            await self._answer_repair(request)
+        else:
+            await self._calls.ask(member, REPAIR, request, ANSWER_SECONDS)
+
+    async def _answer_repair(self, request: bytes) -> bytes:
+        """Raises KvError, and goes on serving then, when nobody can tell who is right."""
+        wanted = RepairRequest.FromString(request)
+        if not self.damaged.is_set():
+            await repair.agreeing(self._calls.ask, self._peers.table(), self._replica.member_id)
+            repair.mark(self._replica.config.data_dir, wanted.reason, self._peers.table())
+            self.damaged.set()
+        return b""
+
+    async def _disarm(self) -> None:
+        """End the alarm about this member, which is repaired."""
+        own = AlarmMember(memberID=self._replica.member_id, alarm=AlarmType.CORRUPT)
+        request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=own.memberID, alarm=own.alarm)
+        while own in self._alarms.active:
+            try:
+                await self._alarms.answer(request)
+            except KvError as error:
+                log.warning("could not end the alarm about this member yet", reason=error.message)
+                await asyncio.sleep(RETRY_SECONDS)
+
+    # At the start
+
+    async def check_at_start(self) -> None:
+        """Raises StoreDamaged when this member must not serve. Members that do not answer in time are left out."""
+        try:
+            own = await self._own(0)
+        except KvError as error:
+            raise self._damaged("its rows contradict each other") from error
+        answers = await self._others(own.hash_revision, START_SECONDS)
+        found = _comparable(own, answers)
+        differing = [self._peers.name_of(member) for member, value in found.items() if value != own.hash]
+        agreeing = 1 + len(found) - len(differing)
+        log.info("compared the store with other members", revision=own.hash_revision, members=len(found))
+        if differing and agreeing <= len(self._peers.table()) // 2:
+            names = ", ".join(sorted(differing))
+            raise self._damaged(f"at revision {own.hash_revision} it differs from that of {names}")
+
+    def _damaged(self, what: str) -> StoreDamaged:
+        return StoreDamaged(
+            f"found data inconsistency with peers: the store in {self._replica.store.engine.path}: {what}. Start it "
+            "with --repair-from-peers: it takes the data of the others and keeps its log"
+        )
+
+    # While it serves
+
+    async def _run(self, seconds: float, is_due: Callable[[], bool]) -> None:
+        """While this member leads, compare all members at this interval."""
+        while True:
+            await asyncio.sleep(seconds)
+            if self._replica.leads and is_due():
+                await self.compare()
+
+    def _was_compacted(self) -> bool:
+        """Whether the store was compacted since the last comparison."""
+        return self._replica.store.compact_revision > self._compared_compact_revision
+
+    async def compare(self) -> None:
+        """Compare all members, and raise an alarm for each that differs from the others."""
+        replica = self._replica
+        damaged: set[int] = set()
+        revision, own = replica.store.current_revision, None
+        self._compared_compact_revision = replica.store.compact_revision
+        try:
+            own = await self._own(revision)
+        except KvError as error:
+            if error != CORRUPT:
+                log.warning("could not compare the members", reason=error.message)  # compacted meanwhile
+                return
+            damaged.add(replica.member_id)
+        answers = await self._others(revision, ANSWER_SECONDS)
+        damaged |= {member for member, answer in answers.items() if answer == CORRUPT}
+        if own is not None:
+            hashes = _comparable(own, answers) | {replica.member_id: own.hash}
+            damaged |= differing(hashes, len(self._peers.table()))
+            log.info("compared the members", revision=revision, members=len(hashes), damaged=len(damaged))
+        hashes = await self.tasks.compare()
+        damaged |= differing(hashes, len(self._peers.table())) if hashes else set()
+        for member in sorted(damaged):
+            log.error("a member is damaged", member=self._name(member))
+            if not replica.config.repair_from_peers:
+                self._alarms.raise_alarm(AlarmType.CORRUPT, member)
+        if damaged:
+            await self._tell()
+        if replica.config.repair_from_peers:
+            for member in sorted(damaged):
+                await self._repair_or_alarm(member)
+
+    async def _repair_or_alarm(self, member: int) -> None:
+        try:
+            if member == NOBODY:
+                raise repair.NO_MAJORITY.fresh()
+            await self.repair(member, "a comparison has found it damaged")
+        except KvError as error:
+            log.error("a member cannot be repaired", member=self._name(member), reason=error.message)
+            self._alarms.raise_alarm(AlarmType.CORRUPT, member)
+
+    async def _tell(self) -> None:
+        """Say in the log which keys differ."""
+        try:
+            wrong = await self.comparison.run()
+        except KvError as error:
+            log.warning("could not find out which keys differ", reason=error.message)
+            return
+        for member, keys in sorted(wrong.items()):
+            first = [ascii(key[:KEY_BYTES])[2:-1] for key in keys]
+            log.error("keys differ", member=self._name(member), first_keys=first)
+
+    def _name(self, member: int) -> str:
+        return self._peers.name_of(member) if member else "one of them"
+
+
+def _comparable(own: HashKVResponse, answers: dict[int, HashKVResponse | KvError]) -> dict[int, int]:
+    """The hashes of the members that answered for the same revisions."""
+    return {
+        member: answer.hash
+        for member, answer in answers.items()
+        if isinstance(answer, HashKVResponse)
+        and (answer.hash_revision, answer.compact_revision) == (own.hash_revision, own.compact_revision)
+    }

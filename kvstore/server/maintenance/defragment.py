@@ -1,0 +1,59 @@
+"""Defragment: returns to the disk the space that deletions and compactions have freed, while the member serves.
+
+etcd copies its file and blocks meanwhile. RocksDB returns space by itself, but only when enough files wait to be
+merged; here its threads merge them at once (Engine.merging). One run is made at a time. A request that comes during a
+run waits and then gets a run of its own, since more may have been freed.
+"""
+
+import asyncio
+from typing import Final, final
+
+import structlog
+
+from kvstore.common.histogram import DEFRAGMENTS
+from kvstore.errors import TOO_MANY_REQUESTS
+from kvstore.server.replica import Replica
+
+log = structlog.get_logger(__name__)
+
+WAITING_MAX: Final = 16
+POLL_SECONDS: Final = 0.05
+NEWS_SECONDS: Final = 5.0  # between lines in the log about a long run
+
+
+@final
+class Defragmenter:
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._one = asyncio.Lock()
+        self._waiting = 0
+
+    @property
+    def running(self) -> bool:
+        return self._one.locked()
+
+    async def run(self) -> None:
+        """Raises KvError; StoreError when the disk fails."""
+        if self._waiting >= WAITING_MAX:
+            raise TOO_MANY_REQUESTS.fresh()
+        self._waiting += 1
+        try:
+            async with self._one:
+                with DEFRAGMENTS.time():
+                    await self._run()
+        finally:
+            self._waiting -= 1
+
+    async def _run(self) -> None:
+        replica = self._replica
+        engine, begun = replica.store.engine, replica.now()
+        before = engine.size_bytes()
+        log.info("defragmenting", bytes=before)
+        told = begun
+        async with engine.merging():
+            while engine.merges_left and replica.store.engine is engine:
+                await asyncio.sleep(POLL_SECONDS)
+                if replica.now() - told >= NEWS_SECONDS:
+                    told = replica.now()
+                    log.info("still defragmenting", bytes=engine.size_bytes(), seconds=round(told - begun, 1))
+        log.info("defragmented", bytes=engine.size_bytes(), before=before, seconds=round(replica.now() - begun, 3))

@@ -1,0 +1,69 @@
+"""The space quota of this member: when its store is full, it raises the alarm NOSPACE, which all members obey.
+
+mvcc/live.py says what counts. The quota is a setting, and members may have different ones. So it does not decide by
+itself what is refused; the alarm does, which goes through the log (state/alarms.py). Requests are also refused here,
+before they are proposed, so that they fail early and the alarm is active when the first client hears of it.
+
+Services look at one attribute for each list of calls: `tight` is true when a single request could exceed the quota.
+Only then do they ask for the cost of each request.
+"""
+
+from collections.abc import Callable
+from typing import Final, TypeVar, final
+
+from kvstore.errors import NO_SPACE
+from kvstore.pb.rpc_pb2 import AlarmType
+from kvstore.rpc.server.base import Call
+from kvstore.server.maintenance.alarms import Alarms
+from kvstore.server.replica import Replica
+from kvstore.state.quota import PUT_OVERHEAD
+
+DEFAULT_BYTES: Final = 2 << 30
+Message = TypeVar("Message")
+Calls = list[tuple[Call, Message]]
+
+
+@final
+class Quota:
+    def __init__(self, replica: Replica, alarms: Alarms) -> None:
+        self._replica = replica
+        self._alarms = alarms
+        self.flag = replica.config.quota_backend_bytes or DEFAULT_BYTES  # negative: no quota
+        self._used = replica.store.live.total
+        self._margin = replica.config.max_request_bytes + PUT_OVERHEAD
+        self.tight = self._is_tight()
+
+    def _is_tight(self) -> bool:
+        return 0 < self.flag <= self._used + self._margin
+
+    def applied(self) -> None:
+        """A batch has become visible."""
+        before, self._used = self._used, self._replica.store.live.total
+        self.tight = self._is_tight()
+        # Needed although `admit` exists: clients may write through a member with a larger quota. Only growth raises the
+        # alarm, so after an operator has disarmed it, it comes again with the next write and not at once.
+        if self.tight and before < self._used >= self.flag:
+            self._raise(lambda: None)
+
+    def admit(self, calls: Calls[Message], cost: Callable[[Message], int]) -> Calls[Message]:
+        """The calls that still fit, when the quota is tight. The others are refused once the alarm is active."""
+        fitting = []
+        for call, request in calls:
+            bytes_ = cost(request)
+            if bytes_ and self._used + bytes_ >= self.flag:
+                self._raise(_Refusal(call))
+            else:
+                fitting.append((call, request))
+        return fitting
+
+    def _raise(self, done: Callable[[], None]) -> None:
+        self._alarms.raise_alarm(AlarmType.NOSPACE, self._replica.member_id, done)
+
+
+@final
+class _Refusal:
+    def __init__(self, call: Call) -> None:
+        self._call = call
+
+    def __call__(self) -> None:
+        self._call.fail(NO_SPACE)

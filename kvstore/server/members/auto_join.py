@@ -1,0 +1,176 @@
+"""A newcomer: --join with an empty data directory. It asks any member to let it in (admission.py).
+
+Until it is a member, its peers' port answers one call: Members, with the ticket that it has sent. So the leader can see
+that the newcomer is where it says. It never founds a cluster: without an answer it ends, and can be started again.
+"""
+
+import asyncio
+import secrets
+import socket
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+import structlog
+from google.protobuf.message import DecodeError
+
+from kvstore.common.urls import is_secure
+from kvstore.errors import Code, KvError
+from kvstore.pb.peer_pb2 import JoinRequest, JoinResponse, MemberView
+from kvstore.rpc import peer_calls
+from kvstore.server.members.leader_calls import JOIN, MEMBERS, SERVICE, ChannelFactory, ask_members, ask_peer
+from kvstore.server.members.peers import Told
+from kvstore.server.members.static_join import Joining, JoinRefused
+from kvstore.settings.config import ServerConfig
+from kvstore.state.cluster import Member
+from raft.transport.grpc import SERVER_OPTIONS, address_of
+
+log = structlog.get_logger(__name__)
+
+ANSWER_SECONDS: Final = 15.0  # the leader calls back, and writes to its log
+LOOK_SECONDS: Final = 1.0  # for whether a member is there, and between two attempts
+WAIT_SECONDS: Final = 30.0  # for what may pass by itself, such as an election
+ANY_HOST: Final = ("0.0.0.0", "::")
+MAY_PASS: Final = frozenset((Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED))
+
+ServerFactory = Callable[[list[tuple[str, Any]]], Any]  # of the peers' port
+
+
+async def join(config: ServerConfig, channel_factory: ChannelFactory, server_factory: ServerFactory) -> Joining:
+    """Become a member of the cluster that --join leads to. Raises JoinRefused."""
+    own = config.initial_advertise_peer_urls or await reachable_at(config)
+    others = [url for url in config.join if url not in own]
+    if not others:
+        raise JoinRefused(f"--join={','.join(config.join)} is this member's own address; give that of another member")
+    ticket = secrets.token_hex(16)
+    request = JoinRequest(name=config.name, peer_urls=own, ticket=ticket, token=config.join_token).SerializeToString()
+    async with at_home(config, server_factory, lambda: MemberView(ticket=ticket)):
+        answer = await _ask(others, request, channel_factory)
+    return Joining(
+        cluster_id=answer.view.cluster_id,
+        member_id=answer.member_id,
+        first=[Member.of(one) for one in answer.view.first],
+        has_history=answer.view.has_history_state,
+        told=Told(answer.view),
+    )
+
+
+async def check_cluster(config: ServerConfig, cluster_id: int, channel_factory: ChannelFactory) -> None:
+    """At a restart --join is not needed. But if it leads to another cluster, somebody has the wrong data directory.
+
+    Raises JoinRefused.
+    """
+    found = [view.cluster_id for view in (await look(config.join, channel_factory)).values() if view.cluster_id]
+    if found and cluster_id not in found:
+        raise JoinRefused(
+            f"data directory {config.data_dir} belongs to cluster {cluster_id:x}, but --join={','.join(config.join)} "
+            f"leads to cluster {found[0]:x}; to join that one give an empty --data-dir, else leave out --join"
+        )
+
+
+async def reachable_at(config: ServerConfig) -> tuple[str, ...]:
+    """The peer URLs of this member if none are given: where it listens, with the address that it calls others from."""
+    urls = []
+    for url in config.listen_peer_urls:
+        parts = urlsplit(url)
+        host = parts.hostname or ""
+        if host in ANY_HOST:
+            host = await asyncio.to_thread(_own_address, config.join[0])
+        urls.append(f"{parts.scheme}://{f'[{host}]' if ':' in host else host}:{parts.port}")
+    return tuple(sorted(urls))
+
+
+def _own_address(url: str) -> str:
+    """From which we reach the URL's host. To connect a datagram socket sends nothing. Raises JoinRefused."""
+    parts = urlsplit(url)
+    try:
+        family, kind, protocol, _, address = socket.getaddrinfo(parts.hostname, parts.port, type=socket.SOCK_DGRAM)[0]
+        with socket.socket(family, kind, protocol) as asking:
+            asking.connect(address)
+            return str(asking.getsockname()[0])
+    except OSError as error:
+        raise JoinRefused(f"--join={url}: {error.strerror or error}") from None
+
+
+@asynccontextmanager
+async def at_home(
+    config: ServerConfig, server_factory: ServerFactory, view: Callable[[], MemberView]
+) -> AsyncIterator[None]:
+    """Answer with `view` those who want to see whether this process is here."""
+
+    async def answer(method: str, request: bytes, metadata: peer_calls.Metadata) -> bytes:
+        return view().SerializeToString()
+
+    server = server_factory(SERVER_OPTIONS)
+    peer_calls.serve(server, SERVICE, (MEMBERS,), answer)
+    try:
+        for url in config.listen_peer_urls:
+            try:
+                server.add_insecure_port(address_of(url))  # with TLS if the factory knows certificates
+            except RuntimeError as error:
+                raise JoinRefused(f"cannot listen on {url}: {error}") from None
+        await server.start()
+        yield
+    finally:
+        await server.stop(None)
+
+
+async def _ask(urls: list[str], request: bytes, channel_factory: ChannelFactory) -> JoinResponse:
+    """Ask one after the other, until one has let us in or nothing would change by asking again."""
+    loop = asyncio.get_running_loop()
+    until = loop.time() + WAIT_SECONDS
+    while True:
+        reasons, may_pass = [], False
+        for url in urls:
+            try:
+                return _checked(await ask_peer(url, JOIN, request, ANSWER_SECONDS, channel_factory))
+            except KvError as error:
+                may_pass = may_pass or error.code in MAY_PASS
+                reasons.append(f"{url}: {await _explained(url, error, channel_factory)}")
+        reason = "; ".join(reasons)
+        if not may_pass or loop.time() >= until:
+            raise JoinRefused(f"cannot join: {reason}")
+        log.warning("cannot join yet", reason=reason)
+        await asyncio.sleep(LOOK_SECONDS)
+
+
+def _checked(answer: bytes) -> JoinResponse:
+    """Raises KvError."""
+    try:
+        response = JoinResponse.FromString(answer)
+        Told(response.view)
+    except (DecodeError, ValueError) as error:
+        raise KvError(Code.INTERNAL, f"its answer makes no sense: {error}") from None
+    return response
+
+
+async def _explained(url: str, error: KvError, channel_factory: ChannelFactory) -> str:
+    """Why this member did not let us in, for the operator."""
+    if error.code is Code.UNIMPLEMENTED:
+        seen = await look((url,), channel_factory)
+        if not seen:
+            return (
+                "this is an address for clients, or of another program; take one of the column PEER ADDRS in "
+                "`kvctl member list -w table`"
+            )
+        if seen[url].ticket:
+            return "this one waits to join a cluster itself"
+        return "this member is of a version without --join; upgrade it, or give the address of another one"
+    if error.code is Code.UNAVAILABLE and not await look((url,), channel_factory):
+        certificate = ", or one of you does not accept the other's certificate" if is_secure(url) else ""
+        return f"no member answers there{certificate}"
+    return error.message.removeprefix("kvstore: ")
+
+
+async def look(urls: tuple[str, ...], channel_factory: ChannelFactory) -> dict[str, MemberView]:
+    """Who answers at these URLs."""
+
+    async def one(url: str) -> MemberView | None:
+        try:
+            return MemberView.FromString(await ask_members(url, LOOK_SECONDS, channel_factory))
+        except (KvError, DecodeError):
+            return None
+
+    views = await asyncio.gather(*[one(url) for url in urls])
+    return {url: view for url, view in zip(urls, views, strict=True) if view is not None}

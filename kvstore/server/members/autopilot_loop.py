@@ -1,0 +1,105 @@
+"""Steering: while this member leads, it looks at the members each second and does what the autopilot says."""
+
+import asyncio
+from typing import Final, final
+
+import structlog
+from google.protobuf.message import DecodeError
+
+from kvstore.errors import KvError
+from kvstore.pb.command_pb2 import MemberChange
+from kvstore.pb.peer_pb2 import MembersRequest, MemberView
+from kvstore.pb.rpc_pb2 import Member as MemberMessage
+from kvstore.server.members.autopilot import Autopilot, Plan, Seen
+from kvstore.server.members.failure_detector import Presence
+from kvstore.server.members.leader_calls import MEMBERS, LeaderCalls
+from kvstore.server.members.membership import Membership
+from kvstore.server.members.peers import Peers
+from kvstore.server.replica import Replica
+from kvstore.state.cluster import Member
+
+log = structlog.get_logger(__name__)
+
+LOOK_SECONDS: Final = 1.0
+ANSWER_SECONDS: Final = 1.0
+
+
+@final
+class Steering:
+    def __init__(
+        self, replica: Replica, calls: LeaderCalls, peers: Peers, membership: Membership, presence: Presence
+    ) -> None:
+        self._replica = replica
+        self._calls = calls
+        self._peers = peers
+        self._membership = membership
+        self._presence = presence
+        self._autopilot = self._new_autopilot()
+        self._term = 0
+        self.plans: list[Plan] = []  # of the last look; empty while another member leads
+
+    def _new_autopilot(self) -> Autopilot:
+        return Autopilot(self._replica.config.voters_max, self._replica.config.replace_after)
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(LOOK_SECONDS)
+            if self._replica.leads:
+                await self._look()
+            else:
+                self.plans = []
+
+    async def _look(self) -> None:
+        replica = self._replica
+        members = self._peers.table()
+        wanted = replica.cluster.voters_wanted()
+        # What voters want matters only where some may have to give their votes away.
+        asked = members if wanted else [one for one in members if one.is_learner]
+        views = dict(zip([one.id for one in asked], await asyncio.gather(*map(self._ask, asked)), strict=True))
+        status = replica.node.status()
+        if status.term != self._term:
+            self._term, self._autopilot = status.term, self._new_autopilot()
+        seen = [
+            Seen(
+                id=one.id,
+                name=self._peers.name_of(one.id),
+                is_learner=one.is_learner,
+                leads=one.id == replica.member_id,
+                answers=self._peers.answers(one.id),
+                is_reached=self._presence.is_reached(one.id),
+                zone=self._peers.zone_of(one.id),
+                match_index=status.progress[one.id].match_index,
+                vote_after=views[one.id].vote_after_ms / 1000 if one.id in views else 0.0,
+                forwards=one.id in views and views[one.id].learner_forwards,
+            )
+            for one in members
+            if one.id in status.progress
+        ]
+        self.plans = self._autopilot.look(replica.now(), status.last_index, seen, wanted)
+        for plan in self.plans:
+            if (plan.promote or plan.demote) and replica.config.autopilot:
+                await self._carry_out(plan, {one.id: one.answers for one in seen if not one.is_learner})
+
+    async def _ask(self, member: Member) -> MemberView:
+        """What it wants. An older version does not say, and gets no vote."""
+        if not member.name or self._peers.connected_since(member.id) is None:
+            return MemberView()
+        try:
+            answer = await self._calls.ask(member.id, MEMBERS, MembersRequest().SerializeToString(), ANSWER_SECONDS)
+            return MemberView.FromString(answer)
+        except (KvError, DecodeError) as error:
+            log.debug("a member does not say what it wants", peer=member.name, reason=str(error))
+            return MemberView()
+
+    async def _carry_out(self, plan: Plan, voters: dict[int, bool]) -> None:
+        """voters: whom the plan was made for, and whether each answered."""
+        log.info("the autopilot changes who votes", peer=self._peers.name_of(plan.member), next=plan.text)
+        try:
+            if plan.demote:
+                await self._membership.demote(plan.member, voters)
+            elif plan.replaces:
+                await self._membership.replace(plan.replaces, plan.member)
+            else:
+                await self._membership.make(MemberChange(op=MemberChange.PROMOTE, member=MemberMessage(ID=plan.member)))
+        except KvError as error:
+            log.warning("could not change who votes yet", peer=self._peers.name_of(plan.member), reason=error.message)

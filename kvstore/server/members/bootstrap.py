@@ -1,0 +1,170 @@
+"""Founding: --bootstrap-expect with an empty data directory. All founders have the same --join, with all addresses.
+
+    look      all of them answer, and were told the same addresses
+    promise   the list of their names and addresses is on this member's disk, and it will found no other cluster
+    found     all have promised the same list
+
+So there is one cluster or none: two halves would each need the promise of a member of the other. A founder that
+restarts goes on with its promise. One that has lost it has lost its disk, and one that is not on the list never makes
+any: both wait for the cluster, and join it.
+"""
+
+import asyncio
+import json
+import os
+import secrets
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from enum import Enum
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from kvstore.pb.peer_pb2 import Founder, MemberView
+from kvstore.server.data.folders import sync_directory
+from kvstore.server.members.auto_join import LOOK_SECONDS, ServerFactory, at_home, look
+from kvstore.server.members.leader_calls import ChannelFactory
+from kvstore.server.members.static_join import JoinRefused
+from kvstore.settings.config import ServerConfig
+from kvstore.state.cluster import cluster_id, member_id
+
+log = structlog.get_logger(__name__)
+
+PROMISE_FILE: Final = "founding.json"
+FORMAT: Final = 1  # of that file
+
+
+class Do(Enum):
+    WAIT = "wait"
+    PROMISE = "promise"
+    FOUND = "found"
+    JOIN = "join"
+    REFUSE = "refuse"
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    do: Do
+    text: str = ""  # the list to promise or to found; else the reason
+
+
+async def found(
+    config: ServerConfig, channel_factory: ChannelFactory, server_factory: ServerFactory
+) -> ServerConfig | None:
+    """The settings with all founders, as soon as all have promised; None if there is a cluster to join.
+
+    Waits for the others for as long as it takes. Raises JoinRefused.
+    """
+    ticket = secrets.token_hex(16)
+    own = Founder(
+        name=config.name,
+        addresses=sorted(config.join),
+        token=config.initial_cluster_token,
+        promise=_read_promise(config.data_dir),
+    )
+    if own.promise and own.name not in dict(members_of(own.promise)):
+        raise JoinRefused(f"this member has promised to found {own.promise}, where it has another --name")
+    told = ""
+    async with at_home(config, server_factory, lambda: MemberView(ticket=ticket, founder=own)):
+        while True:
+            step = next_step(own, ticket, await look(config.join, channel_factory))
+            if step.do is Do.FOUND:
+                log.info("founds a cluster", members=step.text)
+                return _with_founders(config, step.text)
+            if step.do is Do.JOIN:
+                return None
+            if step.do is Do.REFUSE:
+                raise JoinRefused(step.text)
+            if step.do is Do.PROMISE:
+                _write_promise(config.data_dir, step.text)
+                own.promise = step.text
+                continue
+            if step.text != told:
+                told = step.text
+                log.info("waits to found a cluster", reason=told)
+            await asyncio.sleep(LOOK_SECONDS)
+
+
+def next_step(own: Founder, ticket: str, seen: Mapping[str, MemberView]) -> Step:
+    """What to do after a look at the addresses. seen: those that have answered."""
+    clusters = {view.cluster_id: url for url, view in seen.items() if view.cluster_id}
+    if clusters:
+        return _beside(own, clusters)
+    if problem := _problem(own, ticket, seen):
+        return Step(Do.WAIT, problem)
+    members = ",".join(sorted([f"{view.founder.name}={url}" for url, view in seen.items()]))
+    if not own.promise:
+        return Step(Do.PROMISE, members)
+    if own.promise != members:
+        return Step(
+            Do.WAIT, f"promised before: {own.promise}, now wanted: {members}; for the new list give an empty --data-dir"
+        )
+    others = [f"{view.founder.name} at {url}" for url, view in seen.items() if view.founder.promise != members]
+    if others:
+        return Step(Do.WAIT, f"not promised yet by {', '.join(others)}: {members}")
+    return Step(Do.FOUND, members)
+
+
+def _problem(own: Founder, ticket: str, seen: Mapping[str, MemberView]) -> str:
+    """Why the founders do not know each other yet; "" if they do."""
+    missing = [url for url in own.addresses if url not in seen]
+    if missing:
+        return f"nobody answers at {', '.join(missing)}"
+    for url, view in seen.items():
+        if (list(view.founder.addresses), view.founder.token) != (list(own.addresses), own.token):
+            return f"{url} was started with another --join, --bootstrap-expect or --initial-cluster-token"
+    if ticket not in [view.ticket for view in seen.values()]:
+        return "this member is not one of the founders, and joins them afterwards"
+    names = sorted([view.founder.name for view in seen.values()])
+    if len(set(names)) < len(names):
+        return f"two of {', '.join(names)} have the same --name, or two addresses are the same"
+    return ""
+
+
+def _beside(own: Founder, clusters: Mapping[int, str]) -> Step:
+    """Some founders are members already."""
+    if not own.promise:
+        return Step(Do.JOIN)
+    promised = cluster_id([member_id([url], own.token) for _, url in members_of(own.promise)])
+    if promised in clusters:
+        return Step(Do.FOUND, own.promise)  # all have promised, or there would be no cluster
+    [*_, (other, url)] = clusters.items()
+    return Step(
+        Do.REFUSE,
+        f"this member has promised to found {own.promise}, but {url} belongs to another cluster, {other:x}; to join "
+        "that one give an empty --data-dir",
+    )
+
+
+def members_of(promise: str) -> list[tuple[str, str]]:
+    """Names and URLs."""
+    return [(name, url) for name, _, url in (part.partition("=") for part in promise.split(","))]
+
+
+def _with_founders(config: ServerConfig, promise: str) -> ServerConfig:
+    members = tuple(sorted((name, (url,)) for name, url in members_of(promise)))
+    return replace(config, initial_cluster=members, initial_advertise_peer_urls=dict(members)[config.name])
+
+
+def _read_promise(path: Path) -> str:
+    try:
+        fields = json.loads((path / PROMISE_FILE).read_text(encoding="utf-8"))
+        if fields["format"] != FORMAT:
+            raise JoinRefused(f"{path / PROMISE_FILE} is of a newer version; start that one")
+        return str(fields["initial_cluster"])
+    except FileNotFoundError:
+        return ""
+    except (ValueError, KeyError, TypeError) as error:
+        raise JoinRefused(f"{path / PROMISE_FILE} is damaged ({error}); give an empty --data-dir") from error
+
+
+def _write_promise(path: Path, promise: str) -> None:
+    """Atomically and durably."""
+    temporary = path / f"{PROMISE_FILE}.new"
+    with temporary.open("w", encoding="utf-8") as file:
+        json.dump({"format": FORMAT, "initial_cluster": promise}, file)
+        file.flush()
+        os.fsync(file.fileno())
+    temporary.replace(path / PROMISE_FILE)
+    sync_directory(path)

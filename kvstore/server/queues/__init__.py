@@ -1,0 +1,1 @@
+"""What the leader proposes for task queues as time passes: expired timers and cron schedules."""

@@ -1,0 +1,90 @@
+"""When a schedule makes its next task. Only who proposes looks at a calendar: members may have other time zone data."""
+
+from datetime import UTC, datetime
+from typing import Final
+from zoneinfo import ZoneInfo
+
+from cronsim import CronSim, CronSimError
+
+from kvstore.errors import Code, KvError
+from kvstore.pb.tasks_pb2 import TaskSchedule
+
+EVERY_MS_MIN: Final = 1000
+CRON_BYTES_MAX: Final = 1024
+TIME_ZONE_BYTES_MAX: Final = 255
+NEXT_MS_MAX: Final = 7_000_000_000_000  # in the year 2191; timers hold nanoseconds in 63 bits
+
+
+def too_long(schedule: TaskSchedule) -> str:
+    """Return why the schedule's text must not be parsed, or "" if it is within its bounds."""
+    for name, text, most in (
+        ("cron", schedule.cron, CRON_BYTES_MAX),
+        ("time_zone", schedule.time_zone, TIME_ZONE_BYTES_MAX),
+    ):
+        if len(text.encode()) > most:
+            return f"{name} has {most} bytes at most"
+    return ""
+
+
+def first_time(wanted: TaskSchedule, stored: TaskSchedule | None, now_ms: int, offset_ms: int) -> int:
+    """Return the next time of a schedule that is being set. Raises KvError if the schedule is invalid.
+
+    Programs set their schedules at each start, which must not cancel a run that is due and has not been made yet.
+    """
+    following = next_time(wanted, now_ms, offset_ms)
+    if stored is not None and 0 < stored.next_ms <= now_ms and _calendar(stored) == _calendar(wanted):
+        return stored.next_ms
+    return following
+
+
+def _calendar(schedule: TaskSchedule) -> tuple[str, str, int]:
+    return schedule.cron, schedule.time_zone, schedule.every_ms
+
+
+def next_time(schedule: TaskSchedule, after_ms: int, offset_ms: int = 0) -> int:
+    """Return the schedule's first time after `after_ms`. Raises KvError if the schedule is invalid.
+
+    Both are log times, which are `offset_ms` ahead of the calendar (mvcc/history/time_corrections.py).
+    What was missed is not made up for: after a pause of days comes one task, and then the next as the calendar says.
+    """
+    if reason := too_long(schedule):
+        raise _bad(reason)
+    if bool(schedule.cron) == bool(schedule.every_ms):
+        raise _bad("a schedule needs either `cron` or `every_ms`")
+    if schedule.every_ms:
+        found = _next_interval(schedule, after_ms)
+    else:
+        found = _next_cron(schedule, after_ms - offset_ms) + offset_ms
+    if found > NEXT_MS_MAX:
+        raise _bad("the next time of the schedule is too far in the future")
+    return found
+
+
+def _next_interval(schedule: TaskSchedule, after_ms: int) -> int:
+    if schedule.every_ms < EVERY_MS_MIN:
+        raise _bad(f"an interval is a second at least, not {schedule.every_ms} ms")
+    before = schedule.next_ms or after_ms
+    return before + schedule.every_ms * max(1, (after_ms - before) // schedule.every_ms + 1)
+
+
+def _next_cron(schedule: TaskSchedule, after_ms: int) -> int:
+    if len(schedule.cron.split()) != 5:
+        raise _bad(f"cron has five fields, minute hour day month weekday: not {schedule.cron!r}")
+    try:
+        zone = ZoneInfo(schedule.time_zone or "UTC")
+    except Exception:  # the name is used as a path and as a module, so there is no short list of errors
+        raise _bad(f"there is no time zone {schedule.time_zone!r}; one is called for example Europe/Berlin") from None
+    try:
+        moments = CronSim(schedule.cron, datetime.fromtimestamp(after_ms // 1000, UTC).astimezone(zone))
+        # In the hour that repeats in autumn, a fixed time of day means its first occurrence, which may be over.
+        return next(found for moment in moments if (found := int(moment.timestamp()) * 1000) > after_ms)
+    except CronSimError as error:
+        raise _bad(f"cron {schedule.cron!r}: {str(error).removeprefix('Bad ')} makes no sense") from None
+    except StopIteration:
+        raise _bad(f"cron {schedule.cron!r} has no time in the next 50 years") from None
+    except Exception:  # the parser lets errors of Python through for some malformed lines
+        raise _bad(f"cron {schedule.cron!r} makes no sense") from None
+
+
+def _bad(text: str) -> KvError:
+    return KvError(Code.INVALID_ARGUMENT, f"kvstore: {text}")

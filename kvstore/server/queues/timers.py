@@ -1,0 +1,107 @@
+"""The leader's clock for tasks. It proposes what has become due, and apply looks at it again by the entry's time."""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final, final
+
+import structlog
+
+from kvstore.errors import KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.history.time_corrections import read_offset
+from kvstore.pb.tasks_pb2 import TaskCommand, TasksDue
+from kvstore.server.queues.cron import next_time, too_long
+from kvstore.server.replica import Replica
+from kvstore.server.requests.proposal import Proposal
+from kvstore.state.applier import Result
+from kvstore.state.command import Op
+from kvstore.state.queues import schedules
+from kvstore.state.queues.ledger import MILLISECOND, timers_until
+from kvstore.state.queues.rows import TaskRows
+from kvstore.state.queues.schedules import read_schedule
+from kvstore.state.queues.tasks import Tasks
+
+LOOK_SECONDS: Final = 0.1  # how much later than its time a task may start
+REFUSED_SECONDS: Final = 1.0
+TIMERS_MAX: Final = 500  # in one proposal
+CALENDAR_SECONDS: Final = 0.02  # once a look has spent this on schedules, it leaves the rest to the next one
+POSTPONED_MS: Final = 3_600_000
+
+log = structlog.get_logger(__name__)
+
+
+@final
+class TaskClock:
+    def __init__(self, replica: Replica, tasks: Tasks, knows_time: Callable[[], bool] = lambda: True) -> None:
+        self._replica = replica
+        self._knows_time = knows_time
+        self._tasks = tasks
+        self._proposing = False
+        self._has_more = False  # the last proposal has left timers that are due
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(LOOK_SECONDS)
+            self._look()
+
+    def _look(self) -> None:
+        if self._proposing or not self._replica.leads or self._replica.store.format < schema.FORMAT_3:
+            return
+        if not self._knows_time():
+            return
+        try:
+            due = self._due(self._replica.log_time())
+        except Exception:  # every leader would meet the same state, so stopping the member would stop the cluster
+            log.exception("could not find the timers that are due")
+            self._proposing = True
+            asyncio.get_running_loop().call_later(REFUSED_SECONDS, self._look_again)
+            return
+        if due.ByteSize():
+            self._proposing = True
+            self._replica.propose([Proposal(Op.TASK, TaskCommand(due=due).SerializeToString(), self._proposed)])
+
+    def _due(self, now: int) -> TasksDue:
+        ledger, timers = self._tasks.ledger, self._timers(now)
+        due = TasksDue(tokens=ledger.overdue(now)[:TIMERS_MAX], queues=ledger.opened(now))
+        deadline = self._replica.now() + CALENDAR_SECONDS
+        for timer, value in timers:
+            due.timers.append(timer)
+            if value.startswith(schedules.TIMER):
+                name = value[1:].decode()
+                due.next[name] = self._next_time(name, now // MILLISECOND)
+                if self._replica.now() >= deadline:
+                    break
+        self._has_more = len(timers) == TIMERS_MAX or len(due.timers) < len(timers)
+        return due
+
+    def _next_time(self, name: str, now_ms: int) -> int:
+        """Return the time after the run that is due, or 0 if there is none."""
+        schedule = read_schedule(TaskRows(self._replica.store), name)
+        if schedule is None:
+            return 0  # apply will find that it is gone
+        try:
+            return next_time(schedule, now_ms, read_offset(self._replica.store) // MILLISECOND)
+        except KvError as error:
+            log.error("a schedule cannot go on", schedule=name, reason=error.message)
+            # The next leader may know a time zone that this one lacks, but no member parses what is too long.
+            return 0 if too_long(schedule) else now_ms + POSTPONED_MS
+
+    def _timers(self, now: int) -> list[tuple[bytes, bytes]]:
+        tasks, end = self._tasks, timers_until(now)
+        if tasks.timers_from >= end:
+            return []
+        found = self._replica.store.scan(schema.TASK + tasks.timers_from, schema.TASK + end).rows(TIMERS_MAX)
+        tasks.timers_from = found[0][0][1:] if found else end
+        return [(row[1:], value) for row, value in found]
+
+    def _proposed(self, result: Result) -> None:
+        """What was not done is still there, and found again. Where it was refused, as by an alarm, not so soon."""
+        if isinstance(result, KvError):
+            asyncio.get_running_loop().call_later(REFUSED_SECONDS, self._look_again)
+        else:
+            self._look_again()
+            if self._has_more:  # or timers would pile up wherever more are set than one proposal in a look takes
+                asyncio.get_running_loop().call_soon(self._look)
+
+    def _look_again(self) -> None:
+        self._proposing = False

@@ -1,0 +1,1 @@
+"""The History service: past changes and states, and following new changes."""

@@ -1,0 +1,232 @@
+"""kvstore.v1.History: what has changed, and what there was, also before the compact revision.
+
+No answer needs a view that lasts as long as its stream, since a slow client would hold it: events never change.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
+from functools import partial
+from itertools import starmap
+from typing import Any, Final, TypeVar, final
+
+from kvstore.errors import FUTURE_REVISION, KEY_NOT_PROVIDED, TOO_MANY_REQUESTS, Code, KvError
+from kvstore.mvcc.encoding import without_value
+from kvstore.mvcc.history.changes import read_history
+from kvstore.mvcc.history.digest import digest
+from kvstore.mvcc.history.records import check_known, first_known, revision_at, revision_since, time_of
+from kvstore.mvcc.history.retention import history_bytes
+from kvstore.mvcc.history.state import differences, state_at
+from kvstore.mvcc.meter import metered
+from kvstore.mvcc.schema import range_bounds
+from kvstore.mvcc.store import MvccStore
+from kvstore.mvcc.watch import EMPTY_RANGE
+from kvstore.pb import history_pb2 as pb
+from kvstore.pb.history_pb2_grpc import HistoryServicer
+from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.server.server import KvServer
+from kvstore.services.history.follow import follow
+from kvstore.services.permissions import check, identify, may_read_range, while_allowed
+
+T = TypeVar("T")
+
+SIGN_SECONDS: Final = 1.0  # how long a stream is silent at most
+FOLLOWERS_MAX: Final = 1_000  # each gets a sign every second
+SEARCHES_MAX: Final = 16  # each may take 5 MB of memory
+
+
+@final
+class Slots:
+    """For `with`: so many streams of a kind at once, and the others are refused."""
+
+    def __init__(self, free: int) -> None:
+        self.free = free
+
+    def __enter__(self) -> None:
+        if not self.free:
+            raise TOO_MANY_REQUESTS.fresh()
+        self.free -= 1
+
+    def __exit__(self, *_: object) -> None:
+        self.free += 1
+
+
+class HistoryService(HistoryServicer):
+    def __init__(self, server: KvServer) -> None:
+        self._server = server
+        self._followers = Slots(FOLLOWERS_MAX)
+        self._searches = Slots(SEARCHES_MAX)
+
+    @while_allowed(may_read_range)
+    async def Read(self, request: pb.ReadHistoryRequest, context: Any) -> AsyncIterator[pb.ReadHistoryResponse]:
+        store = await self._store(request, context, serializable=request.serializable)
+        last = store.current_revision
+        header = self._server.header_message(last)
+        if request.to_revision > 0:
+            last = min(last, request.to_revision)
+        if request.to_time:
+            last = min(last, revision_at(store, request.to_time))
+        if request.from_time:
+            request.from_revision = max(request.from_revision, revision_since(store, request.from_time))
+        request.to_revision = last
+        async with aclosing(with_signs(read_history(store, request))) as lists:
+            async for changes in lists:
+                yield pb.ReadHistoryResponse(header=header, changes=changes or (), last_revision=last)
+
+    @while_allowed(may_read_range)
+    async def StateAt(self, request: pb.StateAtRequest, context: Any) -> AsyncIterator[pb.StateAtResponse]:
+        store = await self._store(request, context, serializable=request.serializable)
+        revision = _point(store, request, request.revision, request.time)
+        answer = partial(
+            pb.StateAtResponse,
+            header=self._server.header_message(store.current_revision),
+            revision=revision,
+            time=time_of(store, revision),
+        )
+        found = metered(state_at(store, *range_bounds(request.key, request.range_end), revision), store.responses, len)
+        yield answer()
+        async with aclosing(limited(found, request.limit)) as pages:
+            async for kvs, more in pages:
+                shown = map(without_value, kvs) if request.keys_only else kvs
+                yield answer(kvs=map(KeyValue.FromString, shown), more=more)
+
+    @while_allowed(may_read_range)
+    async def Diff(self, request: pb.DiffRequest, context: Any) -> AsyncIterator[pb.DiffResponse]:
+        if not request.from_revision and not request.from_time:
+            raise _bad("a difference needs from_revision or from_time")
+        store = await self._store(request, context, serializable=request.serializable)
+        old = _point(store, request, request.from_revision, request.from_time)
+        new = _point(store, request, request.to_revision, request.to_time)
+        answer = partial(
+            pb.DiffResponse,
+            header=self._server.header_message(store.current_revision),
+            from_revision=old,
+            to_revision=new,
+            from_time=time_of(store, old),
+            to_time=time_of(store, new),
+        )
+        found = differences(store, *range_bounds(request.key, request.range_end), min(old, new), max(old, new))
+        with self._searches:
+            yield answer()
+            async with aclosing(limited(found, request.limit)) as pages:
+                async for pairs, more in pages:
+                    sides = pairs if old <= new else [(after, before) for before, after in pairs]
+                    yield answer(differences=starmap(_difference, sides), more=more)
+
+    @while_allowed(may_read_range)
+    async def Follow(self, request: pb.FollowRequest, context: Any) -> AsyncIterator[pb.FollowResponse]:
+        store = await self._store(request, context)
+        if request.from_time:
+            request.from_revision = max(request.from_revision, revision_since(store, request.from_time))
+        if request.range_end not in (b"", b"\0") and request.key >= request.range_end:
+            raise _bad(EMPTY_RANGE)
+        with self._followers:
+            async with aclosing(with_signs(follow(self._server.hub, request))) as responses:
+                async for news in responses:
+                    response = news or pb.FollowResponse()
+                    response.header.CopyFrom(self._server.header_message(store.current_revision))
+                    yield response
+
+    async def Budget(self, request: pb.HistoryBudgetRequest, context: Any) -> pb.HistoryBudgetResponse:
+        server, store = self._server, self._server.store
+        if request.HasField("budget"):
+            who = identify(server, context)
+            await server.history.set(request.budget, who.user, who.revision)
+        else:
+            await server.linearizable()
+        first = first_known(store)
+        return pb.HistoryBudgetResponse(
+            header=server.header_message(store.current_revision),
+            budget=server.history.budget,
+            is_default=not store.history.HasField("budget"),
+            bytes=history_bytes(store),
+            first_revision=first,
+            whole_revision=max(first, store.horizon.highest()),
+            first_time=time_of(store, first),
+            disk_bytes=store.engine.size_bytes(),
+            full_seconds=server.history.full_seconds(),
+        )
+
+    async def Digest(self, request: pb.HistoryDigestRequest, context: Any) -> pb.HistoryDigestResponse:
+        server, store = self._server, self._server.store
+        check(store.auth.refuse_read(identify(server, context), b"\0", b"\0"))
+        if not 0 < request.from_revision <= request.to_revision:
+            raise _bad(f"there are no revisions from {request.from_revision} to {request.to_revision}")
+        if request.to_revision > store.current_revision:
+            await server.linearizable()  # the caller may know it from another member
+        if request.to_revision > store.current_revision:
+            raise FUTURE_REVISION.fresh()
+        with self._searches:
+            found = await digest(store, request.from_revision, request.to_revision)
+        return pb.HistoryDigestResponse(header=server.header_message(store.current_revision), sha256=found)
+
+    async def _store(self, request: Any, context: Any, *, serializable: bool = False) -> MvccStore:
+        """The store, when the caller may read these keys in it."""
+        if not request.key:
+            raise KEY_NOT_PROVIDED.fresh()
+        if getattr(request, "kind", pb.Change.ANY) not in pb.Change.Kind.values():
+            raise _bad(f"there is no kind of change {request.kind}")
+        if not serializable:
+            await self._server.linearizable()
+        store = self._server.store
+        check(store.auth.refuse_read(identify(self._server, context), request.key, request.range_end))
+        return store
+
+
+def _bad(message: str) -> KvError:
+    return KvError(Code.INVALID_ARGUMENT, message)
+
+
+def _point(store: MvccStore, request: pb.StateAtRequest | pb.DiffRequest, revision: int, time: int) -> int:
+    """The revision that a request means. Raises KvError if its state is not known."""
+    if revision and time:
+        raise _bad("give a revision or a time, not both")
+    if revision < 0:
+        raise _bad(f"there is no revision {revision}")
+    if revision > store.current_revision:
+        raise FUTURE_REVISION.fresh()
+    found = revision_at(store, time) if time else revision or store.current_revision
+    check_known(store, found, range_bounds(request.key, request.range_end))
+    return found
+
+
+def _difference(before: bytes | None, after: bytes | None) -> pb.Difference:
+    return pb.Difference(
+        before=None if before is None else KeyValue.FromString(before),
+        after=None if after is None else KeyValue.FromString(after),
+    )
+
+
+async def limited(lists: AsyncGenerator[list[T], None], limit: int) -> AsyncGenerator[tuple[list[T], bool], None]:
+    """At most `limit` items (0: all) in lists, each with whether more are left out behind it. Empty ones are signs."""
+    left = limit
+    async with aclosing(with_signs(lists)) as found:
+        async for items in found:
+            if limit > 0 and len(items or ()) > left:
+                yield (items or [])[:left], True
+                return
+            left -= len(items or ())
+            yield items or [], False
+
+
+async def with_signs(source: AsyncGenerator[T, None]) -> AsyncGenerator[T | None, None]:
+    """What `source` gives, and None whenever it has given nothing for a while."""
+    coming: asyncio.Task[T | None] | None = None
+    try:
+        while True:
+            coming = asyncio.create_task(_next(source))
+            while not (await asyncio.wait([coming], timeout=SIGN_SECONDS))[0]:
+                yield None
+            item = coming.result()
+            if item is None:
+                return
+            yield item
+    finally:
+        if coming is not None:
+            coming.cancel()
+            await asyncio.gather(coming, return_exceptions=True)
+        await source.aclose()
+
+
+async def _next(source: AsyncGenerator[T, None]) -> T | None:
+    return await anext(source, None)

@@ -1,0 +1,129 @@
+"""What a request about tasks must look like; what is left out is filled in, so that every member applies the same."""
+
+import secrets
+from collections.abc import Sequence
+from typing import Final
+
+from kvstore.auth.table import Identity
+from kvstore.common.task_ids import QUALIFIED
+from kvstore.errors import Code, KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.store import MvccStore
+from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskSchedule, TaskWorkRequest
+from kvstore.state.queues.ledger import Ledger
+from kvstore.state.queues.limits import check_room
+from kvstore.state.queues.permissions import refuse_guarded
+from kvstore.state.queues.rows import TaskRows
+from kvstore.state.queues.subscriptions import is_subscription
+
+DEFAULT_QUEUE: Final = "default"
+NAME_BYTES_MAX: Final = 128  # of a queue, a task's id, a unique key
+TASKS_MAX: Final = 1000  # in one request
+ANY_ID_BYTES_MAX: Final = 256  # of the id of any task; those that the cluster makes are longer than a client's
+FUNCTION_BYTES_MAX: Final = 1024  # of Task.name
+GROUP_MAX: Final = 100_000  # tasks that one waits for
+SCHEDULE_NAME_BYTES_MAX: Final = 100  # the ids of its tasks have the time too
+QUEUES_MAX: Final = 64  # that one worker takes from
+CAPACITY_MAX: Final = 1000  # tasks of one worker at once
+TIME_MS_MAX: Final = 100 * 365 * 86_400_000
+
+_TIMES: Final = (
+    *("delay_ms", "backoff_ms", "backoff_max_ms", "run_timeout_ms", "heartbeat_timeout_ms", "start_timeout_ms"),
+    *("keep_ms", "start_time_ms"),
+)
+
+
+def bad_request(text: str) -> KvError:
+    return KvError(Code.INVALID_ARGUMENT, f"kvstore: {text}")
+
+
+def check_name(what: str, name: str) -> None:
+    if not name or len(name.encode()) > NAME_BYTES_MAX or not name.isprintable():
+        raise bad_request(
+            f"{what} must be 1 to {NAME_BYTES_MAX} bytes of printable text, not {name[:NAME_BYTES_MAX]!r}"
+        )
+
+
+def check_size(what: str, value: str | bytes, bytes_max: int) -> None:
+    size = len(value.encode() if isinstance(value, str) else value)
+    if size > bytes_max:
+        raise bad_request(f"{what} has {size} bytes; {bytes_max} are allowed")
+
+
+def check_id(id_: str) -> None:
+    """Check the id with which a request names an existing task."""
+    check_size("a task's id", id_, ANY_ID_BYTES_MAX)
+
+
+def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Identity) -> None:
+    """Make the checks that apply lacks below LEVEL_GUARDED, on this member's state. Raises KvError."""
+    if store.feature_level < schema.LEVEL_GUARDED:
+        rows = TaskRows(store)
+        refused = refuse_guarded(store.auth, command, who, rows, ledger) if store.auth.enabled else None
+        if refused is not None:
+            raise refused.fresh()
+        check_room(command, rows, ledger)
+
+
+def fill_in(tasks: Sequence[Task]) -> None:
+    """Put into new tasks what their client has left out. Raises KvError where one makes no sense."""
+    if len(tasks) > TASKS_MAX:
+        raise bad_request(f"{len(tasks)} tasks in one request; {TASKS_MAX} are allowed")
+    for task in tasks:
+        task.id = task.id or secrets.token_hex(16)
+        task.queue = task.queue or DEFAULT_QUEUE
+        check_name("a task's id", task.id)
+        check_name("the name of a queue", task.queue)
+        if is_subscription(task.queue):
+            raise bad_request(f"the cluster fills the queues of subscriptions itself, so no task goes to {task.queue}")
+        if task.id.startswith(QUALIFIED):
+            raise bad_request(f"ids that begin with {QUALIFIED} are chosen by the cluster")
+        check_size("a task's name", task.name, FUNCTION_BYTES_MAX)
+        check_id(task.then)
+        task.DiscardUnknownFields()
+        task.ClearField("order")
+        if task.unique_key:
+            check_name("a unique key", task.unique_key)
+        if task.unique_key and (task.then or task.waits_for):
+            raise bad_request(
+                "a task of a group cannot have a unique key: if it were not made, the group would not end"
+            )
+        if task.waits_for > GROUP_MAX:
+            raise bad_request(f"a task waits for {GROUP_MAX} others at most, not {task.waits_for}")
+        if task.priority > 255:
+            raise bad_request(f"a priority is 0 to 255, not {task.priority}")
+        for name in _TIMES:
+            if not 0 <= getattr(task, name) <= TIME_MS_MAX:
+                raise bad_request(f"{name} is {getattr(task, name)}: it must be from 0 to 100 years")
+    if len({task.id for task in tasks}) < len(tasks):
+        raise bad_request("two tasks of one request have the same id")
+
+
+def fill_in_schedule(schedule: TaskSchedule) -> None:
+    """The same for a schedule. Raises KvError."""
+    schedule.DiscardUnknownFields()
+    check_name("the name of a schedule", schedule.name)
+    if schedule.name.startswith(QUALIFIED):  # the ids of its tasks begin with its name
+        raise bad_request(f"the name of a schedule may not begin with {QUALIFIED}")
+    if len(schedule.name.encode()) > SCHEDULE_NAME_BYTES_MAX:
+        raise bad_request(f"the name of a schedule has {SCHEDULE_NAME_BYTES_MAX} bytes at most")
+    if schedule.every_ms > TIME_MS_MAX:
+        raise bad_request(f"every_ms is {schedule.every_ms}: it must be 100 years at most")
+    schedule.next_ms, schedule.last_id, schedule.skipped = 0, "", 0  # only the cluster knows these
+    task = schedule.task
+    if task.id or task.unique_key or task.waits_for or task.then or task.start_time_ms:
+        raise bad_request("the task of a schedule has no id, no unique key, no start time and no group")
+    fill_in([task])
+    task.id = ""
+
+
+def check_work(request: TaskWorkRequest) -> None:
+    """What a worker says of itself. Raises KvError."""
+    if not request.worker:
+        raise bad_request("a worker is named by its lease: grant one first, and keep it alive")
+    if len(request.queues) > QUEUES_MAX:
+        raise bad_request(f"{len(request.queues)} queues; a worker takes from {QUEUES_MAX} at most")
+    if request.capacity > CAPACITY_MAX:
+        raise bad_request(f"a capacity of {request.capacity}; a worker has {CAPACITY_MAX} tasks at most")
+    for name in request.queues:
+        check_name("the name of a queue", name)

@@ -1,0 +1,431 @@
+"""kvstore.v1.Tasks: changes go through the log, questions are answered from the store. Workers: workers.py."""
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterator
+from functools import partial
+from typing import Any, Final, NamedTuple, final
+
+import structlog
+from google.protobuf.message import Message
+
+from kvstore.auth.table import NOBODY, Identity
+from kvstore.errors import AUTH_OLD_REVISION, TOO_MANY_REQUESTS, KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import field
+from kvstore.mvcc.history.time_corrections import read_offset
+from kvstore.pb import tasks_pb2 as pb
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest, TxnRequest
+from kvstore.pb.tasks_pb2 import Task, TaskState
+from kvstore.rpc.server.base import UNEXPECTED, Call
+from kvstore.rpc.server.interface import RpcServer
+from kvstore.server.auth import Login
+from kvstore.server.background import Background
+from kvstore.server.queues.cron import first_time
+from kvstore.server.requests.proposal import Proposal
+from kvstore.server.server import KvServer
+from kvstore.services.delete_limit import DeleteLimit, deletes_in
+from kvstore.services.kv import parsed, request_id_of
+from kvstore.services.permissions import check
+from kvstore.services.queues.checks import (
+    NAME_BYTES_MAX,
+    TASKS_MAX,
+    bad_request,
+    check_early,
+    check_id,
+    check_name,
+    check_size,
+    fill_in,
+    fill_in_schedule,
+)
+from kvstore.services.queues.cursors import Cursors
+from kvstore.services.queues.workers import Workers
+from kvstore.services.txn_screen import TxnScreen
+from kvstore.state.applier import AppliedResult, Result
+from kvstore.state.checks import check_all_ops, check_txn
+from kvstore.state.command import Op
+from kvstore.state.queues.ledger import MILLISECOND, Ledger
+from kvstore.state.queues.permissions import RIGHTS, refuse_queue, refuse_task
+from kvstore.state.queues.reads import PAGE_BYTES, list_tasks, read_status
+from kvstore.state.queues.rows import TaskRows
+from kvstore.state.queues.schedules import list_schedules, read_schedule
+from kvstore.state.queues.tasks import NO_TASK, TaskNews
+from kvstore.state.quota import task_cost
+
+log = structlog.get_logger(__name__)
+
+RATE_MIN: Final = 0.001  # starts in a second
+RATE_MAX: Final = 1_000_000
+FOLLOWING_MAX: Final = 10_000  # new tasks in one CompleteMany
+WAITING_MAX: Final = 20_000  # calls that wait for a task's end
+LISTED_MAX: Final = 1000  # tasks on a page
+PAGE_TASKS: Final = 100  # read at a time
+LOOKED_MAX: Final = 20_000  # tasks that one request for a page passes
+WAIT_SECONDS: Final = 10.0  # until such a call is answered all the same, and asks again
+TICK_SECONDS: Final = 0.5
+
+_ENDED: Final = frozenset((TaskState.DONE, TaskState.FAILED, TaskState.CANCELLED))
+
+
+class Waiter(NamedTuple):
+    call: Call
+    login: Login
+    since: float
+
+
+@final
+class TaskService:
+    def __init__(self, server: KvServer) -> None:
+        self._server = server
+        self._workers = Workers(server)
+        self._delete_limit = DeleteLimit(server)
+        self._waiting: dict[str, list[Waiter]] = {}  # for the end of a task, by its id
+        self._cursors = Cursors()
+        self._background = Background()
+        self._screen = TxnScreen(server, self._background)
+        server.tasks.on_news.append(self._news)
+        server.store.on_swap.append(self._swapped)
+
+    def register(self, rpc: RpcServer) -> None:
+        max_ops = self._server.config.max_txn_ops
+
+        def submitted(request: pb.TaskSubmitRequest) -> None:
+            if not request.tasks:
+                raise bad_request("no task is given; KV.Txn changes keys alone")
+            fill_in(request.tasks)
+            check_txn(request.txn, max_ops)
+
+        def completed(request: pb.TaskCompleteRequest) -> None:
+            check_id(request.id)
+            if request.tasks:
+                fill_in(request.tasks)
+            if request.HasField("txn"):
+                check_txn(request.txn, max_ops)
+
+        def completed_many(request: pb.TaskCompleteManyRequest) -> None:
+            if not 0 < len(request.attempts) <= TASKS_MAX:
+                raise bad_request(f"a request ends 1 to {TASKS_MAX} attempts, not {len(request.attempts)}")
+            check_all_ops(list(_txns(request)), max_ops)
+            following = sum([len(attempt.tasks) for attempt in request.attempts])
+            if following > FOLLOWING_MAX:
+                raise bad_request(f"{following} tasks follow from these attempts; {FOLLOWING_MAX} are allowed")
+            for attempt in request.attempts:
+                if request.is_ack and (attempt.result or attempt.tasks or attempt.HasField("txn")):
+                    raise bad_request("with is_ack, attempts have no result, transaction or tasks")
+                completed(attempt)
+
+        def identified(request: pb.TaskFailRequest | pb.TaskCancelRequest | pb.TaskRetryRequest) -> None:
+            check_id(request.id)
+
+        def named(request: pb.TaskSetQueueRequest) -> None:
+            check_name("the name of a queue", request.name)
+            if request.rate and not RATE_MIN <= request.rate <= RATE_MAX:
+                raise bad_request(f"a rate is {RATE_MIN} to {RATE_MAX} starts in a second, or 0, not {request.rate}")
+
+        def scheduled(request: pb.TaskSetScheduleRequest) -> None:
+            wanted = request.schedule
+            fill_in_schedule(wanted)
+            stored = read_schedule(TaskRows(self._server.store), wanted.name)
+            now, offset = self._server.log_time(), read_offset(self._server.store)
+            wanted.next_ms = first_time(wanted, stored, now // MILLISECOND, offset // MILLISECOND)
+
+        def unscheduled(request: pb.TaskDeleteScheduleRequest) -> None:
+            check_size("the name of a schedule", request.name, NAME_BYTES_MAX)
+
+        for name, message, check_ in (
+            ("submit", pb.TaskSubmitRequest, submitted),
+            ("complete", pb.TaskCompleteRequest, completed),
+            ("complete_many", pb.TaskCompleteManyRequest, completed_many),
+            ("fail", pb.TaskFailRequest, identified),
+            ("cancel", pb.TaskCancelRequest, identified),
+            ("retry", pb.TaskRetryRequest, identified),
+            ("set_queue", pb.TaskSetQueueRequest, named),
+            ("set_schedule", pb.TaskSetScheduleRequest, scheduled),
+            ("delete_schedule", pb.TaskDeleteScheduleRequest, unscheduled),
+        ):
+            method = "".join([part.title() for part in name.split("_")])
+            handler = partial(self._change, name, message.FromString, check_)
+            rpc.add_calls(f"/kvstore.v1.Tasks/{method}", handler)
+        rpc.add_calls("/kvstore.v1.Tasks/Get", partial(self.read, pb.TaskGetRequest.FromString, self._get))
+        rpc.add_calls("/kvstore.v1.Tasks/List", partial(self.read, pb.TaskListRequest.FromString, self._list))
+        rpc.add_calls("/kvstore.v1.Tasks/Queues", partial(self.read, pb.TaskQueuesRequest.FromString, self._queues))
+        listed = partial(self.read, pb.TaskSchedulesRequest.FromString, self._schedules)
+        rpc.add_calls("/kvstore.v1.Tasks/Schedules", listed)
+        rpc.add_stream("/kvstore.v1.Tasks/Work", self._workers.open)
+
+    def start(self) -> None:
+        self._background.start(self._tick())
+
+    async def stop(self) -> None:
+        await self._background.stop()
+
+    # -- changes -------------------------------------------------------------------------------------
+
+    def _change(
+        self, name: str, parse: Callable[[bytes], Any], check_: Callable[[Any], None], calls: list[Call]
+    ) -> None:
+        """Requests that go into the log."""
+        self._server.versions.with_tasks(partial(self._propose, name, parse, check_, calls), partial(_refuse, calls))
+
+    def _propose(
+        self, name: str, parse: Callable[[bytes], Any], check_: Callable[[Any], None], calls: list[Call]
+    ) -> None:
+        good = parsed(calls, parse, check_)
+        if self._server.quota.tight:
+            good = self._server.quota.admit(good, lambda request: sum(map(task_cost, _commands(name, request))))
+        propose = partial(self._propose_admitted, name)
+        propose(self._screen.admit(self._delete_limit.admit(good, _deletes), _costly_txns, propose))
+
+    def _propose_admitted(self, name: str, admitted: list[tuple[Call, Any]]) -> None:
+        proposals = []
+        for call, request in admitted:
+            try:
+                who = self.identify(call)
+                request_id = request_id_of(call)
+            except KvError as error:
+                call.fail(error)
+                continue
+            if name == "complete_many" and request.is_ack and self._server.versions.has_acks():
+                proposals.append(Proposal(Op.ACK, call.request, partial(self._changed, call), who.user, who.revision))
+                continue
+            commands = _commands(name, request)
+            try:
+                for command in commands:
+                    check_early(self._server.store, self._server.tasks.ledger, command, who)
+            except KvError as error:
+                call.fail(error)
+                continue
+            answers = [partial(self._changed, call)]
+            if isinstance(request, pb.TaskCompleteManyRequest):
+                answers = Completions(len(commands), partial(self._changed, call)).answers
+            proposals += [
+                Proposal(Op.TASK, command.SerializeToString(), answer, who.user, who.revision, request_id=request_id)
+                for command, answer in zip(commands, answers, strict=True)
+            ]
+        if proposals:
+            self._server.propose(proposals)
+
+    def _changed(self, call: Call, result: Result) -> None:
+        if isinstance(result, KvError):
+            call.fail(result)
+        else:
+            call.reply(self._server.header(result.revision) + result.body)
+
+    def identify(self, call: Call) -> Identity:
+        return self._server.auth.identify(call) if self._server.store.auth.enabled else NOBODY
+
+    # -- questions -----------------------------------------------------------------------------------
+
+    def read(
+        self, parse: Callable[[bytes], Any], answer: Callable[[Call, Any], Coroutine[Any, Any, None]], calls: list[Call]
+    ) -> None:
+        for call, request in parsed(calls, parse, _anything):
+            self._background.start(self._answer(call, answer(call, request)))
+
+    async def _answer(self, call: Call, answer: Coroutine[Any, Any, None]) -> None:
+        try:
+            await answer
+        except KvError as error:
+            call.fail(error.with_traceback(None))
+        except Exception:  # top of a task: the caller must not be left waiting
+            log.exception("a question about tasks failed")
+            call.fail(UNEXPECTED)
+
+    def _may_list_all(self, call: Call) -> Identity:
+        """Check that the caller may see all queues but those of subscriptions and jobs. Raises KvError."""
+        who = self.identify(call)
+        check(self._server.store.auth.refuse_read(who, RIGHTS, schema.after(RIGHTS)))
+        return who
+
+    def _may_see(self, who: Identity, task: Task) -> KvError | None:
+        return refuse_task(self._server.store.auth, who, task, self._server.store)
+
+    def reply(self, call: Call, response: Message) -> None:
+        call.reply(self._server.header(self._server.store.current_revision) + response.SerializeToString())
+
+    async def _get(self, call: Call, request: pb.TaskGetRequest) -> None:
+        await self._server.linearizable()
+        status = read_status(self._server.store, request.id)
+        if status is None:
+            raise NO_TASK.fresh()
+        login = Login(self._server.auth, call)
+        check(self._may_see(login.identity(), status.task))
+        if status.state in _ENDED or not request.wait:
+            self.reply(call, pb.TaskGetResponse(status=status))
+        elif len(self._waiting) >= WAITING_MAX:
+            raise TOO_MANY_REQUESTS.fresh()
+        else:
+            self._waiting.setdefault(request.id, []).append(Waiter(call, login, asyncio.get_running_loop().time()))
+
+    async def _list(self, call: Call, request: pb.TaskListRequest) -> None:
+        """Tasks that the caller may not see are left out."""
+        await self._server.linearizable()
+        store = self._server.store
+        if request.queue:
+            check(refuse_queue(store.auth, self.identify(call), request.queue))
+        elif not request.prefix:
+            self._may_list_all(call)
+        wanted = min(request.limit or 100, LISTED_MAX)
+        found: list[pb.TaskStatus] = []
+        seen, after = self._cursors.read(request.after)
+        # If another member made the cursor, the page passes all hidden tasks: else the client might never get on.
+        may_end_hidden = after is not None
+        after, looked, size = after or seen, 0, 0
+        budget, is_full, auth = store.budget(), False, store.auth
+        following = partial(list_tasks, store, prefix=request.prefix, state=request.state)
+        page = following(after, PAGE_TASKS)
+        who = self.identify(call)
+        while page and not is_full and not call.cancelled:
+            for status in page:
+                after, looked = status.task.id, looked + 1
+                if not auth.enabled or self._may_see(who, status.task) is None:
+                    seen = after
+                    if request.queue in ("", status.task.queue) and request.state in (TaskState.UNKNOWN, status.state):
+                        found.append(status)
+                        size += status.ByteSize()
+                has_looked = looked >= LOOKED_MAX and (may_end_hidden or seen == after)
+                is_full = len(found) == wanted or size >= PAGE_BYTES or has_looked
+                if is_full:
+                    break
+            # The next page is read before the pause, so that a short list is of one moment.
+            page = following(after, 1 if is_full else PAGE_TASKS)
+            if page and not is_full:
+                await budget.pause_if_spent()
+            if store.auth is not auth:
+                raise AUTH_OLD_REVISION.fresh()  # what was found so far may be forbidden by now; clients ask again
+        cursor = self._cursors.make(seen, after) if page else seen
+        self.reply(call, pb.TaskListResponse(tasks=found, more=bool(page), after=cursor))
+
+    async def _schedules(self, call: Call, request: pb.TaskSchedulesRequest) -> None:
+        await self._server.linearizable()
+        who, store = self._may_list_all(call), self._server.store
+        found: list[pb.TaskSchedule] = []
+        after, size = request.after, 0
+        while (page := list_schedules(store, after, PAGE_TASKS)) and size < PAGE_BYTES:
+            visible = [one for one in page if refuse_queue(store.auth, who, one.task.queue) is None]
+            found += visible
+            size += sum([schedule.ByteSize() for schedule in visible])
+            after = page[-1].name
+        offset_ms = read_offset(store) // MILLISECOND
+        for schedule in found:
+            schedule.next_ms = schedule.next_ms and schedule.next_ms - offset_ms
+        self.reply(call, pb.TaskSchedulesResponse(schedules=found, more=bool(page)))
+
+    async def _queues(self, call: Call, _: pb.TaskQueuesRequest) -> None:
+        await self._server.linearizable()
+        who, table, ledger = self._may_list_all(call), self._server.store.auth, self._server.tasks.ledger
+        names = [name for name in sorted(ledger.queues) if refuse_queue(table, who, name) is None]
+        self.reply(call, pb.TaskQueuesResponse(queues=[queue_info(ledger, name) for name in names]))
+
+    # -- news ---------------------------------------------------------------------------------------
+
+    def _news(self, news: TaskNews) -> None:
+        if self._waiting:
+            for id_ in news.ended:
+                if id_ in self._waiting:
+                    self._tell(self._waiting.pop(id_), read_status(self._server.store, id_))
+
+    def _tell(self, waiters: list[Waiter], status: pb.TaskStatus | None) -> None:
+        """Answer calls that have waited. Meanwhile permissions may have changed, and even which task has the id."""
+        if status is None:
+            _refuse([one.call for one in waiters], NO_TASK)
+            return
+        header = self._server.header(self._server.store.current_revision)
+        response = header + pb.TaskGetResponse(status=status).SerializeToString()
+        for call, login, _ in waiters:
+            try:
+                check(self._may_see(login.identity(), status.task))
+            except KvError as error:
+                call.fail(error)
+            else:
+                call.reply(response)
+
+    def _swapped(self) -> None:
+        """Another state has taken the place of ours, with ends that nobody was told of."""
+        for id_ in list(self._waiting):
+            status = read_status(self._server.store, id_)
+            if status is None or status.state in _ENDED:
+                self._tell(self._waiting.pop(id_), status)
+
+    async def _tick(self) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            await asyncio.sleep(TICK_SECONDS)
+            self._workers.tick(loop.time())
+            late = loop.time() - WAIT_SECONDS
+            for id_, waiting in list(self._waiting.items()):
+                if waiting[0].since < late:
+                    self._tell([one for one in waiting if one.since < late], read_status(self._server.store, id_))
+                waiting[:] = [one for one in waiting if one.since >= late and not one.call.cancelled]
+                if not waiting:
+                    del self._waiting[id_]
+
+
+@final
+class Completions:
+    """Answers a request when each of its attempts has an answer."""
+
+    def __init__(self, count: int, done: Callable[[Result], None]) -> None:
+        self._found = [b""] * count  # encoded TaskCompletions
+        self._left = count
+        self._revision = 0
+        self._done = done
+        self.answers = [partial(self._answer, at) for at in range(count)]
+
+    def _answer(self, at: int, result: Result) -> None:
+        if isinstance(result, KvError):
+            found = pb.TaskCompletion(code=result.code, error=result.message).SerializeToString()
+        else:
+            found = field(b"\x0a", result.body)
+            self._revision = max(self._revision, result.revision)
+        self._found[at] = field(b"\x12", found)
+        self._left -= 1
+        if not self._left:
+            self._done(AppliedResult(self._revision, b"".join(self._found)))
+
+
+def _commands(name: str, request: Any) -> list[pb.TaskCommand]:
+    """What it puts into the log."""
+    if isinstance(request, pb.TaskCompleteManyRequest):
+        return [pb.TaskCommand(complete=attempt) for attempt in request.attempts]
+    return [pb.TaskCommand(**{name: request})]
+
+
+def _txns(request: Any) -> Iterator[TxnRequest]:
+    """The transactions that change keys together with the tasks."""
+    for one in request.attempts if isinstance(request, pb.TaskCompleteManyRequest) else [request]:
+        if isinstance(one, (pb.TaskSubmitRequest, pb.TaskCompleteRequest)) and one.HasField("txn"):
+            yield one.txn
+
+
+def _deletes(request: Any) -> Iterator[DeleteRangeRequest]:
+    for txn in _txns(request):
+        yield from deletes_in(txn)
+
+
+def _costly_txns(request: Any) -> list[TxnRequest]:
+    return [txn for txn in _txns(request) if check_txn(txn, None)]
+
+
+def _refuse(calls: list[Call], error: KvError) -> None:
+    for call in calls:
+        call.fail(error)
+
+
+def _anything(_: object) -> None:
+    """Apply judges."""
+
+
+def queue_info(ledger: Ledger, name: str) -> pb.TaskQueue:
+    """What there is to say of one."""
+    queue = ledger.queues[name]
+    return pb.TaskQueue(
+        name=name,
+        paused=queue.row.paused,
+        concurrency=queue.row.concurrency,
+        rate=queue.row.rate,
+        waiting=queue.row.waiting + queue.row.behind,
+        delayed=queue.row.delayed,
+        running=queue.running,
+        dead=queue.row.dead,
+        workers=queue.listeners,
+    )

@@ -1,0 +1,54 @@
+"""How many queues, workers and schedules there may be. Every member keeps queues and workers in memory.
+
+The member that receives a request checks them, and apply checks them again, since many requests may be under way.
+"""
+
+from typing import Final
+
+from kvstore.errors import Code, KvError
+from kvstore.pb.tasks_pb2 import TaskCommand
+from kvstore.state.queues.ledger import Ledger
+from kvstore.state.queues.permissions import is_job_queue
+from kvstore.state.queues.reads import queue_of
+from kvstore.state.queues.rows import TaskRows
+from kvstore.state.queues.schedules import has_schedule
+from kvstore.state.queues.subscriptions import QUEUE as SUBSCRIPTIONS
+
+QUEUES_ALL_MAX: Final = 10_000
+WORKERS_MAX: Final = 10_000
+SCHEDULES_MAX: Final = 10_000
+
+
+def check_room(command: TaskCommand, rows: TaskRows, ledger: Ledger) -> None:
+    """Raises KvError if the command would add a queue, a worker or a schedule beyond its limit."""
+    kind = command.WhichOneof("command")
+    queues: list[str] = []
+    counts: list[tuple[int, int, str]] = []  # how many there would be, how many there may be, and of what
+    if kind in ("submit", "complete"):
+        queues = [task.queue for task in getattr(command, kind).tasks]
+    elif kind == "work":
+        queues = list(command.work.queues)
+        if queues and command.work.worker not in ledger.holders:
+            counts.append((len(ledger.holders) + 1, WORKERS_MAX, "workers"))
+    elif kind == "retry" and (queue := queue_of(rows, command.retry.id)) is not None:
+        queues = [queue]
+    elif kind == "set_queue":
+        queues = [command.set_queue.name]
+    elif kind == "set_subscription":
+        queues = [SUBSCRIPTIONS + command.set_subscription.subscription.name]
+    elif kind == "set_schedule":
+        schedule = command.set_schedule.schedule
+        queues = [schedule.task.queue]
+        if not has_schedule(rows, schedule.name):
+            counts.append((ledger.totals.schedules + 1, SCHEDULES_MAX, "schedules"))
+    if new := {name for name in queues if name not in ledger.queues}:
+        counts.append((len(ledger.queues) + len(new), QUEUES_ALL_MAX, "queues"))
+    for count, limit, what in counts:
+        # Backups must go on when users have taken everything.
+        if count > limit and not (count <= 3 * limit and all(map(is_job_queue, queues))):
+            raise KvError(Code.INVALID_ARGUMENT, f"kvstore: there may be {limit} {what}, and no more are allowed")
+
+
+def has_room_later(ledger: Ledger, queue: str) -> bool:
+    """Whether a task that was accepted earlier may still bring its queue into being. That has a higher limit."""
+    return queue in ledger.queues or len(ledger.queues) < 2 * QUEUES_ALL_MAX

@@ -1,0 +1,128 @@
+"""Tasks as the store has them, for whoever asks: the rows of tasks.py and of the ledger, put together."""
+
+from typing import Final
+
+from kvstore.mvcc.encoding import varint_at
+from kvstore.mvcc.store import EngineReader
+from kvstore.pb.tasks_pb2 import Delivery, Task, TaskEnd, TaskState, TaskStatus
+from kvstore.state.cluster_time import time_offset
+from kvstore.state.queues.groups import GROUPS, Groups
+from kvstore.state.queues.ledger import DELIVERIES, HELD, MILLISECOND, Ledger
+from kvstore.state.queues.rows import PIECE_BYTES, TaskRows
+
+TASKS: Final = b"i"  # how the rows of each kind begin; the id follows
+ENDS: Final = b"e"
+DEAD: Final = b"x"
+PAGE_BYTES: Final = 1 << 20  # a list of tasks or schedules ends with the one that brings it to this size
+
+_ID, _QUEUE, _NAME, _PAYLOAD = 0x0A, 0x12, 0x1A, 0x22  # the tags of the first fields of a Task
+_FIELD_HEAD_BYTES: Final = 6  # a tag and a length
+
+# Rows that have all the tasks in a state, and few others; where none is named, all tasks are looked at.
+_LISTED: Final = {
+    TaskState.WAITING: DELIVERIES,
+    TaskState.DELAYED: DELIVERIES,
+    TaskState.RUNNING: HELD,
+    TaskState.BLOCKED: GROUPS,
+    TaskState.FAILED: DEAD,
+    TaskState.CANCELLED: DEAD,
+}
+
+
+def read_task(rows: TaskRows, id_: str) -> Task:
+    """One that is there."""
+    return Task.FromString(_definition(rows, id_))
+
+
+def read_options(rows: TaskRows, id_: str) -> Task:
+    """A task that is there, without its name and payload if these are large. So the cost does not depend on them."""
+    row = TASKS + id_.encode()
+    first = rows.get(row)
+    assert first is not None, f"task {id_} has no definition"
+    if len(first) < PIECE_BYTES:
+        return Task.FromString(first)
+    kept, at = b"", 0
+    while (head := rows.get_part(row, at, _FIELD_HEAD_BYTES)) and head[0] in (_ID, _QUEUE, _NAME, _PAYLOAD):
+        size, start = varint_at(head, 1)
+        if head[0] in (_ID, _QUEUE):
+            kept += rows.get_part(row, at, start + size)
+        at += start + size
+    return Task.FromString(kept + rows.get_part(row, at))
+
+
+def queue_of(rows: TaskRows, id_: str) -> str | None:
+    """None if there is no such task."""
+    return None if rows.get(TASKS + id_.encode()) is None else read_options(rows, id_).queue
+
+
+def read_end(rows: TaskRows, id_: str) -> TaskEnd | None:
+    """How it ended, if it has."""
+    found = rows.get_large(ENDS + id_.encode())
+    return None if found is None else TaskEnd.FromString(found)
+
+
+def read_raw_task(store: EngineReader, id_: str) -> bytes:
+    """An encoded Task, which is there."""
+    return _definition(TaskRows(store), id_)
+
+
+def _definition(rows: TaskRows, id_: str) -> bytes:
+    found = rows.get_large(TASKS + id_.encode())
+    assert found is not None, f"task {id_} has no definition"
+    return found
+
+
+def read_status(store: EngineReader, id_: str) -> TaskStatus | None:
+    rows = TaskRows(store)
+    return None if rows.get(TASKS + id_.encode()) is None else _status(rows, id_)
+
+
+def list_tasks(
+    store: EngineReader, after: str, count: int, prefix: str = "", state: "TaskState.ValueType" = TaskState.UNKNOWN
+) -> list[TaskStatus]:
+    """The next tasks in the order of their ids, at most `count` and about PAGE_BYTES. There are none only at the end.
+
+    state: all that are in it are among them, but maybe others as well.
+    """
+    rows, kind = TaskRows(store), _LISTED.get(state, TASKS)
+    low = max(after.encode() + b"\0", prefix.encode())
+    found: list[TaskStatus] = []
+    for row, _ in rows.scan(kind + low, kind + prefix.encode() + b"\xff", count):
+        found.append(_status(rows, row[1:].decode()))
+        if rows.large_bytes >= PAGE_BYTES:
+            break
+    return found
+
+
+def _status(rows: TaskRows, id_: str) -> TaskStatus:
+    task, end = read_task(rows, id_), read_end(rows, id_)
+    if end is not None:
+        return TaskStatus(
+            task=task,
+            state=end.state,
+            attempt=end.attempt,
+            worker=end.worker,
+            error=end.error,
+            result=end.result,
+            time_ms=(end.time - time_offset(rows)) // MILLISECOND,
+        )
+    delivery = Ledger.read(rows, id_)
+    if delivery is None:
+        left = Groups(rows).left(id_)
+        assert left is not None, f"task {id_} has neither a delivery nor an end"
+        return TaskStatus(task=task, state=TaskState.BLOCKED, progress=f"{task.waits_for - left}/{task.waits_for}")
+    return TaskStatus(
+        task=task,
+        state=_state(delivery),
+        attempt=delivery.attempt,
+        worker=delivery.holder,
+        progress=delivery.task.progress,
+        error=delivery.task.error,
+        time_ms=delivery.at and (delivery.at - time_offset(rows)) // MILLISECOND,
+    )
+
+
+def _state(delivery: Delivery) -> "TaskState.ValueType":
+    if delivery.holder:
+        return TaskState.RUNNING
+    return TaskState.DELAYED if delivery.at and not delivery.is_behind else TaskState.WAITING
