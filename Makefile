@@ -5,13 +5,13 @@ VENV := .venv
 BIN := $(VENV)/bin
 RUN_READY := $(VENV)/.run-ready
 DEV_READY := $(VENV)/.dev-ready
-CODE := raft kvstore proto tests bench docs examples deploy .ci
+CODE := raft kvstore proto tests bench tools docs examples .ci
 TYPED := raft kvstore
 PYTEST := $(BIN)/pytest -rfEs
 # One more than there are cores: tests often wait for their members.
 WORKERS ?= $(shell expr $$(nproc 2>/dev/null || echo 2) + 1)
 # Other tests replace constants and functions inside of modules, which compiled ones do not notice.
-COMPILED_TESTS := tests/sim tests/e2e tests/conformance tests/fuzz tests/jepsen/test_run.py
+COMPILED_TESTS := tests/sim tests/e2e tests/compat/conformance tests/fuzz tests/jepsen/test_run.py
 # The newest Python for which all our dependencies have wheels; rocksdict has none for 3.15.
 NEWEST_PYTHON ?= 3.14
 NEWEST := build/python-$(NEWEST_PYTHON)
@@ -91,7 +91,7 @@ proto: $(DEV_READY) ## regenerate raft/pb and kvstore/pb from proto/
 
 golden: $(DEV_READY) ## rewrite expected outputs: scripts, and transcripts from a real etcd; commit only what you can explain
 	$(BIN)/python -m raft.testing.script --rewrite tests/raft/scripts
-	$(BIN)/python -m tests.conformance.record
+	$(BIN)/python -m tests.compat.conformance.record
 
 sim: $(DEV_READY) ## simulate seeds FIRST..FIRST+N-1, or replay SEED=n (LEVEL=member: whole members, LEVEL=gossip; ARGS="--shrink")
 	$(BIN)/python -m tests.sim$(SIM_LEVEL) $(if $(SEED),$(SEED),$(FIRST)..$$(($(FIRST) + $(N) - 1))) $(ARGS)
@@ -111,11 +111,11 @@ mutants: $(DEV_READY) ## put known bugs back, one by one: the simulator must fin
 	$(BIN)/python -m tests.sim.mutants $(ARGS)
 
 compatibility: $(DEV_READY) ## write docs/COMPATIBILITY.md anew, from etcd's names and running members
-	$(BIN)/python -m tests.conformance.compatibility
+	$(BIN)/python -m tests.compat.conformance.compatibility
 
 .PHONY: surface
-surface: $(DEV_READY) ## what names has etcd RELEASE=3.8.0? into tests/conformance/surface/surface.tsv; git diff shows them (Go)
-	$(BIN)/python -m tests.conformance.surface.table $(or $(RELEASE),$(error make surface RELEASE=3.8.0))
+surface: $(DEV_READY) ## what names has etcd RELEASE=3.8.0? into tests/compat/conformance/surface/surface.tsv; git diff shows them (Go)
+	$(BIN)/python -m tests.compat.conformance.surface.table $(or $(RELEASE),$(error make surface RELEASE=3.8.0))
 
 jepsen: $(DEV_READY) ## members in containers or namespaces, faults, clients, verdicts (root; TIME, SEED, WORKLOAD, NEMESIS, BACKEND, SERVER)
 	$(BIN)/python -m tests.jepsen --backend $(BACKEND) --workload $(WORKLOAD) --nemesis $(NEMESIS) --time $(TIME) \
@@ -165,17 +165,17 @@ bench-failover: $(DEV_READY) ## how long no write goes through when the leader c
 	ETCD="$(ETCD)" $(BIN)/python -m bench.failover $(ARGS)
 
 clients: $(DEV_READY) ## what etcdctl, Go, grpcio and Node read from us and an etcd, and what fails (ARGS="--etcd PROGRAM --etcdctl PROGRAM")
-	$(BIN)/python -m tests.clients $(ARGS)
+	$(BIN)/python -m tests.compat.clients $(ARGS)
 
 .PHONY: etcd etcd-tests kubernetes
 etcd: $(DEV_READY) ## build an etcd of today, and say where it is (Go, ten minutes; RELEASE=3.7.5)
-	@$(BIN)/python -m tests.judges.modules $(RELEASE)
+	@$(BIN)/python -m tests.compat.suites.modules $(RELEASE)
 
 etcd-tests: $(DEV_READY) ## etcd's own end-to-end tests on our members, an hour (Go; ARGS="--only TestAuth"); docs/JUDGES.md
-	$(BIN)/python -m tests.judges.etcd_tests $(ARGS)
+	$(BIN)/python -m tests.compat.suites.etcd_tests $(ARGS)
 
 kubernetes: $(DEV_READY) ## an API server of Kubernetes on our members and on etcd's, 15 minutes (Go); docs/JUDGES.md
-	$(BIN)/python -m tests.judges.kubernetes $(ARGS)
+	$(BIN)/python -m tests.compat.suites.kubernetes $(ARGS)
 
 sbom: $(DEV_READY) ## write sbom.json (CycloneDX) of what an install contains
 	$(BIN)/cyclonedx-py requirements requirements.lock --pyproject pyproject.toml --output-reproducible --of JSON -o sbom.json
@@ -191,18 +191,18 @@ lock: $(DEV_READY) ## pin the newest versions pyproject.toml allows, with hashes
 	$(BIN)/uv pip compile pyproject.toml --extra build -c requirements-dev.lock --universal --python-version 3.11 \
 		--generate-hashes --upgrade --quiet --no-annotate --custom-compile-command "make lock" -o requirements.lock
 	$(BIN)/uv pip compile --group docs --universal --python-version 3.11 --generate-hashes --upgrade --quiet --no-annotate \
-		--custom-compile-command "make lock" -o docs/requirements.lock
+		--custom-compile-command "make lock" -o tools/docs-requirements.lock
 
 .PHONY: docs
 docs: $(DEV_READY) ## build the manual into build/site, with search; a link that leads nowhere fails
 	rm -rf build/manual build/site && mkdir -p build/manual
 	git ls-files -z | grep -zE '\.(md|svg|png)$$|^deploy/([^/]*|chart/.*)$$|^examples/|^LICENSE$$' | xargs -0 cp --parents -t build/manual
-	cp docs/zensical.toml build
-	cd build && ../$(BIN)/uv run --no-project --with-requirements ../docs/requirements.lock zensical build --strict
+	cp tools/zensical.toml build
+	cd build && ../$(BIN)/uv run --no-project --with-requirements ../tools/docs-requirements.lock zensical build --strict
 
 .PHONY: build test-compiled
 build: $(DEV_READY) ## a wheel in dist/ whose hot path is compiled (a C compiler, Python's headers; two minutes)
-	$(BIN)/python -m deploy.compiled
+	$(BIN)/python -m tools.build_compiled
 
 test-compiled: build ## simulators, real members and etcd's answers, with the compiled modules
 	cd build/compiled && PYTHONPATH=$$PWD ../../$(PYTEST) -n $(WORKERS) --dist loadfile -m "not long" $(COMPILED_TESTS) $(ARGS)
@@ -215,7 +215,7 @@ docker-run: ## three members in containers (needs a container engine)
 
 .PHONY: manifests
 manifests: $(DEV_READY) ## write deploy/kubernetes.yaml anew from deploy/chart (helm)
-	$(BIN)/python -m deploy.manifests
+	$(BIN)/python -m tools.manifests
 
 # 22 MB that only tests/test_chart.py needs, which reads them as they are packed.
 build/schemas: $(RUN_READY) ## download the schemas of Kubernetes

@@ -19,7 +19,7 @@ from bench.measure import QUICK, Effort
 from bench.progress import Progress
 from bench.rows import LONG, Row, chosen
 from bench.runner import SYSTEMS, Runner, wanted
-from docs import filled
+from tools.pages import filled
 
 ROUNDS = 3
 

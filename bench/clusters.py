@@ -22,8 +22,8 @@ from typing import Final
 from bench.channel import CallFailedError, Channel, dial
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import tls as rpc_tls
-from tests.certificates import Certificates, tls_flags
-from tests.ports import free_ports
+from tests.support.certificates import Certificates, tls_flags
+from tests.support.ports import free_ports
 
 BIN: Final = Path(sys.executable).parent
 ETCD: Final = os.environ.get("ETCD") or str(BIN / "etcd")  # the program to compare with

@@ -23,9 +23,9 @@ from bench.__main__ import event_loop
 from bench.clusters import COMMANDS, Members
 from bench.rows import PUT
 from kvstore.client import SyncClient
-from tests.browser import PROGRAM
-from tests.installs import ROOT, environment, installed, local, run, wheel
-from tests.ports import ports_in_a_row
+from tests.support.browser import PROGRAM
+from tests.support.installs import ROOT, environment, installed, local, run, wheel
+from tests.support.ports import ports_in_a_row
 
 START_SECONDS: Final = 60.0
 PAGES: Final = {"on": [], "off": ["--enable-ui=false"]}

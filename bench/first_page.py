@@ -10,7 +10,7 @@ from tenacity import retry, retry_if_exception_type, stop_after_attempt, wait_fi
 
 from kvstore.client import SyncClient, txn
 from kvstore.client.errors import ClientError
-from tests.browser import Browser
+from tests.support.browser import Browser
 
 FOLDERS: Final = 1000
 KEYS: Final = 100  # in each folder

@@ -20,7 +20,7 @@ import grpc.aio
 from kvstore.client import Client
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.rpc_pb2_grpc import KVStub, LeaseStub
-from tests.e2e.cluster import Cluster, Member
+from tests.support.cluster import Cluster, Member
 
 OPTIONS = [("grpc.use_local_subchannel_pool", 1)]
 PART = 200  # leases that are granted at the same time

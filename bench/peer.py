@@ -25,7 +25,7 @@ from bench.histogram import Histogram
 from bench.load import WARM_UP_SECONDS
 from bench.measure import PERCENTS, Effort, Numbers, RefusedError
 from bench.messages import VALUE_BYTES
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 SIZE: Final = 3
 START_SECONDS: Final = 30.0

@@ -14,12 +14,12 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from tests.seed import tries_all
+from tests.support.seed import tries_all
 
 if TYPE_CHECKING:
-    from tests.certificates import Certificates
+    from tests.support.certificates import Certificates
 
-pytest_plugins = ["tests.ci_rules"]
+pytest_plugins = ["tests.support.ci_rules"]
 
 # A time limit for an example fails on a busy machine and finds nothing.
 UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], database=None)
@@ -102,6 +102,6 @@ def _turn(config: pytest.Config, alone: bool) -> Iterator[None]:
 @pytest.fixture(scope="session")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> "Certificates":
     """One set for all tests: not to be changed."""
-    from tests.certificates import Certificates
+    from tests.support.certificates import Certificates
 
     return Certificates(tmp_path_factory.mktemp("certificates"))

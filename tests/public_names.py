@@ -31,8 +31,8 @@ from kvstore.settings.config import resolve
 from kvstore.settings.file import read_file
 from kvstore.settings.flags import SETTINGS
 from kvstore.settings.values import SettingsError
-from tests.conformance.compatibility_words import ENDPOINTS
-from tests.e2e.cluster import Cluster
+from tests.compat.conformance.compatibility_words import ENDPOINTS
+from tests.support.cluster import Cluster
 
 ROOT = Path(__file__).parent.parent
 FILE = Path(__file__).with_suffix(".txt")

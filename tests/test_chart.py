@@ -12,10 +12,10 @@ from zipfile import ZipFile
 import pytest
 import yaml
 
-from deploy.manifests import HEAD, MANIFESTS, head
-from tests.e2e.cluster import Member, clean_environment
-from tests.ports import free_ports
-from tests.programs import kvctl
+from tests.support.cluster import Member, clean_environment
+from tests.support.ports import free_ports
+from tests.support.programs import kvctl
+from tools.manifests import HEAD, MANIFESTS, head
 
 SCHEMAS = Path(__file__).parent.parent / "build/schemas"
 NAMESPACE = "default"

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests import seed
+from tests.support import seed
 
 ROOT = Path(__file__).parent.parent
 MARKED = "@pytest.mark.load_sensitive\ndef test_marked(): assert False\n"
@@ -19,7 +19,17 @@ def run(
     (folder / "pytest.ini").write_text("[pytest]\nmarkers = load_sensitive")
     (folder / file).parent.mkdir(parents=True, exist_ok=True)
     (folder / file).write_text(f"import pytest\n{source}")
-    command = [sys.executable, "-P", "-m", "pytest", "-p", "tests.ci_rules", "--retry-list=retry", "-rs", *arguments]
+    command = [
+        sys.executable,
+        "-P",
+        "-m",
+        "pytest",
+        "-p",
+        "tests.support.ci_rules",
+        "--retry-list=retry",
+        "-rs",
+        *arguments,
+    ]
     variables = {"PYTHONPATH": str(ROOT), "CI": ci, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
     return subprocess.run(command, cwd=folder, env=os.environ | variables, capture_output=True, text=True, check=False)
 

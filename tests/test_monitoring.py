@@ -21,9 +21,9 @@ import yaml
 
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import rpc_pb2_grpc, tasks_pb2, tasks_pb2_grpc
-from tests.certificates import Certificates
 from tests.docs.test_pages import headings
-from tests.e2e.cluster import Cluster, Member, wait_for
+from tests.support.certificates import Certificates
+from tests.support.cluster import Cluster, Member, wait_for
 
 ROOT = Path(__file__).parent.parent
 FOLDER = ROOT / "deploy/chart/monitoring"

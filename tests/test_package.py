@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import Cluster
-from tests.installs import ROOT, UV, installed, run, wheel
+from tests.support.cluster import Cluster
+from tests.support.installs import ROOT, UV, installed, run, wheel
 from tests.test_tidy import module_graph, sources
 
 CLIENT = ROOT / "deploy" / "client"

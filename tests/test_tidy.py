@@ -18,7 +18,7 @@ import pytest
 from kvstore.kvctl.main import VERBS, function_name
 
 ROOT = Path(__file__).parent.parent
-FOLDERS = ("raft", "kvstore", "tests", "bench", "docs", "proto")
+FOLDERS = ("raft", "kvstore", "tests", "bench", "tools", "proto")
 GENERATED = re.compile(r"/pb/\w+_pb2(_grpc)?\.pyi?$")
 
 
@@ -369,7 +369,7 @@ BAD = [
     (layers, "kvstore/state/applier.py", "from kvstore.server.server import KvServer"),
     (layers, "kvstore/kvctl/main.py", "from kvstore.mvcc.store import MvccStore"),
     (layers, "kvstore/server/server.py", "import rocksdict"),
-    (layers, "kvstore/member/app.py", "import tests.e2e.cluster"),
+    (layers, "kvstore/member/app.py", "import tests.support.cluster"),
     (leftovers, "raft/node.py", "# " + "TO" + "DO later"),
     (machine_paths, "raft/node.py", "PATH = '/" + "work/main'"),
     (docstrings, "raft/node.py", "x = 1"),

@@ -18,7 +18,7 @@ from typing import Final
 
 from bench.external import NotInstalledError, run
 from bench.measure import Effort, Numbers, RefusedError, Scene
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 HERE: Final = Path(__file__).parent
 ROOT: Final = HERE.parents[1]

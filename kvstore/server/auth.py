@@ -4,9 +4,9 @@
                                                              --> table.refuse_read(...)        --> decided at the read
 
 While authentication is on, the front asks the `Guard` (rpc/server/base.py) before each handler. The rules for all
-methods are one table (kvstore/auth/methods.py). A token may come from a member that has applied more than this one; its index says
-how far this member has to apply before it knows the token, and the call waits for that. kvstore/DESIGN.md says what a
-service must do.
+methods are one table (kvstore/auth/methods.py). A token may come from a member that has applied more than this one; its
+index says how far this member has to apply before it knows the token, and the call waits for that. kvstore/DESIGN.md
+says what a service must do.
 """
 
 import asyncio

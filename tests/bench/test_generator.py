@@ -15,7 +15,7 @@ from bench import channel, h2
 from bench.clusters import client_context
 from bench.load import FAILURES_MAX, Connection, Load, Operation, connect, disconnect
 from tests.bench.fakes import FakeMember, serving
-from tests.certificates import Certificates
+from tests.support.certificates import Certificates
 
 MIB = 1 << 20
 PUT = "/etcdserverpb.KV/Put"

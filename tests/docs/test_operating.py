@@ -15,8 +15,8 @@ from typing import NamedTuple
 import pytest
 
 from tests.docs.test_pages import DONE, ROOT, blocks
-from tests.e2e.cluster import clean_environment
-from tests.programs import program, shared_kvctl
+from tests.support.cluster import clean_environment
+from tests.support.programs import program, shared_kvctl
 
 PAGE = ROOT / "docs" / "OPERATING.md"
 TIMEOUT_SECONDS = 500.0

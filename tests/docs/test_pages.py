@@ -19,12 +19,12 @@ from textwrap import indent
 import pytest
 import yaml
 
-from docs import filled
 from kvstore.pb import rpc_pb2
 from kvstore.settings.file import read_file
-from tests.e2e.cluster import Cluster, Member, clean_environment
 from tests.kvstore.backup.programs import ETCDUTL
-from tests.programs import shared_kvctl
+from tests.support.cluster import Cluster, Member, clean_environment
+from tests.support.programs import shared_kvctl
+from tools.pages import filled
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
@@ -185,7 +185,7 @@ def test_links_lead_somewhere() -> None:
 
 
 def test_the_site_has_all_pages() -> None:
-    listed = set(re.findall(r'= "([^"]*\.md)"', (ROOT / "docs/zensical.toml").read_text()))
+    listed = set(re.findall(r'= "([^"]*\.md)"', (ROOT / "tools/zensical.toml").read_text()))
     assert listed >= {str(page.relative_to(ROOT)) for page in PAGES}
     assert all((ROOT / page).exists() for page in listed)
 

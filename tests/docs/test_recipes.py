@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.test_pages import ROOT
-from tests.e2e.cluster import Cluster, clean_environment
+from tests.support.cluster import Cluster, clean_environment
 
 PAGE = (ROOT / "docs" / "recipes.md").read_text()
 WAIT = """

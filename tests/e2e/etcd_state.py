@@ -13,9 +13,9 @@ from kvstore.client import txn as ops
 from kvstore.client.types import KeyValue
 from kvstore.common.crc32c import crc32c
 from kvstore.pb.kv_pb2 import KeyValue as KeyValueMessage
-from tests import nursery
 from tests.kvstore.backup.programs import ETCD, ETCDCTL, ETCDUTL
-from tests.ports import free_ports
+from tests.support import nursery
+from tests.support.ports import free_ports
 
 IN_FLIGHT = 50
 PAGE = 5000

@@ -21,10 +21,10 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import rpc_pb2_grpc
 from kvstore.rpc import FRONTS, ChannelTls
 from kvstore.rpc.tls import client_context
-from tests.certificates import Certificates
-from tests.e2e.cluster import Cluster, Member, wait_for
 from tests.e2e.test_snapshots import FLAGS
 from tests.e2e.test_tls import flags_of, tool
+from tests.support.certificates import Certificates
+from tests.support.cluster import Cluster, Member, wait_for
 
 MakeCluster = Callable[..., Cluster]
 ROOT, ANN, VALUE = "canary-root-password", "canary-ann-password", "canary-value"

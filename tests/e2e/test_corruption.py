@@ -16,10 +16,10 @@ from kvstore.pb import peer_pb2_grpc, rpc_pb2_grpc, tasks_pb2_grpc
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import CheckRequest, CheckResponse
 from kvstore.pb.tasks_pb2 import Task, TaskGetRequest, TaskSubmitRequest
-from tests.e2e.cluster import READY, Cluster, Member, wait_for
 from tests.e2e.test_breakage import flip_bits_of_tables
 from tests.e2e.test_jobs import kvctl
 from tests.e2e.test_quota import alarms, disarm, maintenance, refusal
+from tests.support.cluster import READY, Cluster, Member, wait_for
 
 # In a process of its own: RocksDB's threads do not survive in a test that ends badly.
 FLIP = """

@@ -43,7 +43,6 @@ from kvstore.server.server import KvServer
 from kvstore.state.command import Op, decode_batch
 from raft.storage.segmented import SegmentedStorage
 from raft.types import EntryKind
-from tests.e2e.cluster import clean_environment
 from tests.e2e.crash_points_child import (
     KILLED,
     REQUESTS,
@@ -57,7 +56,8 @@ from tests.e2e.crash_points_child import (
     workload,
 )
 from tests.kvstore.state.support import State
-from tests.seed import share
+from tests.support.cluster import clean_environment
+from tests.support.seed import share
 
 SEED = 20261122
 SAMPLED = 60  # of the steps outside of the windows

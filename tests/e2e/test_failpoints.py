@@ -22,9 +22,9 @@ from kvstore.debug.trace import chosen, read_trace
 from kvstore.pb import history_pb2, history_pb2_grpc, rpc_pb2, rpc_pb2_grpc
 from raft.failpoints import PANIC_EXIT, POINTS
 from tests.e2e.agreement import check_members
-from tests.e2e.cluster import Cluster, Member, clean_environment, wait_for
 from tests.e2e.history import Workload
 from tests.e2e.test_chaos import check_history, write
+from tests.support.cluster import Cluster, Member, clean_environment, wait_for
 
 # Passed while a member starts on an empty directory.
 START = [

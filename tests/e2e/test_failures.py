@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from kvstore.pb import rpc_pb2
-from tests.e2e.cluster import Cluster, Member, wait_for
+from tests.support.cluster import Cluster, Member, wait_for
 
 MakeCluster = Callable[..., Cluster]
 

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.client import CaughtUp, Client
 from kvstore.client.errors import Unavailable
-from tests.e2e.cluster import Cluster
+from tests.support.cluster import Cluster
 
 PUTS = 15  # while a member is down
 

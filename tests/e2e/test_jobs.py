@@ -5,9 +5,9 @@ import subprocess
 from pathlib import Path
 
 from kvstore.pb import rpc_pb2 as pb
-from tests.e2e.cluster import Cluster, clean_environment
 from tests.kvstore.client.clusters import BIN
-from tests.nursery import run
+from tests.support.cluster import Cluster, clean_environment
+from tests.support.nursery import run
 
 
 def kvctl(cluster: Cluster, *arguments: str) -> "subprocess.CompletedProcess[bytes]":

@@ -6,11 +6,11 @@ from typing import Any
 import pytest
 
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
-from tests import nursery
-from tests.certificates import Certificates, tls_flags
-from tests.e2e.cluster import Cluster, Member, clean_environment, wait_for
 from tests.e2e.test_members_come_and_go import kvctl
 from tests.e2e.test_membership import Writer, gap
+from tests.support import nursery
+from tests.support.certificates import Certificates, tls_flags
+from tests.support.cluster import Cluster, Member, clean_environment, wait_for
 
 
 def listed(cluster: Cluster) -> dict[str, bool]:
@@ -83,7 +83,7 @@ def test_three_with_the_same_command_found_a_cluster(make_cluster: Callable[...,
 @pytest.mark.slow
 def test_srv_records_name_the_members_to_each_other_and_to_clients(make_cluster: Callable[..., Cluster]) -> None:
     pytest.importorskip("dns", reason="needs the package dnspython")
-    from tests.name_server import NameServer
+    from tests.support.name_server import NameServer
 
     cluster = make_cluster(2)
     records = {

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import clean_environment, wait_for
-from tests.ports import ports_in_a_row
+from tests.support.cluster import clean_environment, wait_for
+from tests.support.ports import ports_in_a_row
 
 READY = "ready to serve client requests"
 PATIENCE = 90.0  # seconds for the start of a cluster

@@ -5,9 +5,9 @@ from pathlib import Path
 
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import rpc_pb2_grpc
-from tests import nursery
-from tests.e2e.cluster import Cluster, Member, clean_environment, wait_for
-from tests.ports import free_ports
+from tests.support import nursery
+from tests.support.cluster import Cluster, Member, clean_environment, wait_for
+from tests.support.ports import free_ports
 
 ELECTION_MS = 500
 FLAGS = ["--heartbeat-interval=50", f"--election-timeout={ELECTION_MS}"]

@@ -19,8 +19,8 @@ from bench.channel import dial
 from kvstore.errors import Code
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import rpc_pb2_grpc
-from tests.e2e.cluster import Cluster, Member
 from tests.e2e.test_quota import hashes
+from tests.support.cluster import Cluster, Member
 
 AT_ONCE = 30_000
 TAKEN_IN = 10_000  # by one member (server/requests/batcher.py)

@@ -8,7 +8,7 @@ import grpc
 
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import rpc_pb2_grpc
-from tests.e2e.cluster import Cluster, Member, wait_for
+from tests.support.cluster import Cluster, Member, wait_for
 
 QUOTA = 2 << 20
 VALUE = b"v" * 20_000

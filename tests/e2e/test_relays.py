@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from kvstore.pb import rpc_pb2 as pb
-from tests.e2e.cluster import Cluster, wait_for
+from tests.support.cluster import Cluster, wait_for
 
 
 @pytest.fixture

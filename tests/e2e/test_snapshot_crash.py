@@ -29,9 +29,9 @@ from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.server.data.directory import OpenMember
 from kvstore.state.applier import Applier
 from raft.types import Entry, HardState
-from tests.e2e.cluster import clean_environment
 from tests.e2e.snapshot_crash_child import META, SNAPSHOT, Step, close, opened, snapshots_of
 from tests.kvstore.state.support import MEMBER, Sinks, entry, state_hash
+from tests.support.cluster import clean_environment
 
 KILLED = -signal.SIGKILL
 OLD, NEW = 12, 40  # applied by the follower; the index of the snapshot

@@ -20,7 +20,6 @@ from kvstore.client import Client
 from kvstore.client.errors import Compacted
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from kvstore.pb.auth_pb2 import Role, User
-from tests.e2e.cluster import Cluster, Member, wait_for
 from tests.e2e.etcd_state import (
     Etcd,
     dump,
@@ -33,8 +32,9 @@ from tests.e2e.etcd_state import (
     restore,
     revisions_of,
 )
+from tests.kvstore.backup.bbolt.files import decode
 from tests.kvstore.backup.programs import ETCD_34, ETCD_NEWER, ETCDCTL_34
-from tests.kvstore.bbolt.files import decode
+from tests.support.cluster import Cluster, Member, wait_for
 
 MakeCluster = Callable[..., Cluster]
 

@@ -15,9 +15,9 @@ import pytest
 
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from raft.config import Config
-from tests.e2e.builds import build_of, commit_of
-from tests.e2e.cluster import Cluster, Member, wait_for
 from tests.e2e.test_failures import everything, same_hash
+from tests.support.builds import build_of, commit_of
+from tests.support.cluster import Cluster, Member, wait_for
 
 MakeCluster = Callable[..., Cluster]
 

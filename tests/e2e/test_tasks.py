@@ -16,9 +16,9 @@ import pytest
 
 from kvstore.client.errors import Unavailable
 from kvstore.tasks import App
-from tests.e2e.cluster import Cluster, Member, clean_environment
 from tests.e2e.counting_app import count
-from tests.nursery import Born, bear
+from tests.support.cluster import Cluster, Member, clean_environment
+from tests.support.nursery import Born, bear
 
 TASKS = int(os.environ.get("TASKS", "400"))
 WORKERS = int(os.environ.get("TASK_WORKERS", "2"))

@@ -18,11 +18,11 @@ from cryptography import x509
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from kvstore.rpc import FRONTS
 from kvstore.rpc.tls import client_context
-from tests import nursery
-from tests.certificates import Certificates, Pair, serial_of, tls_flags
-from tests.e2e.cluster import READY, Cluster, Member, clean_environment, wait_for
 from tests.kvstore.client.clusters import BIN
-from tests.ports import free_ports
+from tests.support import nursery
+from tests.support.certificates import Certificates, Pair, serial_of, tls_flags
+from tests.support.cluster import READY, Cluster, Member, clean_environment, wait_for
+from tests.support.ports import free_ports
 
 TOOLS = ["etcdctl", "kvctl"]
 

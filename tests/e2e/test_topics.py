@@ -15,7 +15,7 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.client.errors import Unavailable
-from tests.e2e.cluster import Cluster, Member, clean_environment
+from tests.support.cluster import Cluster, Member, clean_environment
 
 KEYS = 10
 READERS = 2

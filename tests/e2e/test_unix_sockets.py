@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client
-from tests.conformance.etcd import BIN
-from tests.e2e.cluster import Cluster, clean_environment
+from tests.compat.conformance.etcd import BIN
+from tests.support.cluster import Cluster, clean_environment
 
 
 class _Connection(http.client.HTTPConnection):

@@ -7,9 +7,9 @@ from collections.abc import Callable
 import pytest
 
 from kvstore.client import Client, errors
-from tests.e2e.builds import build_of, commit_of
-from tests.e2e.cluster import Cluster, Member
 from tests.e2e.test_membership import gap
+from tests.support.builds import build_of, commit_of
+from tests.support.cluster import Cluster, Member
 
 BEFORE = "59e664d"  # it knows neither gossip nor --join
 LEASE_SECONDS = 30

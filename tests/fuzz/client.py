@@ -3,7 +3,7 @@
 import grpc
 from hypothesis import strategies as st
 
-from tests.conformance.rpcs import RPCS
+from tests.compat.conformance.rpcs import RPCS
 from tests.fuzz.frames import connection, exchange
 from tests.fuzz.strategies import damaged, message
 from tests.fuzz.target import Target

@@ -16,10 +16,10 @@ from kvstore.pb import peer_pb2_grpc
 from kvstore.pb.rpc_pb2 import LeaseTimeToLiveRequest
 from raft.pb import peer_pb2 as pb_raft
 from raft.transport.identity import METADATA_KEYS, PeerIdentity, metadata_of
-from tests.e2e.cluster import Member
 from tests.fuzz.frames import connection, exchange
 from tests.fuzz.strategies import damaged
 from tests.fuzz.target import Target
+from tests.support.cluster import Member
 
 REQUESTS = {
     "/raft.v1.Peer/Stream": pb_raft.MessageBatch,

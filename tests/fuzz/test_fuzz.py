@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from tests.fuzz.peer import PeerPort
 from tests.fuzz.ports import PORTS
 from tests.fuzz.target import Target, fuzz, running_target, send_batch
-from tests.seed import seeds
+from tests.support.seed import seeds
 
 BATCHES = 2  # a count and not a time, so that the inputs do not depend on the machine's speed
 

@@ -10,7 +10,6 @@ import grpc
 from kvstore.settings.config import ServerConfig
 from tests.e2e.agreement import check_log, check_members, check_tables
 from tests.e2e.checkers import Truth, Undecided, check_linearizable, check_revisions
-from tests.e2e.cluster import Cluster
 from tests.e2e.history import CALL_SECONDS, History
 from tests.jepsen.checkers.append import check_append
 from tests.jepsen.checkers.counter import check_counter
@@ -26,6 +25,7 @@ from tests.jepsen.faults import NEMESES
 from tests.jepsen.faults.clocks import SPEEDS
 from tests.jepsen.record import NEVER, Call, history
 from tests.jepsen.report import quantiles
+from tests.support.cluster import Cluster
 
 PASS, FAIL, UNDECIDED = "pass", "FAIL", "UNDECIDED"
 SHOWN = 5

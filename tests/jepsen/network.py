@@ -27,9 +27,9 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
-from tests.e2e.cluster import Member
 from tests.jepsen.guard import NAMESPACES, Guarded
-from tests.nursery import enter_network
+from tests.support.cluster import Member
+from tests.support.nursery import enter_network
 
 T = TypeVar("T")
 Pair = tuple[str, str]  # sender, receiver

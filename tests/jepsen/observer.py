@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
-from tests.e2e.cluster import Cluster, Member
+from tests.support.cluster import Cluster, Member
 
 EVERY_SECONDS = 0.2
 ANSWER_SECONDS = 0.5

@@ -21,7 +21,6 @@ from kvstore.pb import tasks_pb2_grpc
 from kvstore.pb.tasks_pb2 import Subscription, TaskSetQueueRequest, TaskSetSubscriptionRequest
 from raft.storage.dump import read_log
 from tests.e2e.agreement import fill_tables
-from tests.e2e.cluster import Cluster, clean_environment
 from tests.e2e.history import CALL_SECONDS
 from tests.jepsen.backends import BACKENDS
 from tests.jepsen.breaking import FAULT_SECONDS, Breaking, NotHealedError
@@ -36,6 +35,7 @@ from tests.jepsen.observer import Observer, Span
 from tests.jepsen.probe import missing, probe
 from tests.jepsen.record import Call, Writer, calls, read
 from tests.jepsen.report import by_class, commit, operations, unavailability, write
+from tests.support.cluster import Cluster, clean_environment
 
 WORKER_SECONDS_MAX = 90.0  # of the last reads
 RECOVERY_SECONDS = 2.0  # after the last fault, as the others have until the next one

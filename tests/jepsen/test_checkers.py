@@ -7,10 +7,10 @@ import pytest
 
 from tests.e2e.agreement import check_log
 from tests.e2e.checkers import check_linearizable
-from tests.e2e.cluster import Member
 from tests.jepsen.checkers.append import check_append
 from tests.jepsen.checkers.set import check_set
 from tests.jepsen.record import NEVER, Call, calls, history
+from tests.support.cluster import Member
 
 
 def call(f: str, key: str, asked: Any, begin: int, end: int, kind: str = "ok", value: Any = None, **more: Any) -> Call:

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import PROGRAM
 from tests.jepsen.containers import Containers
 from tests.jepsen.engine import BASE, IMAGE
+from tests.support.cluster import PROGRAM
 
 
 @pytest.mark.parametrize(("program", "end"), [(PROGRAM, IMAGE), (["/usr/bin/etcd"], BASE)], ids=["kvstore", "etcd"])

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import Member, wait_for
 from tests.jepsen import guard
 from tests.jepsen.backends import BACKENDS
 from tests.jepsen.conftest import require
@@ -31,6 +30,7 @@ from tests.jepsen.network import Network
 from tests.jepsen.probe import BACKENDS as NEEDS
 from tests.jepsen.probe import missing, probe
 from tests.jepsen.run import make_system, show
+from tests.support.cluster import Member, wait_for
 
 COUNT = 5
 BEGIN_SECONDS = 300  # until the first fault: an image may be built before

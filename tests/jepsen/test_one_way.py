@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.cluster import Cluster, Member, clean_environment, wait_for
 from tests.jepsen.network import Network
 from tests.jepsen.run import make_system
+from tests.support.cluster import Cluster, Member, clean_environment, wait_for
 
 Shown = dict[str, dict[str, Any]]
 

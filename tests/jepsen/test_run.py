@@ -11,7 +11,7 @@ from tests.jepsen.faults import FAULTS
 from tests.jepsen.record import read
 from tests.jepsen.run import Options, Run, possible
 from tests.jepsen.workloads import WORKLOADS
-from tests.seed import seeds
+from tests.support.seed import seeds
 
 SECONDS = 10.0
 SLICES = {

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.backup import bucket
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 
 @pytest.fixture

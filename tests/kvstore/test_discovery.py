@@ -7,7 +7,7 @@ from kvstore.kvctl.settings import resolve
 from kvstore.settings.values import SettingsError
 
 pytest.importorskip("dns", reason="needs the package dnspython")
-from tests.name_server import NameServer
+from tests.support.name_server import NameServer
 
 PLAIN = {"_etcd-client._tcp.a.test": [("m2.a.test", 1), ("m1.a.test", 2)]}
 

@@ -16,8 +16,8 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.rpc_pb2_grpc import KVStub
 from kvstore.settings.flags import SETTINGS
 from kvstore.settings.values import SettingsError
-from tests.conformance.etcd import BIN
-from tests.ports import free_ports
+from tests.compat.conformance.etcd import BIN
+from tests.support.ports import free_ports
 
 SAMPLE = """
 name: 'sample'

@@ -12,7 +12,7 @@ ROOT = Path(__file__).parent.parent.parent
 
 
 def recorder() -> ModuleType:
-    spec = importlib.util.spec_from_file_location("record_failpoints", ROOT / "docs" / "record_failpoints.py")
+    spec = importlib.util.spec_from_file_location("record_failpoints", ROOT / "tools" / "record_failpoints.py")
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
@@ -29,4 +29,4 @@ def test_each_declared_point_stands_in_the_code_once() -> None:
 
 def test_the_page_lists_them() -> None:
     module = recorder()
-    assert module.PAGE.read_text() == module.page(), "run `python -m docs.record_failpoints`"
+    assert module.PAGE.read_text() == module.page(), "run `python -m tools.record_failpoints`"

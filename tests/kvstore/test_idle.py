@@ -9,7 +9,7 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 from kvstore.gateway.ports import Shared
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 # Until a certificate, a password, a token or a request over HTTP/1.1 asks for them.
 WITHOUT = {

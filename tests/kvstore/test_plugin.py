@@ -11,7 +11,7 @@ from kvstore.client import SyncClient
 from kvstore.client.errors import ClientError
 from kvstore.testing.cluster import Cluster
 from kvstore.testing.stores import Stores
-from tests.e2e.cluster import clean_environment
+from tests.support.cluster import clean_environment
 
 ROOT = Path(__file__).parents[2]
 

@@ -11,7 +11,7 @@ ROOT = Path(__file__).parent.parent.parent
 
 
 def recorder() -> ModuleType:
-    spec = importlib.util.spec_from_file_location("record_settings", ROOT / "docs" / "record_settings.py")
+    spec = importlib.util.spec_from_file_location("record_settings", ROOT / "tools" / "record_settings.py")
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
@@ -21,7 +21,7 @@ def recorder() -> ModuleType:
 
 def test_the_page_is_what_the_code_says() -> None:
     module = recorder()
-    assert module.PAGE.read_text() == module.page(), "run `python -m docs.record_settings`"
+    assert module.PAGE.read_text() == module.page(), "run `python -m tools.record_settings`"
 
 
 def test_each_setting_is_listed_once() -> None:

@@ -17,7 +17,7 @@ from kvstore.client import SyncClient
 from kvstore.common.histogram import APPLIES
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.settings.config import TracingSettings
-from tests.e2e.cluster import WAIT_SECONDS, Cluster
+from tests.support.cluster import WAIT_SECONDS, Cluster
 
 TracerProvider = pytest.importorskip("opentelemetry.sdk.trace").TracerProvider
 collector_pb = pytest.importorskip("opentelemetry.proto.collector.trace.v1.trace_service_pb2")

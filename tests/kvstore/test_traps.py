@@ -16,9 +16,9 @@ from kvstore import errors
 from kvstore.mvcc.compaction import Compactor
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.rpc_pb2_grpc import KVStub, MaintenanceStub
-from tests.e2e.cluster import Cluster
 from tests.kvstore.mvcc.watching import Watched
 from tests.kvstore.state.support import State, state_hash
+from tests.support.cluster import Cluster
 
 HERE = "kvstore/test_traps.py"
 TESTS = Path(__file__).parents[1]

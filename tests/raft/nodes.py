@@ -25,7 +25,7 @@ from raft.transport.base import Transport
 from raft.transport.grpc import GrpcTransport, PeerIdentity
 from raft.transport.memory import MemoryNetwork, MemoryTransport
 from raft.types import Configuration, Entry, EntryKind, Index, NodeId, Role, SnapshotMeta, Term
-from tests.clock import StallFreeClock
+from tests.support.clock import StallFreeClock
 
 
 async def until(condition: Callable[[], bool], seconds: float = 30.0) -> None:

@@ -15,7 +15,7 @@ from raft.errors import ProposalDropped
 from raft.ready import Ready
 from raft.testing.cluster import Cluster, SplitMixRng
 from raft.types import Configuration, ConfigurationChange, Index, NodeId
-from tests.seed import share
+from tests.support.seed import share
 
 STEPS = 600
 SEEDS = 400

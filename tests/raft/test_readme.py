@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import raft
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 README = Path(raft.__file__).parent / "README.md"
 ROOT = README.parent.parent

@@ -13,7 +13,7 @@ from raft.errors import StorageError
 from raft.testing.disk import Fate, PowerCut, SimFileSystem
 from raft.types import Entry, HardState
 from tests.raft.segmented_model import PATH, Driver, SeededRng
-from tests.seed import share
+from tests.support.seed import share
 
 OPERATIONS = 14
 

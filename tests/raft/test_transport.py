@@ -14,8 +14,8 @@ from raft.messages import Forward, Heartbeat, Message
 from raft.runtime import Runtime, SeededRng
 from raft.transport.grpc import METADATA_KEYS, METHOD, Arguments, GrpcTransport, PeerIdentity, address_of
 from raft.types import NodeId
-from tests.certificates import Certificates
 from tests.raft.transports import CLUSTER, GrpcWorld, MemoryWorld, World, beat, until
+from tests.support.certificates import Certificates
 
 
 @pytest.fixture(params=[MemoryWorld, GrpcWorld], ids=["memory", "grpc"])

@@ -18,7 +18,6 @@ from kvstore.pb import rpc_pb2 as pb
 from raft.testing.sim.rng import SimRng
 from tests.kvstore.state.support import State, state_hash
 from tests.kvstore.state.workload import a_write
-from tests.seed import seeds
 from tests.sim.member.checks import Truth
 from tests.sim.member.cli import chosen, shrink
 from tests.sim.member.engine import MemoryBatch, MemoryEngine, RowsOnDisk
@@ -30,6 +29,7 @@ from tests.sim.member.plan import Plan, run
 from tests.sim.member.records import LeaseLog
 from tests.sim.member.world import World
 from tests.sim.mutants.mutant import ROOT, load_all, mutated, simulate
+from tests.support.seed import seeds
 
 SLICE = 8
 GROUP = 4

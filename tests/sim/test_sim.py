@@ -13,8 +13,8 @@ from raft.testing.sim.marks import MARKS, Marks
 from raft.testing.sim.options import SWITCHES
 from raft.testing.sim.shrink import chosen, read_numbers, replay_arguments, write_numbers
 from raft.testing.sim.trace import Trace
-from tests.seed import seeds
 from tests.sim.mutants.mutant import ROOT, load_all, mutated, simulate
+from tests.support.seed import seeds
 
 SLICE = 12
 GROUP = 4

@@ -11,9 +11,9 @@ from typing import Any
 import grpc
 
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
-from tests.e2e.cluster import Cluster, Member
 from tests.jepsen.disk import Disk
 from tests.jepsen.network import Network
+from tests.support.cluster import Cluster, Member
 
 HOW_MANY = ("one", "leader", "minority", "majority", "all")
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from tests.e2e.cluster import Member, wait_for
 from tests.jepsen.disk import Disk
 from tests.jepsen.faults.base import Fault, Repeated, push
+from tests.support.cluster import Member, wait_for
 
 PUSH_SECONDS = (0.05, 0.1)
 SLOW_SECONDS = (0.05, 0.3)

@@ -8,8 +8,8 @@ from typing import Any, ClassVar
 import grpc
 
 from raft.failpoints import PANIC_EXIT
-from tests.e2e.cluster import Member, wait_for
 from tests.jepsen.faults.base import Fault, push
+from tests.support.cluster import Member, wait_for
 
 FOLLOWERS = "raftBeforeFollowerSend"  # the leader does not pass it
 

@@ -6,9 +6,9 @@ import random
 from collections.abc import Callable
 from itertools import combinations, permutations, product
 
-from tests.e2e.cluster import wait_for
 from tests.jepsen.faults.base import Fault, Repeated
 from tests.jepsen.network import Pair
+from tests.support.cluster import wait_for
 
 LOSS = 0.3
 DATAGRAMS = 60  # for each pair, to see a loss; chance takes none of them once in 10^9

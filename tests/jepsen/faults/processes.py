@@ -6,8 +6,8 @@ import os
 import signal
 from pathlib import Path
 
-from tests.e2e.cluster import Member, wait_for
 from tests.jepsen.faults.base import HOW_MANY, Fault, Repeated
+from tests.support.cluster import Member, wait_for
 
 STORM_SECONDS = (0.1, 1.5)  # a start takes about one: many are killed in it
 

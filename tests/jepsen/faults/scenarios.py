@@ -13,7 +13,6 @@ from typing import ClassVar
 import grpc
 
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
-from tests.e2e.cluster import Member, wait_for
 from tests.jepsen.faults.base import Fault, Repeated
 from tests.jepsen.faults.disks import DISKS
 from tests.jepsen.faults.failpoints import FAILPOINTS, Armed, armed
@@ -22,6 +21,7 @@ from tests.jepsen.faults.members import MEMBERS, Lagging, Upkeep, removed
 from tests.jepsen.faults.partitions import PARTITIONS, Partition, isolate, partial
 from tests.jepsen.faults.processes import PROCESSES
 from tests.jepsen.packets import Link, Links, flights
+from tests.support.cluster import Member, wait_for
 
 NARROW = 64_000  # bytes a second
 TERMS_MAX = 6  # of a fault that must not make members campaign again and again; a busy machine adds some

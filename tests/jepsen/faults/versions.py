@@ -7,9 +7,9 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from tests.e2e.builds import build_of, commit_of, git
-from tests.e2e.cluster import Member
 from tests.jepsen.faults.base import Fault
+from tests.support.builds import build_of, commit_of, git
+from tests.support.cluster import Member
 
 OLDER = os.environ.get("JEPSEN_OLDER")  # a commit
 USUAL = "HEAD~40"

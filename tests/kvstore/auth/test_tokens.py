@@ -19,7 +19,7 @@ from kvstore.auth.settings import SIGN_METHODS, JwtOptions, parse_auth_token
 from kvstore.auth.table import Identity
 from kvstore.auth.tokens import SimpleTokens
 from kvstore.errors import VERIFY_ONLY, KvError
-from tests.certificates import Certificates
+from tests.support.certificates import Certificates
 
 SECOND = 10**9
 

@@ -26,8 +26,8 @@ from kvstore.pb.lease_pb2 import Lease
 from kvstore.pb.rpc_pb2 import AlarmMember
 from kvstore.state.alarms import read_alarms
 from kvstore.state.cluster import ClusterTable
+from tests.kvstore.backup.bbolt.files import Buckets, decode, encode
 from tests.kvstore.backup.files import MEMBERS, save
-from tests.kvstore.bbolt.files import Buckets, decode, encode
 from tests.kvstore.state.support import State
 from tests.kvstore.state.workload import LEASES, a_write
 

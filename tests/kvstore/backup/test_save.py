@@ -29,8 +29,8 @@ from kvstore.pb.command_pb2 import ClusterVersion, HistoryCommand
 from kvstore.pb.kv_pb2 import Event, KeyValue
 from kvstore.pb.lease_pb2 import Lease
 from kvstore.state.cluster import ClusterTable
+from tests.kvstore.backup.bbolt.files import decode
 from tests.kvstore.backup.files import MEMBERS, save
-from tests.kvstore.bbolt.files import decode
 from tests.kvstore.state.support import State
 from tests.kvstore.state.workload import a_write
 

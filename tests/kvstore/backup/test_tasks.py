@@ -14,9 +14,9 @@ from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskCompleteRequest, TaskState, TaskSubmitRequest, TaskWorkRequest
 from kvstore.state.applier import AppliedResult
 from kvstore.state.queues.reads import list_tasks
+from tests.kvstore.backup.bbolt.files import decode, encode
 from tests.kvstore.backup.files import save
 from tests.kvstore.backup.programs import ETCDCTL_34, ETCDUTL
-from tests.kvstore.bbolt.files import decode, encode
 from tests.kvstore.state.support import State
 
 TASKS = b"kvstoreTasks"

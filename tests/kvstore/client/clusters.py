@@ -3,7 +3,7 @@
 import sys
 from pathlib import Path
 
-from tests.e2e import cluster
+from tests.support import cluster
 
 BIN = Path(sys.executable).parent
 SERVERS = {"etcd": [str(BIN / "etcd")], "kvstore": cluster.PROGRAM}

@@ -21,7 +21,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskCompletion,
 )
 from tests.kvstore.client.fake import FakeMember, die, hang, refuse
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 UNAVAILABLE = refuse(grpc.StatusCode.UNAVAILABLE, "etcdserver: request timed out")
 

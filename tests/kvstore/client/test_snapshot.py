@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.client import Client, SnapshotPart, errors
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
-from tests.kvstore.bbolt.files import decode
+from tests.kvstore.backup.bbolt.files import decode
 from tests.kvstore.client.clusters import Cluster
 
 BLOBS = [b"a" * 512, b"b" * 512]

@@ -18,7 +18,7 @@ from kvstore.client.auth import AuthCalls
 from kvstore.client.history import Differences, PastKeys
 from kvstore.client.tasks import TaskCalls
 from kvstore.tasks import App, SyncApp, Worker
-from tests.e2e.cluster import Cluster, wait_for
+from tests.support.cluster import Cluster, wait_for
 
 ASYNC_ONLY = {"work"}  # a worker is asynchronous
 

@@ -24,7 +24,7 @@ from kvstore.rpc.server.base import Call, Stream
 from kvstore.rpc.server.gate import Gate
 from kvstore.rpc.server.http1 import Http1Handover, Http1Limits, Http1Listener
 from kvstore.rpc.server.local import LocalMethods
-from tests.websocket import WebSocket
+from tests.support.websocket import WebSocket
 
 SECONDS = 20.0
 LIMIT = 1000

@@ -3,7 +3,7 @@
 import asyncio
 from pathlib import Path
 
-from tests.e2e.cluster import Cluster
+from tests.support.cluster import Cluster
 
 CLIENTS = 500
 

@@ -4,9 +4,9 @@ import os
 import subprocess
 from collections.abc import Sequence
 
-from tests import nursery
 from tests.kvstore.client.clusters import BIN, Cluster
-from tests.programs import shared_kvctl
+from tests.support import nursery
+from tests.support.programs import shared_kvctl
 
 
 def environment(**more: str) -> dict[str, str]:

@@ -10,10 +10,10 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.client.errors import ClientError, InvalidRequest, PermissionDenied, WatchCanceled
-from tests.e2e import cluster
 from tests.kvstore.client.clusters import Cluster
 from tests.kvstore.kvctl.processes import Outcome, environment, etcdctl, kvctl, run
 from tests.kvstore.kvctl.test_as_etcdctl import steady
+from tests.support import cluster
 
 BOTH: list[tuple[list[str], bytes]] = [
     (["role", "add", "web"], b""),

@@ -14,7 +14,7 @@ from kvstore.errors import LEADER_CHANGED
 from kvstore.kvctl.commands.member_remove import removed
 from tests.kvstore.client.clusters import Cluster
 from tests.kvstore.kvctl.processes import Outcome, environment, etcdctl, kvctl, program
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 HEALTHY_SECONDS = 30.0
 

@@ -14,10 +14,10 @@ from kvstore.kvctl.load import Outcome
 from kvstore.kvctl.main import build
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.rpc_pb2_grpc import KVStub
-from tests.conformance.etcd import ETCD, Members
-from tests.e2e.cluster import wait_for
+from tests.compat.conformance.etcd import ETCD, Members
 from tests.kvstore.client.clusters import Cluster
 from tests.kvstore.kvctl.processes import environment, kvctl, program
+from tests.support.cluster import wait_for
 
 
 @pytest.fixture(scope="module")

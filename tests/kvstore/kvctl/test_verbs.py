@@ -10,7 +10,7 @@ import pytest
 from kvstore.kvctl.main import ALIASES, GROUPS, VERBS, build
 from tests.kvstore.client.clusters import Cluster
 from tests.kvstore.kvctl.processes import environment, kvctl, program, run
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 
 def test_values_come_back_as_they_were_put(cluster: Cluster) -> None:

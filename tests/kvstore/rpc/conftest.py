@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 import structlog
 
-from tests.certificates import Certificates
 from tests.kvstore.rpc.ends import Ends
 from tests.kvstore.rpc.pairs import GRPCIO, LOOPS, NGHTTP2, PAIRS, Pair, is_default
 from tests.kvstore.rpc.services import Front
+from tests.support.certificates import Certificates
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -23,8 +23,8 @@ from kvstore.rpc import (
     make_server,
 )
 from kvstore.rpc.server.interface import RpcServer
-from tests.certificates import Certificates
 from tests.kvstore.rpc.pairs import Pair
+from tests.support.certificates import Certificates
 
 Arguments = list[tuple[str, Any]]
 Behaviour = Callable[..., Any]

@@ -33,11 +33,6 @@ class Pair:
     def __str__(self) -> str:
         return f"{self.server}-{self.client}-{'tls' if self.tls else 'plain'}"
 
-    @property
-    def missing(self) -> str | None:
-        """Why this pair cannot be run."""
-        return None
-
 
 FRONTS = (NGHTTP2, GRPCIO)
 PAIRS = [Pair(server, client, tls) for server, client, tls in product(FRONTS, FRONTS, (False, True))]

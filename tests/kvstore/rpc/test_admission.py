@@ -26,7 +26,7 @@ from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
 from kvstore.rpc.tls import TlsVersions, client_context
 from kvstore.services import health
-from tests.certificates import Certificates, Pair
+from tests.support.certificates import Certificates, Pair
 
 SECONDS = 20.0
 CHECK = "/grpc.health.v1.Health/Check"
@@ -304,7 +304,7 @@ async def test_grpcio_reads_renewed_certificates_too(own: Certificates) -> None:
     port = int(url.rpartition(":")[2])
 
     def shown() -> int:
-        from tests.certificates import serial_of
+        from tests.support.certificates import serial_of
 
         return serial_of(ssl.get_server_certificate(("127.0.0.1", port)))
 

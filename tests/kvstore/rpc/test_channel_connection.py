@@ -16,9 +16,9 @@ from kvstore.rpc.client.channel import Channel
 from kvstore.rpc.client.session import ClientSession
 from kvstore.rpc.wire import framing
 from kvstore.rpc.wire.session import Session
-from tests.certificates import Certificates
 from tests.kvstore.rpc.scripted import HEAD, Peer, echo, scripted, silent
 from tests.kvstore.rpc.test_channel_endings import FAST, failure
+from tests.support.certificates import Certificates
 
 State = grpc.ChannelConnectivity
 UNAVAILABLE = grpc.StatusCode.UNAVAILABLE

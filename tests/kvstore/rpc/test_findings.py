@@ -11,7 +11,6 @@ import ngh2
 import pytest
 
 from kvstore.errors import INVALID_CLIENT_API_VERSION
-from tests.certificates import Certificates
 from tests.kvstore.rpc.ends import Ends, error_of, method, soon, until
 from tests.kvstore.rpc.pairs import NGHTTP2, Pair
 from tests.kvstore.rpc.raw import (
@@ -34,6 +33,7 @@ from tests.kvstore.rpc.raw import (
     message,
 )
 from tests.kvstore.rpc.services import Front
+from tests.support.certificates import Certificates
 
 Raw = Callable[..., Awaitable[Front]]
 SNAPSHOT = [(name, b"/etcdserverpb.Maintenance/Snapshot" if name == b":path" else value) for name, value in REQUEST]

@@ -13,7 +13,7 @@ import uvloop
 
 from kvstore.rpc.server.http1 import Http1Handover, Http1Limits, Http1Listener
 from kvstore.rpc.tls import ServerTls, client_context
-from tests.certificates import Certificates
+from tests.support.certificates import Certificates
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 GET = b"GET /x HTTP/1.1\r\nhost: a\r\n\r\n"

@@ -8,7 +8,6 @@ import grpc
 import ngh2
 import pytest
 
-from tests.certificates import Certificates
 from tests.kvstore.rpc.ends import SECONDS, Ends, error_of, soon, until
 from tests.kvstore.rpc.pairs import NGHTTP2
 from tests.kvstore.rpc.raw import (
@@ -28,6 +27,7 @@ from tests.kvstore.rpc.raw import (
     message,
 )
 from tests.kvstore.rpc.services import Front
+from tests.support.certificates import Certificates
 
 Raw = Callable[..., Awaitable[Front]]
 

@@ -15,9 +15,9 @@ from kvstore.rpc import ChannelOptions, ChannelTls, ServerOptions, make_channel,
 from kvstore.rpc.http2.frames import PREFACE
 from kvstore.rpc.tls import LiveTls
 from kvstore.services import health
-from tests.certificates import Authority, Certificates, Pair
 from tests.kvstore.rpc import test_admission
 from tests.kvstore.rpc.test_admission import CHECK, Opened, ask_grpc, tls_of
+from tests.support.certificates import Authority, Certificates, Pair
 
 SECONDS = 60.0
 VERSIONS = [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3]

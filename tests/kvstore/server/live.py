@@ -26,8 +26,8 @@ from kvstore.services import register
 from kvstore.settings.config import ServerConfig
 from raft.runtime import Runtime
 from raft.transport.grpc import GrpcTransport, PeerIdentity
-from tests.clock import StallFreeClock
-from tests.ports import free_ports
+from tests.support.clock import StallFreeClock
+from tests.support.ports import free_ports
 
 HEARTBEAT_MS, ELECTION_MS = 30, 300
 WAIT_SECONDS = 30.0  # then a hanging test fails

@@ -11,7 +11,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.server.maintenance import compaction as auto_compaction
 from kvstore.server.maintenance.compaction import Newest, Periodic, policy
 from kvstore.settings.config import ServerConfig
-from tests.e2e.cluster import Cluster, wait_for
+from tests.support.cluster import Cluster, wait_for
 
 HOUR = 3600.0
 

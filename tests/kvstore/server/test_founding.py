@@ -16,7 +16,7 @@ from kvstore.server.members.bootstrap import Do, members_of, next_step
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster import cluster_id, member_id
 from tests.kvstore.server.live import Live, LiveMember, until
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 URLS = ["http://a:1", "http://b:1", "http://c:1"]
 

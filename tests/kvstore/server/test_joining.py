@@ -23,7 +23,7 @@ from kvstore.server.members.peers import REMOVED_FILE
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster import invited_id, token_hash
 from tests.kvstore.server.live import Live, LiveMember, refused, until
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 
 @pytest.fixture(autouse=True)

@@ -14,7 +14,7 @@ from kvstore.server.data.directory import BootstrapError
 from kvstore.server.members.peers import LOST_DATA, REMOVED
 from raft.errors import PeerRefused
 from tests.kvstore.server.live import Live, LiveMember, refused, until
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 
 async def names(member: LiveMember) -> list[str]:

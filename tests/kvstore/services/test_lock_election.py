@@ -1,5 +1,5 @@
 """Lock and Election over a real socket: what can go wrong while a client waits. The normal cases are compared with a
-real etcd in tests/conformance/test_lock_election.py."""
+real etcd in tests/compat/conformance/test_lock_election.py."""
 
 import asyncio
 from collections.abc import AsyncIterator

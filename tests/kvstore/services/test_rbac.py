@@ -28,12 +28,12 @@ from kvstore.errors import (
 )
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import FRONTS, make_channel
-from tests.conformance.etcd import BIN, wait_healthy
+from tests.compat.conformance.etcd import BIN, wait_healthy
 from tests.kvstore.services import rbac
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.rbac import AUTH, CALLERS, CASES, REFUSALS, Caller, Case, Side, outcome
-from tests.ports import free_ports
-from tests.seed import share
+from tests.support.ports import free_ports
+from tests.support.seed import share
 
 PASSWORD = "secret"
 NOT_SERVED = (Code.UNIMPLEMENTED, "")

@@ -19,8 +19,8 @@ from kvstore.pb.peer_pb2 import MemberView
 from kvstore.pb.tasks_pb2 import Task, TaskWorkResponse
 from kvstore.state.cluster import Member
 from kvstore.tasks import App, TaskCancelled, TaskFailed, Worker, current
-from tests.e2e.cluster import clean_environment
 from tests.kvstore.services.member import RunningMember
+from tests.support.cluster import clean_environment
 
 ROOT = Path(__file__).parents[3]
 HANGING = """

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from kvstore.client import SyncClient, txn
-from tests.browser import PROGRAM, Browser
-from tests.e2e.cluster import Cluster, Member
-from tests.programs import kvctl
+from tests.support.browser import PROGRAM, Browser
+from tests.support.cluster import Cluster, Member
+from tests.support.programs import kvctl
 
 pytestmark = pytest.mark.skipif(PROGRAM is None, reason="there is no Chromium")
 

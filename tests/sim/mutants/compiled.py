@@ -9,8 +9,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from deploy.compiled import FILES, copy_checkout
 from tests.sim.mutants.mutant import ROOT, Mutant, simulate
+from tools.build_compiled import FILES, copy_checkout
 
 FOLDER = ROOT / "build" / "mutants"
 SWITCH = 'import os as _os\n_MUTANT = _os.environ.get("MUTANT", "")'
@@ -73,7 +73,7 @@ def build(mutants: list[Mutant]) -> Path:
     project = FOLDER / "pyproject.toml"
     project.write_text(project.read_text().replace("strict = true", "strict = true\nwarn_unused_ignores = false"))
     subprocess.run(["git", "init", "--quiet"], cwd=FOLDER, check=True)
-    subprocess.run([sys.executable, "-m", "deploy.compiled"], cwd=FOLDER, check=True, stdout=subprocess.DEVNULL)
+    subprocess.run([sys.executable, "-m", "tools.build_compiled"], cwd=FOLDER, check=True, stdout=subprocess.DEVNULL)
     built = FOLDER / "build" / "compiled"
     for level, seeds in (("raft", "1..20"), ("member", "1..3")):
         control = simulate(built, seeds, level=level)

@@ -1,0 +1,97 @@
+"""The table of record: what clients read from us and from a real etcd in the same run, and how much of it failed.
+
+python -m tests.compat.clients [--etcd PROGRAM] [--etcdctl PROGRAM] [--times N]
+
+Ends with 1 when anything failed with us, or when a watch took more than twice etcd's time to catch up on 10 MB.
+"""
+
+import argparse
+import collections
+import contextlib
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+from tests.compat.clients.programs import ask, program
+from tests.compat.clients.servers import Servers, etcds, load, ours
+from tests.compat.conformance.etcd import BIN
+
+READ = {"prefix": "read/", "count": 60, "size": 60_000}
+WATCHED = {"prefix": "watched/", "count": 5000, "size": 2000}
+ROUNDS = 5
+
+
+def etcdctl(command: Path, servers: Servers, times: int) -> dict[str, Any]:
+    """Each a process of its own. A line on stderr counts as a failure: it tells of a read that had to be repeated."""
+    line = [str(command), f"--endpoints={','.join(servers.endpoints)}", "get", "--prefix", READ["prefix"]]
+    keys = [f"{READ['prefix']}{number:05}" for number in range(READ["count"])]
+    expected = "".join(f"{key}\n{(key * READ['size'])[: READ['size']]}\n" for key in keys)
+    began, errors = time.monotonic(), collections.Counter[str]()
+    for _ in range(times):
+        done = subprocess.run(line, capture_output=True, text=True, check=False)
+        if done.returncode or done.stderr or done.stdout != expected:
+            errors[done.stderr or "a wrong answer"] += 1
+    return {"done": times - errors.total(), "seconds": time.monotonic() - began, "errors": errors}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.compat.clients", description=__doc__.splitlines()[0])
+    parser.add_argument("--etcd", type=Path, default=BIN / "etcd", help="the etcd to compare with")
+    parser.add_argument("--etcdctl", type=Path, default=BIN / "etcdctl", help="the etcdctl that reads from both")
+    parser.add_argument("--times", type=int, default=1000, help="how often each client reads")
+    options = parser.parse_args()
+    version = subprocess.run([options.etcd, "--version"], capture_output=True, text=True, check=True).stdout.split()[2]
+    with contextlib.ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        sides = {}
+        for name, start in (f"etcd {version}", lambda path: etcds(path, options.etcd)), ("kvstore", ours):
+            (folder / name).mkdir()
+            sides[name] = stack.enter_context(start(folder / name))
+            for data in READ, WATCHED:
+                load(sides[name].endpoints[0], **data)
+        good = reads(sides, options.etcdctl, options.times)
+        theirs, own = catch_ups(list(sides.values()))
+    print(f"\nA watch catches up on 10 MB in {theirs:.3f} s with etcd and {own:.3f} s with kvstore: {own / theirs:.2f}")
+    return 0 if good and own <= 2 * theirs else 1
+
+
+def reads(sides: dict[str, Servers], command: Path, times: int) -> bool:
+    """Print a line for each client. True: nothing failed with us."""
+    cells = [cell for name in sides for cell in (f"{name}: failed", "seconds")]
+    print(f"| {times:,} reads of 60 x 60 kB | {' | '.join(cells)} |\n|{'---|' * (len(cells) + 1)}")
+    good = True
+    for client in "etcdctl", "go", "grpcio", "node":
+        cells = []
+        for name, servers in sides.items():
+            if client == "etcdctl":
+                verdict = etcdctl(command, servers, times)
+            else:
+                how = {"check": "read", "times": times, "seconds": 60 + times}
+                verdict = ask(program(client), endpoints=servers.endpoints, **how, **READ)
+            errors = verdict["errors"]
+            # All may be done and an error be there still: the client has repeated what was cut.
+            cells += [f"{times - verdict['done'] or len(errors)}", f"{verdict['seconds']:.1f}"]
+            if errors:
+                print(f"{client} from {name}, one of its errors: {next(iter(errors))}", file=sys.stderr)
+                good = good and name != "kvstore"
+        print(f"| {client} | {' | '.join(cells)} |", flush=True)
+    return good
+
+
+def catch_ups(sides: list[Servers]) -> list[float]:
+    """The median seconds of a watch on each side, which take turns."""
+    seconds: list[list[float]] = [[] for _ in sides]
+    for _ in range(ROUNDS):
+        for servers, times in zip(sides, seconds, strict=True):
+            verdict = ask(program("go"), check="catch-up", endpoints=servers.endpoints[:1], **WATCHED)
+            assert not verdict["errors"], verdict
+            times.append(verdict["seconds"])
+    return [statistics.median(times) for times in seconds]
+
+
+if __name__ == "__main__":
+    sys.exit(main())

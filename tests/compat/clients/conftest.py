@@ -1,0 +1,58 @@
+"""What the tests of clients share: a judge, and three members, ours and in `make test-all` a real etcd's too."""
+
+import json
+import os
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.compat.clients import programs
+from tests.compat.clients.servers import Servers, etcds, load, ours
+from tests.compat.conformance.etcd import BIN
+
+Data = Callable[[int, int], dict[str, Any]]
+
+
+@pytest.fixture(
+    scope="package",
+    params=["ours", pytest.param("grpcio", marks=pytest.mark.long), pytest.param("etcd", marks=pytest.mark.long)],
+)
+def servers(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Servers]:
+    """What a real etcd fails at is no measure. CLIENTS_ETCD names another program than the tests' own."""
+    folder = tmp_path_factory.mktemp("servers")
+    etcd = Path(os.environ.get("CLIENTS_ETCD", BIN / "etcd"))
+    starts = {
+        "ours": lambda: ours(folder),
+        "grpcio": lambda: ours(folder, "--rpc=grpcio"),
+        "etcd": lambda: etcds(folder, etcd),
+    }
+    with starts[request.param]() as servers:
+        yield servers
+
+
+@pytest.fixture(scope="package")
+def data(servers: Servers) -> Data:
+    """Keys of that number and size, as a task names them; put once."""
+    there = set()
+
+    def put(count: int, size: int) -> dict[str, Any]:
+        task = {"prefix": f"{count}x{size}/", "count": count, "size": size}
+        if task["prefix"] not in there:
+            load(servers.endpoints[0], **task)
+            there.add(task["prefix"])
+        return task
+
+    return put
+
+
+def judge(client: str, check: str, endpoints: list[str], **task: Any) -> dict[str, Any]:
+    """Has the client's program try a task: what it says, when nothing was wrong."""
+    try:
+        program = programs.program(client)
+    except programs.Missing as missing:
+        pytest.skip(str(missing))
+    verdict = programs.ask(program, check=check, endpoints=endpoints, **task)
+    assert not verdict["errors"], json.dumps(verdict, indent=2)
+    return verdict

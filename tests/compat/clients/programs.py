@@ -1,0 +1,105 @@
+"""The programs that judge a cluster, one for each client, and how they are asked.
+
+Each takes a task in JSON and prints a line of JSON; `go/main.go` says which. Those of Go and Node are built once for
+each state of their sources, into a cache folder outside the tree.
+"""
+
+import fcntl
+import hashlib
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+HERE = Path(__file__).parent
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "kvstore-tests"
+BUILD_SECONDS = 900  # both have packages to fetch, and Go compiles all of gRPC
+TEST_SECONDS = BUILD_SECONDS + 120  # of a test, which may be the first and build
+KEEP_SECONDS = 7 * 24 * 3600
+BUILD = {
+    "go": ["go", "build", "-o", "judge", "."],
+    "node": ["npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund"],
+}
+RUN = {
+    "go": ["{built}/judge"],
+    "node": ["node", "{built}/judge.js"],
+    "grpcio": [sys.executable, "-m", f"{__package__}.judge"],
+}
+
+
+class Missing(Exception):
+    """The machine has no such language."""
+
+
+def program(client: str) -> list[str]:
+    """The command that starts it, built if need be."""
+    built = str(_built(client)) if client in BUILD else ""
+    return [word.format(built=built) for word in RUN[client]]
+
+
+def _built(client: str) -> Path:
+    command = BUILD[client]
+    if shutil.which(command[0]) is None:
+        raise Missing(f"no {command[0]} on this machine: its client is not tried")
+    sources = HERE / client
+    digest = hashlib.sha256()
+    for file in sorted(file for file in sources.iterdir() if file.is_file()):
+        digest.update(f"{file.name} {file.stat().st_size} ".encode() + file.read_bytes())
+    ready = CACHE / f"{client}-{digest.hexdigest()[:16]}"
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with (CACHE / f"{client}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # other workers of pytest want the same
+        if not ready.exists():
+            for old in CACHE.glob(f"{client}-*"):
+                if old.stat().st_mtime < time.time() - KEEP_SECONDS:
+                    shutil.rmtree(old)
+            new = CACHE / f"{client}.new"
+            shutil.rmtree(new, ignore_errors=True)
+            shutil.copytree(sources, new, ignore=shutil.ignore_patterns("node_modules"))
+            done = subprocess.run(command, cwd=new, capture_output=True, text=True, timeout=BUILD_SECONDS, check=False)
+            assert done.returncode == 0, f"{' '.join(command)}:\n{done.stdout}{done.stderr}"
+            new.rename(ready)
+        os.utime(ready)
+    return ready
+
+
+def ask(command: list[str], kill: Callable[[], object] = lambda: None, **task: Any) -> dict[str, Any]:
+    """What the program says of `task`. When it writes "kill" on the way, the leader is to be killed."""
+    seconds = task.setdefault("seconds", 60)
+    with (
+        tempfile.TemporaryFile("w+") as log,
+        subprocess.Popen(
+            [*command, json.dumps(task)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=log,
+            text=True,
+            cwd=HERE.parents[2],
+        ) as process,
+    ):
+        assert process.stdin is not None
+        assert process.stdout is not None
+        late = threading.Timer(seconds + 10, process.kill)
+        late.start()
+        verdict: dict[str, Any] = {"errors": {"the program ended without a verdict": 1}}
+        try:
+            for line in process.stdout:
+                if line == "kill\n":
+                    kill()
+                    print(file=process.stdin, flush=True)
+                else:
+                    verdict = json.loads(line)
+        finally:
+            late.cancel()
+            process.kill()
+        if verdict["errors"]:  # the client's own log often knows why
+            log.seek(0)
+            verdict["log"] = log.read()[-2000:]
+        return verdict

@@ -1,0 +1,123 @@
+"""etcd's own end-to-end tests, with a real etcd and with kvstore-etcd in its place.
+
+    python -m tests.compat.suites.etcd_tests [--release 3.7.4] [--only REGEX] [--results FOLDER]
+
+The tests come with the Go module that etcd publishes and stay outside the project. Each runs alone, first with etcd:
+what etcd fails or skips on this machine is no measure and is not tried with us. What a test printed lies in the folder
+of results; a later run goes on from there. Ends with 1 when we fail a test that differences.tsv does not explain.
+"""
+
+import argparse
+import contextlib
+import ctypes
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+
+from tests.compat.suites import modules
+
+HERE = Path(__file__).parent
+KVSTORE_ETCD = Path(sys.executable).with_name("kvstore-etcd")
+SUITES = ("common", "e2e")
+TEST_SECONDS = 300
+PR_SET_CHILD_SUBREAPER = 36
+VERDICT = re.compile(r"^--- (PASS|FAIL|SKIP): (\w+) \((.+)s\)", re.MULTILINE)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.compat.suites.etcd_tests", description=__doc__.splitlines()[0]
+    )
+    parser.add_argument("--release", default=modules.ETCD, help="of etcd and of its tests")
+    parser.add_argument("--only", default=".", help="the tests whose names have this regular expression")
+    parser.add_argument("--results", type=Path, default=Path("build/etcd-tests"), help="where the tests' output goes")
+    options = parser.parse_args()
+    built, results = modules.etcd(options.release), options.results / options.release
+    # A test that is cut short leaves its members behind: they become our children, and we end them.
+    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    verdicts = {}
+    for suite in SUITES:
+        for test in tests_of(built, suite):
+            if re.search(options.only, test):
+                verdicts[suite, test] = judge(built, suite, test, results)
+    return report(options.release, verdicts)
+
+
+def tests_of(built: Path, suite: str) -> list[str]:
+    command = [built / f"{suite}.test", "-test.list=."]
+    listed = subprocess.run(command, cwd=built / "tests" / suite, capture_output=True, text=True, check=True)
+    return [line for line in listed.stdout.splitlines() if line.startswith("Test")]
+
+
+def judge(built: Path, suite: str, test: str, results: Path) -> tuple[str, str]:
+    """The verdicts with etcd and with us: PASS, FAIL or SKIP."""
+    theirs, seconds = run(built, built / "etcd", suite, test, results / "etcd", TEST_SECONDS)
+    if theirs != "PASS":
+        return theirs, "SKIP"
+    # Some wait for a line of etcd's log for as long as they may.
+    return theirs, run(built, KVSTORE_ETCD, suite, test, results / "kvstore", 60 + 5 * seconds)[0]
+
+
+def run(built: Path, server: Path, suite: str, test: str, results: Path, limit: float) -> tuple[str, float]:
+    """The verdict, and the seconds it took."""
+    log = results / suite / f"{test}.log"
+    if not log.exists():
+        programs = results / "bin"
+        programs.mkdir(parents=True, exist_ok=True)
+        for name, program in {"etcd": server, "etcdctl": built / "etcdctl", "etcdutl": built / "etcdutl"}.items():
+            (programs / name).unlink(missing_ok=True)
+            (programs / name).symlink_to(program.absolute())
+        log.parent.mkdir(exist_ok=True)
+        where = built / "tests" / suite
+        for left in where.glob("*.etcd"):  # the data of a test that names no directory
+            shutil.rmtree(left)
+        unfinished = log.with_suffix(".part")
+        with unfinished.open("w") as output, contextlib.suppress(subprocess.TimeoutExpired):
+            command = [built / f"{suite}.test", f"-bin-dir={programs.absolute()}", "-test.v", f"-test.run=^{test}$"]
+            how = {"cwd": where, "stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
+            subprocess.run(command, timeout=limit, check=False, **how)
+        end_children()
+        unfinished.rename(log)
+        print(f"{results.name} {suite} {test}: {verdict(log, test)[0]}", flush=True)
+    return verdict(log, test)
+
+
+def verdict(log: Path, test: str) -> tuple[str, float]:
+    """A test that did not come to its end has failed."""
+    found = {name: (word, float(seconds)) for word, name, seconds in VERDICT.findall(log.read_text(errors="replace"))}
+    return found.get(test, ("FAIL", TEST_SECONDS))
+
+
+def end_children() -> None:
+    children = psutil.Process().children(recursive=True)
+    for child in children:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            child.kill()
+    psutil.wait_procs(children)
+
+
+def report(release: str, verdicts: dict[tuple[str, str], tuple[str, str]]) -> int:
+    """Print the tables. Returns how many failures nobody has explained, 1 at most."""
+    print(f"\n| etcd {release}'s tests | etcd passes | of these kvstore passes |\n|---|---|---|")
+    for suite in SUITES:
+        measured = [ours for (place, _), (theirs, ours) in verdicts.items() if (place, theirs) == (suite, "PASS")]
+        print(f"| tests/{suite} | {len(measured)} | {measured.count('PASS')} |")
+    print("\n| kvstore does not pass | which |\n|---|---|")
+    failed = [test for (_, test), (theirs, ours) in verdicts.items() if theirs == "PASS" and ours != "PASS"]
+    for line in (HERE / "differences.tsv").read_text().splitlines():
+        tests, reason = line.split("\t")
+        here = [test for test in tests.split() if test in failed]
+        failed = [test for test in failed if test not in here]
+        if here:
+            print(f"| {', '.join(here)} | {reason} |")
+    if failed:
+        print(f"| {', '.join(failed)} | **not explained** |")
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

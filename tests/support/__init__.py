@@ -1,0 +1,1 @@
+"""Helpers that tests share: clusters of real processes, polling, certificates, a browser."""

@@ -1,0 +1,152 @@
+"""A Chromium for tests: one page, driven over the DevTools protocol.
+
+with Browser(folder) as browser:
+    browser.open("http://127.0.0.1:2379/ui/")
+    browser.wait("document.querySelector('h1')")        # until it is true; returns it
+    browser.click("button", "Edit")
+    browser.picture(Path("page.png"))
+"""
+
+import base64
+import json
+import shutil
+import subprocess
+import urllib.request
+from pathlib import Path
+from types import TracebackType
+from typing import Any
+
+from tests.support.cluster import wait_for
+from tests.support.websocket import WebSocket
+
+PROGRAM = next(
+    (found for name in ("chromium", "chromium-browser", "google-chrome") if (found := shutil.which(name))), None
+)
+FLAGS = (
+    "--headless=new",
+    "--no-sandbox",  # which root cannot have
+    "--disable-gpu",
+    "--disable-dev-shm-usage",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
+    "--no-first-run",
+    "--no-proxy-server",
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",  # it asks this machine only
+    "--remote-debugging-port=0",
+)
+LOAD_SECONDS = 60.0
+
+
+class Browser:
+    def __init__(self, folder: Path) -> None:
+        """folder: for the profile."""
+        assert PROGRAM is not None
+        self.requests: list[str] = []  # the URLs that pages have asked for
+        self.complaints: list[str] = []  # errors on the console, such as those of the Content-Security-Policy
+        self._number = 0
+        self._process = subprocess.Popen(
+            [PROGRAM, *FLAGS, f"--user-data-dir={folder}", "about:blank"],
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+        )
+        try:
+            ports = folder / "DevToolsActivePort"
+            port = wait_for(lambda: ports.exists() and ports.read_text().partition("\n")[0], "Chromium", LOAD_SECONDS)
+            pages = wait_for(lambda: _pages(int(port)), "a page", LOAD_SECONDS)
+            path = pages[0]["webSocketDebuggerUrl"].partition(port)[2]
+            self._socket = WebSocket("127.0.0.1", int(port), path)
+            for domain in ("Page", "Runtime", "Network", "Log"):
+                self.ask(f"{domain}.enable")
+        except BaseException:
+            self._process.kill()
+            raise
+
+    def ask(self, method: str, **parameters: Any) -> dict[str, Any]:
+        self._number += 1
+        self._socket.send(json.dumps({"id": self._number, "method": method, "params": parameters}))
+        while True:
+            text = self._socket.receive()
+            assert text is not None, "Chromium has ended"
+            message = json.loads(text)
+            if message.get("id") == self._number:
+                assert "error" not in message, message["error"]
+                result: dict[str, Any] = message["result"]
+                return result
+            self._note(message.get("method"), message.get("params", {}))
+
+    def _note(self, method: str, found: dict[str, Any]) -> None:
+        if method == "Network.requestWillBeSent":
+            self.requests.append(found["request"]["url"])
+        elif method == "Runtime.exceptionThrown":
+            self.complaints.append(json.dumps(found["exceptionDetails"])[:2000])
+        elif method == "Log.entryAdded" and found["entry"]["level"] == "error":
+            self.complaints.append(found["entry"]["text"])
+
+    def open(self, url: str) -> None:
+        self.ask("Page.navigate", url=url)
+
+    def run(self, script: str) -> Any:
+        """The value of an expression; a promise is awaited."""
+        found = self.ask("Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True, userGesture=True)
+        assert "exceptionDetails" not in found, found["exceptionDetails"]
+        return found["result"].get("value")
+
+    def wait(self, script: str) -> Any:
+        """Until the expression is true. Returns its value."""
+        return wait_for(lambda: self.run(f"(() => {{ try {{ return {script} }} catch {{}} }})()"), script, LOAD_SECONDS)
+
+    def text(self, selector: str = "body") -> str:
+        return str(self.run(f"document.querySelector({json.dumps(selector)})?.innerText ?? ''"))
+
+    def wait_text(self, text: str, selector: str = "body") -> None:
+        self.wait(f"document.querySelector({json.dumps(selector)}).innerText.includes({json.dumps(text)})")
+
+    def click(self, selector: str, text: str = "") -> None:
+        """The first element with this selector that has the text in it, as soon as there is one."""
+        all_of_them = f"[...document.querySelectorAll({json.dumps(selector)})]"
+        found = f"{all_of_them}.find(one => one.innerText.includes({json.dumps(text)}))"
+        self.wait(f"{found} && !{found}.disabled")
+        self.run(f"{found}.click()")
+
+    def fill(self, selector: str, text: str) -> None:
+        """Replace what the field has."""
+        field = f"document.querySelector({json.dumps(selector)})"
+        self.wait(f"!!{field}")
+        self.run(f"{field}.focus(), {field}.select()")
+        self.ask("Input.insertText", text=text)
+
+    def press(self, key: str, code: int = 0) -> None:
+        text = {"text": "\r" if key == "Enter" else key} if key == "Enter" or len(key) == 1 else {}
+        self.ask("Input.dispatchKeyEvent", type="keyDown", key=key, windowsVirtualKeyCode=code, **text)
+        self.ask("Input.dispatchKeyEvent", type="keyUp", key=key, windowsVirtualKeyCode=code)
+
+    def look(self, *, width: int = 1200, height: int = 800, dark: bool = False) -> None:
+        phone = width < 600
+        self.ask(
+            "Emulation.setDeviceMetricsOverride",
+            width=width,
+            height=height,
+            deviceScaleFactor=2 if phone else 1,
+            mobile=phone,
+        )
+        features = [{"name": "prefers-color-scheme", "value": "dark" if dark else "light"}]
+        self.ask("Emulation.setEmulatedMedia", features=features)
+
+    def picture(self, path: Path) -> None:
+        path.write_bytes(base64.b64decode(self.ask("Page.captureScreenshot", format="png")["data"]))
+
+    def __enter__(self) -> "Browser":
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._socket.close()
+        self._process.terminate()
+        self._process.wait()
+
+
+def _pages(port: int) -> list[dict[str, str]]:
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}/json/list") as answer:
+        return [page for page in json.load(answer) if page["type"] == "page"]

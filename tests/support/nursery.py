@@ -1,0 +1,236 @@
+"""Processes of `kvstore`, `kvstore worker`, `kvstore restore` and `kvctl` that begin with everything imported.
+
+The tests start thousands of them, and each would spend most of its time on imports. So one process imports, and forks
+whenever another one is wanted. What it becomes is a process of its own like any other: its environment, files,
+signals and exit code are what they would be.
+
+There is a nursery for each seed: members whose hashes of text are seeded alike would hide it if they depended on an
+order of sets.
+"""
+
+import ctypes
+import gc
+import importlib
+import json
+import os
+import pkgutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any, NoReturn
+
+from kvstore.cli.process import load_structlog
+
+SEEDS = 3
+SUBREAPER = 36  # PR_SET_CHILD_SUBREAPER: who is born in a nursery becomes a child of the tests' process
+CLONE_NEWNET = 0x40000000
+POLL_SECONDS = 0.005
+OF_THE_START = ("PYTHON", "LD_", "LC_", "LANG", "MALLOC_", "GRPC_")  # variables that count before the first line runs
+
+_nurseries: dict[tuple[int, str], "subprocess.Popen[bytes]"] = {}
+
+
+class Born:
+    """What the tests use of subprocess.Popen."""
+
+    def __init__(self, pid: int, args: list[str]) -> None:
+        self.pid = pid
+        self.args = args
+        self.returncode: int | None = None
+
+    def poll(self) -> int | None:
+        if self.returncode is None:
+            pid, status = os.waitpid(self.pid, os.WNOHANG)
+            if pid:
+                self.returncode = os.waitstatus_to_exitcode(status)
+        return self.returncode
+
+    def wait(self, timeout: float | None = None) -> int:
+        deadline = None if timeout is None else time.monotonic() + timeout
+        while self.poll() is None:
+            if deadline is not None and time.monotonic() > deadline:
+                raise subprocess.TimeoutExpired(self.args, timeout or 0)
+            time.sleep(POLL_SECONDS)
+        assert self.returncode is not None
+        return self.returncode
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            os.kill(self.pid, number)
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
+
+def can_bear(environment: dict[str, str]) -> bool:
+    """Whether a process with this environment may begin as a copy of one with ours."""
+
+    def early(variables: Any) -> dict[str, str]:
+        return {name: value for name, value in variables.items() if name.startswith(OF_THE_START)}
+
+    return early(environment) == early(os.environ)
+
+
+def bear(
+    tool: str,
+    arguments: list[str],
+    environment: dict[str, str],
+    out: Path,
+    error: Path,
+    stdin: str = os.devnull,
+    seed: int = 0,
+    network: str = "",
+) -> Born:
+    """Start one of the tools, in a session of its own.
+
+    out, error: are appended to. network: the file of a namespace that it shall live in.
+    """
+    for file in (out, error):
+        file.touch()  # whoever reads it need not wait until it is opened
+    order = {"tool": tool, "arguments": arguments, "environment": environment, "cwd": str(Path.cwd())}
+    order["network"] = network
+    order["files"] = [stdin, str(out), str(error)]
+    nursery = _nursery(seed % SEEDS, tool)
+    assert nursery.stdin is not None
+    assert nursery.stdout is not None
+    nursery.stdin.write(json.dumps(order).encode() + b"\n")
+    nursery.stdin.flush()
+    return Born(int(nursery.stdout.readline()), [*tool.split(), *arguments])
+
+
+def run(
+    tool: str, arguments: list[str], environment: dict[str, str], stdin: bytes = b"", timeout: float = 30
+) -> "subprocess.CompletedProcess[bytes]":
+    """As subprocess.run, with captured output."""
+    with tempfile.TemporaryDirectory() as folder:
+        given, out, error = (Path(folder, name) for name in ("in", "out", "error"))
+        given.write_bytes(stdin)
+        process = bear(tool, arguments, environment, out, error, str(given))
+        try:
+            code = process.wait(timeout)
+        finally:
+            process.kill()
+        return subprocess.CompletedProcess([tool, *arguments], code, out.read_bytes(), error.read_bytes())
+
+
+def _nursery(seed: int, tool: str) -> "subprocess.Popen[bytes]":
+    if (seed, tool) not in _nurseries:
+        ctypes.CDLL(None).prctl(SUBREAPER, 1, 0, 0, 0)
+        _nurseries[seed, tool] = subprocess.Popen(
+            [sys.executable, "-m", "tests.support.nursery", tool],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            cwd=Path(__file__).parents[2],
+            env={name: value for name, value in os.environ.items() if name != "COLUMNS"}
+            | {"PYTHONHASHSEED": str(seed + 1)},
+        )
+    return _nurseries[seed, tool]
+
+
+# In the nursery
+
+
+def _serve() -> dict[str, Any]:
+    """Returns in each child, with what it shall be."""
+    for line in sys.stdin.buffer:
+        order: dict[str, Any] = json.loads(line)
+        told, tell = os.pipe()
+        between = os.fork()
+        if not between:
+            child = os.fork()
+            if not child:
+                os.close(told)
+                os.close(tell)
+                return order
+            os.write(tell, b"%d\n" % child)
+            os._exit(0)
+        os.close(tell)
+        os.waitpid(between, 0)  # from here on the child is one of the tests' process
+        sys.stdout.buffer.write(os.read(told, 20))
+        sys.stdout.buffer.flush()
+        os.close(told)
+    os._exit(0)
+
+
+def _become(order: dict[str, Any]) -> NoReturn:
+    os.setsid()
+    if order["network"]:
+        enter_network(order["network"])
+    os.chdir(order["cwd"])
+    os.environ.clear()
+    os.environ.update(order["environment"])
+    for number, name in enumerate(order["files"]):
+        flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT if number else os.O_RDONLY
+        file = os.open(name, flags, 0o644)
+        os.dup2(file, number)
+        os.close(file)
+    sys.argv = [*order["tool"].split(), *order["arguments"]]
+    if order["tool"] == "kvctl":
+        from kvstore.kvctl.main import main
+    else:
+        from kvstore.cli.main import main
+    main()
+    sys.exit(0)
+
+
+def enter_network(namespace: str | Path) -> None:
+    """This thread, and what it starts."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    with open(namespace) as file:
+        if libc.setns(file.fileno(), CLONE_NEWNET):
+            raise OSError(ctypes.get_errno(), f"setns {namespace}")
+
+
+def import_all(tool: str) -> None:
+    load_structlog()
+    if tool.startswith("kvstore"):
+        from kvstore.cli.main import GRPC_ENVIRONMENT
+
+        os.environ.update(GRPC_ENVIRONMENT | os.environ)
+    if tool == "kvstore":
+        import uvloop  # noqa: F401
+
+        import kvstore.gateway.ports
+        import kvstore.member.app
+        import kvstore.rpc.client.channel
+        import kvstore.rpc.server.native
+        import kvstore.server.lag
+        import kvstore.services
+
+        "a.b".encode("idna")  # imported by the first address that a socket is given
+
+        return
+    importlib.import_module("typer._adapters")
+    import pydantic
+
+    pydantic.TypeAdapter(int)  # the first one looks for plugins among all that is installed
+    if tool == "kvstore restore":
+        import kvstore.cli.commands
+        import kvstore.kvctl.transfer
+        import kvstore.server.data.restore
+
+        return
+    import kvstore.client.client
+    import kvstore.rpc.client.channel
+
+    if tool == "kvstore worker":
+        import kvstore.cli.commands
+        import kvstore.tasks
+    else:
+        import kvstore.kvctl
+
+        for module in pkgutil.walk_packages(kvstore.kvctl.__path__, "kvstore.kvctl."):
+            importlib.import_module(module.name)
+
+
+if __name__ == "__main__":
+    import_all(sys.argv[1])
+    gc.collect()
+    gc.freeze()
+    _become(_serve())

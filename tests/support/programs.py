@@ -1,0 +1,124 @@
+"""`kvctl` and `kvstore` for tests that type commands into a shell.
+
+On the PATH stands a program that imports next to nothing. It hands its arguments, files and environment to a process
+with everything imported, which forks. nursery.py does the same for tests that start their processes themselves.
+"""
+
+import atexit
+import functools
+import gc
+import json
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from pathlib import Path
+
+from tests.support.nursery import import_all
+
+PROGRAM = """#!{python} -IS
+import json, os, signal, socket, sys
+order = [sys.argv[1:], os.getcwd(), dict(os.environ)]
+with socket.socket(socket.AF_UNIX) as connection:
+    connection.connect({address!r})
+    socket.send_fds(connection, [b"x"], [0, 1, 2])
+    connection.sendall(json.dumps(order).encode() + b"\\n")
+    answers = connection.makefile()
+    pid = int(answers.readline())
+    for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
+        signal.signal(number, lambda number, _: os.kill(pid, number))
+    code = int(answers.readline())
+if code < 0:
+    signal.signal(-code, signal.SIG_DFL)
+    os.kill(os.getpid(), -code)
+sys.exit(code)
+"""
+
+
+@contextmanager
+def program(tool: str) -> Iterator[Path]:
+    """The folder with this program, to be the first one on a PATH."""
+    with tempfile.TemporaryDirectory() as folder:
+        address, file = Path(folder, "socket"), Path(folder, tool)
+        file.write_text(PROGRAM.format(python=sys.executable, address=str(address)))
+        file.chmod(0o755)
+        serving = subprocess.Popen(
+            [sys.executable, "-m", "tests.support.programs", address, tool],
+            stdout=subprocess.PIPE,
+            cwd=Path(__file__).parents[2],
+            start_new_session=True,  # whoever asks for a password reads it from stdin
+        )
+        try:
+            assert serving.stdout is not None
+            assert serving.stdout.readline() == b"ready\n"
+            yield Path(folder)
+        finally:
+            serving.kill()
+            serving.communicate()
+
+
+def kvctl() -> AbstractContextManager[Path]:
+    return program("kvctl")
+
+
+@functools.cache
+def shared_kvctl() -> str:
+    """The program, until this process ends."""
+    stack = ExitStack()
+    atexit.register(stack.close)
+    return str(stack.enter_context(kvctl()) / "kvctl")
+
+
+def _serve(address: str, tool: str) -> None:
+    """Returns in the process that is to become this tool."""
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(address)
+        listener.listen(64)
+        print("ready", flush=True)
+        signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for those who wait
+        while True:
+            connection, _ = listener.accept()
+            if not os.fork():
+                break
+            connection.close()
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    _, files, _, _ = socket.recv_fds(connection, 1, 3)
+    arguments, folder, environment = json.loads(connection.makefile().readline())
+    child = os.fork()
+    if child:
+        connection.sendall(b"%d\n" % child)
+        ended = os.pidfd_open(child)
+        if ended not in select.select([ended, connection], [], [])[0]:
+            os.kill(child, signal.SIGKILL)  # as who has called it was
+            os._exit(0)
+        _, status = os.waitpid(child, 0)
+        with suppress(BrokenPipeError):  # who has called it was killed at the same moment
+            connection.sendall(b"%d\n" % os.waitstatus_to_exitcode(status))
+        os._exit(0)
+    connection.close()
+    for number, file in enumerate(files):
+        os.dup2(file, number)
+        os.close(file)
+    os.chdir(folder)
+    os.environ.clear()
+    os.environ.update(environment)
+    sys.argv = [tool, *arguments]
+
+
+if __name__ == "__main__":
+    import_all(sys.argv[2])
+    if sys.argv[2] == "kvstore":
+        import_all("kvstore restore")
+        from kvstore.cli.main import main
+    else:
+        from kvstore.kvctl.main import main
+
+    gc.collect()
+    gc.freeze()
+    _serve(*sys.argv[1:])
+    main()

@@ -1,0 +1,26 @@
+"""Writes kubernetes.yaml, which is what the chart makes of its defaults, for who does not use Helm.
+
+Its first line holds a digest of the chart and of the rest, so that a test without helm sees when one has changed alone.
+"""
+
+import hashlib
+import subprocess
+from pathlib import Path
+from typing import Final
+
+CHART: Final = Path(__file__).parents[1] / "deploy" / "chart"
+MANIFESTS: Final = Path(__file__).parents[1] / "deploy" / "kubernetes.yaml"
+HEAD: Final = "# Written by `make manifests` from chart/ "
+
+
+def head(manifests: str) -> str:
+    files = sorted(file for file in CHART.rglob("*") if file.is_file())
+    parts = [part for file in files for part in (str(file.relative_to(CHART)).encode(), file.read_bytes())]
+    digests = [hashlib.sha256(part).digest() for part in [*parts, manifests.encode()]]
+    return f"{HEAD}{hashlib.sha256(b''.join(digests)).hexdigest()[:16]}\n"
+
+
+if __name__ == "__main__":
+    command = ["helm", "template", "kvstore", str(CHART)]
+    text = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
+    MANIFESTS.write_text(head(text) + text)
