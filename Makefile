@@ -110,7 +110,7 @@ properties: $(DEV_READY) ## both property tests at once, with new seeds for MINU
 mutants: $(DEV_READY) ## put known bugs back, one by one: the simulator must find each; resumes (ARGS=--compiled)
 	$(BIN)/python -m tests.sim.mutants $(ARGS)
 
-compatibility: $(DEV_READY) ## write docs/COMPATIBILITY.md anew, from etcd's names and running members
+compatibility: $(DEV_READY) ## write docs/reference/etcd-compatibility.md anew, from etcd's names and running members
 	$(BIN)/python -m tests.compat.conformance.compatibility
 
 .PHONY: surface
@@ -121,7 +121,7 @@ jepsen: $(DEV_READY) ## members in containers or namespaces, faults, clients, ve
 	$(BIN)/python -m tests.jepsen --backend $(BACKEND) --workload $(WORKLOAD) --nemesis $(NEMESIS) --time $(TIME) \
 		--seed $(or $(SEED),$(FIRST)) --server $(SERVER) $(ARGS)
 
-jepsen-matrix: $(DEV_READY) ## every nemesis and workload, then all at random; resumes; docs/JEPSEN.md has the table (ARGS="--minutes 60")
+jepsen-matrix: $(DEV_READY) ## every nemesis and workload, then all at random; resumes; docs/internals/fault-injection.md has the table (ARGS="--minutes 60")
 	$(BIN)/python -m tests.jepsen.matrix --backend $(BACKEND) $(ARGS)
 
 jepsen-availability: $(DEV_READY) ## how long writes stop when the leader is lost, for us and a real etcd (ARGS="--rounds 5")
@@ -130,7 +130,7 @@ jepsen-availability: $(DEV_READY) ## how long writes stop when the leader is los
 jepsen-mutants: $(DEV_READY) ## known bugs in real members, one by one: make jepsen must see each (root; resumes; ARGS=--table)
 	$(BIN)/python -m tests.jepsen.mutants $(ARGS)
 
-bench: $(DEV_READY) ## every row of docs/BENCHMARK.md beside etcd's (ETCD=PROGRAM; ROW=put-50 or a list; ARGS="--quick", "--readme")
+bench: $(DEV_READY) ## every row of docs/reference/benchmarks.md beside etcd's (ETCD=PROGRAM; ROW=put-50 or a list; ARGS="--quick", "--readme")
 	ETCD="$(ETCD)" $(BIN)/python -m bench --row "$(ROW)" $(ARGS)
 
 .PHONY: bench-compiled
@@ -171,10 +171,10 @@ clients: $(DEV_READY) ## what etcdctl, Go, grpcio and Node read from us and an e
 etcd: $(DEV_READY) ## build an etcd of today, and say where it is (Go, ten minutes; RELEASE=3.7.5)
 	@$(BIN)/python -m tests.compat.suites.modules $(RELEASE)
 
-etcd-tests: $(DEV_READY) ## etcd's own end-to-end tests on our members, an hour (Go; ARGS="--only TestAuth"); docs/JUDGES.md
+etcd-tests: $(DEV_READY) ## etcd's own end-to-end tests on our members, an hour (Go; ARGS="--only TestAuth"); docs/internals/compatibility-suites.md
 	$(BIN)/python -m tests.compat.suites.etcd_tests $(ARGS)
 
-kubernetes: $(DEV_READY) ## an API server of Kubernetes on our members and on etcd's, 15 minutes (Go); docs/JUDGES.md
+kubernetes: $(DEV_READY) ## an API server of Kubernetes on our members and on etcd's, 15 minutes (Go); docs/internals/compatibility-suites.md
 	$(BIN)/python -m tests.compat.suites.kubernetes $(ARGS)
 
 sbom: $(DEV_READY) ## write sbom.json (CycloneDX) of what an install contains

@@ -1,1 +1,1 @@
-"""The benchmark beside etcd on this machine: `make bench`. docs/BENCHMARK.md explains it."""
+"""The benchmark beside etcd on this machine: `make bench`. docs/reference/benchmarks.md explains it."""

@@ -1,4 +1,4 @@
-"""`make bench`: measures every row of docs/BENCHMARK.md, for our members and for etcd's.
+"""`make bench`: measures every row of docs/reference/benchmarks.md, for our members and for etcd's.
 
 python -m bench [--row NAMES] [--quick] [--rounds N] [--seconds S] [--only SYSTEM] [--readme] [--show FILE] [--list]
 """
@@ -31,7 +31,9 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, help=f"default {ROUNDS}")
     parser.add_argument("--seconds", type=float, help="of each window")
     parser.add_argument("--only", choices=SYSTEMS, help="measure this system only")
-    parser.add_argument("--readme", action="store_true", help="write the tables into docs/BENCHMARK.md and README.md")
+    parser.add_argument(
+        "--readme", action="store_true", help="write the tables into docs/reference/benchmarks.md and README.md"
+    )
     parser.add_argument("--show", type=Path, metavar="FILE", help="show the table and plots of these results instead")
     parser.add_argument("--list", action="store_true", help="list the rows")
     return parser.parse_args()

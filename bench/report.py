@@ -1,4 +1,4 @@
-"""Keeps results as lines of JSON under results/, and makes the tables of docs/BENCHMARK.md and the README."""
+"""Keeps results as lines of JSON under results/, and makes the tables of docs/reference/benchmarks.md and the README."""
 
 import json
 import statistics
@@ -13,7 +13,7 @@ from bench.rows import Row
 RESULTS: Final = Path(__file__).parent / "results"
 ROOT: Final = Path(__file__).parent.parent
 README: Final = ROOT / "README.md"  # has the headline figures
-PAGE: Final = ROOT / "docs" / "BENCHMARK.md"  # has all of them
+PAGE: Final = ROOT / "docs/reference/benchmarks.md"  # has all of them
 HEADLINES: Final = {  # rows of the README, in plain words
     "put-1": "writes, 1 client",
     "put-50": "writes, 50 clients",

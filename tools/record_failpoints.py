@@ -1,4 +1,4 @@
-"""Writes the table of docs/failpoints.md from the code: `python -m tools.record_failpoints`. A test compares both."""
+"""Writes the table of docs/internals/failpoints.md from the code: `python -m tools.record_failpoints`. A test compares both."""
 
 import ast
 from dataclasses import dataclass
@@ -10,7 +10,7 @@ from raft.failpoints import POINTS
 from tools.pages import filled
 
 ROOT: Final = Path(__file__).parent.parent
-PAGE: Final = ROOT / "docs" / "failpoints.md"
+PAGE: Final = ROOT / "docs/internals/failpoints.md"
 CALLS: Final = {"fail": "call", "fail_async": "task"}
 
 

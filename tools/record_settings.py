@@ -1,4 +1,4 @@
-"""Writes the tables of docs/SETTINGS.md from the code: `python -m tools.record_settings`. A test compares both."""
+"""Writes the tables of docs/reference/settings.md from the code: `python -m tools.record_settings`. A test compares both."""
 
 from itertools import groupby
 from pathlib import Path
@@ -9,7 +9,7 @@ from kvstore.settings.flags import SETTINGS
 from kvstore.settings.values import Setting
 from tools.pages import filled
 
-PAGE: Final = Path(__file__).parents[1] / "docs" / "SETTINGS.md"
+PAGE: Final = Path(__file__).parents[1] / "docs/reference/settings.md"
 MIB: Final = 1 << 20
 KINDS: Final = {
     "text": "text",

@@ -1,4 +1,4 @@
-"""Takes the pictures of docs/ui.md and README.md: `python -m tools.record_ui`. Needs Chromium, and ports from 2379 on.
+"""Takes the pictures of docs/guides/web-ui.md and README.md: `python -m tools.record_ui`. Needs Chromium, and ports from 2379 on.
 
 python -m tools.record_ui --all FOLDER      also each view, light, dark and as wide as a phone, to be looked at
 """
@@ -108,7 +108,7 @@ def working(client: SyncClient) -> Iterator[str]:
     tasks.submit(send_invoice.using(delay=3600), 7)
     client.tasks.cancel(tasks.submit(send_invoice, 8).id)
     command = [*KVSTORE, "worker", "tools.record_ui:app", "--queues=reports", "--grace=0"]
-    worker = subprocess.Popen(command, cwd=IMAGES.parent)
+    worker = subprocess.Popen(command, cwd=IMAGES.parents[1])
     try:
         with suppress(TaskFailed):
             failed.result()

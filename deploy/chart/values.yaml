@@ -14,7 +14,7 @@ resources:
   requests: {cpu: 500m, memory: 512Mi}
   limits: {memory: 2Gi}
 
-# Any setting of docs/SETTINGS.md, such as auto-compaction-retention: 1h
+# Any setting of docs/reference/settings.md, such as auto-compaction-retention: 1h
 settings: {}
 
 # A Secret whose keys are variables: KVCTL_USER=name:password for backups where clients log in, KVSTORE_JOIN_TOKEN.

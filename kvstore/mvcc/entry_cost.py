@@ -1,4 +1,4 @@
-"""What the transactions of one log entry may cost in apply, whatever the store holds (docs/limits.md).
+"""What the transactions of one log entry may cost in apply, whatever the store holds (docs/reference/limits.md).
 
 The limits on compares and on ignore_value decide whether a request is applied. They are therefore constants, count only
 live keys, and take effect at LEVEL_GUARDED. The limit on responses only decides whether the caller gets its response.

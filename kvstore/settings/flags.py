@@ -497,7 +497,7 @@ _SERVED: Final = [
         "failpoints",
         "text",
         "",
-        "Make the member fail at chosen points: name=action;... (docs/failpoints.md).",
+        "Make the member fail at chosen points: name=action;... (docs/internals/failpoints.md).",
         DEBUGGING,
     ),
     Setting("raft-trace", "path", "", "Write every change of the Raft state to this file, as JSON lines.", DEBUGGING),

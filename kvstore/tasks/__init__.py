@@ -11,7 +11,7 @@
     handle = await app.submit(thumbnail, "cat.png")
     print(await handle.result())
 
-`kvstore worker module:app` runs them. docs/tasks.md is the tutorial.
+`kvstore worker module:app` runs them. docs/guides/tasks.md is the tutorial.
 """
 
 from kvstore.tasks.app import App, Handle, TaskCancelled, TaskFailed

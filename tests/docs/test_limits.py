@@ -1,11 +1,11 @@
-"""docs/limits.md states a limit for every field of the log whose size a sender can choose."""
+"""docs/reference/limits.md states a limit for every field of the log whose size a sender can choose."""
 
 import re
 from pathlib import Path
 
 from kvstore.pb.command_pb2 import MemberChange, Request
 
-PAGE = Path(__file__).parents[2] / "docs" / "limits.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/limits.md"
 
 
 def test_every_text_and_list_in_the_log_has_a_limit() -> None:

@@ -1,4 +1,4 @@
-"""docs/OPERATING.md, typed from top to bottom into one bash as it asks for, makes a cluster and repairs it.
+"""docs/operations/runbook.md, typed from top to bottom into one bash as it asks for, makes a cluster and repairs it.
 
 Before some of its blocks something happens to the cluster. Only the addresses are others, so that two such tests can
 run on one machine.
@@ -18,7 +18,7 @@ from tests.docs.test_pages import DONE, ROOT, blocks
 from tests.support.cluster import clean_environment
 from tests.support.programs import program, shared_kvctl
 
-PAGE = ROOT / "docs" / "OPERATING.md"
+PAGE = ROOT / "docs/operations/runbook.md"
 TIMEOUT_SECONDS = 500.0
 HEALTHY = "until kvctl endpoint health; do sleep 0.2; done"
 ELSEWHERE = "at=/opt/kvstore"  # tests/e2e/test_upgrade.py

@@ -27,7 +27,7 @@ from tests.support.programs import shared_kvctl
 from tools.pages import filled
 
 ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 PROGRAMS = [*PAGES, ROOT / "deploy" / "client" / "README.md"]
 BEYOND = re.compile(
     r"""  ^(make|docker|sudo|etcd|pip|\.venv/bin/\S+)\s      # builds, servers, tests and measurements
@@ -42,6 +42,10 @@ BEYOND = re.compile(
 )
 DONE = "-- done --"  # printed behind each command
 TIMEOUT_SECONDS = 500.0  # for a page; a busy machine takes some seconds for each kvctl
+
+
+def name_of(page: Path) -> str:
+    return page.relative_to(ROOT).as_posix()
 
 
 def blocks(page: Path, *languages: str) -> list[str]:
@@ -117,7 +121,7 @@ def typed(
 
 @pytest.mark.slow
 @pytest.mark.timeout(TIMEOUT_SECONDS + 60)
-@pytest.mark.parametrize("page", [page for page in PAGES if commands(page)], ids=lambda page: page.name)
+@pytest.mark.parametrize("page", [page for page in PAGES if commands(page)], ids=name_of)
 def test_commands(page: Path, folder: Path, member: Member) -> None:
     found = commands(page)
     script = "".join(f"{command}\necho '{DONE}'\n" for command, _ in found)
@@ -147,7 +151,7 @@ def test_make_knows_its_targets_and_variables() -> None:
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.parametrize("page", [page for page in PROGRAMS if blocks(page, "python")], ids=lambda page: page.name)
+@pytest.mark.parametrize("page", [page for page in PROGRAMS if blocks(page, "python")], ids=name_of)
 def test_python(page: Path, folder: Path, member: Member) -> None:
     text = "\n".join(blocks(page, "python"))
     program = text
@@ -161,11 +165,11 @@ def test_python(page: Path, folder: Path, member: Member) -> None:
         assert at >= 0, f"not printed: {expected}\n{done.stdout}"
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES if blocks(page, "yaml")], ids=lambda page: page.name)
+@pytest.mark.parametrize("page", [page for page in PAGES if blocks(page, "yaml")], ids=name_of)
 def test_yaml(page: Path, tmp_path: Path) -> None:
     for text in blocks(page, "yaml"):
         assert isinstance(yaml.safe_load(text), dict)
-        if page.name in {"SETTINGS.md", "OPERATING.md"} and "scrape_configs" not in text:
+        if (page.name == "settings.md" or page.parent.name == "operations") and "scrape_configs" not in text:
             (tmp_path / "member.yaml").write_text(text)
             assert read_file(tmp_path / "member.yaml", [])
 
@@ -194,5 +198,5 @@ def test_only_the_part_between_its_marks_is_written(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text("before\n<!-- one: made by a program -->\nold\n<!-- /one -->\nafter\n")
     assert filled(page, "one", "new") == page.read_text().replace("old", "new")
-    for name in ("README.md", "docs/BENCHMARK.md"):
+    for name in ("README.md", "docs/reference/benchmarks.md"):
         assert filled(ROOT / name, "bench", "new").count("new\n<!-- /bench -->") == 1

@@ -1,4 +1,4 @@
-"""Each program of docs/recipes.md does what it is for, as it stands there, also when a member or a process fails.
+"""Each program of docs/guides/locks-and-recipes.md does what it is for, as it stands there, also when a member or a process fails.
 
 A check is typed behind the program, in the same process. `wait` waits for a condition, and LEADER is the pid of the
 member that leads.
@@ -15,7 +15,7 @@ import pytest
 from tests.docs.test_pages import ROOT
 from tests.support.cluster import Cluster, clean_environment
 
-PAGE = (ROOT / "docs" / "recipes.md").read_text()
+PAGE = (ROOT / "docs/guides/locks-and-recipes.md").read_text()
 WAIT = """
 import os
 def wait(condition):

@@ -1,4 +1,4 @@
-"""A cluster of an earlier build is upgraded as docs/OPERATING.md says, one member after the other, while it is used."""
+"""A cluster of an earlier build is upgraded as docs/operations/runbook.md says, one member after the other, while it is used."""
 
 import asyncio
 import time

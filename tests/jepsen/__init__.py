@@ -1,1 +1,1 @@
-"""Members in network namespaces, faults between them, clients that remember, checkers: see docs/JEPSEN.md."""
+"""Members in network namespaces, faults between them, clients that remember, checkers: see docs/internals/fault-injection.md."""

@@ -1,4 +1,4 @@
-"""`make jepsen` in a process of its own, for commands that do it many times; and tables in docs/JEPSEN.md."""
+"""`make jepsen` in a process of its own, for commands that do it many times; and tables in docs/internals/fault-injection.md."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any
 
 from tests.jepsen.guard import ROOT
 
-DOCUMENT = ROOT / "docs" / "JEPSEN.md"
+DOCUMENT = ROOT / "docs/internals/fault-injection.md"
 RECORDED = ROOT / "tests" / "jepsen" / "recorded"
 JUDGE_SECONDS = 900.0  # besides the time under faults
 END_SECONDS = 60.0  # of a run that is told to end, to remove all that it has made

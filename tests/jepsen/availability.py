@@ -2,7 +2,7 @@
 
 Each round is a run of `make jepsen` for each fault and either server, one behind the other, so that a slow minute of
 the machine hits both. The faults last long enough that another leader must be elected. Results accumulate in
-tests/jepsen/recorded/availability.json, by server, commit and fault; docs/JEPSEN.md has the table.
+tests/jepsen/recorded/availability.json, by server, commit and fault; docs/internals/fault-injection.md has the table.
 """
 
 from __future__ import annotations

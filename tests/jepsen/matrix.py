@@ -7,7 +7,7 @@ A violation is recorded, its run is kept below build/jepsen/matrix, and the matr
 
     --minutes M    stop after the cell in which M minutes are over
     --list         only say what is left to run
-    --table        only write what is recorded to docs/JEPSEN.md
+    --table        only write what is recorded to docs/internals/fault-injection.md
 
 Exit code 0: all that is recorded of this commit has passed. 1: some has not. 2: some run of the harness itself failed,
 and is lacking. 3: not on this machine. 130: stopped.

@@ -1,4 +1,4 @@
-"""Every failpoint of the code is declared, stands in it once, and is in docs/failpoints.md; and none that is not."""
+"""Every failpoint of the code is declared, stands in it once, and is in docs/internals/failpoints.md; and none that is not."""
 
 import importlib.util
 from collections import Counter

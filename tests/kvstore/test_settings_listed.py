@@ -1,4 +1,4 @@
-"""Every setting of the code is in docs/SETTINGS.md, as the code has it; and none that is not."""
+"""Every setting of the code is in docs/reference/settings.md, as the code has it; and none that is not."""
 
 import importlib.util
 import re

@@ -1,4 +1,4 @@
-"""docs/COMPATIBILITY.md: every RPC, setting, endpoint and metric of etcd 3.5 to 3.7, and what becomes of it here.
+"""docs/reference/etcd-compatibility.md: every RPC, setting, endpoint and metric of etcd 3.5 to 3.7, and what becomes of it here.
 
     make compatibility      # writes it anew, in seconds
 
@@ -34,7 +34,7 @@ from tests.compat.conformance.compatibility_words import (
 from tests.compat.conformance.surface.table import Name, releases, table
 from tests.support.cluster import Cluster
 
-FILE = Path(__file__).parents[3] / "docs" / "COMPATIBILITY.md"
+FILE = Path(__file__).parents[3] / "docs/reference/etcd-compatibility.md"
 COMMAND = "make compatibility"
 CALL_SECONDS = 8.0  # an absent RPC that is refused later than this counts as present
 RELEASES = releases()

@@ -1,4 +1,4 @@
-"""How what we have differs from etcd's, and why what we lack is not there: the words of docs/COMPATIBILITY.md.
+"""How what we have differs from etcd's, and why what we lack is not there: the words of docs/reference/etcd-compatibility.md.
 
 What is there is named whole; of what is not, a pattern names many, and the first that fits says why.
 """

@@ -1,4 +1,4 @@
-"""docs/COMPATIBILITY.md says what is so: made again from running members, it is the same, and its words are true."""
+"""docs/reference/etcd-compatibility.md says what is so: made again from running members, it is the same, and its words are true."""
 
 import re
 from collections.abc import Mapping

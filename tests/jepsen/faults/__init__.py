@@ -1,6 +1,6 @@
 """Nemeses: each does something bad to some members, shows that it bites, and undoes it. A file for each family.
 
-Whether this machine can do a fault is the probe's answer to `needs`. docs/JEPSEN.md has the table.
+Whether this machine can do a fault is the probe's answer to `needs`. docs/internals/fault-injection.md has the table.
 """
 
 from tests.jepsen.faults.base import Fault, System, Told

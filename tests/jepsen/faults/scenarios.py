@@ -1,5 +1,5 @@
 """Recipes for the scenarios (S-nn) that need real members: faults in a given order, and what must hold besides the
-verdicts. docs/JEPSEN.md has them in words; tests/sim/mutants explains the numbers of all scenarios.
+verdicts. docs/internals/fault-injection.md has them in words; tests/sim/mutants explains the numbers of all scenarios.
 """
 
 from __future__ import annotations

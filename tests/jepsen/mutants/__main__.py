@@ -2,7 +2,7 @@
 within five minutes, and the same run of the server as it is must pass.
 
     --fresh      forget what an earlier run has found; without it, only what this commit has not run is run
-    --table      run nothing; write what is known of this commit to docs/JEPSEN.md
+    --table      run nothing; write what is known of this commit to docs/internals/fault-injection.md
 
 Results are kept in build/jepsen/mutants.json, by commit; those of a tree with changes are not believed later.
 """
@@ -19,7 +19,7 @@ from tests.jepsen.report import SERVER_CODE, commit
 
 FOLDER = ROOT / "build" / "jepsen"
 RESULTS = FOLDER / "mutants.json"
-DOCUMENT = ROOT / "docs" / "JEPSEN.md"
+DOCUMENT = ROOT / "docs/internals/fault-injection.md"
 BEGIN, END = "<!-- mutants: made by `make jepsen-mutants ARGS=--table` -->", "<!-- end of mutants -->"
 CODE = (*SERVER_CODE, "tests/jepsen", "tests/e2e", "tests/sim/mutants")  # what a result depends on
 LACKING, CANNOT = 2, 3

@@ -2,7 +2,7 @@
 
     CHANGES=1000000 pytest -s -m long tests/kvstore/mvcc/test_history_large.py
 
-prints how much CPU time that took, which is what docs/history.md tells.
+prints how much CPU time that took, which is what docs/guides/history.md tells.
 """
 
 import os

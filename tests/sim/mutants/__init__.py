@@ -3,5 +3,5 @@
 A mutant is a TOML file with the scenario, a description of the bug, and edits of files. Each `old` must occur exactly
 once, so that a mutant is noticed that no longer fits the code.
 
-docs/SCENARIOS.md explains numbers such as S-16.
+docs/internals/scenarios.md explains numbers such as S-16.
 """

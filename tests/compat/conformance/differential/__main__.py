@@ -27,7 +27,9 @@ def main() -> int:
     parser.add_argument("--theme", choices=list(HOW_OFTEN), help="cases of this kind only")
     parser.add_argument("--members", type=int, choices=(1, 3), default=1)
     parser.add_argument("--jwt", action="store_true", help="tokens are JWTs, which know their auth revision")
-    parser.add_argument("--record", action="store_true", help="add the result to docs/DIFFERENTIAL.md")
+    parser.add_argument(
+        "--record", action="store_true", help="add the result to docs/internals/differential-testing.md"
+    )
     options = parser.parse_args()
     commit = record.commit() if options.record else ""
     begin = time.monotonic()

@@ -1,4 +1,4 @@
-"""Results that accumulate: tests/compat/conformance/differential/recorded.json by commit, judge and members, and docs/DIFFERENTIAL.md made from it.
+"""Results that accumulate: tests/compat/conformance/differential/recorded.json by commit, judge and members, and docs/internals/differential-testing.md made from it.
 
 `python -m tests.compat.conformance.differential --record` adds a run; `python -m tests.compat.conformance.differential.record`
 writes the page again.
@@ -17,7 +17,7 @@ from tests.compat.conformance.rpcs import RPCS
 
 ROOT = Path(__file__).parents[4]
 RESULTS = Path(__file__).with_name("recorded.json")
-PAGE = ROOT / "docs" / "DIFFERENTIAL.md"
+PAGE = ROOT / "docs/internals/differential-testing.md"
 COUNTS = ("cases", "operations", "differences", "seconds")
 INTRO = """# Compared with etcd
 

@@ -16,7 +16,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="tests.compat.conformance.rare", description=__doc__.splitlines()[0])
     parser.add_argument("--judge", choices=list(JUDGES), default="3.5.1")
     parser.add_argument("--only", default="", help="stories whose name has this")
-    parser.add_argument("--record", action="store_true", help="add the result to docs/DIFFERENTIAL.md")
+    parser.add_argument(
+        "--record", action="store_true", help="add the result to docs/internals/differential-testing.md"
+    )
     options = parser.parse_args()
     commit = record.commit() if options.record else ""
     begin = time.monotonic()
