@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from bench.load import Operation
+from raft.varint import varint, varint_at
 
 VALUE_BYTES: Final = 256
 STRIDE: Final = 7919  # between the keys of two gets; a prime, so that all keys are visited and caches do not help
@@ -19,14 +20,6 @@ STEP: Final = 257  # between two values in the pool, so that values of neighbour
 PUT, RANGE, TXN = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Txn"
 SUCCEEDED: Final = b"\x10\x01"  # field 2 of TxnResponse, right after the header
 MIX_WRITES: Final = 0.2
-
-
-def varint(number: int) -> bytes:
-    found = bytearray()
-    while number > 0x7F:
-        found.append(number & 0x7F | 0x80)
-        number >>= 7
-    return bytes([*found, number])
 
 
 def field(number: int, value: bytes) -> bytes:
@@ -39,25 +32,14 @@ def fields(message: bytes) -> list[tuple[int, int | bytes]]:
     found: list[tuple[int, int | bytes]] = []
     place = 0
     while place < len(message):
-        tag, place = _read_varint(message, place)
-        number, place = _read_varint(message, place)
+        tag, place = varint_at(message, place)
+        number, place = varint_at(message, place)
         if tag & 7 == 2:
             found.append((tag >> 3, message[place : place + number]))
             place += number
         else:
             found.append((tag >> 3, number))
     return found
-
-
-def _read_varint(message: bytes, place: int) -> tuple[int, int]:
-    number = shift = 0
-    while True:
-        byte = message[place]
-        place += 1
-        number |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            return number, place
-        shift += 7
 
 
 class Keys:

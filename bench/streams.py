@@ -13,6 +13,7 @@ from bench.load import Connection, Load, Measured, Operation, Window, connect, d
 from bench.measure import MIB, Numbers, RefusedError, Scene, as_numbers, check
 from bench.messages import Keys
 from kvstore.pb import rpc_pb2 as pb
+from raft.varint import varint_at
 
 WATCH: Final = "/etcdserverpb.Watch/Watch"
 GRANT, REVOKE = "/etcdserverpb.Lease/LeaseGrant", "/etcdserverpb.Lease/LeaseRevoke"
@@ -30,14 +31,7 @@ def events_in(message: bytes) -> int:
     count = place = 0
     while place < len(message):
         tag = message[place]
-        number = shift = 0
-        byte = 0x80
-        while byte & 0x80:
-            place += 1
-            byte = message[place]
-            number |= (byte & 0x7F) << shift
-            shift += 7
-        place += 1
+        number, place = varint_at(message, place + 1)
         if tag & 7 == 2:
             place += number
         count += tag == 0x5A

@@ -30,6 +30,7 @@ from raft.messages import (
 )
 from raft.pb import peer_pb2 as pb
 from raft.types import INDEX_MAX, NO_NODE, Entry, EntryKind, NodeId, Term
+from raft.varint import varint
 
 FORMAT: Final = 1  # of the peer protocol
 FRAME_BYTES_MAX: Final = 64 * 1024 * 1024
@@ -40,7 +41,6 @@ ENTRY_OVERHEAD: Final = 40
 
 KINDS: Final = tuple(EntryKind)
 ENDS: Final = Struct("<BQBQ")  # Message.to and .sender with their tags
-VARINTS: Final = [bytes([value]) for value in range(0x80)]
 
 
 def size_of(message: Message) -> int:
@@ -78,12 +78,12 @@ def _append_pieces(pieces: list[bytes], message: AppendEntries) -> None:
     for entry in message.entries:
         data = entry.data
         head = b"\x08%b\x10%b%b\x22%b" % (
-            _varint(entry.index),
-            _varint(entry.term),
-            b"\x18" + VARINTS[entry.kind] if entry.kind else b"",
-            _varint(len(data)),
+            varint(entry.index),
+            varint(entry.term),
+            b"\x18" + varint(entry.kind) if entry.kind else b"",
+            varint(len(data)),
         )
-        head = b"\x1a%b%b" % (_varint(len(head) + len(data)), head)
+        head = b"\x1a%b%b" % (varint(len(head) + len(data)), head)
         size += len(head) + len(data)
         entries.append(head)
         entries.append(data)
@@ -95,29 +95,14 @@ def _append_pieces(pieces: list[bytes], message: AppendEntries) -> None:
         _number(b"\x30", message.replicated_index),
     )
     size += len(body)
-    head = b"%b%b\x32%b" % (ENDS.pack(9, message.to, 17, message.sender), _number(b"\x18", message.term), _varint(size))
-    pieces.append(b"\x0a%b%b%b" % (_varint(len(head) + size), head, body))
+    head = b"%b%b\x32%b" % (ENDS.pack(9, message.to, 17, message.sender), _number(b"\x18", message.term), varint(size))
+    pieces.append(b"\x0a%b%b%b" % (varint(len(head) + size), head, body))
     pieces += entries
 
 
 def _number(tag: bytes, value: int) -> bytes:
     """An integer field of a message, which is left out if it is 0."""
-    return tag + _varint(value) if value else b""
-
-
-def _varint(value: int) -> bytes:
-    if value < 0x80:
-        return VARINTS[value]
-    if value < 0x4000:
-        return bytes((value & 0x7F | 0x80, value >> 7))
-    if value < 0x200000:
-        return bytes((value & 0x7F | 0x80, value >> 7 & 0x7F | 0x80, value >> 14))
-    out = bytearray()
-    while value >= 0x80:
-        out.append(value & 0x7F | 0x80)
-        value >>= 7
-    out.append(value)
-    return bytes(out)
+    return tag + varint(value) if value else b""
 
 
 def _encode_request_vote(out: pb.Message, message: RequestVote) -> None:

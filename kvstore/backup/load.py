@@ -19,7 +19,7 @@ from kvstore.backup import schema
 from kvstore.backup.bbolt.reader import BboltError, BboltReader
 from kvstore.backup.file import Told
 from kvstore.mvcc import schema as rows
-from kvstore.mvcc.encoding import delete_event, key_value, put_event, varint
+from kvstore.mvcc.encoding import delete_event, key_value, put_event
 from kvstore.mvcc.leases import LeaseRow, lease_of
 from kvstore.mvcc.live import KEY_BYTES, LEASE_BYTES, LiveBytes
 from kvstore.mvcc.store import MvccStore, StateRow
@@ -31,6 +31,7 @@ from kvstore.pb.rpc_pb2 import AlarmMember, AlarmType
 from kvstore.state.alarms import alarm_row
 from kvstore.state.queues.ledger import Ledger
 from kvstore.state.queues.rows import TaskRows
+from raft.varint import varint
 
 INDEX: Final = 1
 TERM: Final = 1

@@ -8,12 +8,8 @@ except for the key of an event, which is read often.
 from typing import Final
 
 from kvstore.pb.kv_pb2 import KeyValue
+from raft.varint import varint, varint_at
 
-# For lengths, versions and small revisions: a list is four times as fast as the loop.
-_SHORT: Final = [bytes([n]) for n in range(128)] + [bytes([n & 127 | 128, n >> 7]) for n in range(128, 1 << 14)]
-_SHORT_END: Final = len(_SHORT)
-# The low 14 bits of larger numbers, so that a revision takes two look-ups.
-_LOW: Final = [bytes((n & 127 | 128, n >> 7 | 128)) for n in range(1 << 14)]
 _UNSIGNED: Final = (1 << 64) - 1  # makes a negative number what protobuf writes for it
 
 # Tags of repeated fields in responses.
@@ -22,20 +18,6 @@ PREV_KVS_TAG: Final = b"\x1a"  # DeleteRangeResponse.prev_kvs
 RESPONSES_TAG: Final = b"\x1a"  # TxnResponse.responses
 DELETE_HEAD: Final = b"\x08\x01\x12"  # Event{type: DELETE, kv: ...
 PUT_HEAD: Final = b"\x12"  # Event{kv: ...; type PUT is the default
-
-
-def varint(n: int) -> bytes:
-    """An unsigned varint; n >= 0."""
-    if n < _SHORT_END:
-        return _SHORT[n]
-    if n < 1 << 28:
-        return _LOW[n & 0x3FFF] + _SHORT[n >> 14]
-    out = bytearray()
-    while n >= 128:
-        out.append(n & 127 | 128)
-        n >>= 7
-    out.append(n)
-    return bytes(out)
 
 
 def field(tag: bytes, content: bytes) -> bytes:
@@ -68,17 +50,6 @@ def delete_event(key: bytes, mod: bytes) -> bytes:
 
 def is_delete(event: bytes) -> bool:
     return event[0] == 0x08
-
-
-def varint_at(data: bytes, at: int) -> tuple[int, int]:
-    value = shift = 0
-    while True:
-        byte = data[at]
-        at += 1
-        value |= (byte & 127) << shift
-        if byte < 128:
-            return value, at
-        shift += 7
 
 
 def event_kv(event: bytes) -> bytes:

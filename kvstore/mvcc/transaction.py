@@ -21,7 +21,7 @@ from rocksdict import WriteBatch
 from kvstore.auth.changes import AuthChanges
 from kvstore.common.failpoints import fail_async
 from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import delete_event, key_of, key_value, put_event, varint
+from kvstore.mvcc.encoding import delete_event, key_of, key_value, put_event
 from kvstore.mvcc.entry_cost import EntryCost
 from kvstore.mvcc.events import AppliedEvent, RevisionEvents
 from kvstore.mvcc.latest import LatestScan, hides, latest_scan
@@ -33,6 +33,7 @@ from kvstore.mvcc.scans import Scan
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore, Reader, StateRow, Totals, history_state
 from kvstore.pb.kv_pb2 import KeyValue
+from raft.varint import varint
 
 SPILL_BYTES: Final = 64 << 10  # about 700 deletions, for which RocksDB holds the GIL for 1 ms
 # A delete that takes its group above so many keys or bytes clears an interval; watchers read its events from the store.

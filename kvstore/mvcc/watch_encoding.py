@@ -9,8 +9,9 @@ cancel_reason 6, fragment 7, events 11; Event.prev_kv is 3.
 from collections.abc import Callable
 from typing import Final
 
-from kvstore.mvcc.encoding import field, varint
+from kvstore.mvcc.encoding import field
 from kvstore.mvcc.events import AppliedEvent, RevisionEvents
+from raft.varint import varint
 
 # Bits of a variant: options by which the responses to two watchers of the same range differ.
 NO_PUT: Final = 1

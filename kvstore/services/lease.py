@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 
 from kvstore.auth.table import NOBODY, Identity
 from kvstore.errors import TOO_MANY_REQUESTS, KvError
-from kvstore.mvcc.encoding import field, varint
+from kvstore.mvcc.encoding import field
 from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.rpc_pb2 import (
     LeaseGrantRequest,
@@ -38,6 +38,7 @@ from kvstore.services.watch import MALFORMED_MESSAGE
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
 from kvstore.state.quota import LEASE_BYTES
+from raft.varint import varint
 
 log = structlog.get_logger(__name__)
 

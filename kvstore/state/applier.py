@@ -18,7 +18,7 @@ from kvstore import errors
 from kvstore.auth.changes import TokenChange
 from kvstore.common.failpoints import fail_async
 from kvstore.errors import KvError
-from kvstore.mvcc.encoding import field, varint
+from kvstore.mvcc.encoding import field
 from kvstore.mvcc.events import RevisionEvents
 from kvstore.mvcc.leases import LeaseChange
 from kvstore.mvcc.store import READ_AHEAD, MvccStore
@@ -32,6 +32,7 @@ from kvstore.state.leases import apply_checkpoint, apply_grant, leases_to_revoke
 from kvstore.state.plain_puts import Run, runs_of, time_of
 from kvstore.state.queues.tasks import Tasks
 from kvstore.state.txn import AppliedResult, delete_range, is_plain, put, refuse_put, txn, txn_small
+from raft.varint import varint
 
 __all__ = ["Applier", "ApplySinks", "AppliedResult", "LogEntry", "Result"]
 

@@ -11,8 +11,9 @@ from typing import Final
 import structlog
 from google.protobuf.message import DecodeError
 
-from kvstore.mvcc.encoding import field, varint
+from kvstore.mvcc.encoding import field
 from kvstore.pb.command_pb2 import EncodedBatch, RequestBatch
+from raft.varint import varint
 
 log = structlog.get_logger(__name__)
 

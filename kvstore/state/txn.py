@@ -18,7 +18,7 @@ from typing import Final, NamedTuple, final
 from kvstore import errors
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import KVS_TAG, PREV_KVS_TAG, RESPONSES_TAG, field, range_response, varint
+from kvstore.mvcc.encoding import KVS_TAG, PREV_KVS_TAG, RESPONSES_TAG, field, range_response
 from kvstore.mvcc.entry_cost import SHARE_BYTES, EntryCost
 from kvstore.mvcc.latest import latest_scan
 from kvstore.mvcc.meter import Allowance, Meter
@@ -30,6 +30,7 @@ from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 from kvstore.state.checks import check_op
+from raft.varint import varint
 
 _CHUNK: Final = 256
 _ZERO: Final = KeyValue()

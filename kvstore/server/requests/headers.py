@@ -2,7 +2,7 @@
 
 from typing import final
 
-from kvstore.mvcc.encoding import varint
+from raft.varint import varint
 
 
 @final

@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 
 from kvstore.auth.table import Identity
 from kvstore.errors import PERMISSION_DENIED, TOO_MANY_REQUESTS, KvError
-from kvstore.mvcc.encoding import field, varint
+from kvstore.mvcc.encoding import field
 from kvstore.mvcc.history.records import Records
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Delivery
@@ -34,6 +34,7 @@ from kvstore.state.queues.reads import read_options, read_raw_task
 from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.subscriptions import is_subscription, read_change
 from kvstore.state.queues.tasks import TaskNews
+from raft.varint import varint
 
 PROGRESS_LENGTH_MAX: Final = 128
 MESSAGE_BYTES: Final = 1 << 20  # a message ends with the task that fills it; none is made while as much is unread

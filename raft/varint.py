@@ -1,0 +1,35 @@
+"""Protobuf varints, for the hot paths of raft and kvstore that encode or parse messages by hand."""
+
+from typing import Final
+
+# For lengths, versions and small revisions: a list is four times as fast as the loop.
+_SHORT: Final = [bytes([n]) for n in range(128)] + [bytes([n & 127 | 128, n >> 7]) for n in range(128, 1 << 14)]
+_SHORT_END: Final = len(_SHORT)
+# The low 14 bits of larger numbers, so that a revision or an index takes two look-ups.
+_LOW: Final = [bytes((n & 127 | 128, n >> 7 | 128)) for n in range(1 << 14)]
+
+
+def varint(n: int) -> bytes:
+    """Encode a number that is not negative."""
+    if n < _SHORT_END:
+        return _SHORT[n]
+    if n < 1 << 28:
+        return _LOW[n & 0x3FFF] + _SHORT[n >> 14]
+    out = bytearray()
+    while n >= 128:
+        out.append(n & 127 | 128)
+        n >>= 7
+    out.append(n)
+    return bytes(out)
+
+
+def varint_at(data: bytes, at: int) -> tuple[int, int]:
+    """Decode the varint at a position. Return its value and the position after it."""
+    value = shift = 0
+    while True:
+        byte = data[at]
+        at += 1
+        value |= (byte & 127) << shift
+        if byte < 128:
+            return value, at
+        shift += 7
