@@ -1,9 +1,11 @@
 """The settings of authentication: --auth-token, --auth-token-ttl, --bcrypt-cost, --client-cert-auth."""
 
-import re
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
+
+from kvstore.common.durations import parse_duration
 
 SIGN_METHODS: Final = (
     *("RS256", "RS384", "RS512", "PS256", "PS384", "PS512"),
@@ -11,7 +13,6 @@ SIGN_METHODS: Final = (
 )
 TTL_SECONDS: Final = 300.0
 _NAMES: Final = ("pub-key", "priv-key", "sign-method", "ttl")
-_UNITS: Final = {"ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
 
 
 class JwtOptions(NamedTuple):
@@ -59,8 +60,7 @@ def _path(text: str | None) -> Path | None:
 def _seconds(text: str | None) -> float:
     if text is None:
         return TTL_SECONDS
-    parts = re.findall(r"(\d+(?:\.\d+)?)(ms|s|m|h)", text)
-    seconds = sum(float(number) * _UNITS[unit] for number, unit in parts)
-    if "".join(number + unit for number, unit in parts) != text or seconds <= 0:
-        raise ValueError(f"ttl={text}: a duration such as 5m is needed")
-    return seconds
+    with suppress(ValueError):
+        if (seconds := parse_duration(text)) > 0:
+            return seconds
+    raise ValueError(f"ttl={text}: a duration such as 5m is needed")

@@ -7,11 +7,11 @@ import re
 from datetime import UTC, datetime, time, timedelta, timezone, tzinfo
 from typing import Final
 
+from kvstore.common.durations import parse_duration
 from kvstore.kvctl.failures import usage
 
-_UNITS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 _AGO: Final = re.compile(r"((?:\d+ ?(?:s|m|h|d|w|(?:second|minute|min|hour|day|week)s?) ?)+)ago")
-_PART: Final = re.compile(r"(\d+) ?([smhdw])")
+_UNIT_WORD: Final = re.compile(r"([smhdw])[a-z]*")
 _ZONE: Final = re.compile(r"(.*\d|.*day|now) ?(z|utc|[+-]\d\d:?\d\d)")
 _DAYS: Final = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
 _AHEAD: Final = timedelta(minutes=1)  # by which clocks may differ
@@ -39,8 +39,7 @@ def _time(words: str, now: datetime) -> datetime | None:
     if words == "now":
         return now
     if ago := _AGO.fullmatch(words):
-        seconds = sum(int(count) * _UNITS[unit] for count, unit in _PART.findall(ago[1]))
-        return now - timedelta(seconds=seconds)
+        return now - timedelta(seconds=parse_duration(_UNIT_WORD.sub(r"\1", ago[1])))
     zone: tzinfo | None = None
     if found := _ZONE.fullmatch(words):
         words, zone = found[1], _zone(found[2])

@@ -15,13 +15,13 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.auth.settings import AuthSettings, parse_auth_token
+from kvstore.common.durations import UNIT_SECONDS
 from kvstore.common.memory_budget import LIMIT_MIN
 from kvstore.common.urls import url_problem
 from kvstore.settings.compatible import GATES
 from kvstore.settings.flags import LOCAL_CLIENT, LOCAL_PEER, REQUEST_BYTES_MAX, SETTINGS
 from kvstore.settings.tls import TlsFiles, tls_files
 from kvstore.settings.values import (
-    UNIT_SECONDS,
     Found,
     Setting,
     SettingsError,

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeAlias
 
+from kvstore.common.durations import parse_duration
 from kvstore.common.urls import unix_path, url_problem
 
-UNIT_SECONDS: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
 SECONDS_MAX: Final = 10**8  # three years: a larger number without a unit cannot mean seconds
 _INT_MAX: Final = 2**62  # no error mentions this limit
 
@@ -69,15 +69,15 @@ def truth(text: str, origin: str) -> bool:
 
 
 def seconds(text: str, origin: str) -> float:
-    """A duration as Go writes it: 10m, 1h30m, 500ms; a bare number is seconds. Raises SettingsError."""
+    """Parse a duration such as 500ms, 1h30m or 30d; a bare number is seconds. Raises SettingsError."""
     if re.fullmatch(r"\d+(\.\d+)?", text):
         if float(text) >= SECONDS_MAX:
             raise SettingsError(f"{origin}: {text} has no clear unit: write it as for example 5s, 10m or 1h30m")
         return float(text)
-    parts = re.findall(r"(\d+(?:\.\d+)?)(ns|us|µs|ms|s|m|h)", text)
-    if not parts or "".join(number + unit for number, unit in parts) != text:
-        raise SettingsError(f"{origin}: {text!r} is not a duration such as 500ms, 10m or 1h30m")
-    return sum(float(number) * UNIT_SECONDS[unit] for number, unit in parts)
+    try:
+        return parse_duration(text)
+    except ValueError as error:
+        raise SettingsError(f"{origin}: {error}") from None
 
 
 class Values:

@@ -1,11 +1,13 @@
 import os
 import re
 from base64 import b64encode
+from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from kvstore.common.durations import parse_duration
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import quote, write, write_json
 from kvstore.kvctl.formats import size as shown_size
@@ -17,8 +19,6 @@ if TYPE_CHECKING:
     from kvstore.client.history import HistoryBudget
 
 _SIZE: Final = re.compile(r"(\d+(?:\.\d+)?) ?([kmgt]?)(i?)b?", re.IGNORECASE)
-_AGE: Final = re.compile(r"(\d{1,7}) ?([hdw])")
-_HOURS: Final = {"h": 1, "d": 24, "w": 7 * 24}
 
 
 async def history_budget(
@@ -94,11 +94,12 @@ def parse_size(text: str) -> int:
 
 
 def parse_age(text: str, what: str = "--age") -> timedelta:
-    """Raises Failure."""
-    found = _AGE.fullmatch(text.strip().lower())
-    if found is None:
-        raise usage(f"{what} is a number of hours, days or weeks such as 12h, 30d or 4w, not {text!r}")
-    return timedelta(hours=int(found[1]) * _HOURS[found[2]])
+    """Raises Failure. Only whole hours are accepted: a user who writes 6m for six months must not lose history."""
+    with suppress(ValueError, OverflowError):
+        age = timedelta(seconds=parse_duration(text.strip().lower()))
+        if not age % timedelta(hours=1):
+            return age
+    raise usage(f"{what} is a number of hours, days or weeks such as 12h, 30d or 4w, not {text!r}")
 
 
 def _parse_prefixes(texts: list[str]) -> dict[bytes, timedelta]:

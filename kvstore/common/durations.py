@@ -1,0 +1,19 @@
+"""Durations as settings and command-line options write them: Go's syntax, with days and weeks added."""
+
+import re
+from typing import Final
+
+_DAY: Final = 86400.0
+UNIT_SECONDS: Final = {
+    **{"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3},
+    **{"s": 1.0, "m": 60.0, "h": 3600.0, "d": _DAY, "w": 7 * _DAY},
+}
+_PART: Final = re.compile(r"([0-9]{1,20}(?:\.[0-9]+)?) ?(ns|us|µs|ms|s|m|h|d|w) ?")
+_DURATION: Final = re.compile(f"(?:{_PART.pattern})+")
+
+
+def parse_duration(text: str) -> float:
+    """Return the seconds in a duration such as 500ms, 1h30m or 30d. Raises ValueError, also if a unit is missing."""
+    if not _DURATION.fullmatch(text):
+        raise ValueError(f"{text!r} is not a duration such as 500ms, 10m, 1h30m or 30d")
+    return sum(float(number) * UNIT_SECONDS[unit] for number, unit in _PART.findall(text))
