@@ -25,13 +25,14 @@ from kvstore.client.session import Session
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics import TopicClient
 from kvstore.client.types import Bytes, Change, Message, key_range
+from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task
 
 log = structlog.get_logger(__name__)
 
-QUEUE: Final = "kvstore/subscription/"
+QUEUE: Final = SUBSCRIPTION_QUEUE
 AT_ONCE: Final = 10
 RETRY_SECONDS: Final = 0.2
 REFUSED_SECONDS: Final = 1.0

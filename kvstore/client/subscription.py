@@ -25,11 +25,12 @@ from kvstore.client.history import CaughtUp, HistoryClient, Time, follow_lists, 
 from kvstore.client.lock import Lock
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.types import Bytes, Change, key_range
+from kvstore.common.reserved import SUBSCRIPTION_KEYS
 from kvstore.pb.history_pb2 import FollowRequest
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task
 
-PREFIX: Final = "kvstore/subscriptions/"
+PREFIX: Final = SUBSCRIPTION_KEYS.decode()
 RETRY_SECONDS: Final = 0.2
 _OWN: Final = PREFIX.encode()  # who reads all keys would read of each place that it has reached
 

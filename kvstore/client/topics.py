@@ -10,6 +10,7 @@ from kvstore.client.errors import NotFound, PreconditionFailed
 from kvstore.client.history import HistoryClient
 from kvstore.client.types import Bytes, TxnResult, to_bytes
 from kvstore.common import topics
+from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.pb.rpc_pb2 import Compare, PutRequest
 
 ID_SECONDS: Final = 600  # how long the id of a message is remembered at least
@@ -87,12 +88,12 @@ class TopicClient(HistoryClient):
     async def topics(self, *, timeout: float | None = None) -> list[str]:
         """The names of all topics that have messages."""
         found: list[str] = []
-        first, end = topics.PREFIX, topics.PREFIX[:-1] + b"0"
+        first, end = TOPIC_KEYS, TOPIC_KEYS[:-1] + b"0"
         while kvs := (await self.get(first, end, limit=1, keys_only=True, timeout=timeout)).kvs:
-            name = kvs[0].key[len(topics.PREFIX) :].partition(b"/")[0]
+            name = kvs[0].key[len(TOPIC_KEYS) :].partition(b"/")[0]
             if topics.split_key(kvs[0].key) is not None:
                 found.append(name.decode(errors="replace"))
-            first = topics.PREFIX + name + b"0"  # the character after "/"
+            first = TOPIC_KEYS + name + b"0"  # the character after "/"
         return found
 
     async def append(

@@ -12,7 +12,8 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final
 
-PREFIX: Final = b"kvstore/topics/"
+from kvstore.common.reserved import TOPIC_KEYS
+
 NAME_BYTES_MAX: Final = 128
 _NAME: Final = re.compile(r"[^/:*?\[\]\x00-\x20\x7f]+")
 _WITH_HEADERS: Final = b"\0{"
@@ -32,18 +33,18 @@ def check_name(topic: str) -> None:
 def topic_key(topic: str, key: bytes = b"") -> bytes:
     """Where its messages with this key are. Raises ValueError."""
     check_name(topic)
-    return b"%b%b/%b" % (PREFIX, topic.encode(), key)
+    return b"%b%b/%b" % (TOPIC_KEYS, topic.encode(), key)
 
 
 def id_key(topic: str, id_: str) -> bytes:
     check_name(topic)
-    return b"%b%b:ids/%b" % (PREFIX, topic.encode(), id_.encode())
+    return b"%b%b:ids/%b" % (TOPIC_KEYS, topic.encode(), id_.encode())
 
 
 def split_key(key: bytes) -> tuple[str, bytes] | None:
     """Topic and key of a message; None: it is none."""
-    topic, slash, rest = key.removeprefix(PREFIX).partition(b"/")
-    if not key.startswith(PREFIX) or not slash or b":" in topic:
+    topic, slash, rest = key.removeprefix(TOPIC_KEYS).partition(b"/")
+    if not key.startswith(TOPIC_KEYS) or not slash or b":" in topic:
         return None
     return topic.decode(errors="replace"), rest
 

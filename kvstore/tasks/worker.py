@@ -26,7 +26,8 @@ from kvstore.client.errors import (
 )
 from kvstore.client.session import Session
 from kvstore.client.tasks import WorkStream
-from kvstore.common.task_ids import QUALIFIED, asked_id
+from kvstore.common.reserved import QUALIFIED_ID
+from kvstore.common.task_ids import asked_id
 from kvstore.pb.tasks_pb2 import Task, TaskAttempt, TaskWorkResponse
 from kvstore.tasks.app import App, group_task_id
 from kvstore.tasks.change import Attempt, running
@@ -203,7 +204,7 @@ class Worker:
         """Of the other tasks of its group."""
         tasks, group = self._app.client.tasks, asked_id(task.id)
         found: dict[str, bytes] = {}
-        for prefix in (f"{group}/", QUALIFIED):  # the second one has those whose ids were taken in other queues
+        for prefix in (f"{group}/", QUALIFIED_ID):  # the second one has those whose ids were taken in other queues
             after = prefix if len(found) < task.waits_for else ""
             while after:
                 page, after = await tasks.find(prefix=prefix, after=after, limit=RESULTS_MAX)

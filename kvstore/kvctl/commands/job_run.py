@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from kvstore.client.errors import DeadlineExceeded
+from kvstore.common.reserved import BACKUP_QUEUE
 from kvstore.kvctl.commands.check import check
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import escaped, write, write_json, write_table
@@ -49,7 +50,7 @@ async def job_run(
         return
     arguments = {"keep": keep} | ({"try_restore": True} if try_restore else {})  # earlier members do not know it
     async with session.client() as client:
-        row = _result(await _run(client, "kvstore/backup", "backup", arguments))
+        row = _result(await _run(client, BACKUP_QUEUE, "backup", arguments))
     if session.write_out is WriteOut.JSON:
         write_json([row])
     elif session.write_out is WriteOut.TABLE:

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.auth.table import Identity
-from kvstore.common.task_ids import QUALIFIED
+from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
@@ -76,8 +76,8 @@ def fill_in(tasks: Sequence[Task]) -> None:
         check_name("the name of a queue", task.queue)
         if is_subscription(task.queue):
             raise bad_request(f"the cluster fills the queues of subscriptions itself, so no task goes to {task.queue}")
-        if task.id.startswith(QUALIFIED):
-            raise bad_request(f"ids that begin with {QUALIFIED} are chosen by the cluster")
+        if task.id.startswith(QUALIFIED_ID):
+            raise bad_request(f"ids that begin with {QUALIFIED_ID} are chosen by the cluster")
         check_size("a task's name", task.name, FUNCTION_BYTES_MAX)
         check_id(task.then)
         task.DiscardUnknownFields()
@@ -103,8 +103,8 @@ def fill_in_schedule(schedule: TaskSchedule) -> None:
     """The same for a schedule. Raises KvError."""
     schedule.DiscardUnknownFields()
     check_name("the name of a schedule", schedule.name)
-    if schedule.name.startswith(QUALIFIED):  # the ids of its tasks begin with its name
-        raise bad_request(f"the name of a schedule may not begin with {QUALIFIED}")
+    if schedule.name.startswith(QUALIFIED_ID):  # the ids of its tasks begin with its name
+        raise bad_request(f"the name of a schedule may not begin with {QUALIFIED_ID}")
     if len(schedule.name.encode()) > SCHEDULE_NAME_BYTES_MAX:
         raise bad_request(f"the name of a schedule has {SCHEDULE_NAME_BYTES_MAX} bytes at most")
     if schedule.every_ms > TIME_MS_MAX:

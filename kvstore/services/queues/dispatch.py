@@ -14,6 +14,7 @@ from typing import Final, final
 
 import structlog
 
+from kvstore.common.reserved import SUBSCRIPTION_KEYS
 from kvstore.common.topics import order_of, split_key
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
@@ -26,7 +27,6 @@ from kvstore.server.server import KvServer
 from kvstore.services.history.follow import news
 from kvstore.state.command import Op
 from kvstore.state.queues.ledger import Ledger
-from kvstore.state.queues.permissions import SUBSCRIPTION_RIGHTS
 from kvstore.state.queues.subscriptions import END_OF_REVISION, next_revision
 from kvstore.state.queues.tasks import TaskNews
 
@@ -185,7 +185,7 @@ def pattern_of(source: Subscription) -> re.Pattern[str] | None:
 def is_wanted(pattern: re.Pattern[str] | None, key: bytes) -> bool:
     """Places of subscriptions are no news: who reads all keys would read of each place that is reached."""
     if pattern is None:
-        return not key.startswith(SUBSCRIPTION_RIGHTS)
+        return not key.startswith(SUBSCRIPTION_KEYS)
     message = split_key(key)
     return message is not None and pattern.fullmatch(message[0]) is not None
 

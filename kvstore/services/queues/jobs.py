@@ -26,6 +26,7 @@ import structlog
 from kvstore.auth.table import MEMBER
 from kvstore.backup import bucket
 from kvstore.backup.save import blobs
+from kvstore.common.reserved import BACKUP_QUEUE, MEMBER_QUEUE
 from kvstore.errors import KvError
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.command_pb2 import LeaseRevoke
@@ -35,7 +36,6 @@ from kvstore.server.data.folders import sync_directory
 from kvstore.server.requests.proposal import Answer
 from kvstore.server.server import KvServer
 from kvstore.state.command import Op
-from kvstore.state.queues.permissions import BACKUP_QUEUE, MEMBER_QUEUE
 from kvstore.state.queues.reads import read_raw_task
 from kvstore.state.queues.tasks import TaskNews
 

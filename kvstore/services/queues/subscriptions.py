@@ -8,8 +8,8 @@ from functools import partial
 from typing import Any, Final, final
 
 from kvstore.auth.table import Identity
+from kvstore.common.reserved import SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE, TOPIC_KEYS
 from kvstore.common.task_ids import qualified
-from kvstore.common.topics import PREFIX
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
@@ -29,11 +29,9 @@ from kvstore.services.queues.dispatch import WINDOW, Feeders, fed, is_wanted, pa
 from kvstore.services.queues.tasks import TaskService, queue_info
 from kvstore.state.applier import AppliedResult
 from kvstore.state.command import Op
-from kvstore.state.queues.permissions import SUBSCRIPTION_RIGHTS
 from kvstore.state.queues.reads import list_tasks
-from kvstore.state.queues.subscriptions import QUEUE
 
-SUBSCRIPTION_NAME_BYTES_MAX: Final = NAME_BYTES_MAX - len(QUEUE)  # it is part of the name of a queue
+SUBSCRIPTION_NAME_BYTES_MAX: Final = NAME_BYTES_MAX - len(SUBSCRIPTION_QUEUE)  # it is part of the name of a queue
 KEY_BYTES_MAX: Final = 4096  # every member has all subscriptions in memory
 PAGE: Final = 500  # subscriptions in an answer; tasks that are cancelled at a time
 UNREAD_MAX: Final = 10_000  # changes that are counted
@@ -88,7 +86,7 @@ class SubscriptionService:
         check_size("the name of a subscription", request.name, NAME_BYTES_MAX)
         await self._server.versions.check_subscriptions()
         await self._propose(call, TaskCommand(delete_subscription=request))
-        store, queue = self._server.store, QUEUE + request.name
+        store, queue = self._server.store, SUBSCRIPTION_QUEUE + request.name
         budget = store.budget()
         for prefix in (f"{request.name}/", qualified(queue, f"{request.name}/")):
             after = ""
@@ -107,8 +105,8 @@ class SubscriptionService:
         found = []
         for name in names[:PAGE]:
             one = Subscription()
-            one.CopyFrom(sources[QUEUE + name])
-            one.queue.CopyFrom(queue_info(self._server.tasks.ledger, QUEUE + name))
+            one.CopyFrom(sources[SUBSCRIPTION_QUEUE + name])
+            one.queue.CopyFrom(queue_info(self._server.tasks.ledger, SUBSCRIPTION_QUEUE + name))
             found.append(one)
         for one in found:
             one.unread = await self._unread(one)
@@ -120,12 +118,12 @@ class SubscriptionService:
 
     def _may_list(self, call: Call) -> Identity:
         who = self._tasks.identify(call)
-        check(self._server.store.auth.refuse_read(who, SUBSCRIPTION_RIGHTS, schema.after(SUBSCRIPTION_RIGHTS)))
+        check(self._server.store.auth.refuse_read(who, SUBSCRIPTION_KEYS, schema.after(SUBSCRIPTION_KEYS)))
         return who
 
     async def _unread(self, source: Subscription) -> int:
         """Where the queue is not full, all that there is to read is in it."""
-        if fed(self._server.tasks.ledger, QUEUE + source.name) <= WINDOW // 2:
+        if fed(self._server.tasks.ledger, SUBSCRIPTION_QUEUE + source.name) <= WINDOW // 2:
             return 0
         store, count, pattern = self._server.store, 0, pattern_of(source)
         behind = schema.event_row(source.place.revision, source.place.sub) + b"\0"
@@ -162,7 +160,7 @@ def fill_in(wanted: Subscription) -> None:
             )
         start = re.split(r"[*?]", wanted.pattern)[0]
         is_name = start == wanted.pattern
-        wanted.key = PREFIX + start.encode() + (b"/" if is_name else b"")
+        wanted.key = TOPIC_KEYS + start.encode() + (b"/" if is_name else b"")
         wanted.range_end = schema.after(wanted.key)
         wanted.kind = Change.PUT
     elif not wanted.key:

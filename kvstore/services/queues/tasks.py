@@ -9,6 +9,7 @@ import structlog
 from google.protobuf.message import Message
 
 from kvstore.auth.table import NOBODY, Identity
+from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.errors import AUTH_OLD_REVISION, TOO_MANY_REQUESTS, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import field
@@ -44,7 +45,7 @@ from kvstore.state.applier import AppliedResult, Result
 from kvstore.state.checks import check_all_ops, check_txn
 from kvstore.state.command import Op
 from kvstore.state.queues.ledger import MILLISECOND, Ledger
-from kvstore.state.queues.permissions import RIGHTS, refuse_queue, refuse_task
+from kvstore.state.queues.permissions import refuse_queue, refuse_task
 from kvstore.state.queues.reads import PAGE_BYTES, list_tasks, read_status
 from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.schedules import list_schedules, read_schedule
@@ -233,7 +234,7 @@ class TaskService:
     def _may_list_all(self, call: Call) -> Identity:
         """Check that the caller may see all queues but those of subscriptions and jobs. Raises KvError."""
         who = self.identify(call)
-        check(self._server.store.auth.refuse_read(who, RIGHTS, schema.after(RIGHTS)))
+        check(self._server.store.auth.refuse_read(who, QUEUE_KEYS, schema.after(QUEUE_KEYS)))
         return who
 
     def _may_see(self, who: Identity, task: Task) -> KvError | None:

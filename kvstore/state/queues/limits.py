@@ -5,6 +5,7 @@ The member that receives a request checks them, and apply checks them again, sin
 
 from typing import Final
 
+from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import Code, KvError
 from kvstore.pb.tasks_pb2 import TaskCommand
 from kvstore.state.queues.ledger import Ledger
@@ -12,7 +13,6 @@ from kvstore.state.queues.permissions import is_job_queue
 from kvstore.state.queues.reads import queue_of
 from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.schedules import has_schedule
-from kvstore.state.queues.subscriptions import QUEUE as SUBSCRIPTIONS
 
 QUEUES_ALL_MAX: Final = 10_000
 WORKERS_MAX: Final = 10_000
@@ -35,7 +35,7 @@ def check_room(command: TaskCommand, rows: TaskRows, ledger: Ledger) -> None:
     elif kind == "set_queue":
         queues = [command.set_queue.name]
     elif kind == "set_subscription":
-        queues = [SUBSCRIPTIONS + command.set_subscription.subscription.name]
+        queues = [SUBSCRIPTION_QUEUE + command.set_subscription.subscription.name]
     elif kind == "set_schedule":
         schedule = command.set_schedule.schedule
         queues = [schedule.task.queue]

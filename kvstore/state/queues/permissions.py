@@ -5,9 +5,9 @@ request does to keys is checked as for any other request (state/auth.py).
 """
 
 from collections.abc import Iterable
-from typing import Final
 
 from kvstore.auth.table import AuthTable, Identity
+from kvstore.common.reserved import BACKUP_QUEUE, MEMBER_QUEUE, QUEUE_KEYS, SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
 from kvstore.errors import PERMISSION_DENIED, KvError
 from kvstore.mvcc.store import EngineReader
 from kvstore.pb.tasks_pb2 import Task, TaskCommand
@@ -15,21 +15,15 @@ from kvstore.state.queues.ledger import Ledger
 from kvstore.state.queues.reads import queue_of
 from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.schedules import read_schedule
-from kvstore.state.queues.subscriptions import QUEUE as SUBSCRIPTIONS
 from kvstore.state.queues.subscriptions import is_subscription, message_key
 
-RIGHTS: Final = b"kvstore/tasks/"  # + the queue: the key whose permissions are the queue's
-SUBSCRIPTION_RIGHTS: Final = b"kvstore/subscriptions/"  # + the name of a subscription, likewise
-
 # Members run the tasks of these queues with the permissions of root (services/queues/jobs.py).
-MEMBER_QUEUE: Final = "kvstore/member/"  # + id
-BACKUP_QUEUE: Final = "kvstore/backup"
 
 
 def rights_key(queue: str) -> bytes:
     if is_subscription(queue):
-        return SUBSCRIPTION_RIGHTS + queue.removeprefix(SUBSCRIPTIONS).encode()
-    return RIGHTS + queue.encode()
+        return SUBSCRIPTION_KEYS + queue.removeprefix(SUBSCRIPTION_QUEUE).encode()
+    return QUEUE_KEYS + queue.encode()
 
 
 def is_job_queue(queue: str) -> bool:
@@ -132,7 +126,7 @@ def _written(command: TaskCommand, rows: TaskRows) -> list[str]:
     before = [read_schedule(rows, name) for name in (changed.name, command.delete_schedule.name) if name]
     made += [schedule.task.queue for schedule in (changed, *before) if schedule is not None and schedule.name]
     named = (command.set_subscription.subscription.name, command.delete_subscription.name)
-    made += [SUBSCRIPTIONS + name for name in named if name]
+    made += [SUBSCRIPTION_QUEUE + name for name in named if name]
     return [queue for queue in known if queue is not None] + made
 
 

@@ -10,6 +10,7 @@ change becomes one task, whoever leads. The change itself stays in the history, 
 import re
 from typing import Final
 
+from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, field
@@ -20,7 +21,6 @@ from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import Subscription, Task, TaskSetSubscriptionRequest, TasksFeed
 from kvstore.state.queues.ledger import Ledger
 
-QUEUE: Final = "kvstore/subscription/"  # + its name
 END_OF_REVISION: Final = 2**32 - 1  # no change of a revision has a later place
 _PLACE: Final = re.compile(r"/(\d{1,18})\.(\d{1,9})$", re.ASCII)
 FORGET_MS: Final = 60_000  # after the end of a change that was read: until then, whoever says so again is told the same
@@ -33,12 +33,12 @@ ELSEWHERE: Final = KvError(Code.FAILED_PRECONDITION, "kvstore: the subscription 
 
 
 def is_subscription(queue: str) -> bool:
-    return queue.startswith(QUEUE)
+    return queue.startswith(SUBSCRIPTION_QUEUE)
 
 
 def set_subscription(ledger: Ledger, request: TaskSetSubscriptionRequest, revision: int) -> None:
     """revision: the newest one. Raises KvError."""
-    wanted, known = request.subscription, ledger.sources.get(QUEUE + request.subscription.name)
+    wanted, known = request.subscription, ledger.sources.get(SUBSCRIPTION_QUEUE + request.subscription.name)
     if known is not None and request.keep:
         if _keys(wanted) != _keys(known):
             raise OTHER_KEYS.fresh()
@@ -49,7 +49,7 @@ def set_subscription(ledger: Ledger, request: TaskSetSubscriptionRequest, revisi
     else:
         wanted.place.CopyFrom(known.place)
     wanted.id = ledger.next_number()
-    ledger.set_source(QUEUE + wanted.name, wanted)
+    ledger.set_source(SUBSCRIPTION_QUEUE + wanted.name, wanted)
 
 
 def _keys(source: Subscription) -> tuple[bytes, bytes, str, int]:
@@ -63,9 +63,9 @@ def next_revision(place: Place) -> int:
 
 def delete_subscription(ledger: Ledger, name: str) -> None:
     """What is in its queue stays. Raises KvError."""
-    if QUEUE + name not in ledger.sources:
+    if SUBSCRIPTION_QUEUE + name not in ledger.sources:
         raise NO_SUBSCRIPTION.fresh()
-    ledger.set_source(QUEUE + name, None)
+    ledger.set_source(SUBSCRIPTION_QUEUE + name, None)
 
 
 def take_feed(ledger: Ledger, found: TasksFeed) -> Task:

@@ -14,7 +14,7 @@ from typing import Any
 from kvstore.client import Client as OurClient
 from kvstore.client import Message, txn
 from kvstore.client.errors import ClientError
-from kvstore.common import topics
+from kvstore.common.reserved import TOPIC_KEYS
 from tests.e2e.history import CALL_SECONDS, Endpoint
 from tests.jepsen.record import Writer
 from tests.jepsen.workloads.base import KEYS, Client, Workload
@@ -88,7 +88,7 @@ class Topics(Workload):
     async def final(self, client: Client) -> bool:
         """Until each kind has ended as many as the topic has."""
         ours = client.ours
-        count = sum(kv.version for kv in (await ours.get(topics.PREFIX + f"{TOPIC}/".encode(), prefix=True)).kvs)
+        count = sum(kv.version for kv in (await ours.get(TOPIC_KEYS + f"{TOPIC}/".encode(), prefix=True)).kvs)
         while (await ours.get(PREFIX, prefix=True, count_only=True)).count < len(KINDS) * count:
             await asyncio.sleep(LOOK_SECONDS)
         self._is_over = True

@@ -1,0 +1,16 @@
+"""The keys, queue names and task ids that the store reserves for itself. All of them begin with `kvstore/`."""
+
+from typing import Final
+
+# Key prefixes
+TOPIC_KEYS: Final = b"kvstore/topics/"  # + topic: its messages (topics.py)
+SUBSCRIPTION_KEYS: Final = b"kvstore/subscriptions/"  # + subscription: its offset, and the key for its permissions
+QUEUE_KEYS: Final = b"kvstore/tasks/"  # + queue: the key whose permissions apply to the queue
+
+# Queue names
+SUBSCRIPTION_QUEUE: Final = "kvstore/subscription/"  # + consumer group
+MEMBER_QUEUE: Final = "kvstore/member/"  # + member id: jobs that only this member runs
+BACKUP_QUEUE: Final = "kvstore/backup"
+
+# Task ids
+QUALIFIED_ID: Final = "kvstore/id/"  # + a hash of the queue, a slash and the requested id (task_ids.py)
