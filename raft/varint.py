@@ -3,8 +3,8 @@
 from typing import Final
 
 # For lengths, versions and small revisions: a list is four times as fast as the loop.
-_SHORT: Final = [bytes([n]) for n in range(128)] + [bytes([n & 127 | 128, n >> 7]) for n in range(128, 1 << 14)]
-_SHORT_END: Final = len(_SHORT)
+SHORT_VARINTS: Final = [bytes([n]) for n in range(128)] + [bytes([n & 127 | 128, n >> 7]) for n in range(128, 1 << 14)]
+_SHORT_END: Final = len(SHORT_VARINTS)
 # The low 14 bits of larger numbers, so that a revision or an index takes two look-ups.
 _LOW: Final = [bytes((n & 127 | 128, n >> 7 | 128)) for n in range(1 << 14)]
 
@@ -12,9 +12,9 @@ _LOW: Final = [bytes((n & 127 | 128, n >> 7 | 128)) for n in range(1 << 14)]
 def varint(n: int) -> bytes:
     """Encode a number that is not negative."""
     if n < _SHORT_END:
-        return _SHORT[n]
+        return SHORT_VARINTS[n]
     if n < 1 << 28:
-        return _LOW[n & 0x3FFF] + _SHORT[n >> 14]
+        return _LOW[n & 0x3FFF] + SHORT_VARINTS[n >> 14]
     out = bytearray()
     while n >= 128:
         out.append(n & 127 | 128)

@@ -23,7 +23,8 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import rpc_pb2_grpc, tasks_pb2, tasks_pb2_grpc
 from tests.docs.test_pages import headings
 from tests.support.certificates import Certificates
-from tests.support.cluster import Cluster, Member, wait_for
+from tests.support.cluster import Cluster, Member
+from tests.support.waiting import wait_for
 
 ROOT = Path(__file__).parent.parent
 FOLDER = ROOT / "deploy/chart/monitoring"

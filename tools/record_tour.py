@@ -20,9 +20,17 @@ def record() -> str:
     """What the tour prints."""
     command = [str(BIN / "kvstore"), "local", "--size", "3", "--tour"]
     done = subprocess.run(
-        command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=True, cwd=IMAGES.parents[1], timeout=120
+        command,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        check=True,
+        cwd=IMAGES.parents[1],
+        timeout=120,
     )
-    prefixes = [f"{BIN}/", f"{BIN.relative_to(IMAGES.parents[1])}/"] if BIN.is_relative_to(IMAGES.parents[1]) else [f"{BIN}/"]
+    prefixes = (
+        [f"{BIN}/", f"{BIN.relative_to(IMAGES.parents[1])}/"] if BIN.is_relative_to(IMAGES.parents[1]) else [f"{BIN}/"]
+    )
     text = done.stdout
     for prefix in prefixes:
         text = text.replace(f"$ {prefix}", "$ ")

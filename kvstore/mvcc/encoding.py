@@ -8,7 +8,7 @@ except for the key of an event, which is read often.
 from typing import Final
 
 from kvstore.pb.kv_pb2 import KeyValue
-from raft.varint import varint, varint_at
+from raft.varint import SHORT_VARINTS, varint, varint_at
 
 _UNSIGNED: Final = (1 << 64) - 1  # makes a negative number what protobuf writes for it
 
@@ -29,7 +29,7 @@ def key_value(key: bytes, create: bytes, mod: bytes, version: int, value: bytes,
     """An encoded KeyValue. create, mod: revisions as varints, so that a request need encode its own only once."""
     if value:
         try:  # nearly always enough, and twice as fast as calling varint
-            key_size, count, size = _SHORT[len(key)], _SHORT[version], _SHORT[len(value)]
+            key_size, count, size = SHORT_VARINTS[len(key)], SHORT_VARINTS[version], SHORT_VARINTS[len(value)]
         except IndexError:
             key_size, count, size = varint(len(key)), varint(version), varint(len(value))
         kv = b"\x0a%b%b\x10%b\x18%b\x20%b\x2a%b%b" % (key_size, key, create, mod, count, size, value)

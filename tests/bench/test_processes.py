@@ -13,7 +13,7 @@ from bench.clusters import cluster
 from bench.measure import Effort, Scene
 from bench.messages import Keys
 from bench.rows import PUT, one
-from tests.support.cluster import wait_for
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 EFFORT = Effort(seconds=0.3, keys=600, seed=300, watchers=20)

@@ -24,7 +24,8 @@ from kvstore.rpc.tls import client_context
 from tests.e2e.test_snapshots import FLAGS
 from tests.e2e.test_tls import flags_of, tool
 from tests.support.certificates import Certificates
-from tests.support.cluster import Cluster, Member, wait_for
+from tests.support.cluster import Cluster, Member
+from tests.support.waiting import wait_for
 
 MakeCluster = Callable[..., Cluster]
 ROOT, ANN, VALUE = "canary-root-password", "canary-ann-password", "canary-value"

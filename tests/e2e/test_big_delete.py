@@ -15,7 +15,8 @@ import pytest
 
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from kvstore.server.lag import VARIABLE
-from tests.support.cluster import Cluster, Member, wait_for
+from tests.support.cluster import Cluster, Member
+from tests.support.waiting import wait_for
 
 KEYS = int(os.environ.get("KEYS", "100000"))  # applied at once, they would hold a loop for a second
 KEYS_PER_TXN = 128  # the most that --max-txn-ops allows

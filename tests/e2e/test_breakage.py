@@ -18,7 +18,8 @@ import pytest
 
 from kvstore.pb import history_pb2, history_pb2_grpc, rpc_pb2, rpc_pb2_grpc
 from tests.e2e.test_failures import get, put
-from tests.support.cluster import Cluster, Member, clean_environment, wait_for
+from tests.support.cluster import Cluster, Member, clean_environment
+from tests.support.waiting import wait_for
 
 MakeCluster = Callable[..., Cluster]
 VALUE = b"value" * 20  # no zeros, which is what the rest of a segment is filled with

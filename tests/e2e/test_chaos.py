@@ -17,7 +17,8 @@ from kvstore.pb import rpc_pb2
 from tests.e2e.agreement import check_log, check_members
 from tests.e2e.checkers import Truth, check_linearizable, check_revisions, check_watches
 from tests.e2e.history import History, Workload
-from tests.support.cluster import Cluster, Member, wait_for
+from tests.support.cluster import Cluster, Member
+from tests.support.waiting import wait_for
 
 FAULTS = 8
 RECOVERY_SECONDS = 10.0  # from the end of a fault to a write that goes through; twice what a busy machine needs

@@ -19,7 +19,8 @@ from kvstore.pb.tasks_pb2 import Task, TaskGetRequest, TaskSubmitRequest
 from tests.e2e.test_breakage import flip_bits_of_tables
 from tests.e2e.test_jobs import kvctl
 from tests.e2e.test_quota import alarms, disarm, maintenance, refusal
-from tests.support.cluster import READY, Cluster, Member, wait_for
+from tests.support.cluster import READY, Cluster, Member
+from tests.support.waiting import wait_for
 
 # In a process of its own: RocksDB's threads do not survive in a test that ends badly.
 FLIP = """

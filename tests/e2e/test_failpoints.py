@@ -24,7 +24,8 @@ from raft.failpoints import PANIC_EXIT, POINTS
 from tests.e2e.agreement import check_members
 from tests.e2e.history import Workload
 from tests.e2e.test_chaos import check_history, write
-from tests.support.cluster import Cluster, Member, clean_environment, wait_for
+from tests.support.cluster import Cluster, Member, clean_environment
+from tests.support.waiting import wait_for
 
 # Passed while a member starts on an empty directory.
 START = [

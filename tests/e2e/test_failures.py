@@ -10,7 +10,8 @@ import grpc
 import pytest
 
 from kvstore.pb import rpc_pb2
-from tests.support.cluster import Cluster, Member, wait_for
+from tests.support.cluster import Cluster, Member
+from tests.support.waiting import wait_for
 
 MakeCluster = Callable[..., Cluster]
 

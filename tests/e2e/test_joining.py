@@ -10,7 +10,8 @@ from tests.e2e.test_members_come_and_go import kvctl
 from tests.e2e.test_membership import Writer, gap
 from tests.support import nursery
 from tests.support.certificates import Certificates, tls_flags
-from tests.support.cluster import Cluster, Member, clean_environment, wait_for
+from tests.support.cluster import Cluster, Member, clean_environment
+from tests.support.waiting import wait_for
 
 
 def listed(cluster: Cluster) -> dict[str, bool]:

@@ -12,7 +12,8 @@ import pytest
 
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import rpc_pb2_grpc
-from tests.support.cluster import Cluster, Member, wait_for
+from tests.support.cluster import Cluster, Member
+from tests.support.waiting import wait_for
 
 COUNT = int(os.environ.get("LEASES", "1000"))
 TTL = 20 + COUNT // 100  # seconds: far more than it takes to grant them all

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import clean_environment, wait_for
+from tests.support.cluster import clean_environment
 from tests.support.ports import ports_in_a_row
+from tests.support.waiting import wait_for
 
 READY = "ready to serve client requests"
 PATIENCE = 90.0  # seconds for the start of a cluster

@@ -6,8 +6,9 @@ from pathlib import Path
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import rpc_pb2_grpc
 from tests.support import nursery
-from tests.support.cluster import Cluster, Member, clean_environment, wait_for
+from tests.support.cluster import Cluster, Member, clean_environment
 from tests.support.ports import free_ports
+from tests.support.waiting import wait_for
 
 ELECTION_MS = 500
 FLAGS = ["--heartbeat-interval=50", f"--election-timeout={ELECTION_MS}"]

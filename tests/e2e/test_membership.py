@@ -24,7 +24,8 @@ import grpc
 import pytest
 
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
-from tests.support.cluster import Cluster, Member, wait_for
+from tests.support.cluster import Cluster, Member
+from tests.support.waiting import wait_for
 
 VALUE_BYTES = 64 * 1024
 SMALL_MIB, BIG_MIB = 16, 1024  # written while a member is away

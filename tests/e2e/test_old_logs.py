@@ -18,7 +18,8 @@ from kvstore.pb.tasks_pb2_grpc import TasksStub
 from kvstore.server.maintenance.task_hashes import hash_tasks
 from tests.e2e.test_upgrade import upgrade
 from tests.support.builds import build_of, commit_of
-from tests.support.cluster import Cluster, Member, wait_for
+from tests.support.cluster import Cluster, Member
+from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 RELEASED = "e29df08"  # it writes store format 6

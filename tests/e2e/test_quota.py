@@ -8,7 +8,8 @@ import grpc
 
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import rpc_pb2_grpc
-from tests.support.cluster import Cluster, Member, wait_for
+from tests.support.cluster import Cluster, Member
+from tests.support.waiting import wait_for
 
 QUOTA = 2 << 20
 VALUE = b"v" * 20_000

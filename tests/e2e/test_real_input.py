@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
-from tests.support.cluster import Cluster, Member, clean_environment, wait_for
+from tests.support.cluster import Cluster, Member, clean_environment
+from tests.support.waiting import wait_for
 
 PREFIX = b"stdlib/"
 PAGE = 100  # keys of one Range: some files are 700 kB

@@ -8,7 +8,8 @@ import psutil
 import pytest
 
 from kvstore.pb import rpc_pb2 as pb
-from tests.support.cluster import Cluster, wait_for
+from tests.support.cluster import Cluster
+from tests.support.waiting import wait_for
 
 
 @pytest.fixture

@@ -12,7 +12,8 @@ from google.protobuf.message import Message
 
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.rpc import raw
-from tests.support.cluster import Cluster, Member, wait_for
+from tests.support.cluster import Cluster, Member
+from tests.support.waiting import wait_for
 
 MEMORY_BYTES = 1 << 30
 VALUE = b"x" * 1_500_000

@@ -34,7 +34,8 @@ from tests.e2e.etcd_state import (
 )
 from tests.kvstore.backup.bbolt.files import decode
 from tests.kvstore.backup.programs import ETCD_34, ETCD_NEWER, ETCDCTL_34
-from tests.support.cluster import Cluster, Member, wait_for
+from tests.support.cluster import Cluster, Member
+from tests.support.waiting import wait_for
 
 MakeCluster = Callable[..., Cluster]
 

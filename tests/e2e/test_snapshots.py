@@ -17,7 +17,8 @@ from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from raft.config import Config
 from tests.e2e.test_failures import everything, same_hash
 from tests.support.builds import build_of, commit_of
-from tests.support.cluster import Cluster, Member, wait_for
+from tests.support.cluster import Cluster, Member
+from tests.support.waiting import wait_for
 
 MakeCluster = Callable[..., Cluster]
 

@@ -21,8 +21,9 @@ from kvstore.rpc.tls import client_context
 from tests.kvstore.client.clusters import BIN
 from tests.support import nursery
 from tests.support.certificates import Certificates, Pair, serial_of, tls_flags
-from tests.support.cluster import READY, Cluster, Member, clean_environment, wait_for
+from tests.support.cluster import READY, Cluster, Member, clean_environment
 from tests.support.ports import free_ports
+from tests.support.waiting import wait_for
 
 TOOLS = ["etcdctl", "kvctl"]
 

@@ -11,7 +11,8 @@ from hypothesis.strategies import SearchStrategy
 
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import rpc_pb2_grpc
-from tests.support.cluster import Cluster, Member, wait_for
+from tests.support.cluster import Cluster, Member
+from tests.support.waiting import wait_for
 
 BATCH = 150  # inputs between two looks at the members
 GROWTH_MAX = 160 << 20  # bytes of a member's memory: memtables and caches fill too

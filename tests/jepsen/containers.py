@@ -16,7 +16,8 @@ from typing import Any
 from tests.jepsen.engine import BASE, IMAGE, Engine, EngineError
 from tests.jepsen.guard import LABEL
 from tests.jepsen.network import Network, NetworkError, run
-from tests.support.cluster import PROGRAM, Member, wait_for
+from tests.support.cluster import PROGRAM, Member
+from tests.support.waiting import wait_for
 
 USER = 10001  # the image's
 OF_HOST = ("LD_PRELOAD", "PYTHONPATH")  # variables that name what the image does not have

@@ -30,7 +30,8 @@ from tests.jepsen.network import Network
 from tests.jepsen.probe import BACKENDS as NEEDS
 from tests.jepsen.probe import missing, probe
 from tests.jepsen.run import make_system, show
-from tests.support.cluster import Member, wait_for
+from tests.support.cluster import Member
+from tests.support.waiting import wait_for
 
 COUNT = 5
 BEGIN_SECONDS = 300  # until the first fault: an image may be built before

@@ -10,7 +10,8 @@ import pytest
 
 from tests.jepsen.network import Network
 from tests.jepsen.run import make_system
-from tests.support.cluster import Cluster, Member, clean_environment, wait_for
+from tests.support.cluster import Cluster, Member, clean_environment
+from tests.support.waiting import wait_for
 
 Shown = dict[str, dict[str, Any]]
 

@@ -10,7 +10,8 @@ from tests.jepsen.checkers.resources import use_of
 from tests.jepsen.network import Network
 from tests.jepsen.run import make_system
 from tests.kvstore.rpc.raw import PING, PREFACE, SETTINGS, frame
-from tests.support.cluster import Member, wait_for
+from tests.support.cluster import Member
+from tests.support.waiting import wait_for
 
 GIVEN_UP_SECONDS = 60.0  # a member needs some 20; without a probe the kernel gives up after 15 minutes, or never
 

@@ -11,7 +11,8 @@ from kvstore.pb.peer_pb2_grpc import PeersStub
 from tests.e2e.test_membership import Writer, gap
 from tests.jepsen.network import Network
 from tests.support.certificates import Certificates
-from tests.support.cluster import Cluster, Member, wait_for
+from tests.support.cluster import Cluster, Member
+from tests.support.waiting import wait_for
 
 ZONES = {"m1": "a", "m2": "b", "m3": "c", "m4": "a", "m5": "b", "m6": "c"}
 FLAGS = ["--replace-after=3s", "--vote-after=1s", "--learner-forwards=true"]

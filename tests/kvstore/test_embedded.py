@@ -11,7 +11,8 @@ from kvstore import embedded
 from kvstore.client import SyncClient, errors
 from kvstore.embedded import Member, MemberFailed, _fail
 from kvstore.settings.values import SettingsError
-from tests.support.cluster import clean_environment, wait_for
+from tests.support.cluster import clean_environment
+from tests.support.waiting import wait_for
 
 
 def test_its_data_stay(tmp_path: Path) -> None:

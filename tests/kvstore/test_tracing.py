@@ -17,7 +17,8 @@ from kvstore.client import SyncClient
 from kvstore.common.histogram import APPLIES
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.settings.config import TracingSettings
-from tests.support.cluster import WAIT_SECONDS, Cluster
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_SECONDS
 
 TracerProvider = pytest.importorskip("opentelemetry.sdk.trace").TracerProvider
 collector_pb = pytest.importorskip("opentelemetry.proto.collector.trace.v1.trace_service_pb2")

@@ -16,7 +16,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from tests.support.cluster import wait_for
+from tests.support.waiting import wait_for
 from tests.support.websocket import WebSocket
 
 PROGRAM = next(

@@ -23,7 +23,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import TracebackType
@@ -35,24 +34,12 @@ from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from tests.support.certificates import Certificates, tls_flags
 from tests.support.nursery import Born, bear, can_bear
 from tests.support.ports import free_ports
+from tests.support.waiting import WAIT_SECONDS, wait_for
 
 READY = "ready to serve client requests"
 POLL_SECONDS = 0.02
-WAIT_SECONDS = 30.0
 PROGRAM = [sys.executable, "-m", "kvstore", "serve"]
 T = TypeVar("T")
-
-
-def wait_for(condition: Callable[[], T | None], what: str | Callable[[], str], timeout: float = WAIT_SECONDS) -> T:
-    """The first true value of `condition`; AssertionError naming `what` when none came in `timeout` seconds."""
-    deadline = time.monotonic() + timeout
-    while True:
-        value = condition()
-        if value:
-            return value
-        if time.monotonic() > deadline:
-            raise AssertionError(f"waited {timeout:.0f} s for: {what if isinstance(what, str) else what()}")
-        time.sleep(POLL_SECONDS)
 
 
 class Member:

@@ -27,8 +27,9 @@ from typing import Any
 import psutil
 import yaml
 
-from tests.support.cluster import Cluster, Member, T, wait_for
+from tests.support.cluster import Cluster, Member, T
 from tests.support.ports import free_ports
+from tests.support.waiting import wait_for
 
 PACKAGES = ("patroni[etcd3]==4.1.5", "psycopg[binary]==3.3.9")
 PYTHON = "/usr/bin/python3"  # readable by USER; a developer's own often is not

@@ -9,7 +9,8 @@ import grpc
 
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from tests.compat.conformance.etcd import ETCD
-from tests.support.cluster import Cluster, wait_for
+from tests.support.cluster import Cluster
+from tests.support.waiting import wait_for
 
 
 @dataclass(frozen=True)

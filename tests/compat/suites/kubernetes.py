@@ -28,8 +28,8 @@ from kvstore.rpc.tls import client_context
 from tests.compat.clients.servers import Servers, etcds, ours
 from tests.compat.suites import modules
 from tests.support.certificates import Certificates
-from tests.support.cluster import wait_for
 from tests.support.ports import free_ports
+from tests.support.waiting import wait_for
 
 WORKERS = 20
 PAGE = 500

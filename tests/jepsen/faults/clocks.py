@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import ClassVar
 
 from tests.jepsen.faults.base import Fault, Repeated
-from tests.support.cluster import Member, wait_for
+from tests.support.cluster import Member
+from tests.support.waiting import wait_for
 
 LIBRARY = next(iter(sorted(Path("/usr/lib").glob("**/faketime/libfaketimeMT.so.1"))), None)
 JUMP_SECONDS = (0.5, 300.0)

@@ -10,7 +10,8 @@ from pathlib import Path
 
 from tests.jepsen.disk import Disk
 from tests.jepsen.faults.base import Fault, Repeated, push
-from tests.support.cluster import Member, wait_for
+from tests.support.cluster import Member
+from tests.support.waiting import wait_for
 
 PUSH_SECONDS = (0.05, 0.1)
 SLOW_SECONDS = (0.05, 0.3)

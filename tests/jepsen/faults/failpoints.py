@@ -9,7 +9,8 @@ import grpc
 
 from raft.failpoints import PANIC_EXIT
 from tests.jepsen.faults.base import Fault, push
-from tests.support.cluster import Member, wait_for
+from tests.support.cluster import Member
+from tests.support.waiting import wait_for
 
 FOLLOWERS = "raftBeforeFollowerSend"  # the leader does not pass it
 

@@ -12,7 +12,8 @@ import grpc
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from tests.jepsen.faults.base import Fault, Repeated, System, push
 from tests.jepsen.faults.partitions import Partition, isolate
-from tests.support.cluster import Member, wait_for
+from tests.support.cluster import Member
+from tests.support.waiting import wait_for
 
 CALL_SECONDS = 5.0
 CHANGE_SECONDS = 60.0  # all members must have been connected for some seconds before one may be added

@@ -8,7 +8,7 @@ from itertools import combinations, permutations, product
 
 from tests.jepsen.faults.base import Fault, Repeated
 from tests.jepsen.network import Pair
-from tests.support.cluster import wait_for
+from tests.support.waiting import wait_for
 
 LOSS = 0.3
 DATAGRAMS = 60  # for each pair, to see a loss; chance takes none of them once in 10^9

@@ -7,7 +7,8 @@ import signal
 from pathlib import Path
 
 from tests.jepsen.faults.base import HOW_MANY, Fault, Repeated
-from tests.support.cluster import Member, wait_for
+from tests.support.cluster import Member
+from tests.support.waiting import wait_for
 
 STORM_SECONDS = (0.1, 1.5)  # a start takes about one: many are killed in it
 

@@ -21,7 +21,8 @@ from tests.jepsen.faults.members import MEMBERS, Lagging, Upkeep, removed
 from tests.jepsen.faults.partitions import PARTITIONS, Partition, isolate, partial
 from tests.jepsen.faults.processes import PROCESSES
 from tests.jepsen.packets import Link, Links, flights
-from tests.support.cluster import Member, wait_for
+from tests.support.cluster import Member
+from tests.support.waiting import wait_for
 
 NARROW = 64_000  # bytes a second
 TERMS_MAX = 6  # of a fault that must not make members campaign again and again; a busy machine adds some

@@ -18,7 +18,8 @@ from kvstore.client.auth import AuthCalls
 from kvstore.client.history import Differences, PastKeys
 from kvstore.client.tasks import TaskCalls
 from kvstore.tasks import App, SyncApp, Worker
-from tests.support.cluster import Cluster, wait_for
+from tests.support.cluster import Cluster
+from tests.support.waiting import wait_for
 
 ASYNC_ONLY = {"work"}  # a worker is asynchronous
 

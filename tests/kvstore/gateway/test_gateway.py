@@ -14,7 +14,8 @@ from kvstore.errors import TIMEOUT
 from kvstore.gateway.app import Pages, make_app
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.history_pb2 import HistoryBudget
-from tests.kvstore.server.live import Live, LiveMember, until
+from tests.kvstore.server.live import Live, LiveMember
+from tests.support.waiting import until
 
 HEALTHY = (200, '{"health":"true","reason":""}')
 PLAIN = "text/plain; charset=utf-8"

@@ -12,7 +12,8 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.server.members.traffic import PeerTraffic
 from raft.snapshot import SnapshotFailed
 from tests.kvstore.gateway.test_gateway import app_of, ask, metrics_of
-from tests.kvstore.server.live import Live, LiveMember, refused, until
+from tests.kvstore.server.live import Live, LiveMember, refused
+from tests.support.waiting import until
 
 QUOTA = 4 << 20
 VALUE = b"v" * (64 << 10)  # in a blob file

@@ -17,7 +17,7 @@ from kvstore.pb.rpc_pb2_grpc import KVStub
 from tests.compat.conformance.etcd import ETCD, Members
 from tests.kvstore.client.clusters import Cluster
 from tests.kvstore.kvctl.processes import environment, kvctl, program
-from tests.support.cluster import wait_for
+from tests.support.waiting import wait_for
 
 
 @pytest.fixture(scope="module")

@@ -49,8 +49,6 @@ def plain_tracebacks() -> Iterator[None]:
 @pytest.fixture
 def pair(request: pytest.FixtureRequest) -> Pair:
     found: Pair = request.param
-    if found.missing is not None:
-        pytest.skip(found.missing)
     return found
 
 
@@ -65,8 +63,6 @@ async def ends(pair: Pair, certificates: Certificates) -> AsyncIterator[Ends]:
 async def raw(certificates: Certificates) -> AsyncIterator[Callable[..., Awaitable[Front]]]:
     """Makes nghttp2 servers for hand-made peers (raw.py). Each must still answer calls when the test is over."""
     pair = Pair(NGHTTP2, GRPCIO, tls=False)
-    if pair.missing is not None:
-        pytest.skip(pair.missing)
     made: list[Front] = []
     ends = Ends(pair, certificates)
 

@@ -172,14 +172,6 @@ async def status_of(call: Any) -> Status:
     )
 
 
-async def until(condition: Callable[[], object], what: str = "") -> None:
-    """Let the loop run until the condition is true."""
-    async with asyncio.timeout(SECONDS):
-        while not condition():
-            await asyncio.sleep(0.001)
-    assert condition(), what
-
-
 async def soon(awaitable: Any) -> Any:
     """Await something that must come by itself."""
     return await asyncio.wait_for(awaitable, SECONDS)

@@ -9,7 +9,8 @@ import grpc
 import grpc.aio
 import pytest
 
-from tests.kvstore.rpc.ends import EOF, SECONDS, Ends, echo, error_of, method, own, soon, status_of, until
+from tests.kvstore.rpc.ends import EOF, SECONDS, Ends, echo, error_of, method, own, soon, status_of
+from tests.support.waiting import until
 
 SIZES = [0, 1, 5, 16 * 1024 - 5, 16 * 1024, 64 * 1024, 64 * 1024 + 1]
 

@@ -9,8 +9,9 @@ import grpc
 import grpc.aio
 import pytest
 
-from tests.kvstore.rpc.ends import EOF, SECONDS, Ends, echo, error_of, method, soon, until
+from tests.kvstore.rpc.ends import EOF, SECONDS, Ends, echo, error_of, method, soon
 from tests.kvstore.rpc.pairs import GRPCIO
+from tests.support.waiting import until
 
 Code = grpc.StatusCode
 State = grpc.ChannelConnectivity

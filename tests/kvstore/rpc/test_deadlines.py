@@ -8,7 +8,8 @@ import grpc
 import grpc.aio
 import pytest
 
-from tests.kvstore.rpc.ends import Ends, Status, echo, error_of, method, soon, until
+from tests.kvstore.rpc.ends import Ends, Status, echo, error_of, method, soon
+from tests.support.waiting import until
 
 Code = grpc.StatusCode
 SHORT = 0.15  # seconds; long enough for a call to arrive

@@ -11,7 +11,7 @@ import ngh2
 import pytest
 
 from kvstore.errors import INVALID_CLIENT_API_VERSION
-from tests.kvstore.rpc.ends import Ends, error_of, method, soon, until
+from tests.kvstore.rpc.ends import Ends, error_of, method, soon
 from tests.kvstore.rpc.pairs import NGHTTP2, Pair
 from tests.kvstore.rpc.raw import (
     ACK,
@@ -34,6 +34,7 @@ from tests.kvstore.rpc.raw import (
 )
 from tests.kvstore.rpc.services import Front
 from tests.support.certificates import Certificates
+from tests.support.waiting import until
 
 Raw = Callable[..., Awaitable[Front]]
 SNAPSHOT = [(name, b"/etcdserverpb.Maintenance/Snapshot" if name == b":path" else value) for name, value in REQUEST]
@@ -44,8 +45,6 @@ WINDOW_SIZE = 4  # SETTINGS_INITIAL_WINDOW_SIZE
 async def own_ends(certificates: Certificates) -> Any:
     """The nghttp2 front at both ends."""
     pair = Pair(NGHTTP2, NGHTTP2, tls=False)
-    if pair.missing is not None:
-        pytest.skip(pair.missing)
     ends = Ends(pair, certificates)
     yield ends
     await ends.close()

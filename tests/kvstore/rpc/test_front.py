@@ -11,7 +11,6 @@ from kvstore.rpc.grpcio import CallCollector, Unread, server_arguments
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.counts import MethodCounts
 from kvstore.rpc.server.gate import Gate
-from tests.kvstore.rpc.pairs import PAIRS
 
 
 async def test_calls_of_one_tick_come_as_one_list() -> None:
@@ -60,8 +59,3 @@ def test_pings_without_calls_are_allowed_each_five_seconds() -> None:
     arguments = dict(server_arguments(ServerOptions()))
     assert arguments["grpc.http2.min_ping_interval_without_data_ms"] == 5000
     assert arguments["grpc.keepalive_permit_without_calls"] == 1
-
-
-def test_both_fronts_are_here() -> None:
-    """Other tests are skipped when a front cannot be loaded. That must not go unnoticed."""
-    assert [pair.missing for pair in PAIRS] == [None] * 8

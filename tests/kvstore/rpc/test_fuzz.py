@@ -12,9 +12,9 @@ import pytest
 
 from kvstore.rpc import ServerOptions
 from kvstore.rpc.server.base import Call
-from tests.kvstore.rpc.ends import until
 from tests.kvstore.rpc.raw import CHAT, PREFACE, REQUEST, RST, SETTINGS, block, call, data, frame, headers, message
 from tests.kvstore.rpc.services import Front
+from tests.support.waiting import until
 
 Raw = Callable[..., Awaitable[Front]]
 SESSIONS = [pytest.param(150, id="150"), pytest.param(4000, id="4000", marks=pytest.mark.long)]

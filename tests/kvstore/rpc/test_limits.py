@@ -8,7 +8,7 @@ import grpc
 import ngh2
 import pytest
 
-from tests.kvstore.rpc.ends import SECONDS, Ends, error_of, soon, until
+from tests.kvstore.rpc.ends import SECONDS, Ends, error_of, soon
 from tests.kvstore.rpc.pairs import NGHTTP2
 from tests.kvstore.rpc.raw import (
     CHAT,
@@ -28,6 +28,7 @@ from tests.kvstore.rpc.raw import (
 )
 from tests.kvstore.rpc.services import Front
 from tests.support.certificates import Certificates
+from tests.support.waiting import until
 
 Raw = Callable[..., Awaitable[Front]]
 
@@ -104,8 +105,6 @@ async def test_a_slow_tls_handshake(certificates: Certificates) -> None:
     from tests.kvstore.rpc.pairs import GRPCIO, NGHTTP2, Pair
 
     pair = Pair(NGHTTP2, GRPCIO, tls=True)
-    if pair.missing is not None:
-        pytest.skip(pair.missing)
     ends = Ends(pair, certificates)
     front = Front(ends, handshake_timeout_ms=300)
     await ends.start_rpc(front.server)
@@ -123,8 +122,6 @@ async def test_plain_text_on_a_tls_port(certificates: Certificates) -> None:
     from tests.kvstore.rpc.pairs import GRPCIO, NGHTTP2, Pair
 
     pair = Pair(NGHTTP2, GRPCIO, tls=True)
-    if pair.missing is not None:
-        pytest.skip(pair.missing)
     ends = Ends(pair, certificates)
     front = Front(ends)
     await ends.start_rpc(front.server)

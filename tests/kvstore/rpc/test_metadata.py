@@ -9,7 +9,8 @@ import grpc
 import grpc.aio
 import pytest
 
-from tests.kvstore.rpc.ends import Ends, echo, error_of, method, own, soon, status_of, until
+from tests.kvstore.rpc.ends import Ends, echo, error_of, method, own, soon, status_of
+from tests.support.waiting import until
 
 # A key twice keeps both values in their order; bytes of any kind travel under a name that ends so.
 ALL_KINDS: list[tuple[str, str | bytes]] = [

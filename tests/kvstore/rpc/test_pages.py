@@ -19,8 +19,8 @@ from kvstore.rpc.server.base import Call, Stream
 from kvstore.rpc.server.http1 import Http1Handover
 from kvstore.rpc.tls import client_context
 from kvstore.rpc.wire.deadlines import GRAIN_SECONDS
-from tests.kvstore.rpc.ends import until
 from tests.support.certificates import Certificates
+from tests.support.waiting import until
 
 SECONDS = 20.0
 GRPC = [(b"content-type", b"application/grpc"), (b"te", b"trailers")]

@@ -2,8 +2,8 @@
 
 import struct
 
-from tests.kvstore.rpc.ends import until
 from tests.kvstore.rpc.raw import DATA, SETTINGS, WINDOW, Socket, call, frame
+from tests.support.waiting import until
 
 
 async def test_what_a_client_does_not_read_waits_in_the_member(raw):

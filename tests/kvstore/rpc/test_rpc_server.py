@@ -10,9 +10,10 @@ import pytest
 
 from kvstore.errors import COMPACTED, STOPPED, Code, KvError
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
-from tests.kvstore.rpc.ends import EOF, SECONDS, Ends, error_of, soon, until
+from tests.kvstore.rpc.ends import EOF, SECONDS, Ends, error_of, soon
 from tests.kvstore.rpc.pairs import NGHTTP2
 from tests.kvstore.rpc.services import LIMIT, Front
+from tests.support.waiting import until
 
 
 @pytest.fixture

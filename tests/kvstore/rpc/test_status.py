@@ -10,8 +10,9 @@ import grpc
 import grpc.aio
 import pytest
 
-from tests.kvstore.rpc.ends import EOF, Ends, echo, error_of, method, own, status_of, until
+from tests.kvstore.rpc.ends import EOF, Ends, echo, error_of, method, own, status_of
 from tests.kvstore.rpc.pairs import GRPCIO, NGHTTP2
+from tests.support.waiting import until
 
 Code = grpc.StatusCode
 TEXTS = [

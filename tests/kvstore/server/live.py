@@ -8,7 +8,6 @@ async with Live(tmp_path, 3) as live:
 
 import asyncio
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -28,18 +27,10 @@ from raft.runtime import Runtime
 from raft.transport.grpc import GrpcTransport, PeerIdentity
 from tests.support.clock import StallFreeClock
 from tests.support.ports import free_ports
+from tests.support.waiting import until
 
 HEARTBEAT_MS, ELECTION_MS = 30, 300
 WAIT_SECONDS = 30.0  # then a hanging test fails
-
-
-async def until(condition: Callable[[], Any], what: str) -> None:
-    try:
-        async with asyncio.timeout(WAIT_SECONDS):
-            while not condition():
-                await asyncio.sleep(0.01)
-    except TimeoutError:
-        raise AssertionError(f"waited {WAIT_SECONDS:.0f} s for: {what}") from None
 
 
 async def refused(call: Any) -> KvError:

@@ -23,7 +23,8 @@ from kvstore.services.queues.jobs import MemberJobs
 from kvstore.state.command import Op
 from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.schedules import read_schedule
-from tests.kvstore.server.live import Live, LiveMember, until
+from tests.kvstore.server.live import Live, LiveMember
+from tests.support.waiting import until
 
 SECOND = 10**9
 HOUR = 3600 * SECOND

@@ -11,7 +11,8 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.server.maintenance import compaction as auto_compaction
 from kvstore.server.maintenance.compaction import Newest, Periodic, policy
 from kvstore.settings.config import ServerConfig
-from tests.support.cluster import Cluster, wait_for
+from tests.support.cluster import Cluster
+from tests.support.waiting import wait_for
 
 HOUR = 3600.0
 

@@ -15,8 +15,9 @@ from kvstore.server.members import auto_join, bootstrap
 from kvstore.server.members.bootstrap import Do, members_of, next_step
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster import cluster_id, member_id
-from tests.kvstore.server.live import Live, LiveMember, until
+from tests.kvstore.server.live import Live, LiveMember
 from tests.support.ports import free_ports
+from tests.support.waiting import until
 
 URLS = ["http://a:1", "http://b:1", "http://c:1"]
 

@@ -22,8 +22,9 @@ from kvstore.server.members.leader_calls import JOIN, MEMBERS
 from kvstore.server.members.peers import REMOVED_FILE
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster import invited_id, token_hash
-from tests.kvstore.server.live import Live, LiveMember, refused, until
+from tests.kvstore.server.live import Live, LiveMember, refused
 from tests.support.ports import free_ports
+from tests.support.waiting import until
 
 
 @pytest.fixture(autouse=True)

@@ -11,7 +11,8 @@ from kvstore.client import Client, KeepAlive
 from kvstore.client.errors import NotFound
 from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.state.command import Op
-from tests.kvstore.server.live import Live, LiveMember, until
+from tests.kvstore.server.live import Live, LiveMember
+from tests.support.waiting import until
 
 LEASES = 100
 PART = 25

@@ -13,8 +13,9 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.server.data.directory import BootstrapError
 from kvstore.server.members.peers import LOST_DATA, REMOVED
 from raft.errors import PeerRefused
-from tests.kvstore.server.live import Live, LiveMember, refused, until
+from tests.kvstore.server.live import Live, LiveMember, refused
 from tests.support.ports import free_ports
+from tests.support.waiting import until
 
 
 async def names(member: LiveMember) -> list[str]:

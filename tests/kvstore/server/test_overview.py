@@ -5,7 +5,8 @@ from pathlib import Path
 from kvstore.pb import peer_pb2 as peer
 from kvstore.pb.peer_pb2_grpc import PeersStub
 from kvstore.server.members.leader_calls import LOOK
-from tests.kvstore.server.live import Live, LiveMember, until
+from tests.kvstore.server.live import Live, LiveMember
+from tests.support.waiting import until
 
 
 async def look(asked: LiveMember) -> dict[str, peer.PeerStatus]:

@@ -11,7 +11,8 @@ from kvstore.gossip.messages import Claim, Kind, Message, State
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.server.members.failure_detector import _encode
 from kvstore.server.members.leader_calls import GOSSIP
-from tests.kvstore.server.live import Live, LiveMember, until
+from tests.kvstore.server.live import Live, LiveMember
+from tests.support.waiting import until
 
 
 def known(member: LiveMember) -> dict[int, State]:

@@ -10,7 +10,8 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.server.data.directory import BootstrapError, open_member
 from kvstore.server.members import peers, versions
 from kvstore.state.versions import Versions
-from tests.kvstore.server.live import Live, refused, until
+from tests.kvstore.server.live import Live, refused
+from tests.support.waiting import until
 
 ENABLE, CANCEL = pb.DowngradeRequest.ENABLE, pb.DowngradeRequest.CANCEL
 

@@ -11,9 +11,9 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import make_channel
 from kvstore.server.maintenance.quota import DEFAULT_BYTES, Quota
 from kvstore.state.command import Op
-from tests.kvstore.server.live import until
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.test_services import Peer, refused
+from tests.support.waiting import until
 
 QUOTA = 100_000
 ALARM = pb.AlarmMember(memberID=0xA1, alarm=pb.AlarmType.NOSPACE)

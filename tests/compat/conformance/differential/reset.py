@@ -9,7 +9,7 @@ import grpc
 from kvstore.pb import rpc_pb2 as pb
 from tests.compat.conformance.differential.cases import Case
 from tests.compat.conformance.differential.sides import LOST_SECONDS, UNANSWERED_SECONDS, Side, is_late, text
-from tests.support.cluster import wait_for
+from tests.support.waiting import wait_for
 
 SECTIONS = {  # what a case must have called to leave something behind
     "auth": {"AuthEnable", "UserAdd", "RoleAdd"},

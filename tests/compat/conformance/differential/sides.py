@@ -24,7 +24,7 @@ from kvstore.pb.kv_pb2 import Event, KeyValue
 from tests.compat.conformance.differential.auth_requests import ROOT_PASSWORDS
 from tests.compat.conformance.differential.cases import Names, Step
 from tests.compat.conformance.rpcs import RPCS
-from tests.support.cluster import wait_for
+from tests.support.waiting import wait_for
 
 CALL_SECONDS = 20.0  # far above what anything here takes
 CLIENTS = 3

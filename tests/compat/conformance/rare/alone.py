@@ -13,7 +13,7 @@ from tests.compat.conformance.differential.sides import LOST_SECONDS
 from tests.compat.conformance.rare.falling_apart import GET, PUT
 from tests.compat.conformance.rare.flood import flood
 from tests.compat.conformance.rare.side import Side, kind, port_of
-from tests.support.cluster import wait_for
+from tests.support.waiting import wait_for
 
 KEYS = 400_000
 KEYS_OF_TXN = 128

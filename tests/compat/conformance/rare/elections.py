@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from kvstore.pb import rpc_pb2 as pb
 from tests.compat.conformance.rare.falling_apart import GET, PUT
 from tests.compat.conformance.rare.side import Side
-from tests.support.cluster import wait_for
+from tests.support.waiting import wait_for
 
 TIMES_MAX = 6
 LATE_SECONDS = 2.5  # an election so long after a call is none that the call's timeout is put down to

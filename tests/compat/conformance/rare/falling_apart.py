@@ -4,7 +4,7 @@ from google.protobuf.message import Message
 
 from kvstore.pb import rpc_pb2 as pb
 from tests.compat.conformance.rare.side import Metadata, Side
-from tests.support.cluster import wait_for
+from tests.support.waiting import wait_for
 
 GET = pb.RangeRequest(key=b"a")
 PUT = pb.PutRequest(key=b"a")

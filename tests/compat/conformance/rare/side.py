@@ -21,8 +21,8 @@ from tests.compat.conformance.differential.sides import text
 from tests.compat.conformance.etcd import Members
 from tests.compat.conformance.rpcs import RPCS
 from tests.kvstore.rpc.raw import Client
-from tests.support.cluster import wait_for
 from tests.support.ports import free_ports
+from tests.support.waiting import wait_for
 
 CALL_SECONDS = 20.0  # above the seven after which a server gives up
 NO_LEADER = "etcdserver: no leader"

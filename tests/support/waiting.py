@@ -1,0 +1,38 @@
+"""Polling for tests: `wait_for` in synchronous code, `until` on an event loop.
+
+Both return the first true value of the condition. The timeout only ends a test that hangs, so it is generous.
+"""
+
+import asyncio
+import inspect
+import time
+
+WAIT_SECONDS = 30.0
+
+
+def wait_for(condition, what="the condition", timeout=WAIT_SECONDS):
+    """`what` describes the condition for the failure message. It may be a function that returns the text."""
+    deadline = time.monotonic() + timeout
+    while not (value := condition()):
+        if time.monotonic() > deadline:
+            raise _timed_out(what, timeout)
+        time.sleep(0.02)
+    return value
+
+
+async def until(condition, what="the condition", timeout=WAIT_SECONDS):
+    """The condition may return an awaitable. The timeout is on the loop's clock, which a test may control."""
+    loop = asyncio.get_running_loop()
+    started = loop.time()
+    while True:
+        value = condition()
+        if value := (await value if inspect.isawaitable(value) else value):
+            return value
+        waited = loop.time() - started
+        if waited > timeout:
+            raise _timed_out(what, timeout)
+        await asyncio.sleep(0.001 if waited < 0.1 else 0.01)
+
+
+def _timed_out(what, timeout):
+    return AssertionError(f"waited {timeout:.0f} s for: {what() if callable(what) else what}")
