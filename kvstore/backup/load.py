@@ -75,7 +75,7 @@ class _Loading:
         self._batch = store.engine.batch()
         self._batch_bytes = 0
         self._leases: set[int] = set()
-        self._format = rows.FORMAT_1
+        self._format = rows.FORMAT_INITIAL
         self._revision = 1
         self._base_bytes = self._written = 0  # the size of keys up to the compact revision, and of rows after it
 
@@ -164,20 +164,20 @@ class _Loading:
             has_tasks = True
             self._put(rows.TASK + row, value)
         if has_tasks:
-            self._put(rows.META_FORMAT, rows.pack_u64(rows.FORMAT_3))
+            self._put(rows.META_FORMAT, rows.pack_u64(rows.FORMAT_TASKS))
             self._write()
             try:
                 Ledger(TaskRows(self._store))  # a member would not start with rows that it cannot read
             except (AssertionError, DecodeError, StructError, UnicodeDecodeError) as error:
                 raise BboltError(f"the tasks make no sense: {error}") from error
-            self._format = rows.FORMAT_3
+            self._format = rows.FORMAT_TASKS
 
     def _load_feature_level(self, meta: dict[bytes, bytes]) -> None:
         if schema.FEATURE_LEVEL in meta:
             level = schema.split_u64(schema.FEATURE_LEVEL, meta[schema.FEATURE_LEVEL])
             if level > rows.LEVEL_NEWEST:
                 raise BboltError(f"it has feature level {level}: restore it with the version that wrote it")
-            self._format = rows.FORMAT_7
+            self._format = rows.FORMAT_FEATURE_LEVEL
             self._put(rows.FEATURE_LEVEL, rows.pack_u64(level))
             self._put(rows.META_FORMAT, rows.pack_u64(self._format))
 
@@ -217,7 +217,7 @@ class _Loading:
             self._put(rows.LATEST + kv.key, encoded)
         else:
             self._put(rows.LATEST + kv.key, event_row)
-            self._put(rows.META_FORMAT, rows.pack_u64(max(self._format, rows.FORMAT_2)))
+            self._put(rows.META_FORMAT, rows.pack_u64(max(self._format, rows.FORMAT_LARGE_VALUES)))
 
     def _load_tombstone(self, key: bytes, revision: int, sub: int) -> None:
         self._put(rows.event_row(revision, sub), delete_event(key, varint(revision)))

@@ -330,7 +330,7 @@ class Engine:
         try:
             # RocksDB looks for something to merge only when there is a new file.
             batch = self.batch()
-            batch.put(schema.META_FORMAT, self.get(schema.META_FORMAT) or schema.pack_u64(schema.FORMAT_1))
+            batch.put(schema.META_FORMAT, self.get(schema.META_FORMAT) or schema.pack_u64(schema.FORMAT_INITIAL))
             self.write(batch)
             await self.flush()
             yield

@@ -7,18 +7,16 @@ applied index that is ahead of the data.
 from struct import Struct
 from typing import Final
 
-# In format 1 every row of `latest` has its KeyValue, in format 2 large ones have not, format 3 has tasks, in format 4
-# events may be missing, format 5 has subscriptions, in format 6 the history of some keys begins later than that of
-# others, and format 7 has a feature level. A store stays at the lowest format that has what is in it, so that older
-# versions can still open it.
-FORMAT_1: Final = 1
-FORMAT_2: Final = 2
-FORMAT_3: Final = 3
-FORMAT_4: Final = 4
-FORMAT_5: Final = 5
-FORMAT_6: Final = 6
-FORMAT_7: Final = 7
-FORMATS: Final = (FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, FORMAT_6, FORMAT_7)
+# Store formats. Each one adds to the one before it. A store stays at the lowest format that can represent its contents,
+# so that older versions can still open it. The numbers are on disk and never change.
+FORMAT_INITIAL: Final = 1  # every row of `latest` holds its KeyValue
+FORMAT_LARGE_VALUES: Final = 2  # the `latest` row of a large value points to the event that holds the value
+FORMAT_TASKS: Final = 3  # rows of task queues
+FORMAT_RETENTION: Final = 4  # a history retention policy, so pruned events may be missing
+FORMAT_SUBSCRIPTIONS: Final = 5  # rows of subscriptions
+FORMAT_PREFIX_RETENTION: Final = 6  # retention by prefix, so the history of some keys begins later than that of others
+FORMAT_FEATURE_LEVEL: Final = 7  # a replicated feature level
+FORMATS: Final = tuple(range(FORMAT_INITIAL, FORMAT_FEATURE_LEVEL + 1))  # the formats that this version can open
 
 # Feature levels (kvstore/state/features.py). From LEVEL_GUARDED on, the work of an entry is limited, queues are
 # isolated from each other, and the cluster's time can be corrected.

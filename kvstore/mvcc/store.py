@@ -302,14 +302,14 @@ class MvccStore(EngineReader):
             if engine.scan(b"\0", b"\xff").keys(1):
                 raise UnknownStoreFormat(f"{engine.path} holds a database that is not a store of kvstore")
             batch = engine.batch()
-            batch.put(schema.META_FORMAT, schema.pack_u64(schema.FORMAT_1))
+            batch.put(schema.META_FORMAT, schema.pack_u64(schema.FORMAT_INITIAL))
             self.write(batch)
         elif int.from_bytes(found, "big") not in schema.FORMATS:
             raise UnknownStoreFormat(
                 f"the store in {engine.path} has format {int.from_bytes(found, 'big')}, this version knows "
                 f"{schema.FORMATS[-1]}: start it with the version that wrote it, or a newer one"
             )
-        self.format = schema.FORMAT_1 if found is None else int.from_bytes(found, "big")
+        self.format = schema.FORMAT_INITIAL if found is None else int.from_bytes(found, "big")
         self.feature_level = int.from_bytes(engine.get(schema.FEATURE_LEVEL) or b"", "big")
         row = engine.get(schema.META_STATE)
         try:

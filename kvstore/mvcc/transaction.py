@@ -465,15 +465,17 @@ class WriteGroup(Reader):
 
     def _put_format(self, batch: WriteBatch) -> None:
         """Versions that do not know what is in the store from now on must not open it."""
-        needed = schema.FORMAT_3 if self.tasks else schema.FORMAT_2 if self._large else schema.FORMAT_1
+        needed = schema.FORMAT_LARGE_VALUES if self._large else schema.FORMAT_INITIAL
+        if self.tasks:
+            needed = schema.FORMAT_TASKS
         if schema.HISTORY in self._cluster:
-            needed = schema.FORMAT_4
+            needed = schema.FORMAT_RETENTION
         if self.tasks and self.has_subscriptions:
-            needed = schema.FORMAT_5
+            needed = schema.FORMAT_SUBSCRIPTIONS
         if schema.HISTORY in self._cluster and history_state(self._cluster[schema.HISTORY]).budget.prefixes:
-            needed = schema.FORMAT_6
+            needed = schema.FORMAT_PREFIX_RETENTION
         if schema.FEATURE_LEVEL in self._cluster:
-            needed = schema.FORMAT_7
+            needed = schema.FORMAT_FEATURE_LEVEL
         if needed > self._store.format:
             batch.put(schema.META_FORMAT, schema.pack_u64(needed))
             self._store.format = needed

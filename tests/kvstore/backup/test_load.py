@@ -108,7 +108,7 @@ async def test_a_large_value_makes_the_store_format_2(tmp_path: Path) -> None:
         found.append(after.get(rows.META_FORMAT))
         after.close()
     state.close()
-    assert found == [rows.pack_u64(rows.FORMAT_1), rows.pack_u64(rows.FORMAT_2)]
+    assert found == [rows.pack_u64(rows.FORMAT_INITIAL), rows.pack_u64(rows.FORMAT_LARGE_VALUES)]
 
 
 def key_row(revision: int, sub: int = 0, mark: bytes = b"") -> bytes:

@@ -49,7 +49,7 @@ async def test_a_restore_keeps_the_feature_level(tmp_path: Path) -> None:
     await save(state.store, tmp_path / "file")
     load_file(tmp_path / "file", tmp_path / "again")
     again = State(tmp_path / "again")
-    assert (again.store.format, again.store.feature_level) == (rows.FORMAT_7, rows.LEVEL_GUARDED)
+    assert (again.store.format, again.store.feature_level) == (rows.FORMAT_FEATURE_LEVEL, rows.LEVEL_GUARDED)
     state.close()
     again.close()
 
@@ -59,7 +59,7 @@ async def test_tasks_go_on_after_a_restore(tmp_path: Path) -> None:
     await save(state.store, tmp_path / "file")
     load_file(tmp_path / "file", tmp_path / "again")
     again = State(tmp_path / "again")
-    assert again.store.format == rows.FORMAT_3
+    assert again.store.format == rows.FORMAT_TASKS
     assert list_tasks(again.store, "", 9) == list_tasks(state.store, "", 9)
     assert again.store.size_bytes() >= 27_000
     token = next(iter(again.applier.tasks.ledger.held))

@@ -46,7 +46,7 @@ async def test_the_size_bounds_what_is_hidden(tmp_path: Path) -> None:
     await state.store.flush()
     state.close()
     again = MvccStore.open(tmp_path / "s")
-    assert (again.first_revision, again.format) == (first, schema.FORMAT_4)
+    assert (again.first_revision, again.format) == (first, schema.FORMAT_RETENTION)
     assert 2.8 * MB < history_bytes(again) <= 3 * MB
     again.close()
 

@@ -147,7 +147,7 @@ async def test_a_store_of_an_earlier_version_gets_its_index(tmp_path: Path) -> N
         archive.extractall(tmp_path)
     state = State(tmp_path / "store-59e664d")
     store = state.store
-    assert (store.current_revision, store.compact_revision, store.format) == (121, 100, schema.FORMAT_2)
+    assert (store.current_revision, store.compact_revision, store.format) == (121, 100, schema.FORMAT_LARGE_VALUES)
     states: list[Keys] = [{}, {}]
     for _, event in store.scan(schema.EVENT, schema.after(schema.EVENT)).rest():
         kv = KeyValue.FromString(event_kv(event))
@@ -164,7 +164,10 @@ async def test_a_store_of_an_earlier_version_gets_its_index(tmp_path: Path) -> N
         found = await joined(state_at(store, b"\0", None, revision))
         assert found == [kv for _, kv in sorted(states[revision].items())], revision
     assert await hash_kv(store, 0) == expected
-    assert (store.format, compactor.pending) == (schema.FORMAT_2, False)  # the earlier version can still open it
+    assert (store.format, compactor.pending) == (
+        schema.FORMAT_LARGE_VALUES,
+        False,
+    )  # the earlier version can still open it
     events = [len(event) for row, event in store.scan(schema.EVENT, schema.event_from(101)).rest()]
     assert sum(events) < history_bytes(store) < sum(events) + 100 * len(events)
     state.close()

@@ -46,7 +46,7 @@ async def test_ages_may_be_shorter_and_longer(tmp_path: Path) -> None:
     await state.store.flush()
     state.close()
     state, now = State(tmp_path / "s"), state.time
-    assert (state.store.first_revision, state.store.format) == (41, schema.FORMAT_6)
+    assert (state.store.first_revision, state.store.format) == (41, schema.FORMAT_PREFIX_RETENTION)
     for wanted in (budget, HistoryBudget()):
         assert due_horizon(state.store, wanted, now) == state.store.horizon == due
     state.close()
@@ -103,11 +103,15 @@ async def test_a_store_of_an_earlier_version_gets_ages(tmp_path: Path) -> None:
         archive.extractall(tmp_path)
     state = State(tmp_path / "store-87eb394")
     store, state.sequence = state.store, 100
-    assert (store.format, store.horizon, Compactor(store).pending) == (schema.FORMAT_5, Horizon(revisions=(6,)), False)
+    assert (store.format, store.horizon, Compactor(store).pending) == (
+        schema.FORMAT_SUBSCRIPTIONS,
+        Horizon(revisions=(6,)),
+        False,
+    )
     budget = HistoryBudget(prefixes=[PrefixAge(prefix=b"a")])
     await state.apply(pb.CompactionRequest(revision=21), HistoryCommand(budget=budget))
     await state.apply(HistoryCommand(forget_by_key=due_horizon(store, budget, 10**9).encode()))
     await Compactor(store).run()
     assert [schema.split_event(row)[0] for row, _ in store.scan(*EVENTS).rest()] == [*range(5, 20, 2), 20, 21]
-    assert (store.format, len(state.applier.tasks.ledger.sources)) == (schema.FORMAT_6, 1)
+    assert (store.format, len(state.applier.tasks.ledger.sources)) == (schema.FORMAT_PREFIX_RETENTION, 1)
     state.close()

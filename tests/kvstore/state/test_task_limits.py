@@ -51,7 +51,7 @@ async def test_raising_the_level_removes_the_empty_rows_of_earlier_versions(tmp_
     state.applier.tasks.ledger.load()
     await state.apply(FeatureLevel(level=schema.LEVEL_GUARDED))
     assert state.store.get(schema.TASK + b"qalbums") is None
-    assert state.store.format == schema.FORMAT_7
+    assert state.store.format == schema.FORMAT_FEATURE_LEVEL
     with pytest.raises(UnknownRequest):
         await state.apply(FeatureLevel(level=schema.LEVEL_NEWEST + 1))
     state.close()

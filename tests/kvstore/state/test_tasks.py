@@ -492,17 +492,17 @@ async def test_a_store_of_an_earlier_version_goes_on(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path / "store-c3415be")
     cluster.state.sequence = 100  # of its requests
     store = cluster.state.store
-    assert (store.format, store.current_revision, store.first_revision) == (schema.FORMAT_4, 7, 3)
+    assert (store.format, store.current_revision, store.first_revision) == (schema.FORMAT_RETENTION, 7, 3)
     states = {id_: cluster.status(id_).state for id_ in ("running", "waiting", "later")}
     assert states == {"running": TaskState.RUNNING, "waiting": TaskState.WAITING, "later": TaskState.DELAYED}
     assert isinstance(await cluster.complete(Delivery(item="running", number=3)), TaskCompleteResponse)
     assert [one.item for one in cluster.handed] == ["waiting"]
-    assert store.format == schema.FORMAT_4  # the earlier version can still open it
+    assert store.format == schema.FORMAT_RETENTION  # the earlier version can still open it
     subscription = Subscription(name="s", key=b"k", range_end=b"l")
     assert isinstance(
         await cluster.ask(set_subscription=TaskSetSubscriptionRequest(subscription=subscription)), AppliedResult
     )
-    assert store.format == schema.FORMAT_5
+    assert store.format == schema.FORMAT_SUBSCRIPTIONS
     cluster.state.close()
 
 
