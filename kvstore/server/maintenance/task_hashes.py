@@ -72,7 +72,7 @@ class TaskHashes:
 
     async def compare(self) -> dict[int, int]:
         """The hashes of all members that answer, this one's too; none where there are no tasks, or no majority."""
-        if self._replica.store.format < schema.FORMAT_3:
+        if self._replica.store.format < schema.FORMAT_TASKS:
             return {}
         mark = secrets.randbits(64)
         try:

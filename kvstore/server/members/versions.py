@@ -188,7 +188,7 @@ class ClusterVersions:
         async def ask() -> None:
             try:
                 await self.prefer_level()
-                if not self._has_tasks and self._replica.store.format < schema.FORMAT_3:
+                if not self._has_tasks and self._replica.store.format < schema.FORMAT_TASKS:
                     await self._check_tasks()
             except KvError as error:
                 refuse(error)
@@ -203,7 +203,7 @@ class ClusterVersions:
 
     async def check_history(self) -> None:
         """The same for what history keeps. Raises KvError."""
-        if not self._has_history and self._replica.store.format < schema.FORMAT_4:
+        if not self._has_history and self._replica.store.format < schema.FORMAT_RETENTION:
             await self._check_all("to forget history", "a budget for it", lambda view: view.has_history)
             self._has_history = True
 
@@ -214,7 +214,7 @@ class ClusterVersions:
     async def check_subscriptions(self) -> None:
         """The same for subscriptions that are queues. Raises KvError."""
         await self.prefer_level()
-        if not self._has_subscriptions and self._replica.store.format < schema.FORMAT_5:
+        if not self._has_subscriptions and self._replica.store.format < schema.FORMAT_SUBSCRIPTIONS:
             what = "a cluster's first subscription with many readers"
             await self._check_all(what, "them", lambda view: view.has_subscriptions)
             self._has_subscriptions = True

@@ -45,7 +45,7 @@ class TaskClock:
             self._look()
 
     def _look(self) -> None:
-        if self._proposing or not self._replica.leads or self._replica.store.format < schema.FORMAT_3:
+        if self._proposing or not self._replica.leads or self._replica.store.format < schema.FORMAT_TASKS:
             return
         if not self._knows_time():
             return
