@@ -48,14 +48,14 @@ def parse(kind: type[M], document: bytes) -> M:
         if value is None:
             return message
         if not isinstance(value, dict):
-            raise MappingError("json: a message is an object")
+            raise MappingError("json: the request must be a JSON object")
         ParseDict(_known(kind.DESCRIPTOR, value), message)
     except MappingError:
         raise
     except (ParseError, ValueError) as error:
         raise MappingError(f"json: {' '.join(str(error).split())[:300]}") from None
     except (RecursionError, MemoryError):
-        raise MappingError("json: the document is too deep") from None
+        raise MappingError("json: the document is nested too deeply") from None
     return message
 
 
@@ -73,7 +73,7 @@ def first_value(text: str, at: int = 0) -> tuple[Any, int]:
 
 
 def _no_number(name: str) -> NoReturn:
-    raise MappingError(f"json: {name} is not JSON")
+    raise MappingError(f"json: {name} is not valid JSON")
 
 
 def _number(text: str) -> float:
@@ -119,7 +119,7 @@ def _content(found: Any, content: Any) -> Any:
     """found: the field's descriptor."""
     if found.type == FieldDescriptor.TYPE_BYTES:
         if not isinstance(content, str):
-            raise MappingError(f"json: {found.name} must be base64 in a text")
+            raise MappingError(f"json: {found.name} must be a base64 string")
         return _plain_base64(content)
     if found.message_type is not None:
         if not isinstance(content, dict):

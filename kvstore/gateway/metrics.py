@@ -1,9 +1,9 @@
 """/metrics: the member's state at the moment of the scrape, under etcd's names.
 
-Serving a request costs nothing here. What must be counted as it happens is counted elsewhere: once for each batch of
-changes (`Totals` of kvstore/mvcc/store.py), by the RPC fronts (kvstore/rpc/server/counts.py), or where it is rare.
+This module adds no work to the request path. Events are counted elsewhere: once per batch of changes (`Totals` in
+kvstore/mvcc/store.py), by the RPC servers (kvstore/rpc/server/counts.py), or in code that rarely runs.
 
-Some totals are gauges (proposals_committed_total, keys_total), because they are at etcd and dashboards rely on it.
+Some totals are gauges (proposals_committed_total, keys_total), as in etcd, because dashboards rely on that.
 """
 
 import contextlib
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 CONTENT_TYPE: Final = CONTENT_TYPE_PLAIN_0_0_4
 SLOW_SECONDS: Final = 0.1  # etcd's
 ALPHA: Final = "ALPHA"  # etcd's stage of a feature
-REQUEST_NAMES: Final = {  # the requests that have another name at etcd
+REQUEST_NAMES: Final = {  # request types that etcd names differently
     "CLUSTER_VERSION": "ClusterVersionSet",
     "DOWNGRADE": "DowngradeInfoSet",
     "MEMBER_PUBLISH": "ClusterMemberAttrSet",
@@ -55,10 +55,10 @@ REQUEST_NAMES: Final = {  # the requests that have another name at etcd
 
 @final
 class Metrics(Collector):
-    """Each server has a registry of its own."""
+    """Collects the metrics of one member. Each member has its own Prometheus registry."""
 
     def __init__(self, server: "KvServer", health: "Health", counts: Counts | None = None) -> None:
-        """counts: of the RPC front that serves clients."""
+        """counts: the counters of the RPC server that serves clients."""
         self._server = server
         self._health_pages = health
         self._counts = counts or Counts()
@@ -69,7 +69,7 @@ class Metrics(Collector):
         ProcessCollector(registry=self._registry)
 
     def exposition(self, keys: int) -> bytes:
-        """keys: how many keys there are. Counting them takes time, so the caller does it."""
+        """Return the body of /metrics. The caller supplies the number of keys, because counting them is slow."""
         self._keys = keys
         return with_short_counters(generate_latest(self._registry))
 
@@ -97,12 +97,12 @@ class Metrics(Collector):
         clocks = self._server.clocks
         yield gauge(
             "kvstore_clock_skew_seconds",
-            "Seconds by which this member's wall clock is ahead of the time that a majority of the voters confirms.",
+            "Seconds by which this member's wall clock is ahead of the time confirmed by a majority of voters.",
             clocks.skews()[self._server.member_id] / 1e9,
         )
         yield gauge(
             "kvstore_cluster_time_ahead_seconds",
-            "Seconds by which the cluster's time is ahead of the time that a majority of the voters confirms.",
+            "Seconds by which cluster time is ahead of the time confirmed by a majority of voters.",
             (clocks.cluster_time() - clocks.agreed_time()) / 1e9,
         )
 
@@ -138,42 +138,48 @@ class Metrics(Collector):
         yield counter(
             "etcd_server_proposals_failed_total", "The total number of failed proposals seen.", server.failed_requests
         )
-        yield counter("etcd_server_read_indexes_failed_total", "Reads that waited in vain.", server.reads.failed)
-        yield counter("etcd_server_slow_read_indexes_total", "Rounds for reads that took long.", server.reads.slow)
+        yield counter(
+            "etcd_server_read_indexes_failed_total",
+            "The total number of failed read index requests.",
+            server.reads.failed,
+        )
+        yield counter(
+            "etcd_server_slow_read_indexes_total", "The total number of slow read index rounds.", server.reads.slow
+        )
         yield counter(
             "etcd_server_heartbeat_send_failures_total",
             "The total number of leader heartbeat send failures (likely overloaded from slow disk).",
             server.node.late_heartbeats,
         )
 
-    # The state, and what was done to it
+    # The store and its operations
 
     def _sizes(self) -> Iterable[Metric]:
         server, store = self._server, self._server.store
-        # Freed space is used again at once, so both sizes are always the same.
+        # Freed space is reused immediately, so both sizes are always the same.
         for name in ("size", "size_in_use"):
             yield gauge(
                 f"etcd_mvcc_db_total_{name}_in_bytes",
-                "Total size of what clients can still read in bytes, which the quota counts.",
+                "Size in bytes of the data that has not been compacted. The storage quota applies to it.",
                 store.size_bytes(),
             )
         yield gauge(
             "kvstore_store_disk_bytes",
-            "Bytes that the store takes on disk, with the history that compactions leave.",
+            "Size in bytes of the store on disk, including the history retained after compaction.",
             store.engine.size_bytes(),
         )
         disk = shutil.disk_usage(server.config.data_dir)
-        yield gauge("kvstore_disk_size_bytes", "Size of the disk that the data directory is on.", disk.total)
-        yield gauge("kvstore_disk_free_bytes", "Bytes that are free on this disk.", disk.free)
+        yield gauge("kvstore_disk_size_bytes", "Size in bytes of the data directory's file system.", disk.total)
+        yield gauge("kvstore_disk_free_bytes", "Free bytes on the data directory's file system.", disk.free)
         yield gauge(
             "kvstore_history_bytes",
-            "Bytes of changes that compactions have hidden, which the budget of history counts.",
+            "Size in bytes of the history retained after compaction. The retention policy applies to it.",
             history_bytes(store),
         )
-        yield gauge("kvstore_history_first_revision", "The oldest revision that history knows.", first_known(store))
+        yield gauge("kvstore_history_first_revision", "The oldest revision retained in history.", first_known(store))
         yield gauge(
             "kvstore_history_disk_full_seconds",
-            "Seconds until the disk is full, if all goes on as in the last day. 0: history has a budget.",
+            "Seconds until the disk is full at the last day's growth rate. 0 if history is pruned or is not growing.",
             server.history.full_seconds(),
         )
         yield gauge(
@@ -199,7 +205,7 @@ class Metrics(Collector):
         )
         yield gauges(
             "etcd_debugging_server_alarms",
-            "Alarms that are on, of every member.",
+            "Active alarms of all members.",
             ("server_id", "alarm_type"),
             {(f"{alarm.memberID:x}", name_of(alarm)): 1 for alarm in server.alarms.active},
         )
@@ -211,7 +217,7 @@ class Metrics(Collector):
         yield counter("etcd_mvcc_txn_total", "Total number of txns seen by this member.", totals.txns)
         yield gauge(
             "etcd_debugging_mvcc_total_put_size_in_bytes",
-            "The total size of the rows that changes have written, seen by this member.",
+            "The total size in bytes of the rows written by changes on this member.",
             totals.rows_bytes,
         )
         yield gauge(
@@ -238,7 +244,9 @@ class Metrics(Collector):
             "etcd_debugging_lease_renewed_total", "The number of renewed leases seen by the leader.", lessor.renewed
         )
         yield histogram("etcd_debugging_lease_ttl_total", "Bucketed histogram of lease TTLs.", lessor.ttls)
-        yield counter("etcd_debugging_server_lease_expired_total", "Leases that ran out.", leases.expired)
+        yield counter(
+            "etcd_debugging_server_lease_expired_total", "The total number of expired leases.", leases.expired
+        )
 
     def _watches(self) -> Iterable[Metric]:
         hub = self._server.hub
@@ -274,13 +282,15 @@ class Metrics(Collector):
         applies = measure.APPLIES
         yield histograms(
             "etcd_server_apply_duration_seconds",
-            "The latency distributions of what was applied at once.",
+            "The latency distributions of applying a batch of entries.",
             ("version", "op", "success"),
             {("v3", "Batch", "true"): applies},
         )
         above = zip(applies.bounds, applies.counts[1:], strict=True)
         slow = sum(count for bound, count in above if bound >= SLOW_SECONDS)
-        yield counter("etcd_server_slow_apply_total", "Batches that took long to apply.", slow)
+        yield counter(
+            "etcd_server_slow_apply_total", "The total number of batches that took over 100 ms to apply.", slow
+        )
         yield histograms(
             "etcd_server_request_duration_seconds",
             "Response latency distribution in seconds for each type.",
@@ -292,7 +302,7 @@ class Metrics(Collector):
         )
         yield histograms(
             "etcd_server_range_duration_seconds",
-            "The latency distributions of reading a range, without what it waits for.",
+            "The latency distributions of reading a range, excluding the wait before the read.",
             ("success",),
             {(_word(good),): one for good, one in measure.RANGES.items()},
         )
@@ -358,7 +368,7 @@ class Metrics(Collector):
         yield gauge("os_fd_limit", "The file descriptor limit.", limit)
         yield gauges(
             "kvstore_certificate_valid_until_seconds",
-            "When the certificates of this file expire, in seconds since 1970.",
+            "Expiry of the certificate in this file as a Unix time. For a CA file, the latest expiry.",
             ("file",),
             valid_until(self._server.config),
         )

@@ -109,7 +109,7 @@ class Shared:
         try:
             self._handover = (await self._ports.handovers()).clients
         except Exception:  # such as an installation that was changed meanwhile; gRPC still works
-            log.exception("HTTP/1.1 cannot be served")
+            log.exception("could not load the HTTP/1.1 server")
         waiting, self._waiting = self._waiting, []
         for transport, received in waiting:
             if transport.is_closing():

@@ -1,4 +1,4 @@
-"""The metrics about clients and their RPCs, from the counts of the RPC fronts (kvstore/rpc/server/counts.py)."""
+"""Metrics about clients and their RPCs, from the counters of the RPC servers (kvstore/rpc/server/counts.py)."""
 
 from collections.abc import Iterable
 from typing import Final
@@ -26,9 +26,9 @@ def rpc_metrics(counts: Counts) -> Iterable[Metric]:
 
 def _responses(budget: ResponseBudget) -> Iterable[Metric]:
     name = "kvstore_response_memory"
-    yield gauge(f"{name}_bytes", "Memory of responses that are being built or not yet read.", budget.used)
-    yield gauge(f"{name}_limit_bytes", "The budget for that memory (--max-response-memory-bytes).", budget.limit)
-    yield counter(f"{name}_refused_total", "Times that a response did not fit into the budget.", budget.refused)
+    yield gauge(f"{name}_bytes", "Bytes held by responses that are being built or are unread.", budget.used)
+    yield gauge(f"{name}_limit_bytes", "Memory budget for responses (--max-response-memory-bytes).", budget.limit)
+    yield counter(f"{name}_refused_total", "Responses that did not fit into the memory budget.", budget.refused)
     yield counter(f"{name}_dropped_total", "Calls that were aborted to free their unread responses.", budget.dropped)
 
 
@@ -56,13 +56,13 @@ def _methods(counts: Counts, served: list[Served]) -> Iterable[Metric]:
         "grpc_server_handled_total",
         "Total number of RPCs completed on the server, regardless of success or failure.",
         (*METHOD, "grpc_code"),
-        # Also codes that never occurred: a counter that appears late has no rate at first.
+        # Include codes that never occurred, because rate() misses the first increase of a counter that appears late.
         {(*method, CODE_NAMES[code]): one.codes[code] for method, one in methods.items() for code in Code},
     )
     if counts.seconds:
         yield histograms(
             "grpc_server_handling_seconds",
-            "Seconds until unary calls were answered by the server.",
+            "Latency in seconds of unary RPCs handled by the server.",
             METHOD,
             {_method("unary", path): measured for path, measured in counts.seconds.items()},
         )
@@ -72,9 +72,9 @@ def _clients(counts: Counts, served: list[Served]) -> Iterable[Metric]:
     versions = counts.versions()
     # Requests that came through the JSON gateway have no version.
     for kind in ("unary", "stream"):
-        begun = sum(one.started for one in served if (one.kind == "unary") is (kind == "unary"))
-        told = sum(calls for key, calls in versions.items() if key[0] == kind)
-        versions[kind, "unknown"] += max(0, begun - told)
+        started = sum(one.started for one in served if (one.kind == "unary") is (kind == "unary"))
+        with_version = sum(calls for key, calls in versions.items() if key[0] == kind)
+        versions[kind, "unknown"] += max(0, started - with_version)
     yield counters(
         "etcd_server_client_requests_total",
         "The total number of client requests per client version.",
@@ -86,15 +86,15 @@ def _clients(counts: Counts, served: list[Served]) -> Iterable[Metric]:
         ("sent", "The total number of bytes sent to grpc clients.", counts.sent_bytes()),
     ):
         yield counter(f"etcd_network_client_grpc_{name}_bytes_total", text, value)
-    # etcd counts these inside the server; here they are the requests that this member has answered.
+    # etcd counts these inside the server; here they are the requests that this member has served.
     for prefix in ("etcd", "etcd_debugging"):
         yield counter(
-            f"{prefix}_mvcc_range_total", "Total number of ranges seen by this member.", _answered(served, "KV/Range")
+            f"{prefix}_mvcc_range_total", "Total number of ranges seen by this member.", _succeeded(served, "KV/Range")
         )
     yield short_counter(
         "etcd_server_learner_promote_successes",
         "The total number of successful learner promotions while this member is leader.",
-        _answered(served, "Cluster/MemberPromote"),
+        _succeeded(served, "Cluster/MemberPromote"),
     )
 
 
@@ -103,6 +103,6 @@ def _method(kind: str, path: str) -> tuple[str, str, str]:
     return kind, service, method
 
 
-def _answered(served: list[Served], method: str) -> int:
-    """How many calls of one of etcd's methods have succeeded."""
+def _succeeded(served: list[Served], method: str) -> int:
+    """Return the number of successful calls of an etcd method."""
     return sum(one.codes[Code.OK] for one in served if one.path == f"/etcdserverpb.{method}")

@@ -1,4 +1,4 @@
-"""What waits, runs and has been done in the queues of tasks. It costs the same however many tasks there are."""
+"""Metrics of the task queues. The cost of collecting them does not depend on the number of tasks."""
 
 from collections.abc import Iterable
 
@@ -9,7 +9,7 @@ from kvstore.state.queues.ledger import SECOND, Ledger
 
 
 def task_metrics(ledger: Ledger, now: int) -> Iterable[Metric]:
-    """All members tell the same numbers of tasks and workers; each counts what it has applied itself."""
+    """Yield the queue metrics. The gauges are replicated state; a counter covers what this member has applied."""
     queues = ledger.queues
     tasks: dict[tuple[str, str], float] = {}
     for name, queue in queues.items():
@@ -17,15 +17,20 @@ def task_metrics(ledger: Ledger, now: int) -> Iterable[Metric]:
         tasks[name, "delayed"] = queue.row.delayed
         tasks[name, "running"] = queue.running
         tasks[name, "dead"] = queue.row.dead
-    yield gauges("kvstore_tasks", "Tasks that wait, run or are dead.", ("queue", "state"), tasks)
+    yield gauges(
+        "kvstore_tasks",
+        "Number of tasks by queue and state: waiting, delayed, running or dead (dead-lettered).",
+        ("queue", "state"),
+        tasks,
+    )
     since = {(name,): ledger.next_since(queue) for name, queue in queues.items()}
     waits = {queue: max(0, now - at) / SECOND if at else 0.0 for queue, at in since.items()}
-    yield gauges("kvstore_task_wait_seconds", "How long the next task of a queue has waited.", ("queue",), waits)
+    yield gauges("kvstore_task_wait_seconds", "Seconds that the queue's next task has been waiting.", ("queue",), waits)
     workers = {(name,): queue.listeners for name, queue in queues.items()}
-    yield gauges("kvstore_task_workers", "Workers that take tasks from a queue.", ("queue",), workers)
+    yield gauges("kvstore_task_workers", "Number of workers that take tasks from the queue.", ("queue",), workers)
     for metric, text, counted in (
-        ("tasks_submitted", "Tasks that were made.", {(name,): queue.submitted for name, queue in queues.items()}),
-        ("tasks_completed", "Tasks that were done.", {(name,): queue.completed for name, queue in queues.items()}),
-        ("task_attempts_failed", "Attempts that failed.", {(name,): queue.failed for name, queue in queues.items()}),
+        ("tasks_submitted", "Tasks submitted.", {(name,): queue.submitted for name, queue in queues.items()}),
+        ("tasks_completed", "Tasks completed.", {(name,): queue.completed for name, queue in queues.items()}),
+        ("task_attempts_failed", "Failed task attempts.", {(name,): queue.failed for name, queue in queues.items()}),
     ):
         yield counters(f"kvstore_{metric}_total", text, ("queue",), counted)
