@@ -1,7 +1,8 @@
-"""gRPC: servers, clients and peers all get their end of a connection here.
+"""Create gRPC servers and channels for clients and peers.
 
-Two fronts do the same: `nghttp2` (the default; kvstore/rpc/nghttp2) and `grpcio` (kvstore/rpc/grpcio.py). KVSTORE_RPC
-chooses for a whole process, `kvstore serve --rpc` for a member, the argument `front` for one end of a connection.
+There are two interchangeable implementations: `native` (the default; `nghttp2` is its former name) and `grpcio`. The
+variable KVSTORE_RPC selects one for a process, `kvstore serve --rpc` for a member, and the argument `front` for a single
+server or channel.
 """
 
 import os
@@ -30,57 +31,68 @@ __all__ = [
     "make_server",
 ]
 
-FRONTS: Final = ("nghttp2", "grpcio")
-DEFAULT_FRONT: Final = "nghttp2"
+FRONTS: Final = ("native", "grpcio")
+DEFAULT_FRONT: Final = "native"
 FRONT_VARIABLE: Final = "KVSTORE_RPC"
+_NATIVE_NAMES: Final = ("native", "nghttp2")
 
-_chosen: list[str] = []  # empty, or the one front that this process uses unless told otherwise
+_chosen: list[str] = []  # empty, or the default implementation of this process
 
 
 def choose_front(name: str) -> None:
-    """For every server and channel that this process makes from now on. Raises ValueError."""
-    if name not in FRONTS:
-        raise ValueError(f"rpc: {name!r} is none of {', '.join(FRONTS)}")
-    _chosen[:] = [_or_fallback(name)]
+    """Select the RPC implementation for all servers and channels that this process creates from now on.
+
+    Raises ValueError if the name is unknown.
+    """
+    if name in _NATIVE_NAMES:
+        _chosen[:] = [_native_or_fallback()]
+    elif name in FRONTS:
+        _chosen[:] = [name]
+    else:
+        raise ValueError(f"unknown RPC implementation {name!r}: must be one of {', '.join(FRONTS)}")
 
 
 def default_front() -> str:
+    """Return the name of the RPC implementation that this process uses by default: "native" or "grpcio"."""
     if not _chosen:
         choose_front(os.environ.get(FRONT_VARIABLE) or DEFAULT_FRONT)
     return _chosen[0]
 
 
-def _or_fallback(name: str) -> str:
-    """Where libnghttp2's binding cannot be loaded, grpcio does the same, only slower."""
-    if name == "nghttp2":
-        try:
-            import kvstore.rpc.client.nghttp2  # noqa: F401
-        except ImportError as error:
-            structlog.get_logger(__name__).warning(
-                "the nghttp2 front cannot be loaded: using grpcio, which is slower", reason=str(error)
-            )
-            return "grpcio"
-    return name
+def _native_or_fallback() -> str:
+    """Return "native", or "grpcio" if ngh2 (the libnghttp2 binding that native channels need) cannot be loaded."""
+    try:
+        import kvstore.rpc.client.nghttp2  # noqa: F401
+    except ImportError as error:
+        structlog.get_logger(__name__).warning(
+            "cannot load the native RPC implementation; falling back to grpcio, which is slower", reason=str(error)
+        )
+        return "grpcio"
+    return "native"
+
+
+def _is_native(front: str | None) -> bool:
+    return (front or default_front()) in _NATIVE_NAMES
 
 
 def make_server(options: ServerOptions | None = None, front: str | None = None) -> "RpcServer":
-    """A server that does not listen yet. Call on the loop that will run it."""
-    if (front or default_front()) == "nghttp2":
-        from kvstore.rpc.server.native import Nghttp2Server
+    """Create a server that is not listening yet. Call this on the event loop that will run the server."""
+    if _is_native(front):
+        from kvstore.rpc.server.native import NativeServer
 
-        return Nghttp2Server(options or ServerOptions())
+        return NativeServer(options or ServerOptions())
     from kvstore.rpc import grpcio
 
     return grpcio.GrpcioServer(options or ServerOptions())
 
 
 def make_channel(target: str, options: ChannelOptions | None = None, front: str | None = None) -> Any:
-    """A channel with grpc.aio's surface, for generated stubs.
+    """Create a channel with the interface of `grpc.aio.Channel`, for use with generated stubs.
 
-    target: "http://host:port", "https://host:port" (with `options.tls`) or "host:port"; "unix://PATH" and "unixs://PATH"
-    likewise. Connects on the first call; call on the loop that will use it.
+    `target` is "http://host:port", "https://host:port" (with `options.tls`), "host:port", "unix://PATH" or
+    "unixs://PATH". The channel connects on its first call. Create it on the event loop that will use it.
     """
-    if (front or default_front()) == "nghttp2":
+    if _is_native(front):
         from kvstore.rpc.client.channel import Channel
 
         return Channel(target, options or ChannelOptions())
@@ -90,8 +102,8 @@ def make_channel(target: str, options: ChannelOptions | None = None, front: str 
 
 
 def make_peer_server(arguments: list[tuple[str, Any]], front: str | None = None, tls: ServerTls | None = None) -> Any:
-    """For the peer transport: a server with grpc.aio's surface and gRPC's arguments, not started."""
-    if (front or default_front()) == "nghttp2":
+    """Create an unstarted server for the peer transport, with the interface and arguments of `grpc.aio.server`."""
+    if _is_native(front):
         from kvstore.rpc.server.listener import Server
 
         return Server(ServerOptions.of_grpc(arguments, tls))
@@ -103,12 +115,12 @@ def make_peer_server(arguments: list[tuple[str, Any]], front: str | None = None,
 def make_peer_channel(
     target: str, arguments: list[tuple[str, Any]], front: str | None = None, tls: ChannelTls | None = None
 ) -> Any:
-    """For the peer transport: a channel with grpc.aio's surface and gRPC's arguments.
+    """Create a channel for the peer transport, with the interface and arguments of a `grpc.aio` channel.
 
-    target: a peer's URL, whose scheme decides whether `tls` is used, or "host:port".
+    `target` is "host:port" or a peer URL. The scheme of a URL decides whether `tls` is used.
     """
     address, tls = host_port(target), tls_for(target, tls)
-    if (front or default_front()) == "nghttp2":
+    if _is_native(front):
         from kvstore.rpc.client.channel import Channel
 
         return Channel(address, ChannelOptions.of_grpc(arguments, tls))

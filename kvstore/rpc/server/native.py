@@ -20,7 +20,7 @@ from kvstore.rpc.server.local import LocalMethods
 
 
 @final
-class Nghttp2Server(RpcServer):
+class NativeServer(RpcServer):
     def __init__(self, options: ServerOptions) -> None:
         self._options = options
         self._server = Server(options)

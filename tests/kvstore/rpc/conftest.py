@@ -8,7 +8,7 @@ import pytest
 import structlog
 
 from tests.kvstore.rpc.ends import Ends
-from tests.kvstore.rpc.pairs import GRPCIO, LOOPS, NGHTTP2, PAIRS, Pair, is_default
+from tests.kvstore.rpc.pairs import GRPCIO, LOOPS, NATIVE, PAIRS, Pair, is_default
 from tests.kvstore.rpc.services import Front
 from tests.support.certificates import Certificates
 
@@ -62,7 +62,7 @@ async def ends(pair: Pair, certificates: Certificates) -> AsyncIterator[Ends]:
 @pytest.fixture
 async def raw(certificates: Certificates) -> AsyncIterator[Callable[..., Awaitable[Front]]]:
     """Makes nghttp2 servers for hand-made peers (raw.py). Each must still answer calls when the test is over."""
-    pair = Pair(NGHTTP2, GRPCIO, tls=False)
+    pair = Pair(NATIVE, GRPCIO, tls=False)
     made: list[Front] = []
     ends = Ends(pair, certificates)
 

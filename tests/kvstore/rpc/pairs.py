@@ -12,7 +12,7 @@ from itertools import product
 
 import uvloop
 
-NGHTTP2 = "nghttp2"
+NATIVE = "native"
 GRPCIO = "grpcio"
 
 
@@ -34,10 +34,10 @@ class Pair:
         return f"{self.server}-{self.client}-{'tls' if self.tls else 'plain'}"
 
 
-FRONTS = (NGHTTP2, GRPCIO)
+FRONTS = (NATIVE, GRPCIO)
 PAIRS = [Pair(server, client, tls) for server, client, tls in product(FRONTS, FRONTS, (False, True))]
 
 
 def is_default(pair: Pair, loop: str, also_tls: bool) -> bool:
     """Whether `make test` runs it: our own clients and others, with our own server."""
-    return pair.server == NGHTTP2 and loop == "uvloop" and (also_tls or not pair.tls)
+    return pair.server == NATIVE and loop == "uvloop" and (also_tls or not pair.tls)

@@ -61,7 +61,7 @@ async def test_one_of_them_is_taken(localhost: Any) -> None:
 @pytest.mark.parametrize("kind", ["gRPC", "HTTP/1.1"])
 async def test_listeners_do_so(localhost: Any, kind: str) -> None:
     localhost(ELSEWHERE, HERE)
-    listener: Any = Http1Listener(Http1Handover(None)) if kind == "HTTP/1.1" else make_server(front="nghttp2")
+    listener: Any = Http1Listener(Http1Handover(None)) if kind == "HTTP/1.1" else make_server(front="native")
     [url] = await listener.start(["http://localhost:0"])
     _, writer = await asyncio.open_connection(HERE, int(url.rpartition(":")[2]))
     writer.close()

@@ -70,13 +70,13 @@ async def listener(request: pytest.FixtureRequest) -> AsyncIterator[Opened]:
             closing.append(listener)
             return int(url.rpartition(":")[2]), ask_http
         if request.param == "the peers' port":
-            server = make_peer_server([], "nghttp2", tls)
+            server = make_peer_server([], "native", tls)
             server.add_generic_rpc_handlers((_Health(),))
             port = server.add_insecure_port("127.0.0.1:0")
             await server.start()
             closing.append(lambda: server.stop(0))
             return port, ask_grpc
-        rpc = make_server(ServerOptions(tls=tls, relays=int("relayed" in request.param)), "nghttp2")
+        rpc = make_server(ServerOptions(tls=tls, relays=int("relayed" in request.param)), "native")
         health.register(rpc)
         rpc.http1 = Http1Handover(app)
         [url] = await rpc.start(["https://127.0.0.1:0"])
@@ -102,7 +102,7 @@ class _Health(grpc.GenericRpcHandler):  # type: ignore[type-arg]
 async def ask_grpc(port: int, own: Certificates, pair: Pair) -> bool:
     tls = ChannelTls(ca_file=own.ca, cert_file=pair.cert, key_file=pair.key)
     options = ChannelOptions(tls=tls, connect_timeout_ms=60_000)  # a relay may still be starting
-    async with make_channel(f"https://127.0.0.1:{port}", options, "nghttp2") as channel:
+    async with make_channel(f"https://127.0.0.1:{port}", options, "native") as channel:
         call = channel.unary_unary(CHECK)(b"", timeout=60)
         code = await call.code()
         assert code in (grpc.StatusCode.OK, grpc.StatusCode.UNAVAILABLE)
@@ -178,7 +178,7 @@ async def test_a_slow_lookup_holds_up_its_own_connection_only(
 
     monkeypatch.setattr(certificate_address, "names_of", names_of)
     monkeypatch.setattr(certificate_address, "addresses_of", addresses_of)
-    server = make_peer_server([], "nghttp2", tls_of(own, of_its_address=True))
+    server = make_peer_server([], "native", tls_of(own, of_its_address=True))
     server.add_generic_rpc_handlers((_Health(),))
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
@@ -202,7 +202,7 @@ async def test_a_lookup_without_end_ends_with_the_handshakes_time(
     known = threading.Event()
     monkeypatch.setattr(certificate_address, "names_of", lambda host: known.wait(SECONDS))
     options = ServerOptions(tls=tls_of(own, of_its_address=True), handshake_timeout_ms=300)
-    server = make_server(options, "nghttp2")
+    server = make_server(options, "native")
     health.register(server)
     [url] = await server.start(["https://127.0.0.1:0"])
     pair = own.authority.sign("m1", names=[x509.DNSName("m1.peers.invalid")])
@@ -276,14 +276,14 @@ async def test_versions_and_suites(
 
 
 async def test_who_is_dialled_must_be_allowed_too(own: Certificates) -> None:
-    rpc = make_server(ServerOptions(tls=tls_of(own)), "nghttp2")
+    rpc = make_server(ServerOptions(tls=tls_of(own)), "native")
     health.register(rpc)
     [url] = await rpc.start(["https://127.0.0.1:0"])
     for names, admitted in ((("server",), True), (("member",), False)):
         tls = ChannelTls(
             ca_file=own.ca, cert_file=own.client.cert, key_file=own.client.key, allowed=Allowed(names=names)
         )
-        async with make_channel(url, ChannelOptions(tls=tls), "nghttp2") as channel:
+        async with make_channel(url, ChannelOptions(tls=tls), "native") as channel:
             call = channel.unary_unary(CHECK)(b"", timeout=SECONDS)
             if admitted:
                 await call

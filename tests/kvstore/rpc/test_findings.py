@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.errors import INVALID_CLIENT_API_VERSION
 from tests.kvstore.rpc.ends import Ends, error_of, method, soon
-from tests.kvstore.rpc.pairs import NGHTTP2, Pair
+from tests.kvstore.rpc.pairs import NATIVE, Pair
 from tests.kvstore.rpc.raw import (
     ACK,
     CANCEL,
@@ -44,7 +44,7 @@ WINDOW_SIZE = 4  # SETTINGS_INITIAL_WINDOW_SIZE
 @pytest.fixture
 async def own_ends(certificates: Certificates) -> Any:
     """The nghttp2 front at both ends."""
-    pair = Pair(NGHTTP2, NGHTTP2, tls=False)
+    pair = Pair(NATIVE, NATIVE, tls=False)
     ends = Ends(pair, certificates)
     yield ends
     await ends.close()

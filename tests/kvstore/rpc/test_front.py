@@ -1,16 +1,19 @@
-"""Which URLs a server accepts, and what only the grpcio front does."""
+"""Selecting an RPC implementation, the URLs that a server accepts, and behaviour specific to grpcio."""
 
 import asyncio
 import socket
 
 import pytest
 
+from kvstore import rpc
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.rpc import ServerOptions, make_server
+from kvstore.rpc.client.channel import Channel
 from kvstore.rpc.grpcio import CallCollector, Unread, server_arguments
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.counts import MethodCounts
 from kvstore.rpc.server.gate import Gate
+from kvstore.rpc.server.native import NativeServer
 
 
 async def test_calls_of_one_tick_come_as_one_list() -> None:
@@ -59,3 +62,19 @@ def test_pings_without_calls_are_allowed_each_five_seconds() -> None:
     arguments = dict(server_arguments(ServerOptions()))
     assert arguments["grpc.http2.min_ping_interval_without_data_ms"] == 5000
     assert arguments["grpc.keepalive_permit_without_calls"] == 1
+
+
+@pytest.mark.parametrize("name", ["native", "nghttp2"])
+async def test_the_native_implementation_has_two_names(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rpc, "_chosen", [])
+    monkeypatch.setenv("KVSTORE_RPC", name)
+    assert rpc.default_front() == "native"
+    rpc.choose_front("grpcio")
+    assert isinstance(make_server(front=name), NativeServer)
+    async with rpc.make_channel("127.0.0.1:1", front=name) as channel:
+        assert isinstance(channel, Channel)
+
+
+def test_an_unknown_implementation_is_refused() -> None:
+    with pytest.raises(ValueError, match="must be one of native, grpcio"):
+        rpc.choose_front("grpc")

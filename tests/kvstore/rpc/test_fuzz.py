@@ -123,13 +123,13 @@ class Transport:
 async def test_in_process(count: int) -> None:
     """Without sockets, and cut in pieces anywhere."""
     from kvstore.rpc.server.acceptor import Acceptor
-    from kvstore.rpc.server.native import Nghttp2Server
+    from kvstore.rpc.server.native import NativeServer
 
     def echo(calls: list[Call]) -> None:
         for asked in calls:
             asked.reply(asked.request)
 
-    front = Nghttp2Server(ServerOptions())
+    front = NativeServer(ServerOptions())
     front.add_calls("/t.T/Echo", echo)
     shared = front._shared
     executions = 0
@@ -166,9 +166,9 @@ class Broken(Transport):
 
 async def test_a_transport_that_has_closed_itself_is_not_written_to(capfd: pytest.CaptureFixture[str]) -> None:
     from kvstore.rpc.server.acceptor import Acceptor
-    from kvstore.rpc.server.native import Nghttp2Server
+    from kvstore.rpc.server.native import NativeServer
 
-    front = Nghttp2Server(ServerOptions())
+    front = NativeServer(ServerOptions())
     shared = front._shared
     transport = Broken()
     transport.protocol = Acceptor(shared)

@@ -9,7 +9,7 @@ import ngh2
 import pytest
 
 from tests.kvstore.rpc.ends import SECONDS, Ends, error_of, soon
-from tests.kvstore.rpc.pairs import NGHTTP2
+from tests.kvstore.rpc.pairs import NATIVE
 from tests.kvstore.rpc.raw import (
     CHAT,
     END_HEADERS,
@@ -59,7 +59,7 @@ async def test_streams_above_the_limit_wait_in_a_polite_client(ends: Ends) -> No
     wanted = [b"%d" % number for number in range(20)]
     answers = await soon(asyncio.gather(*waiting, return_exceptions=True))
     begun = [asked for batch in front.batches for asked in batch]
-    if ends.pair.server == NGHTTP2:
+    if ends.pair.server == NATIVE:
         assert answers == wanted
     # grpcio's server counts a call until it has forgotten the handler, which no client can see. So it refuses some
     # calls that come as soon as another one has ended. Refused calls must not have begun.
@@ -102,9 +102,9 @@ async def test_many_idle_sockets(raw: Raw) -> None:
 @pytest.mark.load_sensitive
 async def test_a_slow_tls_handshake(certificates: Certificates) -> None:
     """The client sends a ClientHello that never ends."""
-    from tests.kvstore.rpc.pairs import GRPCIO, NGHTTP2, Pair
+    from tests.kvstore.rpc.pairs import GRPCIO, NATIVE, Pair
 
-    pair = Pair(NGHTTP2, GRPCIO, tls=True)
+    pair = Pair(NATIVE, GRPCIO, tls=True)
     ends = Ends(pair, certificates)
     front = Front(ends, handshake_timeout_ms=300)
     await ends.start_rpc(front.server)
@@ -119,9 +119,9 @@ async def test_a_slow_tls_handshake(certificates: Certificates) -> None:
 
 
 async def test_plain_text_on_a_tls_port(certificates: Certificates) -> None:
-    from tests.kvstore.rpc.pairs import GRPCIO, NGHTTP2, Pair
+    from tests.kvstore.rpc.pairs import GRPCIO, NATIVE, Pair
 
-    pair = Pair(NGHTTP2, GRPCIO, tls=True)
+    pair = Pair(NATIVE, GRPCIO, tls=True)
     ends = Ends(pair, certificates)
     front = Front(ends)
     await ends.start_rpc(front.server)

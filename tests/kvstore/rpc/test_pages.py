@@ -116,7 +116,7 @@ class Port:
         self.certificates = certificates
         self.secure = secure
         self.streams: list[Echo] = []
-        self.rpc = make_server(ServerOptions(tls=ServerTls(cert_file=pair.cert, key_file=pair.key)), "nghttp2")
+        self.rpc = make_server(ServerOptions(tls=ServerTls(cert_file=pair.cert, key_file=pair.key)), "native")
         self.rpc.add_calls("/etcdserverpb.KV/Put", self.put)
         self.rpc.add_stream("/etcdserverpb.Watch/Watch", self.watch)
         self.rpc.http1 = Http1Handover(Access(pages, Gateway(self.rpc.local, 1 << 20)))
@@ -268,7 +268,7 @@ async def test_without_tls_http2_is_grpc(certificates: Certificates) -> None:
 async def test_clients_of_grpc_notice_nothing(certificates: Certificates) -> None:
     async with served(certificates) as port:
         tls = ChannelTls(ca_file=certificates.ca)
-        async with make_channel(port.url, ChannelOptions(tls=tls), "nghttp2") as channel:
+        async with make_channel(port.url, ChannelOptions(tls=tls), "native") as channel:
             assert await channel.unary_unary("/etcdserverpb.KV/Put")(b"xx") == b"\n\x02\x18\x02"
             with pytest.raises(grpc.aio.AioRpcError):
                 await channel.unary_unary("/etcdserverpb.KV/Nope")(b"")

@@ -11,7 +11,7 @@ import pytest
 from kvstore.errors import COMPACTED, STOPPED, Code, KvError
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from tests.kvstore.rpc.ends import EOF, SECONDS, Ends, error_of, soon
-from tests.kvstore.rpc.pairs import NGHTTP2
+from tests.kvstore.rpc.pairs import NATIVE
 from tests.kvstore.rpc.services import LIMIT, Front
 from tests.support.waiting import until
 
@@ -43,7 +43,7 @@ async def test_many_calls_at_once_are_all_answered(front: Front, ends: Ends) -> 
     messages = [b"%d" % i for i in range(500)]
     assert await asyncio.gather(*[front.ask(message) for message in messages]) == messages
     assert sorted(message for batch in front.batches for message in batch) == sorted(messages)
-    if ends.pair.server == NGHTTP2:
+    if ends.pair.server == NATIVE:
         assert len(front.batches) < 250, "what one read brought is one list"
 
 
@@ -248,7 +248,7 @@ async def test_stop_answers_calls_that_wait_longer_than_its_grace(front: Front, 
     await asyncio.wait_for(front.server.stop(0.05), SECONDS)
     status = await error_of(call)
     assert status.code is grpc.StatusCode.UNAVAILABLE
-    if ends.pair.server == NGHTTP2:
+    if ends.pair.server == NATIVE:
         assert status.details == STOPPED.message
 
 

@@ -11,7 +11,7 @@ import grpc.aio
 import pytest
 
 from tests.kvstore.rpc.ends import EOF, Ends, echo, error_of, method, own, status_of
-from tests.kvstore.rpc.pairs import GRPCIO, NGHTTP2
+from tests.kvstore.rpc.pairs import GRPCIO, NATIVE
 from tests.support.waiting import until
 
 Code = grpc.StatusCode
@@ -35,7 +35,7 @@ async def consumed(requests: Any) -> None:
 
 @pytest.mark.parametrize("text", TEXTS, ids=lambda text: repr(text)[:14])
 async def test_a_text_arrives_as_it_was(ends: Ends, text: str) -> None:
-    if text != text.strip(" ") and (ends.pair.server, ends.pair.client) == (GRPCIO, NGHTTP2):
+    if text != text.strip(" ") and (ends.pair.server, ends.pair.client) == (GRPCIO, NATIVE):
         pytest.xfail("grpcio sends spaces at the ends of a header's value, and libnghttp2 refuses them as HTTP/2 says")
 
     async def fail(request: bytes, context: Any) -> bytes:

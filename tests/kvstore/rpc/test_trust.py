@@ -165,13 +165,13 @@ async def test_only_a_removal_closes_connections_and_handshakes_under_way(own: C
 async def test_a_channel_leaves_a_server_that_is_no_longer_trusted(
     own: Certificates, distrust: Callable[[Certificates], Path]
 ) -> None:
-    server = make_server(ServerOptions(tls=tls_of(own)), "nghttp2")
+    server = make_server(ServerOptions(tls=tls_of(own)), "native")
     health.register(server)
     [url] = await server.start(["https://127.0.0.1:0"])
     tls = ChannelTls(
         ca_file=trust(own, own.ca), crl_file=own.revoke(), cert_file=own.client.cert, key_file=own.client.key
     )
-    async with make_channel(url, ChannelOptions(tls=tls), "nghttp2") as channel, asyncio.timeout(SECONDS):
+    async with make_channel(url, ChannelOptions(tls=tls), "native") as channel, asyncio.timeout(SECONDS):
         await channel.unary_unary(CHECK)(b"")
         distrust(own)
         while await channel.unary_unary(CHECK)(b"").code() is grpc.StatusCode.OK:
@@ -189,7 +189,7 @@ async def test_every_python_accepts_the_same_chains(own: Certificates, tmp_path:
     intermediate = Authority(tmp_path, "intermediate", own.authority)
     pair = intermediate.sign("leaf")
     pair.cert.write_bytes(pair.cert.read_bytes() + intermediate.path.read_bytes())
-    server = make_server(ServerOptions(tls=replace(tls_of(own), cert_file=pair.cert, key_file=pair.key)), "nghttp2")
+    server = make_server(ServerOptions(tls=replace(tls_of(own), cert_file=pair.cert, key_file=pair.key)), "native")
     [url] = await server.start(["https://127.0.0.1:0"])
     port = int(url.rpartition(":")[2])
     try:
