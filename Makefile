@@ -16,7 +16,7 @@ COMPILED_TESTS := tests/sim tests/e2e tests/compat/conformance tests/fuzz tests/
 NEWEST_PYTHON ?= 3.14
 NEWEST := build/python-$(NEWEST_PYTHON)
 NEWEST_TESTS := tests/kvstore/rpc/test_trust.py $(addprefix tests/e2e/test_tls.py::test_, \
-	three_members_let_in_who_shows_a_certificate[nghttp2] the_ca_is_replaced_without_a_restart[relayed])
+	three_members_let_in_who_shows_a_certificate[native] the_ca_is_replaced_without_a_restart[relayed])
 ENGINE ?= docker
 IMAGE ?= kvstore
 FIRST ?= 1

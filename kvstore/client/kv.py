@@ -53,7 +53,7 @@ class KvClient:
     ) -> None:
         if make_channel is None:
             # grpcio cannot be told to accept any certificate.
-            front = "nghttp2" if tls is not None and not tls.verify else None
+            front = "native" if tls is not None and not tls.verify else None
             make_channel = partial(rpc.make_channel, options=rpc.ChannelOptions(tls=tls), front=front)
         self._pool = EndpointPool(endpoints, make_channel, Credentials(user, password) if user else None)
         self._calls = Calls(self._pool, timeout, dial_timeout)

@@ -305,7 +305,7 @@ async def _check_front(config: ServerConfig) -> str:
         choose_front(config.rpc)
     front = default_front()
     if front == "grpcio" and config.relays:
-        raise BootstrapError("--rpc=grpcio has no relays: leave out --relays, or use --rpc=nghttp2")
+        raise BootstrapError("--rpc=grpcio has no relays: leave out --relays, or use --rpc=native")
     if front == "grpcio" and not config.listen_client_http_urls:
         structlog.get_logger("kvstore").info(
             "--rpc=grpcio serves no HTTP/1.1 (/health, /version, /metrics) on the clients' port: "

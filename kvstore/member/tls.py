@@ -58,7 +58,7 @@ def tls_problem(config: ServerConfig, front: str) -> str:
             continue
         beyond = tls.beyond_grpcio() or ("certificates that members make themselves" if files.generated_years else "")
         if front == "grpcio" and beyond:
-            return f"--rpc=grpcio knows no {beyond}: leave out that TLS setting, or use --rpc=nghttp2"
+            return f"--rpc=grpcio knows no {beyond}: leave out that TLS setting, or use --rpc=native"
         problem = _file_problem(tls, prefix) if not files.generated_years else ""
         if problem:
             return problem

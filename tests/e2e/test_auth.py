@@ -239,7 +239,7 @@ async def test_a_certificate_names_its_user(make_cluster: MakeCluster, tmp_path:
     ) as client:
         with pytest.raises(PermissionDenied):
             await client.member_list()
-    if rpc == "nghttp2":
+    if rpc == "native":
         _the_gateway_takes_no_certificate(member, own, root_pair)
 
 

@@ -59,7 +59,7 @@ class Peer:
                 await asyncio.sleep(0.01)
 
 
-@pytest.fixture(params=["nghttp2", "grpcio"])
+@pytest.fixture(params=["native", "grpcio"])
 async def peer(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Peer]:
     async with RunningMember(tmp_path / "state", front=request.param) as member, make_channel(member.url) as channel:
         yield Peer(member.server, channel)

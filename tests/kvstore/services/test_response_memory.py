@@ -67,7 +67,7 @@ async def until(condition: Callable[[], object]) -> None:
 
 @pytest.fixture
 def front() -> str:
-    return "nghttp2"
+    return "native"
 
 
 @pytest.fixture

@@ -79,7 +79,7 @@ class Member:
 async def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Member]:
     budget = ResponseBudget(LIMIT)
     monkeypatch.setattr(fake, "make_server", partial(make_server, ServerOptions(uploads=budget)))
-    async with fake.RunningMember(tmp_path / "state", "nghttp2") as running, make_channel(running.url) as channel:
+    async with fake.RunningMember(tmp_path / "state", "native") as running, make_channel(running.url) as channel:
         handover = Http1Handover(Gateway(running.local, 1 << 20), uploads=budget)
         listener = Http1Listener(handover)
         [url] = await listener.start(["http://127.0.0.1:0"])
