@@ -1,11 +1,12 @@
-"""Every name that programs, scripts and dashboards of users depend on: a line each, of what kind it is and the name.
+"""Collects the names that users' programs, scripts and dashboards depend on, one per line as "KIND NAME".
 
-    python -m tests.public_names        # writes public_names.txt anew, from the code and a running cluster
+    python -m tests.public_names        # adds new names to public_names.txt, from the code and a running cluster
 
-tests/test_public_names.py fails when a name of that file is gone, or when a function no longer takes what it took.
+tests/test_public_names.py fails when a recorded name is gone, or when a function rejects arguments that it accepted.
 """
 
 import ast
+import dis
 import enum
 import importlib
 import inspect
@@ -36,9 +37,13 @@ from tests.support.cluster import Cluster
 
 ROOT = Path(__file__).parent.parent
 FILE = Path(__file__).with_suffix(".txt")
-MODULES = (  # those that the documentation tells users to import from
+MODULES = (  # the modules that users import from, and those that define what the documented calls return
     *("kvstore.client", "kvstore.client.errors", "kvstore.client.txn", "kvstore.rpc"),
-    *("kvstore.embedded", "kvstore.testing.cluster", "kvstore.testing.stores"),
+    *("kvstore.client.auth", "kvstore.client.consumer", "kvstore.client.history", "kvstore.client.subscription"),
+    *("kvstore.client.sync", "kvstore.client.tasks", "kvstore.client.topics", "kvstore.client.types"),
+    *("kvstore.tasks", "kvstore.tasks.app", "kvstore.tasks.sync", "kvstore.tasks.worker"),
+    *("kvstore.discovery", "kvstore.embedded"),
+    *("kvstore.testing.cluster", "kvstore.testing.plugin", "kvstore.testing.stores"),
     *("raft", "raft.storage.memory", "raft.storage.segmented", "raft.testing.cluster"),
     *("raft.transport.grpc", "raft.transport.memory"),
 )
@@ -46,7 +51,7 @@ VARIABLE = re.compile(r"(KVSTORE|KVCTL|ETCD)_[A-Z_]*[A-Z]")
 
 
 def static() -> set[str]:
-    """What the code itself tells, without a running member."""
+    """Return the names that can be found without a running member."""
     found = {f"python {name}" for module in MODULES for name in _module(importlib.import_module(module))}
     found |= {f"command {name}" for name in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"]}
     found |= {f"flag {name}" for name in _flags("kvstore", typer.main.get_command(app))}
@@ -58,7 +63,7 @@ def static() -> set[str]:
 
 
 def served() -> set[str]:
-    """What a cluster answers over HTTP."""
+    """Return the HTTP routes and metrics that a cluster serves."""
     with tempfile.TemporaryDirectory() as folder, Cluster(3, Path(folder), flags=["--metrics=extensive"]) as cluster:
         url = cluster.wait_leader().client_url
         routes = {path for path in (*ROUTES, *ENDPOINTS) if _status(url + path) != 404}
@@ -68,7 +73,7 @@ def served() -> set[str]:
 
 
 def _module(module: ModuleType) -> Iterator[str]:
-    """Its names with their parameters, and those of the members of its classes."""
+    """Yield the module's public names and the members of its classes, with their parameters."""
     public = getattr(module, "__all__", None) or [
         name
         for name, value in vars(module).items()
@@ -84,14 +89,25 @@ def _module(module: ModuleType) -> Iterator[str]:
 
 
 def _members(cls: type) -> set[str]:
-    """Without those of Python's own classes above it."""
+    """Return the public methods and attributes of a class, except those inherited from the standard library."""
     ours = [one for one in cls.__mro__ if one.__module__.startswith(("raft", "kvstore"))]
-    names = {name for one in ours for name in (*vars(one), *inspect.get_annotations(one))}
+    names = {name for one in ours for name in (*vars(one), *inspect.get_annotations(one), *_assigned(one))}
     return {name for name in names if not name.startswith("_")}
 
 
+def _assigned(cls: type) -> list[str]:
+    """Return the attributes that the constructor sets."""
+    constructor = vars(cls).get("__init__")
+    if not inspect.isfunction(constructor):
+        return []
+    return [step.argval for step in dis.get_instructions(constructor) if step.opname == "STORE_ATTR"]
+
+
 def parameters(value: Any, *, bound: bool = False) -> str:
-    """(key, *, lease=0) where a default is always 0; "" of what cannot be called. bound: leave out self."""
+    """Return a signature such as "(key, *, lease=0)", with 0 for each default, or "" if the value is not callable.
+
+    bound: omit `self`.
+    """
     if not callable(value) or isinstance(value, enum.EnumMeta):
         return ""
     try:
@@ -121,7 +137,7 @@ def _flags(path: str, command: Any) -> Iterator[str]:
 
 
 def _variables() -> set[str]:
-    """Of the settings, those that a member takes without a note; beside them, what is written in the code."""
+    """Return the environment variables of supported settings, and those that the source code names."""
     settings = [_variable(prefix, flag) for flag in SETTINGS for prefix in ("KVSTORE_", "ETCD_")]
     notes = " ".join(resolve({}, dict.fromkeys(settings, "")).notes).split()
     files = [file for folder in ("raft", "kvstore") for file in (ROOT / folder).rglob("*.py")]
@@ -142,7 +158,7 @@ def _is_text(node: ast.AST) -> bool:
 
 
 def _keys() -> Iterator[str]:
-    """Of the file that --config-file names."""
+    """Yield the keys that a --config-file may contain."""
     yield from (flag for flag in SETTINGS if _is_read({flag: ""}))
     for section, prefix in FILE_SECTIONS.items():
         beginning = prefix or "peer-"  # both sections of TLS have the same keys
@@ -172,4 +188,5 @@ def _status(url: str) -> int:
 
 
 if __name__ == "__main__":
-    FILE.write_text("".join(f"{line}\n" for line in sorted(static() | served())))
+    recorded = set(FILE.read_text().splitlines())
+    FILE.write_text("".join(f"{line}\n" for line in sorted(recorded | static() | served())))

@@ -1,4 +1,4 @@
-"""What users wrote against an earlier version goes on working: no name of public_names.txt is gone."""
+"""Programs written for earlier versions keep working: every name in public_names.txt still exists."""
 
 import inspect
 from collections.abc import Iterable
@@ -9,7 +9,7 @@ from tests.public_names import FILE, served, static
 
 
 def missing(before: Iterable[str], now: Iterable[str]) -> list[str]:
-    """The names that are gone, and the functions that no longer take what they took."""
+    """Return the names that are gone, and the functions that reject arguments which they used to accept."""
     here = {name: parameters for name, _, parameters in (line.partition("(") for line in now)}
     return [
         line
@@ -20,7 +20,7 @@ def missing(before: Iterable[str], now: Iterable[str]) -> list[str]:
 
 
 def takes(now: str, before: str) -> bool:
-    """Whether every call that was good is good, and gives each parameter the same value."""
+    """Return whether every call that was valid is still valid and binds each parameter to the same value."""
     if not now:
         return False
     parameters = _signature(before).parameters.values()
@@ -37,7 +37,7 @@ def takes(now: str, before: str) -> bool:
 
 
 def _signature(parameters: str) -> inspect.Signature:
-    """Of what stands behind the bracket in a line of the table."""
+    """Parse the text that follows the opening parenthesis in a recorded line."""
     return inspect.signature(eval(f"lambda {parameters.removesuffix(')')}: 0"))
 
 
