@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from kvstore.client import errors, txn
     from kvstore.client.client import Client
+    from kvstore.client.consumer import DeadLetter
     from kvstore.client.election import Election
     from kvstore.client.errors import ClientError
-    from kvstore.client.history import CaughtUp, Difference, Differences, HistoryBudget, PastKeys
+    from kvstore.client.history import CaughtUp, Difference, Differences, HistoryBudget, HistoryRetention, PastKeys
     from kvstore.client.lease import KeepAlive
     from kvstore.client.lock import Lock
     from kvstore.client.session import Session
@@ -57,6 +58,7 @@ __all__ = [
     "Client",
     "ClientError",
     "CompactResult",
+    "DeadLetter",
     "DeleteResult",
     "Difference",
     "Differences",
@@ -67,6 +69,7 @@ __all__ = [
     "HashKv",
     "Header",
     "HistoryBudget",
+    "HistoryRetention",
     "KeepAlive",
     "KeyValue",
     "LeaseGrant",
@@ -100,10 +103,12 @@ _MODULES = {
     "CaughtUp": "history",
     "Client": "client",
     "ClientError": "errors",
+    "DeadLetter": "consumer",
     "Difference": "history",
     "Differences": "history",
     "Election": "election",
     "HistoryBudget": "history",
+    "HistoryRetention": "history",
     "KeepAlive": "lease",
     "Lock": "lock",
     "PastKeys": "history",

@@ -18,11 +18,11 @@ from typing import Final, Literal, Unpack
 
 from kvstore.client.auth import AuthCalls
 from kvstore.client.consumer import (
-    AT_ONCE,
+    PREFETCH,
     Consumer,
-    Parked,
+    DeadLetter,
     SubscriptionOptions,
-    parked,
+    dead_letters,
     subscription_request,
 )
 from kvstore.client.election import Election
@@ -122,8 +122,9 @@ class Client(TopicClient):
         name: str,
         key: Bytes = b"",
         *,
-        at_once: int = AT_ONCE,
+        prefetch: int = PREFETCH,
         ttl: int = LOCK_TTL,
+        at_once: int | None = None,
         **options: Unpack[SubscriptionOptions],
     ) -> Consumer:
         """Read messages that many readers share: each goes to one of them. Needs kvstore.
@@ -132,7 +133,8 @@ class Client(TopicClient):
         message, or `failed`. Those with the same key come one after the other, each when the one before is done.
 
         name: of the subscription; whoever gives the same shares the messages.
-        at_once: how many messages this reader has at most that are not done.
+        prefetch: the maximum number of unacknowledged messages that this consumer holds.
+        at_once: the former name of `prefetch`.
         ttl: after how many seconds others get what it has when the cluster no longer hears from it.
 
         The others are for a new subscription; one that is there has to read the same.
@@ -145,7 +147,7 @@ class Client(TopicClient):
         run_timeout: for how many seconds a reader may have a message that it has not ended; without it, no limit.
         """
         request = subscription_request(name, key, keep=True, **options)
-        return Consumer(self, self.tasks, request, at_once, ttl, self._calls.timeout)
+        return Consumer(self, self.tasks, request, prefetch if at_once is None else at_once, ttl, self._calls.timeout)
 
     async def set_subscription(
         self, name: str, key: Bytes = b"", *, timeout: float | None = None, **options: Unpack[SubscriptionOptions]
@@ -159,12 +161,14 @@ class Client(TopicClient):
         """
         await self.tasks.set_subscription(subscription_request(name, key, keep=False, **options), timeout=timeout)
 
-    def parked(self, name: str) -> AsyncGenerator[Parked, None]:
+    def dead_letters(self, name: str) -> AsyncGenerator[DeadLetter, None]:
         """Messages of a subscription that have failed too often, to look at. Iterate over it.
 
         name: of the subscription, as for `consume`.
         """
-        return parked(self, self.tasks, name)
+        return dead_letters(self, self.tasks, name)
+
+    parked = dead_letters  # the former name
 
     # ---- locks and elections ----
 
@@ -210,7 +214,7 @@ class Client(TopicClient):
         request = rpc_pb2.MemberListRequest(linearizable=linearizable)
         return MemberList.of(await self._calls.read(lambda e: e.cluster.MemberList, request, timeout))
 
-    async def sync(self, *, timeout: float | None = None) -> None:
+    async def refresh_endpoints(self, *, timeout: float | None = None) -> None:
         """Learn the addresses of all members from any one, and use them from now on when the given ones fail.
 
         Call it again when members may have come or gone. It takes what members say of themselves
@@ -218,6 +222,8 @@ class Client(TopicClient):
         """
         found = (await self.member_list(linearizable=False, timeout=timeout)).members
         self._pool.learn([url for one in found if one.name and not one.is_learner for url in one.client_urls])
+
+    sync = refresh_endpoints  # the former name
 
     async def peers(self, *, timeout: float | None = None) -> PeerList:
         """How the members see each other: who reaches whom, who lags, and what the leader will do next about whom.

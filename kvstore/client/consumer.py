@@ -33,11 +33,11 @@ from kvstore.pb.tasks_pb2 import Task
 log = structlog.get_logger(__name__)
 
 QUEUE: Final = SUBSCRIPTION_QUEUE
-AT_ONCE: Final = 10
+PREFETCH: Final = 10
 RETRY_SECONDS: Final = 0.2
 REFUSED_SECONDS: Final = 1.0
 ACKS_MAX: Final = 500  # in one request
-FORGOTTEN: Final = "the history has forgotten it"
+PRUNED: Final = "the history has forgotten it"
 
 
 class SubscriptionOptions(TypedDict, total=False):
@@ -88,7 +88,7 @@ def subscription_request(
 
 
 @dataclass(frozen=True, slots=True)
-class Parked:
+class DeadLetter:
     """A message that has failed too often: `client.tasks.retry(id)` has it read again, `cancel(id)` throws it away."""
 
     id: str
@@ -98,7 +98,7 @@ class Parked:
     message: Message | None  # None: the history has forgotten it, or its key has over 1,024 bytes
 
 
-async def parked(client: TopicClient, tasks: TaskCalls, name: str) -> AsyncGenerator[Parked, None]:
+async def dead_letters(client: TopicClient, tasks: TaskCalls, name: str) -> AsyncGenerator[DeadLetter, None]:
     after = ""
     while True:
         page, after = await tasks.find(QUEUE + name, "failed", after=after)
@@ -108,9 +108,13 @@ async def parked(client: TopicClient, tasks: TaskCalls, name: str) -> AsyncGener
             with suppress(RevisionError):
                 async for change in client.history(one.payload, from_revision=int(revision), to_revision=int(revision)):
                     found = Message.of(change) if change.sub == int(sub) else found
-            yield Parked(one.id, one.payload, one.attempt, one.error, found)
+            yield DeadLetter(one.id, one.payload, one.attempt, one.error, found)
         if not after:
             return
+
+
+Parked = DeadLetter  # the former name
+parked = dead_letters  # the former name
 
 
 @final
@@ -122,38 +126,38 @@ class Consumer:
         client: TopicClient,
         task_calls: TaskCalls,
         request: pb.TaskSetSubscriptionRequest,
-        at_once: int,
+        prefetch: int,
         ttl: int,
         timeout: float,
     ) -> None:
         self._client = client
         self._tasks = task_calls
         self._request = request
-        self._at_once = at_once
+        self._prefetch = prefetch
         self._ttl = ttl
         self._timeout = timeout  # seconds, for the beginning
         self._session = Session(client, ttl)
-        self._held: dict[int, str] = {}  # by token: what was handed to us and is not settled
+        self._assigned: dict[int, str] = {}  # by token: what was handed to us and is not settled
         self._acked: list[tuple[str, int]] = []  # id and token of what the cluster has yet to be told
-        self._telling: asyncio.Task[None] | None = None
+        self._flushing: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
         if self._request.subscription.key or self._request.subscription.pattern:
             await self._tasks.set_subscription(self._request)
-        await self._begin(self._timeout)
+        await self._open_session(self._timeout)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """What was not begun goes to others at once."""
-        if self._telling is not None:
+        if self._flushing is not None:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._telling, self._timeout)
-        held, self._held = self._held, {}
+                await asyncio.wait_for(self._flushing, self._timeout)
+        assigned, self._assigned = self._assigned, {}
         with suppress(ClientError):
             await asyncio.gather(
-                *[self._tasks.fail(id_, token, is_released=True, is_leaving=True) for token, id_ in held.items()]
+                *[self._tasks.fail(id_, token, is_released=True, is_leaving=True) for token, id_ in assigned.items()]
             )
         await self._session.__aexit__(kind, error, traceback)
 
@@ -164,14 +168,14 @@ class Consumer:
                     async for message in messages:
                         yield message
             except (SessionExpired, NotFound):  # the cluster has not heard from us in time: others have what we had
-                self._held = {}
+                self._assigned = {}
                 await self._session.__aexit__(None, None, None)
-                await self._begin(inf)
+                await self._open_session(inf)
 
-    async def _begin(self, patience: float) -> None:
+    async def _open_session(self, timeout: float) -> None:
         """A session, as soon as a member answers. Raises Unavailable after so many seconds."""
         loop = asyncio.get_running_loop()
-        end = loop.time() + patience
+        end = loop.time() + timeout
         while True:
             self._session = Session(self._client, self._ttl)
             try:
@@ -184,20 +188,20 @@ class Consumer:
 
     async def _read(self) -> AsyncGenerator[Message, None]:
         """In this session. Raises SessionExpired at its end."""
-        stream = aiter(self._tasks.work(self._session.lease, [QUEUE + self._request.subscription.name], self._at_once))
+        stream = aiter(self._tasks.work(self._session.lease, [QUEUE + self._request.subscription.name], self._prefetch))
         while True:
             response = await self._session.run(anext(stream))
             for attempt in response.attempts:
-                if attempt.token in self._held:
+                if attempt.token in self._assigned:
                     continue  # after a new connection all that we hold comes again
-                self._held[attempt.token] = attempt.task.id
+                self._assigned[attempt.token] = attempt.task.id
                 if attempt.HasField("change"):
                     yield Message.of(Change.of(attempt.change), attempt.number, attempt.task.id, attempt.token)
                 else:
-                    await self._fail(attempt.task.id, attempt.token, FORGOTTEN, is_final=True)
+                    await self._fail(attempt.task.id, attempt.token, PRUNED, is_final=True)
             for token in response.cancelled:
-                if token in self._held:
-                    await self._fail(self._held[token], token, "cancelled")
+                if token in self._assigned:
+                    await self._fail(self._assigned[token], token, "cancelled")
 
     async def done(
         self,
@@ -219,12 +223,12 @@ class Consumer:
                 ended = await self._tasks.complete(message.task, message.token, txn=request, tasks=tasks)
                 break
             except PreconditionFailed:
-                self._held.pop(message.token, None)
+                self._assigned.pop(message.token, None)
                 return False
             except Unavailable:  # only an answer tells whether it has happened, and the cluster knows a repetition
                 await asyncio.sleep(RETRY_SECONDS)
         if ended.completed:
-            self._held.pop(message.token, None)
+            self._assigned.pop(message.token, None)
         return ended.completed
 
     async def ack(self, message: Message) -> None:
@@ -233,10 +237,10 @@ class Consumer:
         If this reader dies at that moment, another one gets the message again.
         """
         self._acked.append((message.task, message.token))
-        if self._telling is None:
-            self._telling = asyncio.create_task(self._tell())
+        if self._flushing is None:
+            self._flushing = asyncio.create_task(self._flush_acks())
 
-    async def _tell(self) -> None:
+    async def _flush_acks(self) -> None:
         try:
             while acked := self._acked[:ACKS_MAX]:
                 try:
@@ -247,13 +251,13 @@ class Consumer:
                     continue
                 del self._acked[: len(acked)]
                 for _, token in acked:
-                    self._held.pop(token, None)
+                    self._assigned.pop(token, None)
         finally:
-            self._telling = None
+            self._flushing = None
 
     def has(self, message: Message) -> bool:
         """Whether the message is still this reader's, as far as it knows."""
-        return message.token in self._held
+        return message.token in self._assigned
 
     async def failed(self, message: Message, error: str, *, final: bool = False) -> None:
         """Have the message read again later, by any reader. After its last attempt it is parked.
@@ -264,6 +268,6 @@ class Consumer:
         await self._fail(message.task, message.token, error, is_final=final)
 
     async def _fail(self, id_: str, token: int, error: str, *, is_final: bool = False) -> None:
-        self._held.pop(token, None)
+        self._assigned.pop(token, None)
         with suppress(PreconditionFailed, SessionExpired):  # others have it by now
-            await self._session.ask(lambda: self._tasks.fail(id_, token, error, is_final=is_final))
+            await self._session.retry(lambda: self._tasks.fail(id_, token, error, is_final=is_final))

@@ -64,7 +64,7 @@ class CaughtUp:
 
 @final
 @dataclass(frozen=True, slots=True)
-class HistoryBudget:
+class HistoryRetention:
     """How much of the history is kept, and what it takes."""
 
     size: int | None  # bytes of changes that compactions have hidden; None: any number
@@ -79,6 +79,9 @@ class HistoryBudget:
     whole_revision: int  # the oldest state that is known of all keys
 
 
+HistoryBudget = HistoryRetention  # the former name
+
+
 @final
 class Past(Generic[T]):
     """Keys or differences in key order. Can be iterated over once."""
@@ -88,13 +91,13 @@ class Past(Generic[T]):
         calls: Calls,
         method: Callable[[Endpoint], Any],
         request: Any,
-        patience: float,
+        timeout: float,
         items: Callable[[Any], Iterable[T]],
     ) -> None:
         self._calls = calls
         self._method = method
         self._request = request
-        self._patience = patience
+        self._timeout = timeout
         self._items = items
         self._stream: Stream | None = None
         self._left = request.limit
@@ -102,7 +105,7 @@ class Past(Generic[T]):
 
     async def open(self) -> Any:
         """Returns the first message, which says of which revisions the answer is."""
-        self._stream = await self._calls.open(self._method, self._request, self._patience)
+        self._stream = await self._calls.open(self._method, self._request, self._timeout)
         return self._stream.message
 
     async def __aiter__(self) -> AsyncIterator[T]:
@@ -111,7 +114,7 @@ class Past(Generic[T]):
             stream, self._stream = self._stream, None
             last = b""
             try:
-                async with aclosing(stream.messages(self._patience)) as messages:
+                async with aclosing(stream.messages(self._timeout)) as messages:
                     async for message in messages:
                         self.more = message.more
                         for item in self._items(message):
@@ -213,7 +216,7 @@ class HistoryClient(KvClient):
         return self._changes(request, limit, timeout or self._calls.timeout, needs_new=bool(filters.ByteSize()))
 
     async def _changes(
-        self, request: pb.ReadHistoryRequest, limit: int, patience: float, *, needs_new: bool
+        self, request: pb.ReadHistoryRequest, limit: int, timeout: float, *, needs_new: bool
     ) -> AsyncIterator[Change]:
         """needs_new: members of earlier versions would not do what is asked."""
         yielded = at_revision = revision = 0  # changes so far: all, and those of `revision`, the last one
@@ -221,9 +224,9 @@ class HistoryClient(KvClient):
             # The server begins with a whole revision, so what was already yielded of it comes again and is skipped.
             request.limit = limit - yielded + at_revision if limit else 0
             skip, before = at_revision, yielded
-            stream = await self._calls.open(lambda e: e.history.Read, request, patience)
+            stream = await self._calls.open(lambda e: e.history.Read, request, timeout)
             try:
-                async with aclosing(stream.messages(patience)) as messages:
+                async with aclosing(stream.messages(timeout)) as messages:
                     async for message in messages:
                         if needs_new and not message.last_revision:
                             raise Unimplemented("the member is of an earlier version, which only reads forwards")
@@ -279,8 +282,8 @@ class HistoryClient(KvClient):
             keys_only=keys_only,
             serializable=serializable,
         )
-        patience = timeout or self._calls.timeout
-        kvs = Past(self._calls, lambda e: e.history.StateAt, request, patience, _kvs)
+        timeout = timeout or self._calls.timeout
+        kvs = Past(self._calls, lambda e: e.history.StateAt, request, timeout, _kvs)
         head = await kvs.open()
         request.revision, request.time = head.revision, 0
         return PastKeys(head.revision, head.time, kvs)
@@ -322,25 +325,25 @@ class HistoryClient(KvClient):
             limit=limit,
             serializable=serializable,
         )
-        patience = timeout or self._calls.timeout
-        items = Past(self._calls, lambda e: e.history.Diff, request, patience, _differences)
+        timeout = timeout or self._calls.timeout
+        items = Past(self._calls, lambda e: e.history.Diff, request, timeout, _differences)
         head = await items.open()
         request.from_revision, request.to_revision = head.from_revision, head.to_revision
         request.from_time = request.to_time = 0
         return Differences(head.from_revision, head.to_revision, head.from_time, head.to_time, items)
 
-    async def history_budget(self, *, timeout: float | None = None) -> HistoryBudget:
+    async def history_retention(self, *, timeout: float | None = None) -> HistoryRetention:
         """Ask how much of the history is kept, since when, and what it takes. Needs kvstore."""
-        return await self._budget(pb.HistoryBudgetRequest(), timeout)
+        return await self._retention(pb.HistoryBudgetRequest(), timeout)
 
-    async def set_history_budget(
+    async def set_history_retention(
         self,
         size: int | None = None,
         age: timedelta | None = None,
         *,
         prefixes: Mapping[str, timedelta] | Mapping[bytes, timedelta] | None = None,
         timeout: float | None = None,
-    ) -> HistoryBudget:
+    ) -> HistoryRetention:
         """Change how much of the history is kept. What exceeds the budget is forgotten for ever, the oldest first.
 
         size: bytes of changes that compactions have hidden; 0: forget them at once.
@@ -357,7 +360,10 @@ class HistoryClient(KvClient):
                 raise Unimplemented("the member is of an earlier version, which gives all keys the same age")
             for prefix, own in prefixes.items():
                 budget.prefixes.add(prefix=to_bytes(prefix), age_seconds=round(own.total_seconds()))
-        return await self._budget(pb.HistoryBudgetRequest(budget=budget), timeout)
+        return await self._retention(pb.HistoryBudgetRequest(budget=budget), timeout)
+
+    history_budget = history_retention  # the former name
+    set_history_budget = set_history_retention  # the former name
 
     async def history_digest(
         self, endpoint: str, from_revision: int, to_revision: int, *, timeout: float | None = None
@@ -369,10 +375,10 @@ class HistoryClient(KvClient):
         request = pb.HistoryDigestRequest(from_revision=from_revision, to_revision=to_revision)
         return (await self._calls.read(lambda e: e.history.Digest, request, timeout, endpoint)).sha256
 
-    async def _budget(self, request: pb.HistoryBudgetRequest, timeout: float | None) -> HistoryBudget:
+    async def _retention(self, request: pb.HistoryBudgetRequest, timeout: float | None) -> HistoryRetention:
         found = await self._calls.repeat(lambda e: e.history.Budget, request, timeout)
         budget = found.budget
-        return HistoryBudget(
+        return HistoryRetention(
             size=budget.bytes if budget.HasField("bytes") else None,
             age=timedelta(seconds=budget.age_seconds) if budget.HasField("age_seconds") else None,
             is_default=found.is_default,
@@ -424,7 +430,7 @@ class HistoryClient(KvClient):
 
 
 async def follow_lists(
-    calls: Calls, request: pb.FollowRequest, patience: float
+    calls: Calls, request: pb.FollowRequest, timeout: float
 ) -> AsyncGenerator[list[Change | CaughtUp], None]:
     """What `Client.follow` gives, in a list for each message of a member."""
     last, caught_up = (0, 0), False
@@ -432,13 +438,13 @@ async def follow_lists(
     heard = -math.inf  # when a member has last answered
     while True:
         try:
-            stream = await calls.open(lambda e: e.history.Follow, request, patience)
+            stream = await calls.open(lambda e: e.history.Follow, request, timeout)
         except Unavailable:
-            if now() >= heard + patience:
+            if now() >= heard + timeout:
                 raise
             continue
         try:
-            async with aclosing(stream.messages(patience)) as messages:
+            async with aclosing(stream.messages(timeout)) as messages:
                 async for message in messages:
                     heard = now()
                     new = [one for one in map(Change.of, message.changes) if (one.revision, one.sub) > last]

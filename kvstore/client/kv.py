@@ -226,16 +226,16 @@ class KvClient:
 
         If the connection breaks, it goes on at another member. Raises Unimplemented where the server has no such call.
         """
-        patience = timeout or self._calls.timeout
+        timeout = timeout or self._calls.timeout
         if not revision:
             revision = (await self.get(key or b"\0", keys_only=True, serializable=serializable)).header.revision
         request = ops.get(key, range_end, prefix=prefix, from_key=from_key, revision=revision, limit=limit)
         request.keys_only, request.serializable = keys_only, serializable
         while True:
             last = b""
-            stream = await self._calls.open(lambda e: e.kv.RangeStream, request, patience)
+            stream = await self._calls.open(lambda e: e.kv.RangeStream, request, timeout)
             try:
-                async for message in stream.messages(patience):
+                async for message in stream.messages(timeout):
                     for kv in map(KeyValue.of, message.range_response.kvs):
                         last = kv.key
                         if limit:

@@ -44,7 +44,7 @@ class Claim:
             self.header = joined
             return
         await self._wait_first()
-        found = await self._session.ask(partial(self._client.get, self.key))
+        found = await self._session.retry(partial(self._client.get, self.key))
         if not found.kvs or found.kvs[0].create_revision != self.revision:
             raise SessionExpired("the session ended while waiting")
         self.header = found.header
@@ -54,7 +54,7 @@ class Claim:
         own, first = txn.get(self.key), txn.get(self._prefix, **_FIRST)
         absent = [txn.create_revision(self.key).equals(0)]
         put = txn.put(self.key, value, lease=self._session.lease)
-        joined = await self._session.ask(partial(self._client.txn, absent, [put, own, first], [own, first]))
+        joined = await self._session.retry(partial(self._client.txn, absent, [put, own, first], [own, first]))
         found, holder = (_only(result) for result in joined.responses[-2:])
         self.revision = found.create_revision
         if found.value != value:
@@ -65,7 +65,7 @@ class Claim:
         """Return when no key is older."""
         youngest_older = _FIRST | {"order": "descend", "max_create_revision": self.revision - 1}
         while True:
-            found = await self._session.ask(partial(self._client.get, self._prefix, **youngest_older))
+            found = await self._session.retry(partial(self._client.get, self._prefix, **youngest_older))
             if not found.kvs:
                 return
             await wait_deleted(self._client, found.kvs[0].key, found.header.revision)
@@ -74,11 +74,11 @@ class Claim:
         """Change the value. Returns False if the key is no longer the one that was created."""
         same = [txn.create_revision(self.key).equals(self.revision)]
         put = txn.put(self.key, value, lease=self._session.lease)
-        return (await self._session.ask(partial(self._client.txn, same, [put]))).succeeded
+        return (await self._session.retry(partial(self._client.txn, same, [put]))).succeeded
 
     async def delete(self) -> None:
         """Leave the queue. If this raises ClientError, the key goes with the session."""
-        await self._session.ask(partial(self._client.delete, self.key))
+        await self._session.retry(partial(self._client.delete, self.key))
 
 
 class Claimant(ABC):

@@ -72,7 +72,7 @@ class Session:
             task.cancel()
             lost.cancel()
 
-    async def ask(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def retry(self, call: Callable[[], Awaitable[T]]) -> T:
         """Repeat a call until a member answers it or the session is lost. Only for calls that may be repeated."""
         while True:
             try:
@@ -81,3 +81,5 @@ class Session:
                 if self.is_lost:
                     raise SessionExpired("the session ended while no member answered") from None
             await asyncio.sleep(RETRY_SECONDS)
+
+    ask = retry  # the former name

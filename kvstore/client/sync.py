@@ -176,7 +176,7 @@ class _CanBeLost(Protocol):
 L = TypeVar("L", bound=_CanBeLost)
 
 
-class _Kept(BlockingContext[L], Generic[L]):
+class _Leased(BlockingContext[L], Generic[L]):
     """What ends when the cluster no longer hears from this process."""
 
     @property
@@ -198,7 +198,7 @@ class _Kept(BlockingContext[L], Generic[L]):
         return self._reach()[0].run(lost())
 
 
-class SyncKeepAlive(_Kept[KeepAlive]):
+class SyncKeepAlive(_Leased[KeepAlive]):
     @property
     def lease(self) -> int:
         return self._target.lease
@@ -213,14 +213,14 @@ class SyncKeepAlive(_Kept[KeepAlive]):
         return iterate(self._reach()[0], self._target)
 
 
-class SyncSession(_Kept[Session]):
+class SyncSession(_Leased[Session]):
     @property
     def lease(self) -> int:
         """Its id: what `put` takes, to bind a key to the session."""
         return self._target.lease
 
 
-class SyncLock(_Kept[Lock]):
+class SyncLock(_Leased[Lock]):
     @property
     def key(self) -> bytes:
         """It exists for as long as the lock is held: transactions can check that."""
@@ -267,7 +267,7 @@ class SyncConsumer(BlockingContext[Consumer]):
         return self._target.has(message)
 
 
-class SyncElection(_Kept[Election]):
+class SyncElection(_Leased[Election]):
     """Enter it to campaign; `leader` and `observe` work without."""
 
     campaign = blocking(Election.campaign)
@@ -346,13 +346,13 @@ class SyncClient(Blocking[Client]):
     history = iterating(Client.history)
     follow = iterating(Client.follow)
     state_at = finding(Client.state_at, SyncPastKeys)
-    history_budget = blocking(Client.history_budget)
-    set_history_budget = blocking(Client.set_history_budget)
+    history_retention = blocking(Client.history_retention)
+    set_history_retention = blocking(Client.set_history_retention)
     history_digest = blocking(Client.history_digest)
     subscribe = making(Client.subscribe, SyncSubscription)
     consume = making(Client.consume, SyncConsumer)
     set_subscription = blocking(Client.set_subscription)
-    parked = iterating(Client.parked)
+    dead_letters = iterating(Client.dead_letters)
     publish = blocking(Client.publish)
     topics = blocking(Client.topics)
     append = blocking(Client.append)
@@ -367,7 +367,7 @@ class SyncClient(Blocking[Client]):
     session = making(Client.session, SyncSession)
 
     member_list = blocking(Client.member_list)
-    sync = blocking(Client.sync)
+    refresh_endpoints = blocking(Client.refresh_endpoints)
     peers = blocking(Client.peers)
     set_voters = blocking(Client.set_voters)
     cluster_time = blocking(Client.cluster_time)
@@ -385,6 +385,12 @@ class SyncClient(Blocking[Client]):
     alarm_disarm = blocking(Client.alarm_disarm)
     defragment = blocking(Client.defragment)
     downgrade = blocking(Client.downgrade)
+
+    # Former names
+    history_budget = history_retention
+    set_history_budget = set_history_retention
+    parked = dead_letters
+    sync = refresh_endpoints
 
     def lock(self, name: Bytes, ttl: int = LOCK_TTL, *, session: SyncSession | None = None) -> SyncLock:
         """A lock for a `with` block, which begins when it is ours. The arguments are those of Client.lock."""

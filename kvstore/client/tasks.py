@@ -23,8 +23,8 @@ from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.pb.tasks_pb2 import Task, TaskState
 
 CONNECT_SECONDS: Final = 2.0
-ENDS_MAX: Final = 100  # of attempts, in one request
-END_BYTES_MAX: Final = 8 << 10  # a larger one has a request of its own
+COMPLETIONS_MAX: Final = 100  # of attempts, in one request
+COMPLETION_BYTES_MAX: Final = 8 << 10  # a larger one has a request of its own
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,10 +135,20 @@ class SubscriptionInfo:
     waiting: int  # messages that no reader has got yet; counted up to 10,000 behind the first 1,000
     running: int  # that readers have
     delayed: int  # that have failed, and are read again later
-    parked: int  # that have failed too often
-    readers: int
+    parked: int  # the former name of `dead_letters`
+    readers: int  # the former name of `consumers`
     revision: int  # up to here, all messages are read or wait in the first 1,000
     missed_revision: int  # the history had forgotten messages before this revision when their turn came; 0: none
+
+    @property
+    def dead_letters(self) -> int:
+        """The number of dead-lettered messages."""
+        return self.parked
+
+    @property
+    def consumers(self) -> int:
+        """The number of consumers in the group."""
+        return self.readers
 
     @staticmethod
     def of(message: pb.Subscription) -> "SubscriptionInfo":
@@ -174,10 +184,10 @@ def _txn(message: Any) -> TxnResult | None:
 @final
 class TaskCalls:
     def __init__(self, calls: Calls, pool: EndpointPool) -> None:
-        self._ask = calls.read
-        self._change = calls.repeat
+        self._read = calls.read
+        self._write = calls.repeat
         self._pool = pool
-        self._ends = _Ends(calls)
+        self._completions = _CompletionBatcher(calls)
 
     async def submit(
         self, tasks: Sequence[Task], txn: TxnRequest | None = None, *, timeout: float | None = None
@@ -186,7 +196,7 @@ class TaskCalls:
         for task in tasks:
             task.id = task.id or new_id()
         request = pb.TaskSubmitRequest(tasks=tasks, txn=txn)
-        response = await self._change(lambda e: e.tasks.Submit, request, timeout)
+        response = await self._write(lambda e: e.tasks.Submit, request, timeout)
         return Submitted(tuple(response.ids), response.repeated, _txn(response))
 
     async def complete(
@@ -204,7 +214,7 @@ class TaskCalls:
         for task in tasks:
             task.id = task.id or new_id()
         request = pb.TaskCompleteRequest(id=id_, token=token, result=result, txn=txn, tasks=tasks)
-        response = await self._ends.tell(request, timeout)
+        response = await self._completions.complete(request, timeout)
         return Completed(response.completed, _txn(response))
 
     async def complete_many(self, attempts: Sequence[tuple[str, int]]) -> None:
@@ -213,7 +223,7 @@ class TaskCalls:
         for id_, token in attempts:
             request.attempts.add(id=id_, token=token)
         with suppress(Unimplemented):  # the member is older than such requests
-            response = await self._change(lambda e: e.tasks.CompleteMany, request, None)
+            response = await self._write(lambda e: e.tasks.CompleteMany, request, None)
             attempts = [one for one, found in zip(attempts, response.attempts, strict=False) if found.code]
         for id_, token in attempts:
             with suppress(PreconditionFailed):
@@ -237,20 +247,20 @@ class TaskCalls:
         request = pb.TaskFailRequest(
             id=id_, token=token, error=error, is_final=is_final, is_released=is_released, is_leaving=is_leaving
         )
-        return state_name((await self._change(lambda e: e.tasks.Fail, request, timeout)).state)
+        return state_name((await self._write(lambda e: e.tasks.Fail, request, timeout)).state)
 
     async def cancel(self, id_: str, *, timeout: float | None = None) -> str:
         """Returns its state: "running" where its worker has been told, and will end it."""
-        return state_name((await self._change(lambda e: e.tasks.Cancel, pb.TaskCancelRequest(id=id_), timeout)).state)
+        return state_name((await self._write(lambda e: e.tasks.Cancel, pb.TaskCancelRequest(id=id_), timeout)).state)
 
     async def retry(self, id_: str, *, timeout: float | None = None) -> None:
         """Begin a task again that has failed or was cancelled."""
-        await self._change(lambda e: e.tasks.Retry, pb.TaskRetryRequest(id=id_), timeout)
+        await self._write(lambda e: e.tasks.Retry, pb.TaskRetryRequest(id=id_), timeout)
 
     async def get(self, id_: str, *, wait: bool = False, timeout: float | None = None) -> TaskInfo:
         """wait: answer when it has ended, or after ten seconds as it is then."""
         request = pb.TaskGetRequest(id=id_, wait=wait)
-        return TaskInfo.of((await self._ask(lambda e: e.tasks.Get, request, timeout)).status)
+        return TaskInfo.of((await self._read(lambda e: e.tasks.Get, request, timeout)).status)
 
     async def find(
         self,
@@ -265,11 +275,11 @@ class TaskCalls:
         """Tasks in the order of their ids, and `after` for the next page; "" on the last one. prefix: of the ids."""
         wanted = TaskState.Value(state.upper()) if state else TaskState.UNKNOWN
         request = pb.TaskListRequest(queue=queue, state=wanted, after=after, limit=limit, prefix=prefix)
-        response = await self._ask(lambda e: e.tasks.List, request, timeout)
+        response = await self._read(lambda e: e.tasks.List, request, timeout)
         return [TaskInfo.of(one) for one in response.tasks], response.after if response.more else ""
 
     async def queues(self, *, timeout: float | None = None) -> list[QueueInfo]:
-        response = await self._ask(lambda e: e.tasks.Queues, pb.TaskQueuesRequest(), timeout)
+        response = await self._read(lambda e: e.tasks.Queues, pb.TaskQueuesRequest(), timeout)
         return [
             QueueInfo(
                 name=one.name,
@@ -296,14 +306,14 @@ class TaskCalls:
     ) -> None:
         """Change limits of a queue: 0 lifts one, and those that are left out stay."""
         request = pb.TaskSetQueueRequest(name=name, paused=paused, concurrency=concurrency, rate=rate)
-        await self._change(lambda e: e.tasks.SetQueue, request, timeout)
+        await self._write(lambda e: e.tasks.SetQueue, request, timeout)
 
     async def schedules(self, *, timeout: float | None = None) -> list[ScheduleInfo]:
         found: list[ScheduleInfo] = []
         more = True
         while more:
             request = pb.TaskSchedulesRequest(after=found[-1].name if found else "")
-            response = await self._ask(lambda e: e.tasks.Schedules, request, timeout)
+            response = await self._read(lambda e: e.tasks.Schedules, request, timeout)
             found += map(ScheduleInfo.of, response.schedules)
             more = response.more
         return found
@@ -333,11 +343,11 @@ class TaskCalls:
             may_overlap=may_overlap,
         )
         schedule.task.id = ""  # each of its tasks has its own
-        await self._change(lambda e: e.tasks.SetSchedule, pb.TaskSetScheduleRequest(schedule=schedule), timeout)
+        await self._write(lambda e: e.tasks.SetSchedule, pb.TaskSetScheduleRequest(schedule=schedule), timeout)
 
     async def delete_schedule(self, name: str, *, timeout: float | None = None) -> None:
         """Its tasks stay. Raises NotFound."""
-        await self._change(lambda e: e.tasks.DeleteSchedule, pb.TaskDeleteScheduleRequest(name=name), timeout)
+        await self._write(lambda e: e.tasks.DeleteSchedule, pb.TaskDeleteScheduleRequest(name=name), timeout)
 
     async def subscriptions(self, *, timeout: float | None = None) -> list[SubscriptionInfo]:
         """Those that many readers share."""
@@ -345,18 +355,18 @@ class TaskCalls:
         more = True
         while more:
             request = pb.TaskSubscriptionsRequest(after=found[-1].name if found else "")
-            response = await self._ask(lambda e: e.tasks.Subscriptions, request, timeout)
+            response = await self._read(lambda e: e.tasks.Subscriptions, request, timeout)
             found += map(SubscriptionInfo.of, response.subscriptions)
             more = response.more
         return found
 
     async def set_subscription(self, request: pb.TaskSetSubscriptionRequest, *, timeout: float | None = None) -> None:
         """Programs use `Client.consume`. Raises PreconditionFailed if it is to be kept and reads other keys."""
-        await self._change(lambda e: e.tasks.SetSubscription, request, timeout)
+        await self._write(lambda e: e.tasks.SetSubscription, request, timeout)
 
     async def delete_subscription(self, name: str, *, timeout: float | None = None) -> None:
         """With all that waits or is parked in it. The messages stay in their topic. Raises NotFound."""
-        await self._change(lambda e: e.tasks.DeleteSubscription, pb.TaskDeleteSubscriptionRequest(name=name), timeout)
+        await self._write(lambda e: e.tasks.DeleteSubscription, pb.TaskDeleteSubscriptionRequest(name=name), timeout)
 
     def work(self, worker: int, queues: Sequence[str], capacity: int) -> "WorkStream":
         """worker: the id of a lease that is kept alive."""
@@ -364,73 +374,73 @@ class TaskCalls:
 
 
 @final
-class _Ends:
+class _CompletionBatcher:
     """Attempts that a program ends at the same moment are told in one request."""
 
     def __init__(self, calls: Calls) -> None:
-        self._change = calls.repeat
-        self._waiting: list[_End] = []
-        self._asking: set[asyncio.Task[None]] = set()  # the loop keeps only weak references to tasks
+        self._write = calls.repeat
+        self._waiting: list[_Completion] = []
+        self._sending: set[asyncio.Task[None]] = set()  # the loop keeps only weak references to tasks
 
-    async def tell(self, request: pb.TaskCompleteRequest, timeout: float | None) -> pb.TaskCompleteResponse:
-        if timeout is not None or request.ByteSize() > END_BYTES_MAX:
-            return await self._change(lambda e: e.tasks.Complete, request, timeout)
+    async def complete(self, request: pb.TaskCompleteRequest, timeout: float | None) -> pb.TaskCompleteResponse:
+        if timeout is not None or request.ByteSize() > COMPLETION_BYTES_MAX:
+            return await self._write(lambda e: e.tasks.Complete, request, timeout)
         loop = asyncio.get_running_loop()
         if not self._waiting:
-            loop.call_soon(self._send)
-        end = _End(request, loop.create_future())
-        self._waiting.append(end)
-        return await end.answer
+            loop.call_soon(self._flush)
+        one = _Completion(request, loop.create_future())
+        self._waiting.append(one)
+        return await one.future
 
-    def _send(self) -> None:
+    def _flush(self) -> None:
         waiting, self._waiting = self._waiting, []
-        for at in range(0, len(waiting), ENDS_MAX):
-            task = asyncio.create_task(self._ask(waiting[at : at + ENDS_MAX]))
-            self._asking.add(task)
-            task.add_done_callback(self._asking.discard)
+        for at in range(0, len(waiting), COMPLETIONS_MAX):
+            task = asyncio.create_task(self._send_batch(waiting[at : at + COMPLETIONS_MAX]))
+            self._sending.add(task)
+            task.add_done_callback(self._sending.discard)
 
-    async def _ask(self, ends: "list[_End]") -> None:
-        if len(ends) == 1:
-            await self._ask_one(ends[0])
+    async def _send_batch(self, batch: "list[_Completion]") -> None:
+        if len(batch) == 1:
+            await self._send_one(batch[0])
             return
-        request = pb.TaskCompleteManyRequest(attempts=[end.request for end in ends])
+        request = pb.TaskCompleteManyRequest(attempts=[one.request for one in batch])
         try:
-            response = await self._change(lambda e: e.tasks.CompleteMany, request, None)
+            response = await self._write(lambda e: e.tasks.CompleteMany, request, None)
         except Unavailable as error:
-            for end in ends:
-                end.fail(type(error)(error.message, error.code, outcome_unknown=error.outcome_unknown))
+            for one in batch:
+                one.fail(type(error)(error.message, error.code, outcome_unknown=error.outcome_unknown))
         except Exception:  # one of them is malformed, or the member is older than such requests
-            await asyncio.gather(*[self._ask_one(end) for end in ends])
+            await asyncio.gather(*[self._send_one(one) for one in batch])
         else:
             refused = []
-            for end, found in zip(ends, response.attempts, strict=True):
+            for one, found in zip(batch, response.attempts, strict=True):
                 if found.error.startswith(APPLIED):  # to send it again would run its txn again
-                    end.fail(from_status(Code(found.code), found.error, mutation=True))
+                    one.fail(from_status(Code(found.code), found.error, mutation=True))
                 elif found.code:
-                    refused.append(end)  # it may only need another login, or patience
+                    refused.append(one)  # it may only need another login, or patience
                 else:
-                    end.succeed(found.response)
-            await asyncio.gather(*[self._ask_one(end) for end in refused])
+                    one.succeed(found.response)
+            await asyncio.gather(*[self._send_one(one) for one in refused])
 
-    async def _ask_one(self, end: "_End") -> None:
+    async def _send_one(self, one: "_Completion") -> None:
         try:
-            end.succeed(await self._change(lambda e: e.tasks.Complete, end.request, None))
+            one.succeed(await self._write(lambda e: e.tasks.Complete, one.request, None))
         except Exception as error:  # whatever it is, it is for who waits
-            end.fail(error)
+            one.fail(error)
 
 
 @dataclass(frozen=True, slots=True)
-class _End:
+class _Completion:
     request: pb.TaskCompleteRequest
-    answer: "asyncio.Future[pb.TaskCompleteResponse]"
+    future: "asyncio.Future[pb.TaskCompleteResponse]"
 
     def succeed(self, response: pb.TaskCompleteResponse) -> None:
-        if not self.answer.done():  # its caller has not given up
-            self.answer.set_result(response)
+        if not self.future.done():  # its caller has not given up
+            self.future.set_result(response)
 
     def fail(self, error: Exception) -> None:
-        if not self.answer.done():
-            self.answer.set_exception(error)
+        if not self.future.done():
+            self.future.set_exception(error)
 
 
 @final

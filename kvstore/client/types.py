@@ -301,20 +301,30 @@ class MemberList:
 @dataclass(frozen=True, slots=True)
 class PeerLink:
     member_id: int  # of the other one
-    answers: bool
-    seconds: float  # for how long it has been so
+    answers: bool  # the former name of `is_reachable`
+    seconds: float  # how long the link has been in this state
+
+    @property
+    def is_reachable(self) -> bool:
+        """Whether the other member responds over this link."""
+        return self.answers
 
 
 @dataclass(frozen=True, slots=True)
 class Peer:
     member: Member
     is_leader: bool
-    answers: bool  # to the asked member, or to another one that it has asked
+    answers: bool  # the former name of `is_reachable`
     version: str  # "" if it does not answer, or is of a version that does not say more; so are the next three
     zone: str
     lag: int  # log entries that another member has applied and this one has not
     links: tuple[PeerLink, ...]  # to all others
     next: str  # what the autopilot will do with it, and why
+
+    @property
+    def is_reachable(self) -> bool:
+        """Whether the member responds to the serving member, or to another member that it queried."""
+        return self.answers
 
 
 @dataclass(frozen=True, slots=True)

@@ -120,7 +120,7 @@ class App:
     def task(self, function: Callable[P, R], /) -> TaskFunction[P, R]: ...
     @overload
     def task(
-        self, /, *, name: str = "", in_process: bool = False, **options: Unpack[TaskOptions]
+        self, /, *, name: str = "", isolated: bool = False, in_process: bool = False, **options: Unpack[TaskOptions]
     ) -> "TaskDecorator": ...
     def task(
         self,
@@ -128,6 +128,7 @@ class App:
         /,
         *,
         name: str = "",
+        isolated: bool = False,
         in_process: bool = False,
         **options: Unpack[TaskOptions],
     ) -> Any:
@@ -140,7 +141,7 @@ class App:
 
         def register(function: Callable[..., Any]) -> TaskFunction[..., Any]:
             made: TaskFunction[..., Any] = TaskFunction(
-                function, name or function.__qualname__, in_process=in_process, options=options
+                function, name or function.__qualname__, isolated=isolated or in_process, options=options
             )
             if made.name in self.functions:
                 raise ValueError(f"there are two tasks named {made.name}: give one of them another name=")

@@ -45,10 +45,18 @@ _SECONDS = {
 class TaskFunction(Generic[P, R]):
     """Called, it is the function as it was written; `App.submit` makes a task of it."""
 
-    def __init__(self, function: Callable[P, Any], name: str, *, in_process: bool, options: TaskOptions) -> None:
+    def __init__(
+        self,
+        function: Callable[P, Any],
+        name: str,
+        *,
+        options: TaskOptions,
+        isolated: bool = False,
+        in_process: bool = False,
+    ) -> None:
         self.function = function
         self.name = name
-        self.in_process = in_process
+        self.isolated = isolated or in_process
         self._options = options
         update_wrapper(self, function)
 
@@ -58,6 +66,15 @@ class TaskFunction(Generic[P, R]):
     @property
     def queue(self) -> str:
         return self._options.get("queue", "default")
+
+    @property
+    def in_process(self) -> bool:
+        """The former name of `isolated`."""
+        return self.isolated
+
+    @in_process.setter
+    def in_process(self, value: bool) -> None:
+        self.isolated = value
 
     def using(self, **options: Unpack[TaskOptions]) -> "TaskFunction[P, R]":
         """The same with other options: `app.submit(thumbnail.using(delay=60), "cat.png")`."""

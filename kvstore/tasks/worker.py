@@ -38,8 +38,8 @@ log = structlog.get_logger(__name__)
 
 CONCURRENCY: Final = 8
 TTL_SECONDS: Final = 10  # until the tasks of a worker that has vanished are given to others
-GRACE_SECONDS: Final = 30.0  # for what runs when the worker is told to stop
-BEAT_SECONDS: Final = 1.0
+GRACE_SECONDS: Final = 30.0  # for what runs when the worker is progress to stop
+HEARTBEAT_SECONDS: Final = 1.0
 RETRY_SECONDS: Final = 1.0
 ERROR_LENGTH_MAX: Final = 4000
 RESULTS_MAX: Final = 1000  # read at a time
@@ -65,12 +65,12 @@ class Worker:
         self._queues = list(queues) or sorted({one.queue for one in app.functions.values()}) or ["default"]
         self._concurrency = concurrency
         self._prefetch = prefetch
-        self._turns = asyncio.Semaphore(concurrency)
+        self._slots = asyncio.Semaphore(concurrency)
         self._ttl = ttl
         self._grace = grace
         self._threads = ThreadPoolExecutor(concurrency, thread_name_prefix="task")
         self._in_threads: set[Future[Any]] = set()
-        self._children: list[Child] = []  # that have nothing to do
+        self._idle_children: list[Child] = []  # that have nothing to do
         self._stopping = asyncio.Event()
         self._running: dict[int, asyncio.Task[None]] = {}  # by token
         self._calls: dict[int, asyncio.Task[bytes]] = {}  # by token: functions that have not returned
@@ -81,9 +81,11 @@ class Worker:
         return self._stopping.is_set()
 
     @property
-    def has_given_up(self) -> bool:
+    def has_running_threads(self) -> bool:
         """Whether functions that did not end in time still run in threads. Python waits for them at its end."""
         return bool(self._in_threads)
+
+    has_given_up = has_running_threads  # the former name
 
     def stop(self) -> None:
         """Take nothing more, finish what runs, and let `run` return."""
@@ -103,7 +105,7 @@ class Worker:
                     log.warning("no member answers", reason=error.message)
                     await asyncio.sleep(RETRY_SECONDS)
         finally:
-            for child in self._children:
+            for child in self._idle_children:
                 child.kill()
             self._threads.shutdown(wait=False, cancel_futures=True)
 
@@ -111,7 +113,7 @@ class Worker:
         """As one worker, whose name is the session's lease."""
         stream = self._app.client.tasks.work(session.lease, self._queues, self._concurrency + self._prefetch)
         reading = asyncio.create_task(self._read(session, stream))
-        beating = asyncio.create_task(self._beat(stream))
+        beating = asyncio.create_task(self._send_heartbeats(stream))
         stopping = asyncio.create_task(self._stopping.wait())
         lost = asyncio.create_task(session.lost())
         try:
@@ -129,41 +131,43 @@ class Worker:
 
     async def _read(self, session: Session, stream: WorkStream) -> None:
         async for message in stream:
-            self._take(session, message)
+            self._dispatch(session, message)
 
-    def _take(self, session: Session, message: TaskWorkResponse) -> None:
+    def _dispatch(self, session: Session, message: TaskWorkResponse) -> None:
         for attempt in message.attempts:
             if attempt.token not in self._running:  # after a new connection they come again
-                task = asyncio.create_task(self._run(session, attempt, *self._begin(attempt)))
+                task = asyncio.create_task(self._run(session, attempt, *self._start_call(attempt)))
                 self._running[attempt.token] = task
-                task.add_done_callback(lambda _, token=attempt.token: self._ended(token))  # type: ignore[misc]
+                task.add_done_callback(lambda _, token=attempt.token: self._finished(token))  # type: ignore[misc]
         for token in message.cancelled:
             if token in self._calls:  # what is being ended is ended
                 self._calls[token].cancel()
 
-    def _ended(self, token: int) -> None:
+    def _finished(self, token: int) -> None:
         del self._running[token]
         self._progress.pop(token, None)
 
-    async def _beat(self, stream: WorkStream) -> None:
+    async def _send_heartbeats(self, stream: WorkStream) -> None:
         while True:
-            await asyncio.sleep(BEAT_SECONDS)
+            await asyncio.sleep(HEARTBEAT_SECONDS)
             if self._running:
-                told, self._progress = self._progress, {}
-                stream.beat({token: told.get(token, "") for token in self._running})
+                progress, self._progress = self._progress, {}
+                stream.beat({token: progress.get(token, "") for token in self._running})
 
     # One attempt
 
-    def _begin(self, wanted: TaskAttempt) -> "tuple[Attempt, asyncio.Task[bytes]]":
+    def _start_call(self, assigned: TaskAttempt) -> "tuple[Attempt, asyncio.Task[bytes]]":
         """The function runs in a task of its own, which can be cancelled without the one that tells its end."""
-        task, token = wanted.task, wanted.token
-        attempt = Attempt(task.id, wanted.number, lambda text: self._progress.__setitem__(token, text), token=token)
-        call = self._calls[token] = asyncio.create_task(self._call_in_turn(task, attempt))
+        task, token = assigned.task, assigned.token
+        attempt = Attempt(task.id, assigned.number, lambda text: self._progress.__setitem__(token, text), token=token)
+        call = self._calls[token] = asyncio.create_task(self._call_when_free(task, attempt))
         call.add_done_callback(lambda _: self._calls.pop(token))
         return attempt, call
 
-    async def _run(self, session: Session, wanted: TaskAttempt, attempt: Attempt, call: "asyncio.Task[bytes]") -> None:
-        task, token, tasks = wanted.task, wanted.token, self._app.client.tasks
+    async def _run(
+        self, session: Session, assigned: TaskAttempt, attempt: Attempt, call: "asyncio.Task[bytes]"
+    ) -> None:
+        task, token, tasks = assigned.task, assigned.token, self._app.client.tasks
         error, is_released = "", False
         try:
             result = await call
@@ -172,12 +176,12 @@ class Worker:
             error, is_released = "the attempt was stopped", self._stopping.is_set()
         except ChildFailed as failure:
             error = str(failure)
-        except Exception:  # top of the task: whatever it raises is told
+        except Exception:  # top of the task: whatever it raises is progress
             error = traceback.format_exc()
         if not error:
             request = attempt.request()
             try:
-                ended = await session.ask(lambda: tasks.complete(task.id, token, result, request, attempt.tasks))
+                ended = await session.retry(lambda: tasks.complete(task.id, token, result, request, attempt.tasks))
                 if ended.completed:
                     return
                 error = "a key was not as the task's transaction asked for"
@@ -185,10 +189,10 @@ class Worker:
                 return  # another worker has it by now
             except ClientError as refused:
                 error = f"the cluster refused the end of the task: {refused.message}"
-        log.info("a task has failed", task=task.id, name=task.name, attempt=wanted.number, error=error[-200:])
+        log.info("a task has failed", task=task.id, name=task.name, attempt=assigned.number, error=error[-200:])
         while not session.is_lost:
             try:
-                await session.ask(
+                await session.retry(
                     lambda: tasks.fail(
                         task.id, token, error[-ERROR_LENGTH_MAX:], is_released=is_released, is_leaving=is_released
                     )
@@ -219,10 +223,10 @@ class Worker:
                 raise PermissionError(f"the group's result {missing} is in a queue that this worker may not read")
         return [json.loads(found[id_]) if found[id_] else None for id_ in sorted(found)]
 
-    async def _call_in_turn(self, task: Task, attempt: Attempt) -> bytes:
-        is_ahead = self._turns.locked()
-        async with self._turns:
-            if is_ahead and self.is_stopping:
+    async def _call_when_free(self, task: Task, attempt: Attempt) -> bytes:
+        is_prefetched = self._slots.locked()
+        async with self._slots:
+            if is_prefetched and self.is_stopping:
                 raise asyncio.CancelledError  # it goes to other workers
             return await self._call(task, attempt)
 
@@ -236,7 +240,7 @@ class Worker:
         args, kwargs = arguments(task.payload)
         if task.waits_for:
             attempt.results = await self._results(task)
-        if function.in_process:
+        if function.isolated:
             return await self._call_child(function, attempt, args, kwargs)
         running.set(attempt)
         if inspect.iscoroutinefunction(function.function):
@@ -250,11 +254,11 @@ class Worker:
         return encode_result(name, result)
 
     async def _call_child(self, function: TaskFunction[..., Any], attempt: Attempt, args: Any, kwargs: Any) -> bytes:
-        child = self._children.pop() if self._children else Child()
+        child = self._idle_children.pop() if self._idle_children else Child()
         try:
             result = await child.run(function, attempt, args, kwargs)
         except ChildFailed:
-            self._children.append(child)
+            self._idle_children.append(child)
             raise
         except EOFError:
             child.kill()
@@ -262,7 +266,7 @@ class Worker:
         except BaseException:
             child.kill()
             raise
-        self._children.append(child)
+        self._idle_children.append(child)
         return result
 
 

@@ -91,10 +91,10 @@ async def test_what_is_asked_is_asked_until_the_session_is_lost() -> None:
             raise answer
         return int(answer)
 
-    assert await session.ask(call) == 5
+    assert await session.retry(call) == 5
     kept.is_lost = True
     with pytest.raises(errors.SessionExpired):
-        await session.ask(call)
+        await session.retry(call)
     answers.append(errors.NoSpace("full"))
     with pytest.raises(errors.NoSpace):
-        await session.ask(call)
+        await session.retry(call)

@@ -115,7 +115,7 @@ async def test_the_cluster_describes_itself(cluster: Cluster) -> None:
 
 async def test_a_client_learns_all_members_from_one(cluster: Cluster) -> None:
     async with Client([cluster.endpoints[0]]) as client:
-        await client.sync()
+        await client.refresh_endpoints()
         urls = [url for member in (await client.member_list()).members for url in member.client_urls]
         used = [endpoint.url.removeprefix("http://") for endpoint in client._pool.endpoints]
         assert sorted(used) == sorted([url.removeprefix("http://") for url in urls])

@@ -73,7 +73,7 @@ async def test_each_key_has_one_holder_and_its_messages_come_in_order(client: Cl
 
     async def read() -> None:
         nonlocal rest
-        async with client.consume("mail", topic="ord*", backoff=0.01, at_once=3) as messages:
+        async with client.consume("mail", topic="ord*", backoff=0.01, prefetch=3) as messages:
 
             async def handle(message: Message) -> None:
                 nonlocal rest
@@ -122,16 +122,16 @@ async def test_what_fails_too_often_is_parked_and_can_be_read_again(client: Clie
         message = await anext(reader)
         assert message.value == b"good", "the next one of the key has its turn"
         await messages.done(message)
-        (parked,) = [one async for one in client.parked("mail")]
+        (parked,) = [one async for one in client.dead_letters("mail")]
         assert parked.message is not None
         assert (parked.error, parked.attempts, parked.message.value) == ("no such address", 2, b"bad")
         await client.tasks.retry(parked.id)
         message = await anext(reader)
         assert (message.value, message.attempt) == (b"bad", 1)
         await messages.failed(message, "still not", final=True)
-        assert [one.parked for one in await client.tasks.subscriptions()] == [1]
+        assert [one.dead_letters for one in await client.tasks.subscriptions()] == [1]
         assert await client.tasks.cancel(parked.id) == "cancelled"
-        assert [one.parked for one in await client.tasks.subscriptions()] == [0]
+        assert [one.dead_letters for one in await client.tasks.subscriptions()] == [0]
 
 
 async def test_changes_of_ordinary_keys_begin_where_they_should(client: Client) -> None:

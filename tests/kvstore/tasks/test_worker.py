@@ -62,7 +62,7 @@ def total(text: str) -> str:
     return f"{text} {sum(current().results)}"
 
 
-@app.task(queue="sums", in_process=True)
+@app.task(queue="sums", isolated=True)
 def total_in_child() -> int:
     return sum(current().results)
 
@@ -83,7 +83,7 @@ async def take_once(key: str) -> None:
     current().submit(add, 1, right=2)
 
 
-@app.task(in_process=True, retries=0)
+@app.task(isolated=True, retries=0)
 def in_child(fate: str) -> int:
     if fate == "die":
         os._exit(3)
