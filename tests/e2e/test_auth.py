@@ -22,9 +22,9 @@ from kvstore.pb import rpc_pb2_grpc
 from kvstore.rpc import FRONTS, ChannelTls
 from kvstore.rpc.tls import client_context
 from tests.e2e.test_snapshots import FLAGS
-from tests.e2e.test_tls import flags_of, tool
+from tests.e2e.test_tls import tool
 from tests.support.certificates import Certificates
-from tests.support.cluster import Cluster, Member
+from tests.support.cluster import Cluster, Member, transport_flags
 from tests.support.waiting import wait_for
 
 MakeCluster = Callable[..., Cluster]
@@ -202,7 +202,7 @@ async def test_a_certificate_names_its_user(make_cluster: MakeCluster, tmp_path:
     folder = tmp_path / "certificates"
     folder.mkdir()
     own = Certificates(folder)
-    cluster = make_cluster(1, tls=own, flags=flags_of(rpc))
+    cluster = make_cluster(1, tls=own, flags=transport_flags(rpc))
     cluster.start()
     member = cluster.members[0]
     tls = ChannelTls(ca_file=own.ca, cert_file=own.client.cert, key_file=own.client.key)

@@ -14,10 +14,10 @@ import grpc
 import pytest
 
 from kvstore.pb import rpc_pb2
-from tests.e2e.agreement import check_log, check_members
-from tests.e2e.checkers import Truth, check_linearizable, check_revisions, check_watches
-from tests.e2e.history import History, Workload
 from tests.support.cluster import Cluster, Member
+from tests.support.consistency.agreement import check_log, check_members
+from tests.support.consistency.checkers import Truth, check_linearizable, check_revisions, check_watches
+from tests.support.consistency.history import History, Workload
 from tests.support.waiting import wait_for
 
 FAULTS = 8

@@ -6,9 +6,9 @@ from collections.abc import Callable
 import pytest
 
 from kvstore.pb import kv_pb2
-from tests.e2e import checkers
-from tests.e2e.checkers import Truth, Undecided, check_linearizable, check_revisions, check_watches
-from tests.e2e.history import History, KeyState, Operation, Outcome, WatchResponse, WatchSession
+from tests.support.consistency import checkers
+from tests.support.consistency.checkers import Truth, Undecided, check_linearizable, check_revisions, check_watches
+from tests.support.consistency.history import History, KeyState, Operation, Outcome, WatchResponse, WatchSession
 
 K, OTHER = b"chaos/k", b"chaos/other"
 LOW, HIGH = b"chaos/", b"chaos0"

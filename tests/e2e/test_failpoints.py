@@ -21,10 +21,10 @@ import kvstore.common.failpoints  # noqa: F401  # declares its points
 from kvstore.debug.trace import chosen, read_trace
 from kvstore.pb import history_pb2, history_pb2_grpc, rpc_pb2, rpc_pb2_grpc
 from raft.failpoints import PANIC_EXIT, POINTS
-from tests.e2e.agreement import check_members
-from tests.e2e.history import Workload
 from tests.e2e.test_chaos import check_history, write
 from tests.support.cluster import Cluster, Member, clean_environment
+from tests.support.consistency.agreement import check_members
+from tests.support.consistency.history import Workload
 from tests.support.waiting import wait_for
 
 # Passed while a member starts on an empty directory.

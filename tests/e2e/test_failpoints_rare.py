@@ -10,10 +10,10 @@ import pytest
 
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from raft.failpoints import PANIC_EXIT
-from tests.e2e.agreement import check_members
 from tests.e2e.test_chaos import write
 from tests.e2e.test_failpoints import HELPER, LEASES, MEMBERSHIP, RECEIVER, SENDER
 from tests.support.cluster import Cluster, Member
+from tests.support.consistency.agreement import check_members
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long

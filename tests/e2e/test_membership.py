@@ -9,23 +9,21 @@ prints its figures.
 """
 
 import argparse
-import itertools
 import json
 import random
 import tempfile
-import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import grpc
 import pytest
 
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from tests.support.cluster import Cluster, Member
 from tests.support.waiting import wait_for
+from tests.support.writer import Writer, gap
 
 VALUE_BYTES = 64 * 1024
 SMALL_MIB, BIG_MIB = 16, 1024  # written while a member is away
@@ -34,41 +32,6 @@ WRITERS = 4
 IN_FLIGHT = 16  # large values
 LEADER_CHANGE_SECONDS = 5.0  # after a planned one was asked for, writes may fail
 LONG_SECONDS = 300.0  # for what takes as long as the data are large
-
-
-@dataclass
-class Writer:
-    """Puts one after another on the members that stay; each key once, so that each can be looked for."""
-
-    stubs: list[rpc_pb2_grpc.KVStub]
-    number: int
-    acknowledged: dict[bytes, bytes] = field(default_factory=dict)
-    answered: list[float] = field(default_factory=list)
-    failed: list[tuple[float, str]] = field(default_factory=list)
-    _stopping: bool = False
-
-    def start(self) -> None:
-        self._thread = threading.Thread(target=self._run, daemon=True)
-        self._thread.start()
-
-    def stop(self) -> None:
-        self._stopping = True
-        self._thread.join(30)
-
-    def _run(self) -> None:
-        for number in itertools.count():
-            if self._stopping:
-                return
-            stub = self.stubs[number % len(self.stubs)]
-            key, value = b"load/%d/%d" % (self.number, number), b"%d" % number
-            try:
-                stub.Put(rpc_pb2.PutRequest(key=key, value=value), timeout=10)
-            except grpc.RpcError as error:
-                self.failed.append((time.monotonic(), f"{error.code().name}: {error.details()}"))
-            else:
-                self.acknowledged[key] = value
-                self.answered.append(time.monotonic())
-            time.sleep(0.002)
 
 
 @dataclass
@@ -137,11 +100,6 @@ def timed(work: Callable[[], object]) -> float:
     began = time.monotonic()
     work()
     return time.monotonic() - began
-
-
-def gap(times: list[float]) -> float:
-    """The longest time between two answers, in seconds."""
-    return max([later - earlier for earlier, later in itertools.pairwise(times)], default=0.0)
 
 
 def fill(cluster: Cluster, mib: int) -> None:

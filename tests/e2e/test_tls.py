@@ -21,7 +21,7 @@ from kvstore.rpc.tls import client_context
 from tests.kvstore.client.clusters import BIN
 from tests.support import nursery
 from tests.support.certificates import Certificates, Pair, serial_of, tls_flags
-from tests.support.cluster import READY, Cluster, Member, clean_environment
+from tests.support.cluster import READY, Cluster, Member, clean_environment, transport_flags
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_for
 
@@ -39,13 +39,6 @@ def own(tmp_path: Path) -> Certificates:
     folder = tmp_path / "certificates"
     folder.mkdir()
     return Certificates(folder)
-
-
-def flags_of(front: str) -> list[str]:
-    """grpcio cannot ask whether a peer's certificate is of its address."""
-    if front == "relayed":
-        return ["--relays=1"]
-    return [f"--rpc={front}", *(["--peer-skip-client-san-verification"] if front == "grpcio" else [])]
 
 
 def tool(name: str, *arguments: str, **environment: str) -> "subprocess.CompletedProcess[str]":
@@ -78,7 +71,7 @@ def get(url: str, certificates: Certificates, who: str | Pair | None = "client")
 def test_three_members_let_in_who_shows_a_certificate(
     front: str, make_cluster: Callable[..., Cluster], certificates: Certificates
 ) -> None:
-    with make_cluster(3, tls=certificates, flags=flags_of(front)) as cluster:
+    with make_cluster(3, tls=certificates, flags=transport_flags(front)) as cluster:
         endpoints = f"--endpoints={','.join(cluster.endpoints)}"
         for name in TOOLS:
             assert tool(name, endpoints, *show(certificates), "put", name, "v").stdout == "OK\n"
@@ -140,7 +133,7 @@ def one_secure(
 
     def make(front: str) -> Member:
         if front not in clusters:
-            cluster = Cluster(1, tmp_path_factory.mktemp(front), tls=certificates, flags=flags_of(front))
+            cluster = Cluster(1, tmp_path_factory.mktemp(front), tls=certificates, flags=transport_flags(front))
             request.addfinalizer(cluster.stop)
             cluster.start()
             clusters[front] = cluster
@@ -158,7 +151,7 @@ def peers(member: Member) -> set[str]:
 def test_a_member_with_a_certificate_of_another_authority_is_not_let_in(
     front: str, make_cluster: Callable[..., Cluster], certificates: Certificates
 ) -> None:
-    cluster = make_cluster(3, tls=certificates, flags=flags_of(front))
+    cluster = make_cluster(3, tls=certificates, flags=transport_flags(front))
     stranger = cluster.members[2]
     theirs = tls_flags(certificates, certificates.server)
     # It believes the others; they must not believe it.
@@ -217,7 +210,7 @@ def test_http_on_a_port_of_its_own_asks_for_a_certificate_as_well(
 ) -> None:
     own_port, metrics = free_ports(2)
     flags = [
-        *flags_of(front),
+        *transport_flags(front),
         f"--listen-client-http-urls=https://127.0.0.1:{own_port}",
         f"--listen-metrics-urls=http://127.0.0.1:{metrics}",
     ]
@@ -262,7 +255,7 @@ def test_a_certificate_shown_at_the_metrics_port_is_of_the_callers_address(
 def test_http_on_the_port_of_grpc(
     front: str, make_cluster: Callable[..., Cluster], certificates: Certificates, secure: bool
 ) -> None:
-    with make_cluster(1, tls=certificates if secure else None, flags=flags_of(front)) as cluster:
+    with make_cluster(1, tls=certificates if secure else None, flags=transport_flags(front)) as cluster:
         member = cluster.members[0]
         if front == "grpcio":
             assert "--listen-client-http-urls gives it one" in member.log()
@@ -294,7 +287,7 @@ def test_kvctl_believes_any_server_when_it_is_told_to(
 def test_a_renewed_certificate_is_shown_without_a_restart(
     front: str, make_cluster: Callable[..., Cluster], own: Certificates
 ) -> None:
-    with make_cluster(1, tls=own, flags=flags_of(front)) as cluster:
+    with make_cluster(1, tls=own, flags=transport_flags(front)) as cluster:
         member = cluster.members[0]
 
         def serial() -> int:
@@ -312,7 +305,7 @@ def test_a_renewed_certificate_is_shown_without_a_restart(
 def test_the_ca_is_replaced_without_a_restart(
     front: str, make_cluster: Callable[..., Cluster], own: Certificates
 ) -> None:
-    with make_cluster(3, tls=own, flags=flags_of(front)) as cluster:
+    with make_cluster(3, tls=own, flags=transport_flags(front)) as cluster:
         cluster.wait_leader()
         own.other_authority.sign("server")
         own.ca.write_bytes(own.other_ca.read_bytes())

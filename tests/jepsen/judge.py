@@ -8,9 +8,6 @@ from typing import Any
 import grpc
 
 from kvstore.settings.config import ServerConfig
-from tests.e2e.agreement import check_log, check_members, check_tables
-from tests.e2e.checkers import Truth, Undecided, check_linearizable, check_revisions
-from tests.e2e.history import CALL_SECONDS, History
 from tests.jepsen.checkers.append import check_append
 from tests.jepsen.checkers.counter import check_counter
 from tests.jepsen.checkers.lease import check_lease
@@ -26,6 +23,9 @@ from tests.jepsen.faults.clocks import SPEEDS
 from tests.jepsen.record import NEVER, Call, history
 from tests.jepsen.report import quantiles
 from tests.support.cluster import Cluster
+from tests.support.consistency.agreement import check_log, check_members, check_tables
+from tests.support.consistency.checkers import Truth, Undecided, check_linearizable, check_revisions
+from tests.support.consistency.history import CALL_SECONDS, History
 
 PASS, FAIL, UNDECIDED = "pass", "FAIL", "UNDECIDED"
 SHOWN = 5

@@ -39,7 +39,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TextIO
 
-from tests.e2e.history import LOW, History, KeyState, Operation, Outcome
+from tests.support.consistency.history import LOW, History, KeyState, Operation, Outcome
 
 NEVER = 2**62
 
@@ -116,7 +116,7 @@ def _state(saw: list[Any] | None) -> KeyState | None:
 
 
 def history(found: list[Call]) -> History:
-    """The calls in the words of tests.e2e.history, for its checkers.
+    """The calls in the words of tests.support.consistency.history, for its checkers.
 
     A compare-and-set that was refused by the comparison is `fail` in the file, and to the checkers a read."""
     told = History()

@@ -20,8 +20,6 @@ from tenacity import Retrying, stop_after_delay, wait_fixed
 from kvstore.pb import tasks_pb2_grpc
 from kvstore.pb.tasks_pb2 import Subscription, TaskSetQueueRequest, TaskSetSubscriptionRequest
 from raft.storage.dump import read_log
-from tests.e2e.agreement import fill_tables
-from tests.e2e.history import CALL_SECONDS
 from tests.jepsen.backends import BACKENDS
 from tests.jepsen.breaking import FAULT_SECONDS, Breaking, NotHealedError
 from tests.jepsen.checkers.resources import Use, check_resources, most, uses
@@ -36,6 +34,8 @@ from tests.jepsen.probe import missing, probe
 from tests.jepsen.record import Call, Writer, calls, read
 from tests.jepsen.report import by_class, commit, operations, unavailability, write
 from tests.support.cluster import Cluster, clean_environment
+from tests.support.consistency.agreement import fill_tables
+from tests.support.consistency.history import CALL_SECONDS
 
 WORKER_SECONDS_MAX = 90.0  # of the last reads
 RECOVERY_SECONDS = 2.0  # after the last fault, as the others have until the next one

@@ -5,12 +5,12 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.agreement import check_log
-from tests.e2e.checkers import check_linearizable
 from tests.jepsen.checkers.append import check_append
 from tests.jepsen.checkers.set import check_set
 from tests.jepsen.record import NEVER, Call, calls, history
 from tests.support.cluster import Member
+from tests.support.consistency.agreement import check_log
+from tests.support.consistency.checkers import check_linearizable
 
 
 def call(f: str, key: str, asked: Any, begin: int, end: int, kind: str = "ok", value: Any = None, **more: Any) -> Call:

@@ -7,7 +7,6 @@ import pytest
 from kvstore.pb import kv_pb2, rpc_pb2
 from raft.storage.dump import LogImage
 from raft.types import HardState
-from tests.e2e.checkers import Truth
 from tests.jepsen.checkers.counter import check_counter
 from tests.jepsen.checkers.lease import SECOND, check_lease
 from tests.jepsen.checkers.lock import check_bare, check_exclusion, check_fenced, lost_bare
@@ -20,6 +19,7 @@ from tests.jepsen.checkers.votes import Voter, check_votes
 from tests.jepsen.checkers.watch import check_watch, request_of, response_of
 from tests.jepsen.record import NEVER, Call
 from tests.jepsen.test_checkers import call
+from tests.support.consistency.checkers import Truth
 
 
 def judged(complaints: list[str], why: str) -> None:

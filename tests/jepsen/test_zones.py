@@ -8,11 +8,11 @@ import pytest
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from kvstore.pb.peer_pb2 import SetVotersRequest
 from kvstore.pb.peer_pb2_grpc import PeersStub
-from tests.e2e.test_membership import Writer, gap
 from tests.jepsen.network import Network
 from tests.support.certificates import Certificates
 from tests.support.cluster import Cluster, Member
 from tests.support.waiting import wait_for
+from tests.support.writer import Writer, gap
 
 ZONES = {"m1": "a", "m2": "b", "m3": "c", "m4": "a", "m5": "b", "m6": "c"}
 FLAGS = ["--replace-after=3s", "--vote-after=1s", "--learner-forwards=true"]

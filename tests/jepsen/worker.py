@@ -15,10 +15,10 @@ from typing import Any
 import grpc.aio
 
 from kvstore.client.errors import ClientError
-from tests.e2e.history import Endpoint
 from tests.jepsen.record import Writer
 from tests.jepsen.workloads import WORKLOADS
 from tests.jepsen.workloads.base import FINAL_SECONDS, Client
+from tests.support.consistency.history import Endpoint
 
 
 async def run(spec: dict[str, Any]) -> int:

@@ -23,8 +23,8 @@ CHECKER_PATHS = (
 CHECKER_NAMES = re.compile(r"chaos|crash|differential|durab|failpoint|fuzz|kill|lineariz|model|random")
 # Elsewhere a file has checkers if it generates its input or imports a history checker.
 CHECKER_IMPORTS = re.compile(
-    r"^(from|import) (hypothesis|random|raft\.testing\.sim|tests\.(seed|fuzz|jepsen|sim|properties)"
-    r"|tests\.e2e(\.| import .*)(agreement|checkers|history))\b",
+    r"^(from|import) (hypothesis|random|raft\.testing\.sim"
+    r"|tests\.(support\.(seed|consistency)|fuzz|jepsen|sim|properties))\b",
     re.MULTILINE,
 )
 # Any other skip fails in CI, so that a new test with a missing tool cannot go unnoticed.

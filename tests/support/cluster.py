@@ -418,3 +418,10 @@ def clean_environment() -> dict[str, str]:
         for name, value in os.environ.items()
         if not name.startswith(("KVSTORE_", "ETCD_", "KVCTL_", "ETCDCTL_"))
     }
+
+
+def transport_flags(transport: str) -> list[str]:
+    """Return the flags of a TLS member for an `--rpc` value or "relayed". grpcio cannot verify a peer's address."""
+    if transport == "relayed":
+        return ["--relays=1"]
+    return [f"--rpc={transport}", *(["--peer-skip-client-san-verification"] if transport == "grpcio" else [])]

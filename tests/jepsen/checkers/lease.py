@@ -13,8 +13,8 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 
 from kvstore.pb import kv_pb2
-from tests.e2e.checkers import Truth
 from tests.jepsen.record import NEVER, Call
+from tests.support.consistency.checkers import Truth
 
 SECOND = 10**9
 GONE = 0  # the answer to a keep-alive of a lease that is not there

@@ -1,4 +1,4 @@
-"""Watches as lines of the history, and judged by tests.e2e.watches.
+"""Watches as lines of the history, and judged by tests.support.consistency.watches.
 
     {"process": "w3", "type": "invoke", "f": "watch", "key": "17", "value": {"key": ..., "start": 40, ...}}
     {"process": "w3", "type": "info", "f": "watch", "key": "17", "value": {"events": [...]}, "revision": 52}
@@ -12,9 +12,9 @@ from __future__ import annotations
 from typing import Any
 
 from kvstore.pb import kv_pb2, rpc_pb2
-from tests.e2e.checkers import Truth
-from tests.e2e.watches import WatchLog, check_watch_logs
 from tests.jepsen.record import Call
+from tests.support.consistency.checkers import Truth
+from tests.support.consistency.watches import WatchLog, check_watch_logs
 
 FLAGS = ("created", "canceled", "fragment")
 

@@ -17,8 +17,8 @@ import grpc.aio
 from kvstore.client import Client as OurClient
 from kvstore.client.errors import ClientError
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
-from tests.e2e.history import CALL_SECONDS, DEFINITE_FAILURES, Endpoint
 from tests.jepsen.record import Writer
+from tests.support.consistency.history import CALL_SECONDS, DEFINITE_FAILURES, Endpoint
 
 KEYS = 4  # of one epoch
 EPOCH = 400  # operations; some 100 a key

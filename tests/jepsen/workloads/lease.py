@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from kvstore.pb import rpc_pb2
-from tests.e2e.history import CALL_SECONDS
 from tests.jepsen.workloads.base import HIGHER, Client, NotDone, Workload, state
+from tests.support.consistency.history import CALL_SECONDS
 
 PREFIX = "lease/"
 TTL_SECONDS = (2, 4)  # less is raised to 2 by the server

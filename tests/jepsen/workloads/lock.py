@@ -21,8 +21,8 @@ import grpc.aio
 from kvstore.client import txn
 from kvstore.client.errors import ClientError
 from kvstore.pb import rpc_pb2, v3lock_pb2, v3lock_pb2_grpc
-from tests.e2e.history import CALL_SECONDS
 from tests.jepsen.workloads.base import Client, NotDone, Workload
+from tests.support.consistency.history import CALL_SECONDS
 
 TTL_SECONDS = 2
 WAIT_SECONDS = 6.0  # for a lock

@@ -10,8 +10,8 @@ from typing import Any
 import grpc.aio
 
 from kvstore.pb import rpc_pb2
-from tests.e2e.history import CALL_SECONDS, LOW
 from tests.jepsen.workloads.base import Client, NotDone, Workload, state
+from tests.support.consistency.history import CALL_SECONDS, LOW
 
 BEHIND = 400  # revisions that are looked at
 COMPACT_SECONDS = 1.0

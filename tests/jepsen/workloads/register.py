@@ -6,8 +6,8 @@ import random
 from typing import Any
 
 from kvstore.pb import rpc_pb2
-from tests.e2e.history import LOW
 from tests.jepsen.workloads.base import Client, NotDone, Workload, kv_compare, state
+from tests.support.consistency.history import LOW
 
 
 class Register(Workload):

@@ -13,9 +13,9 @@ from typing import Any
 from kvstore.client import Client as OurClient
 from kvstore.client.errors import ClientError
 from kvstore.tasks import App, Worker, current
-from tests.e2e.history import CALL_SECONDS, Endpoint
 from tests.jepsen.record import Writer
 from tests.jepsen.workloads.base import Client, Workload
+from tests.support.consistency.history import CALL_SECONDS, Endpoint
 
 PREFIX = "~task/"  # behind the keys of which check_revisions wants to know who wrote them
 WORKERS = 3

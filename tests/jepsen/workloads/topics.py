@@ -15,10 +15,10 @@ from kvstore.client import Client as OurClient
 from kvstore.client import Message, txn
 from kvstore.client.errors import ClientError
 from kvstore.common.reserved import TOPIC_KEYS
-from tests.e2e.history import CALL_SECONDS, Endpoint
 from tests.jepsen.record import Writer
 from tests.jepsen.workloads.base import KEYS, Client, Workload
 from tests.jepsen.workloads.tasks import AHEAD_MAX, LIFE_SECONDS, LOOK_SECONDS, TTL_SECONDS
+from tests.support.consistency.history import CALL_SECONDS, Endpoint
 
 TOPIC = "numbers"
 PREFIX = "~read/"  # behind the keys of which check_revisions wants to know who wrote them

@@ -14,11 +14,11 @@ from typing import Any
 import grpc.aio
 
 from kvstore.pb import rpc_pb2
-from tests.e2e.history import CALL_SECONDS, Endpoint
-from tests.e2e.watches import WatchLog
 from tests.jepsen.checkers.watch import request_of, response_of
 from tests.jepsen.record import Writer
 from tests.jepsen.workloads.base import HIGHER, Client, Workload, state
+from tests.support.consistency.history import CALL_SECONDS, Endpoint
+from tests.support.consistency.watches import WatchLog
 
 PREFIX = "watch/"
 WATCHERS = 12

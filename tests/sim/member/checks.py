@@ -20,10 +20,10 @@ from kvstore.pb import history_pb2, kv_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.state.command import decode_batch
 from raft.types import Entry, EntryKind
-from tests.e2e.checkers import _Answers
-from tests.e2e.history import Outcome
 from tests.kvstore.state.model import Keys, Model
 from tests.sim.member.records import Asked
+from tests.support.consistency.checkers import _Answers
+from tests.support.consistency.history import Outcome
 
 _WRITES: Final = ("Put", "DeleteRange", "Compact")
 

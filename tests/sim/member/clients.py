@@ -13,11 +13,11 @@ from kvstore.errors import NOT_ENOUGH_STARTED, Code, KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.services.kv import MAX_STALENESS
 from raft.testing.sim.rng import SimRng
-from tests.e2e.history import LOW, KeyState, Outcome
 from tests.sim.member.loop import SECOND
 from tests.sim.member.member import Member
 from tests.sim.member.records import Asked
 from tests.sim.member.world import World
+from tests.support.consistency.history import LOW, KeyState, Outcome
 
 NOTHING: Final[Mapping[str, str]] = {}
 KEYS: Final = 4

@@ -20,9 +20,6 @@ from kvstore.mvcc.hash import damaged_key, hash_kv
 from kvstore.pb import history_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.server.members import static_join
-from tests.e2e.checkers import Undecided, check_linearizable
-from tests.e2e.history import Outcome
-from tests.e2e.watches import check_watch_logs
 from tests.kvstore.state.support import live_bytes, state_hash
 from tests.sim.member import checks
 from tests.sim.member.admins import Administrator, check_users
@@ -37,6 +34,9 @@ from tests.sim.member.records import Asked
 from tests.sim.member.tasks import Crew
 from tests.sim.member.watchers import Watcher
 from tests.sim.member.world import World
+from tests.support.consistency.checkers import Undecided, check_linearizable
+from tests.support.consistency.history import Outcome
+from tests.support.consistency.watches import check_watch_logs
 
 ELECTIONS_MAX: Final = 20  # election timeouts that the core may take to find a leader
 _STEP: Final = 0.02  # seconds between two looks at a condition

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from kvstore.errors import KvError
-from tests.e2e.history import Operation
+from tests.support.consistency.history import Operation
 
 
 @dataclass(slots=True)

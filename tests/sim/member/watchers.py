@@ -5,11 +5,11 @@ from typing import Final, final
 
 from kvstore.errors import NO_LEADER
 from kvstore.pb import rpc_pb2 as pb
-from tests.e2e.history import HIGH, LOW
-from tests.e2e.watches import WatchLog
 from tests.sim.member.front import SimStream
 from tests.sim.member.loop import MILLISECOND, SECOND
 from tests.sim.member.world import World
+from tests.support.consistency.history import HIGH, LOW
+from tests.support.consistency.watches import WatchLog
 
 _RESUME_SECONDS: Final = 0.05
 

@@ -16,13 +16,13 @@ from kvstore.server.server import KvServer
 from raft.errors import PeerRefused
 from raft.node import Status
 from raft.types import Entry, NodeId, Role
-from tests.e2e.history import History
-from tests.e2e.watches import WatchLog
 from tests.sim.member.environment import Environment
 from tests.sim.member.loop import SECOND
 from tests.sim.member.member import Member
 from tests.sim.member.options import Options
 from tests.sim.member.records import Asked, LeaseLog
+from tests.support.consistency.history import History
+from tests.support.consistency.watches import WatchLog
 
 
 @final

@@ -5,8 +5,8 @@ import re
 from itertools import pairwise
 
 from kvstore.pb import auth_pb2, history_pb2, history_pb2_grpc, kv_pb2, rpc_pb2, rpc_pb2_grpc
-from tests.e2e.checkers import Truth
 from tests.support.cluster import Cluster, Member
+from tests.support.consistency.checkers import Truth
 from tests.support.waiting import wait_for
 
 EVERYTHING = b"\0"

@@ -20,7 +20,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from kvstore.pb import kv_pb2
-from tests.e2e.history import HIGH, LOW, History, KeyState, Operation, Outcome, WatchSession
+from tests.support.consistency.history import HIGH, LOW, History, KeyState, Operation, Outcome, WatchSession
 
 CONFIGURATIONS_MAX = 200_000
 
