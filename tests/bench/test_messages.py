@@ -1,4 +1,4 @@
-"""Requests made of bytes are what the generated code reads, and responses are judged as it would."""
+"""Requests made of bytes are what the generated code reads, and responses are checked as it would."""
 
 import pytest
 

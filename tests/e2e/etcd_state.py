@@ -4,7 +4,6 @@ import asyncio
 import os
 import random
 import subprocess
-import time
 from pathlib import Path
 
 from kvstore.backup.schema import split_revision
@@ -15,7 +14,9 @@ from kvstore.common.crc32c import crc32c
 from kvstore.pb.kv_pb2 import KeyValue as KeyValueMessage
 from tests.kvstore.backup.programs import ETCD, ETCDCTL, ETCDUTL
 from tests.support import nursery
+from tests.support.cluster import Member
 from tests.support.ports import free_ports
+from tests.support.waiting import wait_for
 
 IN_FLIGHT = 50
 PAGE = 5000
@@ -25,36 +26,34 @@ Dump = dict[bytes, tuple[bytes, int, int, int, int]]
 
 
 class Etcd:
-    """One real etcd, of 3.5.1. A context manager."""
+    """A context manager that runs one etcd 3.5.1 member on a data directory, which may come from a restore."""
 
     def __init__(self, folder: Path, program: Path = ETCD, user: str = "") -> None:
         self._as = [f"--user={user}"] if user else []
-        client, peer = free_ports(2)
-        self.client_url = f"http://127.0.0.1:{client}"
-        self._log = folder.with_suffix(".log")
-        self._command = [
-            *(str(program), f"--data-dir={folder}", f"--listen-client-urls={self.client_url}"),
-            *(f"--advertise-client-urls={self.client_url}", f"--listen-peer-urls=http://127.0.0.1:{peer}"),
+        self._member = member = Member(folder.name, folder.parent, *free_ports(2))
+        self.client_url = member.client_url
+        member.program = [str(program)]
+        member.arguments = [
+            *(f"--data-dir={folder}", f"--listen-client-urls={member.client_url}"),
+            *(f"--advertise-client-urls={member.client_url}", f"--listen-peer-urls={member.peer_url}"),
             *("--log-level=error", "--snapshot-count=1000000", "--bcrypt-cost=4"),
         ]
 
     def __enter__(self) -> "Etcd":
-        with self._log.open("ab") as log:
-            self._process = subprocess.Popen(self._command, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
-        deadline = time.monotonic() + 60
+        self._member.start()
         try:
-            while etcdctl(self.client_url, *self._as, "endpoint", "health", check=False).returncode:
-                assert self._process.poll() is None, f"etcd ended:\n{self._log.read_text()}"
-                assert time.monotonic() < deadline, f"no healthy etcd:\n{self._log.read_text()}"
-                time.sleep(0.1)
+            wait_for(self._is_healthy, lambda: f"a healthy etcd:\n{self._member.log()}", 60)
         except BaseException:
             self.__exit__()
             raise
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._process.kill()
-        self._process.wait()
+        self._member.close()
+
+    def _is_healthy(self) -> bool:
+        assert self._member.running, f"etcd exited:\n{self._member.log()}"
+        return etcdctl(self.client_url, *self._as, "endpoint", "health", check=False).returncode == 0
 
 
 def etcdctl(url: str, *arguments: str, check: bool = True, program: Path = ETCDCTL) -> subprocess.CompletedProcess[str]:

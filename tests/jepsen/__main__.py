@@ -1,4 +1,4 @@
-"""python -m tests.jepsen: one run under faults, judged. One line per verdict; history and report below --out.
+"""python -m tests.jepsen: one run under faults, checked. One line per verdict; history and report below --out.
 
 Exit code 0: all verdicts pass. 1: some do not. 2: the harness failed, nothing is known. 3: this machine cannot.
 """

@@ -16,7 +16,7 @@ from tests.jepsen.guard import ROOT
 
 DOCUMENT = ROOT / "docs/internals/fault-injection.md"
 RECORDED = ROOT / "tests" / "jepsen" / "recorded"
-JUDGE_SECONDS = 900.0  # besides the time under faults
+CHECK_SECONDS = 900.0  # besides the time under faults
 END_SECONDS = 60.0  # of a run that is told to end, to remove all that it has made
 
 
@@ -36,9 +36,9 @@ def run(out: Path, seconds: float, **flags: object) -> dict[str, Any]:
         # In a session of its own: else Ctrl-C would reach it twice, and a second one ends no run in order.
         process = subprocess.Popen(command, stdout=said, stderr=said, cwd=ROOT, start_new_session=True)
         try:
-            code = process.wait(seconds + JUDGE_SECONDS)
+            code = process.wait(seconds + CHECK_SECONDS)
         except subprocess.TimeoutExpired:
-            raise HarnessFailedError(f"no end after {seconds + JUDGE_SECONDS:.0f} s") from None
+            raise HarnessFailedError(f"no end after {seconds + CHECK_SECONDS:.0f} s") from None
         finally:
             _end(process)
     reports = list(out.glob("*/report.json"))

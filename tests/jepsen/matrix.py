@@ -32,10 +32,10 @@ from tests.jepsen.backends import AUTO, BACKENDS, choose
 from tests.jepsen.faults import FAULTS, NEMESES
 from tests.jepsen.faults.scenarios import SCENARIOS
 from tests.jepsen.guard import ROOT
-from tests.jepsen.judge import RESUMED_SECONDS
 from tests.jepsen.probe import probe
 from tests.jepsen.report import TOGETHER, commit, quantiles
 from tests.jepsen.run import possible
+from tests.jepsen.verdicts import RESUMED_SECONDS
 from tests.jepsen.workloads import WORKLOADS
 
 RESULTS = RECORDED / "matrix.json"

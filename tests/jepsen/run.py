@@ -1,4 +1,4 @@
-"""One run: members in namespaces, clients, faults from a seed; then everything is judged."""
+"""One run: members in namespaces, clients, faults from a seed; then everything is checked."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from tests.jepsen.checkers.votes import Voter, check_votes
 from tests.jepsen.disk import Disk
 from tests.jepsen.faults import FAULTS, NEMESES, Fault, System, Told
 from tests.jepsen.guard import ROOT
-from tests.jepsen.judge import FAIL, Verdict, judge, judge_availability, judged
 from tests.jepsen.network import Network
 from tests.jepsen.observer import Observer, Span
 from tests.jepsen.probe import missing, probe
 from tests.jepsen.record import Call, Writer, calls, read
 from tests.jepsen.report import by_class, commit, operations, unavailability, write
+from tests.jepsen.verdicts import FAIL, Verdict, availability_verdict, verdict_of, verdicts_of
 from tests.support.cluster import Cluster, clean_environment
 from tests.support.consistency.agreement import fill_tables
 from tests.support.consistency.history import CALL_SECONDS
@@ -202,10 +202,10 @@ class Run:
                     started = time.monotonic_ns()
                     with observer:
                         self._work(system, able)
-                    self._judge(system, before)
+                    self._check_run(system, before)
                     if system.cluster.members[0].trace_path.exists():
                         system.cluster.stop()
-                        self._add(judged("votes", lambda: votes(system), "one leader a term, one vote, remembered"))
+                        self._add(verdict_of("votes", lambda: votes(system), "one leader a term, one vote, remembered"))
                 except (AssertionError, HarnessError) as error:
                     complaints = died(system)
                     if isinstance(error, HarnessError) and not complaints:
@@ -220,7 +220,7 @@ class Run:
         for name in able:
             complaints += [f"{name}: {one}" for one in show(NEMESES[name](system, self.rng))]
             system.cluster.wait_leader()
-        self._add(judged("faults", lambda: complaints, f"{len(able)} shown to bite and to heal: {' '.join(able)}"))
+        self._add(verdict_of("faults", lambda: complaints, f"{len(able)} shown to bite and to heal: {' '.join(able)}"))
         if complaints:
             raise HarnessError("a fault that does nothing proves nothing")
 
@@ -304,17 +304,17 @@ class Run:
             ask(stub.SetQueue, TaskSetQueueRequest(name="a", concurrency=1000), timeout=CALL_SECONDS)
         return uses(system.cluster)
 
-    def _judge(self, system: System, before: dict[str, Use]) -> None:
+    def _check_run(self, system: System, before: dict[str, Use]) -> None:
         options = self.options
         for member in system.cluster.members:
             member.wait_ready()
         enough = int(options.rate * options.seconds / 20)
         cluster = system.cluster if options.server == "kvstore" else None  # what etcd holds is not asked
-        for verdict in judge(options.workload, self.calls, self.lines, cluster, enough):
+        for verdict in verdicts_of(options.workload, self.calls, self.lines, cluster, enough):
             self._add(verdict)
         if before:
             now = uses(system.cluster)
-            self._add(judged("resources", lambda: check_resources(before, system.cluster), f"now {most(now)}"))
+            self._add(verdict_of("resources", lambda: check_resources(before, system.cluster), f"now {most(now)}"))
 
     def _report(self, found: dict[str, str], started: int, spans: list[Span]) -> None:
         def since(one: Told | Span) -> dict[str, Any]:
@@ -322,7 +322,7 @@ class Run:
 
         faults = [since(told) for told in self.told]
         unavailability(self.calls, faults, started, self.stopped)
-        self._add(judge_availability(faults))
+        self._add(availability_verdict(faults))
         write(
             self.path,
             {

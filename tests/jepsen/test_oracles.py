@@ -22,7 +22,7 @@ from tests.jepsen.test_checkers import call
 from tests.support.consistency.checkers import Truth
 
 
-def judged(complaints: list[str], why: str) -> None:
+def assert_complaint(complaints: list[str], why: str) -> None:
     """why: part of a complaint; "": there must be none."""
     assert any(why in one for one in complaints) if why else not complaints, complaints
 
@@ -53,7 +53,7 @@ def count(value: int, begin: int, end: int) -> Call:
     ],
 )
 def test_counter(found: list[Call], why: str) -> None:
-    judged(check_counter(found), why)
+    assert_complaint(check_counter(found), why)
 
 
 # Queues
@@ -88,7 +88,7 @@ def peek(seen: list[int], begin: int, end: int) -> Call:
     ],
 )
 def test_queue(found: list[Call], why: str) -> None:
-    judged(check_queue(found), why)
+    assert_complaint(check_queue(found), why)
 
 
 # Leases: of 2 s, with one key
@@ -121,14 +121,14 @@ HELD = [lease("grant", 0, 0.1, 2), lease("bind", 0.2, 0.3, "1")]
     ],
 )
 def test_lease(found: list[Call], why: str) -> None:
-    judged(check_lease(found, None), why)
+    assert_complaint(check_lease(found, None), why)
 
 
 def test_a_lease_under_a_fast_clock() -> None:
     found = [*HELD, lease("read", 1.4, 1.5, None)]
-    judged(check_lease(found, None), "gone too early")
-    judged(check_lease(found, None, fastest=1.5), "")
-    judged(check_lease([*HELD, lease("read", 1.2, 1.3, None)], None, fastest=1.5), "gone too early")
+    assert_complaint(check_lease(found, None), "gone too early")
+    assert_complaint(check_lease(found, None, fastest=1.5), "")
+    assert_complaint(check_lease([*HELD, lease("read", 1.2, 1.3, None)], None, fastest=1.5), "gone too early")
 
 
 def event(revision: int, key: str, value: str = "", created: int = 0, version: int = 0) -> kv_pb2.Event:
@@ -141,8 +141,8 @@ def event(revision: int, key: str, value: str = "", created: int = 0, version: i
 def test_keys_of_a_lease_go_together() -> None:
     found = [*HELD, Call(0, "bind", "l", "1", SECOND, "ok", "1", SECOND + 1)]
     puts = [event(2, "k", "1", 2, 1), event(3, "l", "1", 3, 1)]
-    judged(check_lease(found, Truth([*puts, event(4, "k"), event(4, "l")])), "")
-    judged(check_lease(found, Truth([*puts, event(4, "k"), event(5, "l")])), "in the revisions [4, 5]")
+    assert_complaint(check_lease(found, Truth([*puts, event(4, "k"), event(4, "l")])), "")
+    assert_complaint(check_lease(found, Truth([*puts, event(4, "k"), event(5, "l")])), "in the revisions [4, 5]")
 
 
 # Watches: what is told is compared with k=1 (2), k=2 (3), k deleted (4), l=3 (5)
@@ -206,7 +206,7 @@ def test_watch(more: dict[str, Any], responses: list[rpc_pb2.WatchResponse], com
         value, revision = response_of(one), one.header.revision
         lines.append({"type": "info", "f": "watch", "key": "0", "value": value, "revision": revision})
     calls = [call("compact", "", compacted, 0, 1)] if compacted else []
-    judged(check_watch(lines, calls, Truth(EVENTS)), why)
+    assert_complaint(check_watch(lines, calls, Truth(EVENTS)), why)
 
 
 # What is refused
@@ -233,17 +233,17 @@ COMPACT = call("compact", "", 5, 0, 1, revision=9)
     ],
 )
 def test_refusals(found: list[Call], why: str) -> None:
-    judged(check_reads([call("write", "k", "1", 0, 1, revision=2), *found]), why)
+    assert_complaint(check_reads([call("write", "k", "1", 0, 1, revision=2), *found]), why)
 
 
 def test_a_fault_may_compact_too() -> None:
     found = [COMPACT, at(7, 2, "compacted"), call("write", "k", "1", 0, 1, revision=6)]
-    judged(check_reads(found), "by nobody")
-    judged(check_reads(found, others=4), "by nobody")
-    judged(check_reads(found, others=3), "")
+    assert_complaint(check_reads(found), "by nobody")
+    assert_complaint(check_reads(found, others=4), "by nobody")
+    assert_complaint(check_reads(found, others=3), "")
     before = [COMPACT, at(8, 2, "compacted")]  # from before the clients came
-    judged(check_reads(before), "")
-    judged(check_reads([*before, call("stale", "k", None, 5, 6, revision=1)]), "")  # of a member that is new
+    assert_complaint(check_reads(before), "")
+    assert_complaint(check_reads([*before, call("stale", "k", None, 5, 6, revision=1)]), "")  # of a member that is new
 
 
 # Votes
@@ -282,7 +282,7 @@ LED = [fact(2, "became candidate"), fact(2, "became leader")]
     ],
 )
 def test_votes(voters: list[Voter], why: str) -> None:
-    judged(check_votes(voters), why)
+    assert_complaint(check_votes(voters), why)
 
 
 # Locks
@@ -309,7 +309,7 @@ def locked(begin: int, end: int, process: int, until: int = 0, lost: bool = Fals
     ],
 )
 def test_exclusion(found: list[Call], why: str) -> None:
-    judged(check_exclusion(found), why)
+    assert_complaint(check_exclusion(found), why)
 
 
 def append(element: int, result: list[int], kind: str = "ok") -> Call:
@@ -333,7 +333,7 @@ def last(elements: list[int]) -> Call:
     ],
 )
 def test_fenced(found: list[Call], why: str) -> None:
-    judged(check_fenced(found), why)
+    assert_complaint(check_fenced(found), why)
 
 
 def test_bare_is_counted() -> None:
@@ -341,8 +341,8 @@ def test_bare_is_counted() -> None:
     for one in found[:-1]:
         one.f = "bare"
     assert lost_bare(found).startswith("unsafe by design: 1 of 2 ")
-    judged(check_bare(found), "")
-    judged(check_bare([*found[:-1], last([2, 9])]), "nobody has appended [9]")
+    assert_complaint(check_bare(found), "")
+    assert_complaint(check_bare([*found[:-1], last([2, 9])]), "nobody has appended [9]")
 
 
 # What members hold
@@ -354,7 +354,7 @@ def test_bare_is_counted() -> None:
 )
 def test_resources(tasks: int, sockets: int, memory: int, why: str) -> None:
     before = {"m1": Use(40, 8, 70 << 20), "m2": Use(30, 10, 70 << 20)}
-    judged(compare(before, before | {"m3": Use(tasks, sockets, memory)}), why)
+    assert_complaint(compare(before, before | {"m3": Use(tasks, sockets, memory)}), why)
 
 
 # Tasks
@@ -383,7 +383,7 @@ def ends(**tasks: list[Any]) -> Call:
     ],
 )
 def test_tasks(found: list[Call], why: str) -> None:
-    judged(check_tasks(found), why)
+    assert_complaint(check_tasks(found), why)
 
 
 # Topics
@@ -406,4 +406,4 @@ def test_topics(kind: str, read: str, held: str, why: str) -> None:
     found = [call("publish", number, key, 0, 1, "ok", key) for number, key in ("1a", "2b", "3a")]
     effects = {kind: [[number, int(number), read.count(number)] for number in dict.fromkeys(read)]}
     found += [call("holders", "", None, 1, 2, "ok", list(held)), call("effects", "", None, 2, 3, "ok", effects)]
-    judged(check_topics(found), why)
+    assert_complaint(check_topics(found), why)

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from tests.jepsen.judge import LATE_SECONDS, RESUMED_SECONDS, Verdict, judge_availability
 from tests.jepsen.page import page
 from tests.jepsen.record import Call
 from tests.jepsen.report import by_class, longest_gap, quantiles, unavailability
+from tests.jepsen.verdicts import LATE_SECONDS, RESUMED_SECONDS, Verdict, availability_verdict
 
 SECOND = 10**9
 VOID = {"meta", "rect", "path", "polyline", "i"}
@@ -82,7 +82,7 @@ def test_what_nobody_has_written_makes_no_time_available() -> None:
 
 def test_writes_that_resume_late_fail_by_what_was_done() -> None:
     def after(name: str, seconds: float) -> Verdict:
-        return judge_availability([fault(name, 0.0, 5.0) | {"what": "m1", "unavailable": seconds}])
+        return availability_verdict([fault(name, 0.0, 5.0) | {"what": "m1", "unavailable": seconds}])
 
     assert after("isolate", RESUMED_SECONDS - 0.1).result == "pass"
     assert "1 within 3.5s" in after("isolate", RESUMED_SECONDS - 0.1).about

@@ -403,6 +403,12 @@ class Cluster:
 
         return wait_for(elected, "a leader", timeout)
 
+    def kill_leader(self) -> Member:
+        """Kill the current leader and return it."""
+        leader = self.wait_leader()
+        leader.kill()
+        return leader
+
     def kv(self, member: Member | None = None) -> rpc_pb2_grpc.KVStub:
         return rpc_pb2_grpc.KVStub((member or self.running[0]).channel)
 

@@ -17,15 +17,16 @@ from pathlib import Path
 from typing import Any
 
 from tests.compat.clients.programs import ask, program
-from tests.compat.clients.servers import Servers, etcds, load, ours
+from tests.compat.clients.servers import etcds, load, ours
 from tests.compat.conformance.etcd import BIN
+from tests.support.cluster import Cluster
 
 READ = {"prefix": "read/", "count": 60, "size": 60_000}
 WATCHED = {"prefix": "watched/", "count": 5000, "size": 2000}
 ROUNDS = 5
 
 
-def etcdctl(command: Path, servers: Servers, times: int) -> dict[str, Any]:
+def etcdctl(command: Path, servers: Cluster, times: int) -> dict[str, Any]:
     """Each a process of its own. A line on stderr counts as a failure: it tells of a read that had to be repeated."""
     line = [str(command), f"--endpoints={','.join(servers.endpoints)}", "get", "--prefix", READ["prefix"]]
     keys = [f"{READ['prefix']}{number:05}" for number in range(READ["count"])]
@@ -59,7 +60,7 @@ def main() -> int:
     return 0 if good and own <= 2 * theirs else 1
 
 
-def reads(sides: dict[str, Servers], command: Path, times: int) -> bool:
+def reads(sides: dict[str, Cluster], command: Path, times: int) -> bool:
     """Print a line for each client. True: nothing failed with us."""
     cells = [cell for name in sides for cell in (f"{name}: failed", "seconds")]
     print(f"| {times:,} reads of 60 x 60 kB | {' | '.join(cells)} |\n|{'---|' * (len(cells) + 1)}")
@@ -82,7 +83,7 @@ def reads(sides: dict[str, Servers], command: Path, times: int) -> bool:
     return good
 
 
-def catch_ups(sides: list[Servers]) -> list[float]:
+def catch_ups(sides: list[Cluster]) -> list[float]:
     """The median seconds of a watch on each side, which take turns."""
     seconds: list[list[float]] = [[] for _ in sides]
     for _ in range(ROUNDS):

@@ -1,4 +1,4 @@
-"""What the tests of clients share: a judge, and three members, ours and in `make test-all` a real etcd's too."""
+"""What the tests of clients share: a checker, and three members, ours and in `make test-all` a real etcd's too."""
 
 import json
 import os
@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from tests.compat.clients import programs
-from tests.compat.clients.servers import Servers, etcds, load, ours
+from tests.compat.clients.servers import etcds, load, ours
 from tests.compat.conformance.etcd import BIN
+from tests.support.cluster import Cluster
 
 Data = Callable[[int, int], dict[str, Any]]
 
@@ -19,7 +20,7 @@ Data = Callable[[int, int], dict[str, Any]]
     scope="package",
     params=["ours", pytest.param("grpcio", marks=pytest.mark.long), pytest.param("etcd", marks=pytest.mark.long)],
 )
-def servers(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Servers]:
+def servers(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """What a real etcd fails at is no measure. CLIENTS_ETCD names another program than the tests' own."""
     folder = tmp_path_factory.mktemp("servers")
     etcd = Path(os.environ.get("CLIENTS_ETCD", BIN / "etcd"))
@@ -33,7 +34,7 @@ def servers(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 
 
 @pytest.fixture(scope="package")
-def data(servers: Servers) -> Data:
+def data(servers: Cluster) -> Data:
     """Keys of that number and size, as a task names them; put once."""
     there = set()
 
@@ -47,7 +48,7 @@ def data(servers: Servers) -> Data:
     return put
 
 
-def judge(client: str, check: str, endpoints: list[str], **task: Any) -> dict[str, Any]:
+def run_check(client: str, check: str, endpoints: list[str], **task: Any) -> dict[str, Any]:
     """Has the client's program try a task: what it says, when nothing was wrong."""
     try:
         program = programs.program(client)

@@ -1,4 +1,4 @@
-"""The programs that judge a cluster, one for each client, and how they are asked.
+"""The programs that check a cluster, one for each client, and how they are asked.
 
 Each takes a task in JSON and prints a line of JSON; `go/main.go` says which. Those of Go and Node are built once for
 each state of their sources, into a cache folder outside the tree.
@@ -24,13 +24,13 @@ BUILD_SECONDS = 900  # both have packages to fetch, and Go compiles all of gRPC
 TEST_SECONDS = BUILD_SECONDS + 120  # of a test, which may be the first and build
 KEEP_SECONDS = 7 * 24 * 3600
 BUILD = {
-    "go": ["go", "build", "-o", "judge", "."],
+    "go": ["go", "build", "-o", "checker", "."],
     "node": ["npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund"],
 }
 RUN = {
-    "go": ["{built}/judge"],
-    "node": ["node", "{built}/judge.js"],
-    "grpcio": [sys.executable, "-m", f"{__package__}.judge"],
+    "go": ["{built}/checker"],
+    "node": ["node", "{built}/checker.js"],
+    "grpcio": [sys.executable, "-m", f"{__package__}.checker"],
 }
 
 

@@ -1,8 +1,5 @@
-"""Three members to be tried, ours or a real etcd's, behind one face."""
+"""Three-member clusters of kvstore or etcd for the client checks, and their test data."""
 
-import contextlib
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from pathlib import Path
 
 import grpc
@@ -10,52 +7,14 @@ import grpc
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from tests.compat.conformance.etcd import ETCD
 from tests.support.cluster import Cluster
-from tests.support.waiting import wait_for
 
 
-@dataclass(frozen=True)
-class Servers:
-    """`kill` and `start` take a member's place among the endpoints; `start` returns when it serves."""
-
-    endpoints: list[str]
-    kill: Callable[[int], object]
-    start: Callable[[int], object]
-    range_stream: bool = True  # etcd has it since 3.7
-
-    def kill_leader(self) -> int:
-        """Returns its place."""
-
-        def leaders() -> list[int]:
-            states = enumerate(map(_status, self.endpoints))
-            return [number for number, state in states if state.leader == state.header.member_id]
-
-        number = wait_for(leaders, "a leader")[0]
-        self.kill(number)
-        return number
+def ours(folder: Path, *flags: str) -> Cluster:
+    return Cluster(3, folder, flags=list(flags))
 
 
-def _status(endpoint: str) -> rpc_pb2.StatusResponse:
-    with grpc.insecure_channel(endpoint.removeprefix("http://")) as channel:
-        stub = rpc_pb2_grpc.MaintenanceStub(channel)
-        status: rpc_pb2.StatusResponse = stub.Status(rpc_pb2.StatusRequest(), timeout=5)
-    return status
-
-
-@contextlib.contextmanager
-def ours(folder: Path, *flags: str) -> Iterator[Servers]:
-    with Cluster(3, folder, flags=list(flags)) as cluster:
-        yield Servers(cluster.endpoints, lambda number: cluster.members[number].kill(), lambda _: cluster.start())
-
-
-@contextlib.contextmanager
-def etcds(folder: Path, program: Path = ETCD) -> Iterator[Servers]:
-    with Cluster(3, folder, program=[str(program)]) as cluster:
-        yield Servers(
-            cluster.endpoints,
-            lambda number: cluster.members[number].kill(),
-            lambda _: cluster.start(),
-            _status(cluster.endpoints[0]).version >= "3.7",
-        )
+def etcds(folder: Path, program: Path = ETCD) -> Cluster:
+    return Cluster(3, folder, program=[str(program)])
 
 
 def load(endpoint: str, prefix: str, count: int, size: int) -> None:

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.compat.clients.conftest import Data, judge
+from tests.compat.clients.conftest import Data, run_check
 from tests.compat.clients.programs import TEST_SECONDS
-from tests.compat.clients.servers import Servers
+from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.timeout(TEST_SECONDS)
 
@@ -23,22 +23,22 @@ CLIENTS = pytest.mark.parametrize("client", ["go", "grpcio", "node"])
 
 @CLIENTS
 @pytest.mark.parametrize("shape", SHAPES, ids=lambda shape: "{}x{}".format(*shape))
-def test_one_client(client: str, shape: tuple[int, int], servers: Servers, data: Data) -> None:
-    assert judge(client, "read", servers.endpoints, times=10, **data(*shape))["done"] == 10
+def test_one_client(client: str, shape: tuple[int, int], servers: Cluster, data: Data) -> None:
+    assert run_check(client, "read", servers.endpoints, times=10, **data(*shape))["done"] == 10
 
 
 @CLIENTS
 @pytest.mark.parametrize("shape", [(60, 2000), pytest.param((10, 1_000_000), marks=LONG)], ids=["120kB", "10MB"])
-def test_hundred_clients(client: str, shape: tuple[int, int], servers: Servers, data: Data) -> None:
-    assert judge(client, "read", servers.endpoints, clients=100, **data(*shape))["done"] == 100
+def test_hundred_clients(client: str, shape: tuple[int, int], servers: Cluster, data: Data) -> None:
+    assert run_check(client, "read", servers.endpoints, clients=100, **data(*shape))["done"] == 100
 
 
 @CLIENTS
-def test_large_answers_at_once_on_one_connection(client: str, servers: Servers, data: Data) -> None:
-    verdict = judge(client, "read", servers.endpoints[:1], together=5, times=2, **data(10, 1_000_000))
+def test_large_answers_at_once_on_one_connection(client: str, servers: Cluster, data: Data) -> None:
+    verdict = run_check(client, "read", servers.endpoints[:1], together=5, times=2, **data(10, 1_000_000))
     assert verdict["done"] == 10
 
 
 @CLIENTS
-def test_watch_catches_up(client: str, servers: Servers, data: Data) -> None:
-    assert judge(client, "watch-past", servers.endpoints, **data(10, 1_000_000))["done"] == 1
+def test_watch_catches_up(client: str, servers: Cluster, data: Data) -> None:
+    assert run_check(client, "watch-past", servers.endpoints, **data(10, 1_000_000))["done"] == 1

@@ -4,11 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.compat.clients.conftest import Data, judge
+from tests.compat.clients.conftest import Data, run_check
 from tests.compat.clients.programs import TEST_SECONDS
-from tests.compat.clients.servers import Servers
 from tests.support.certificates import Certificates
-from tests.support.cluster import Cluster
+from tests.support.cluster import PROGRAM, Cluster, Member
 
 pytestmark = pytest.mark.timeout(TEST_SECONDS)
 
@@ -30,11 +29,11 @@ MANY_SMALL, MEDIUM, LARGE = (1500, 2000), (60, 60_000), (10, 1_000_000)
         pytest.param("silent", MEDIUM, {"times": 4}, marks=pytest.mark.long),
     ],
 )
-def test_data(check: str, shape: tuple[int, int], how: dict[str, int], servers: Servers, data: Data) -> None:
+def test_data(check: str, shape: tuple[int, int], how: dict[str, int], servers: Cluster, data: Data) -> None:
     """What is there. On one member, so that one connection carries it all."""
-    if check == "stream" and not servers.range_stream:
+    if check == "stream" and servers.members[0].program != PROGRAM and servers.members[0].status(5).version < "3.7":
         pytest.skip("not applicable: this etcd is older than RangeStream")
-    assert judge("go", check, servers.endpoints[:1], **data(*shape), **how)["done"]
+    assert run_check("go", check, servers.endpoints[:1], **data(*shape), **how)["done"]
 
 
 @pytest.mark.parametrize(
@@ -48,20 +47,19 @@ def test_data(check: str, shape: tuple[int, int], how: dict[str, int], servers: 
         ("transactions", {"clients": 5, "times": 10}),
     ],
 )
-def test_writes(check: str, how: dict[str, int], servers: Servers) -> None:
+def test_writes(check: str, how: dict[str, int], servers: Cluster) -> None:
     """What the program writes itself, below a prefix of its own."""
-    assert judge("go", check, servers.endpoints, prefix=f"{check}/", **how)["done"]
+    assert run_check("go", check, servers.endpoints, prefix=f"{check}/", **how)["done"]
 
 
-def test_failover(servers: Servers) -> None:
-    killed: list[int] = []
+def test_failover(servers: Cluster) -> None:
+    killed: list[Member] = []
     try:
         how = {"clients": 5, "count": 25, "size": 10_000}
         kill = {"kill": lambda: killed.append(servers.kill_leader())}
-        judge("go", "failover", servers.endpoints, prefix="failover/", **how, **kill)
+        run_check("go", "failover", servers.endpoints, prefix="failover/", **how, **kill)
     finally:
-        for number in killed:
-            servers.start(number)
+        servers.start()
     assert killed
 
 
@@ -70,4 +68,4 @@ def test_tls(certificates: Certificates, tmp_path: Path) -> None:
     own = certificates.client
     files = {"ca": str(certificates.ca), "cert": str(own.cert), "key": str(own.key)}
     with Cluster(1, tmp_path, tls=certificates) as cluster:
-        judge("go", "watch-delete", cluster.endpoints, tls=files, prefix="tls/", count=10, size=1_000_000)
+        run_check("go", "watch-delete", cluster.endpoints, tls=files, prefix="tls/", count=10, size=1_000_000)

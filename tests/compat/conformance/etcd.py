@@ -8,12 +8,12 @@ that a transcript of one run fits the next run with other ports.
 import hashlib
 import subprocess
 import sys
-import time
 from collections.abc import Sequence
 from pathlib import Path
 
 from tests.support.cluster import Cluster, Member
 from tests.support.ports import free_ports
+from tests.support.waiting import wait_for
 
 BIN = Path(sys.executable).parent
 ETCD = BIN / "etcd"
@@ -60,10 +60,10 @@ class Members(Cluster):
 
 
 def wait_healthy(client_urls: list[str], seconds: float = 60) -> None:
-    """Return when a linearizable read works on each member; raise TimeoutError when it does not in time."""
-    deadline = time.monotonic() + seconds
+    """Wait until a linearizable read succeeds at each URL."""
     command = [str(BIN / "etcdctl"), "endpoint", "health", f"--endpoints={','.join(client_urls)}"]
-    while subprocess.run(command, capture_output=True, check=False).returncode != 0:
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"no healthy cluster at {client_urls} after {seconds:.0f} s")
-        time.sleep(0.1)
+    wait_for(
+        lambda: subprocess.run(command, capture_output=True, check=False).returncode == 0,
+        f"a healthy cluster at {client_urls}",
+        seconds,
+    )

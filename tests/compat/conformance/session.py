@@ -33,6 +33,7 @@ from typing import Protocol
 
 from tests.compat.conformance.gate import Gate
 from tests.support.ports import free_ports
+from tests.support.waiting import wait_for
 
 TIMEOUT = 60  # seconds; far above what any command takes, so that a hang is an error and not a stuck suite
 LINES_TIMEOUT = 20  # seconds for a watch to print what it should
@@ -42,19 +43,21 @@ AGAIN_SECONDS = 30
 ADDED_MAX = 2  # members that a script may add at once
 
 
-class Cluster(Protocol):
+class Target(Protocol):
+    """What a script runs against: `etcd.Members`, or a proxy in front of them."""
+
     client_urls: list[str]
     peer_urls: list[str]
     version: str
 
     def join(self, name: str, client_url: str, peer_url: str) -> None:
-        """Start a member that was added; the cluster stops it."""
+        """Start a member that was added. It stops together with the cluster."""
 
 
 class Normaliser:
     """Replaces what may differ between two runs by names that say what it was."""
 
-    def __init__(self, etcdctl: str, cluster: Cluster) -> None:
+    def __init__(self, etcdctl: str, cluster: Target) -> None:
         text = run_etcdctl(etcdctl, ["member", "list", "-w", "json"], cluster.client_urls[0]).stdout
         members = json.loads(text)
         self._names: list[tuple[str, str]] = []
@@ -206,7 +209,7 @@ class Background:
 class Session:
     """One cluster, one etcdctl; scripts run on it in order and see each other's data."""
 
-    def __init__(self, etcdctl: str, cluster: Cluster) -> None:
+    def __init__(self, etcdctl: str, cluster: Target) -> None:
         self._etcdctl = etcdctl
         self._cluster = cluster
         self._normaliser = Normaliser(etcdctl, cluster)
@@ -328,13 +331,15 @@ class Session:
 
     def _join(self, name: str) -> None:
         self._cluster.join(name, self._clients[0], self._peers[0])
-        deadline = time.monotonic() + TIMEOUT
-        while True:
-            listed = run_etcdctl(self._etcdctl, ["member", "list"], self._cluster.client_urls[0]).stdout
-            if f", started, {name}, " in listed and self._revision(self._clients[0]) == self._revision():
-                return
-            assert time.monotonic() < deadline, f"{name} does not join:\n{listed}"
-            time.sleep(0.1)
+
+        def listed() -> str:
+            return run_etcdctl(self._etcdctl, ["member", "list"], self._cluster.client_urls[0]).stdout
+
+        wait_for(
+            lambda: f", started, {name}, " in listed() and self._revision(self._clients[0]) == self._revision(),
+            lambda: f"{name} to join:\n{listed()}",
+            TIMEOUT,
+        )
 
 
 def statements(script: str) -> Iterator[tuple[str, list[str]]]:

@@ -43,7 +43,7 @@ def main() -> int:
     for suite in SUITES:
         for test in tests_of(built, suite):
             if re.search(options.only, test):
-                verdicts[suite, test] = judge(built, suite, test, results)
+                verdicts[suite, test] = run_on_both(built, suite, test, results)
     return report(options.release, verdicts)
 
 
@@ -53,7 +53,7 @@ def tests_of(built: Path, suite: str) -> list[str]:
     return [line for line in listed.stdout.splitlines() if line.startswith("Test")]
 
 
-def judge(built: Path, suite: str, test: str, results: Path) -> tuple[str, str]:
+def run_on_both(built: Path, suite: str, test: str, results: Path) -> tuple[str, str]:
     """The verdicts with etcd and with us: PASS, FAIL or SKIP."""
     theirs, seconds = run(built, built / "etcd", suite, test, results / "etcd", TEST_SECONDS)
     if theirs != "PASS":

@@ -25,9 +25,10 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.rpc.tls import client_context
-from tests.compat.clients.servers import Servers, etcds, ours
+from tests.compat.clients.servers import etcds, ours
 from tests.compat.suites import modules
 from tests.support.certificates import Certificates
+from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_for
 
@@ -35,13 +36,13 @@ WORKERS = 20
 PAGE = 500
 FAILED = "failed: "
 DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
-NOTES = "/apis/judges.example/v1/notes"
+NOTES = "/apis/compat.example/v1/notes"
 DEFINITION = {
     "apiVersion": "apiextensions.k8s.io/v1",
     "kind": "CustomResourceDefinition",
-    "metadata": {"name": "notes.judges.example"},
+    "metadata": {"name": "notes.compat.example"},
     "spec": {
-        "group": "judges.example",
+        "group": "compat.example",
         "scope": "Cluster",
         "names": {"plural": "notes", "singular": "note", "kind": "Note", "listKind": "NoteList"},
         "versions": [
@@ -135,7 +136,7 @@ class Watch:
 class Trial:
     """The steps, in order. Each returns what came out, which must be the same with etcd and with us."""
 
-    def __init__(self, api: Api, servers: Servers, objects: int) -> None:
+    def __init__(self, api: Api, servers: Cluster, objects: int) -> None:
         self._api = api
         self._servers = servers
         self._names = [f"note-{number:05}" for number in range(objects)]
@@ -150,7 +151,7 @@ class Trial:
 
     def create(self) -> str:
         """20 clients create objects of 1 kB"""
-        kind = {"apiVersion": "judges.example/v1", "kind": "Note"}
+        kind = {"apiVersion": "compat.example/v1", "kind": "Note"}
         notes = [{**kind, "metadata": {"name": name}, "text": name * 100, "count": 0} for name in self._names]
         statuses = self._all(lambda note: self._api("POST", NOTES, note)[0], notes)
         return f"{statuses.count(201)} created"
@@ -249,7 +250,7 @@ STEPS = (
 
 
 @contextlib.contextmanager
-def api_server(program: Path, folder: Path, servers: Servers, compaction: int) -> Iterator[Api]:
+def api_server(program: Path, folder: Path, servers: Cluster, compaction: int) -> Iterator[Api]:
     """It asks a core server who may do what: that one is itself, and its answer is not needed for our certificate."""
     certificates = Certificates(folder)
     admin = certificates.authority.sign("admin", organization="system:masters")

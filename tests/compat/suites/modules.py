@@ -65,7 +65,7 @@ def _module(name: str, release: str, *needs: str) -> tuple[Path, Go]:
         return done.stdout.strip()
 
     if not (folder / "go.mod").exists():
-        go("mod", "init", "judges")
+        go("mod", "init", "suites")
         go("get", *(f"{module}@v{release}" for module in needs))
     return folder, go
 

@@ -1,6 +1,6 @@
 """Reads that are refused: `compacted` only what somebody has asked to be, `future` only what nobody has been told of.
 
-What reads answer is judged with all other content (tests.support.consistency.checkers.check_revisions)."""
+What reads answer is checked with all other content (tests.support.consistency.checkers.check_revisions)."""
 
 from __future__ import annotations
 

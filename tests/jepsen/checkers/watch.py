@@ -1,4 +1,4 @@
-"""Watches as lines of the history, and judged by tests.support.consistency.watches.
+"""Watches as lines of the history, and checked by tests.support.consistency.watches.
 
     {"process": "w3", "type": "invoke", "f": "watch", "key": "17", "value": {"key": ..., "start": 40, ...}}
     {"process": "w3", "type": "info", "f": "watch", "key": "17", "value": {"events": [...]}, "revision": 52}

@@ -24,9 +24,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from tests.jepsen.judge import FAIL, UNDECIDED, Verdict
 from tests.jepsen.network import NetworkError
 from tests.jepsen.run import HarnessError, Options, Run
+from tests.jepsen.verdicts import FAIL, UNDECIDED, Verdict
 from tests.sim.mutants.mutant import FOLDER as SIMULATOR
 from tests.sim.mutants.mutant import Edit, Mutant, load, mutated
 

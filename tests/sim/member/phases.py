@@ -214,7 +214,7 @@ class Phases:
             self._crew.check(member)
         self._crew.check_read(truth.model.events)
         self._check(tasks)
-        self._judge(truth)
+        self._check_run(truth)
         if truth.model.compacted > 1:
             tasks.append(asyncio.ensure_future(self._forget()))
             await self._until(tasks, "history is forgotten", patience, tasks[-1].done)
@@ -274,7 +274,7 @@ class Phases:
         if events != expected:
             world.complain(f"{member.name} tells a history of {len(events)} changes, the model has {len(expected)}")
 
-    def _judge(self, truth: checks.Truth) -> None:
+    def _check_run(self, truth: checks.Truth) -> None:
         world = self.world
         operations: list[Asked] = world.history.operations  # type: ignore[assignment]
         complaints = checks.check_requests(operations, truth)

@@ -1,4 +1,4 @@
-module kvstore/tests/clients
+module kvstore/tests/compat/clients
 
 go 1.26.0
 

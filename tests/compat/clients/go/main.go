@@ -1,6 +1,6 @@
-// Judge uses a cluster as a program of a user would, by etcd's own client, and says what was wrong.
+// The checker uses a cluster as a program of a user would, by etcd's own client, and says what was wrong.
 //
-//	judge '{"check": "read", "endpoints": ["http://127.0.0.1:2379"], "prefix": "data/", "count": 60, "size": 60000}'
+//	checker '{"check": "read", "endpoints": ["http://127.0.0.1:2379"], "prefix": "data/", "count": 60, "size": 60000}'
 //
 // It prints one line of JSON: how often it went well, how long it took, and each error with how often it came.
 package main
@@ -99,7 +99,7 @@ func main() {
 }
 
 func fail(why any) {
-	fmt.Fprintln(os.Stderr, "judge:", why)
+	fmt.Fprintln(os.Stderr, "checker:", why)
 	os.Exit(2)
 }
 

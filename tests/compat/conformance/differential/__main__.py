@@ -1,7 +1,7 @@
 """Compare us with a real etcd for as long as you like: `python -m tests.compat.conformance.differential --seconds 600`.
 
 Every seed is a case (generator.py). A case that differs is shrunk and printed, and the search goes on; the exit
-code is 1 when there was one. `--judge` says which etcd, `--members 3` asks a follower of three of our members.
+code is 1 when there was one. `--reference` says which etcd, `--members 3` asks a follower of three of our members.
 """
 
 import argparse
@@ -14,13 +14,13 @@ import grpc
 
 from tests.compat.conformance.differential import record
 from tests.compat.conformance.differential.generator import HOW_OFTEN, Generator
-from tests.compat.conformance.differential.servers import JUDGES, running_pair
+from tests.compat.conformance.differential.servers import REFERENCES, running_pair
 from tests.compat.conformance.differential.shrink import report
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="tests.compat.conformance.differential", description=__doc__.splitlines()[0])
-    parser.add_argument("--judge", choices=list(JUDGES), default="3.5.1")
+    parser.add_argument("--reference", "--judge", choices=list(REFERENCES), default="3.5.1", help="the etcd version")
     parser.add_argument("--seed", type=int, default=1, help="the first seed")
     parser.add_argument("--cases", type=int, default=1_000_000_000)
     parser.add_argument("--seconds", type=float, default=60.0)
@@ -37,7 +37,7 @@ def main() -> int:
     cases = differences = 0
     with (
         tempfile.TemporaryDirectory() as folder,
-        running_pair(Path(folder), options.members, options.judge, jwt=options.jwt) as pair,
+        running_pair(Path(folder), options.members, options.reference, jwt=options.jwt) as pair,
     ):
         for seed in range(options.seed, options.seed + options.cases):
             if time.monotonic() > deadline:
@@ -51,13 +51,13 @@ def main() -> int:
             if found:
                 differences += 1
                 print(f"=== seed {seed}\n{found}", flush=True)
-    print(pair.coverage.report(options.judge))
+    print(pair.coverage.report(options.reference))
     print(
         f"{cases} cases from seed {options.seed}, {pair.coverage.operations} operations compared with etcd"
-        f" {options.judge}, {differences} cases differ"
+        f" {options.reference}, {differences} cases differ"
     )
     if options.record:
-        run = {"commit": commit, "judge": options.judge, "members": options.members, "cases": cases}
+        run = {"commit": commit, "reference": options.reference, "members": options.members, "cases": cases}
         run["kind"] = record.RANDOM
         run |= {"operations": pair.coverage.operations, "differences": differences}
         record.add({**run, "seconds": round(time.monotonic() - begin)}, pair.coverage)

@@ -71,7 +71,7 @@ ERRORS: Final = {
     "request timed out, waiting for the applied index took too long": "",
     "unhealthy cluster": "",
 }
-# Those that the program of a judge does not contain, so that nothing can make it say them (test_programs.py).
+# Those that the program of a reference server does not contain, so that nothing can make it say them (test_programs.py).
 NOT_SAID: Final[dict[str, tuple[str, ...]]] = {
     "3.4.23": (
         *("invalid client api version", "invalid sort option", "permission not given", "cluster ID mismatch"),
@@ -84,11 +84,11 @@ NOT_SAID: Final[dict[str, tuple[str, ...]]] = {
         "request timed out, waiting for the applied index took too long",
     ),
 }
-# Why one judge is not asked, or does not say it.
+# Why one reference server is not asked, or does not say it.
 NOT_IN_PROGRAM: Final = "not in its program"
 NO_RPC: Final = "etcd 3.4 has no such RPC"
 LACKS: Final[dict[str, dict[str, str]]] = {
-    judge: dict.fromkeys(texts, NOT_IN_PROGRAM) for judge, texts in NOT_SAID.items()
+    reference: dict.fromkeys(texts, NOT_IN_PROGRAM) for reference, texts in NOT_SAID.items()
 }
 LACKS["3.4.23"].update(dict.fromkeys(("Downgrade", "AuthStatus"), NO_RPC))
 PREFIX: Final = "etcdserver: "
@@ -96,7 +96,7 @@ CREATES: Final = "Watch create"
 
 
 class Coverage:
-    """Counts of one search, against one judge."""
+    """Counts of one search, against one reference server."""
 
     def __init__(self) -> None:
         self.calls: Counter[str] = Counter()
@@ -130,9 +130,9 @@ class Coverage:
         self.errors.update(found["errors"])
         self.excused.update(found["excused"])
 
-    def report(self, judge: str) -> str:
+    def report(self, reference: str) -> str:
         """A few lines for a terminal."""
-        lacks = LACKS[judge]
+        lacks = LACKS[reference]
         calls = ", ".join(f"{name} {count}" for name, count in sorted(self.calls.items()))
         missing = [name for name in RPCS if not self.calls_of(name) and name not in lacks]
         reached = [f"{text} ({self.errors[text]})" for text in ERRORS if self.errors[text]]

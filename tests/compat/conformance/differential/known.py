@@ -1,4 +1,4 @@
-"""What may differ, and why: the judges are etcd 3.5.1 and 3.4.23, and we follow the newer ones.
+"""What may differ, and why: the reference servers are etcd 3.5.1 and 3.4.23, and we follow the newer ones.
 
 This table is all there is. A row with `fits` is an excuse for a difference that was seen; a row without is a request
 that the runner does not compare, or asks of us only, and it says so where it does (`Coverage.excused` counts both).
@@ -47,7 +47,7 @@ class Known:
     what: str
     etcd: str
     we: str
-    judges: tuple[str, ...] = BOTH
+    references: tuple[str, ...] = BOTH
     fits: Callable[[Seen], bool] | None = None
     ends: bool = False  # the two sides part here: the rest of the case says nothing
 
@@ -188,13 +188,13 @@ KNOWN: Final = {
         ends=True,
     ),
     "no permission": Known(
-        "RoleGrantPermission without a permission", "dies", "refused, as etcd 3.5 (etcd is not asked)", judges=OLD
+        "RoleGrantPermission without a permission", "dies", "refused, as etcd 3.5 (etcd is not asked)", references=OLD
     ),
     "alarm of none": Known(
         "an alarm of no kind is raised and ended",
         "raised; etcd dies when it is ended",
         "nothing happens, as etcd 3.5 (etcd is not asked)",
-        judges=OLD,
+        references=OLD,
     ),
     "auth code": Known(
         "the code when Maintenance or MemberList refuses the caller",
@@ -209,7 +209,7 @@ KNOWN: Final = {
         "keys are asked for with a JWT from before the last change of users or roles",
         "Unknown, with the text of its auth store",
         "code and text of the API, as etcd 3.4.23 and 3.6",
-        judges=("3.5.1",),
+        references=("3.5.1",),
         fits=lambda seen: (
             seen.etcd == "UNKNOWN: auth: revision in header is old"
             and seen.ours.endswith(": etcdserver: revision of auth store is old")
@@ -247,7 +247,7 @@ KNOWN: Final = {
         "Authenticate with an invalid token",
         "refused because of the token",
         "ignored, as etcd 3.5",
-        judges=OLD,
+        references=OLD,
         fits=lambda seen: seen.call == "Authenticate" and by_auth(seen.etcd),
         ends=True,
     ),
@@ -294,7 +294,7 @@ KNOWN: Final = {
         "a password that is changed to an empty one",
         "is the user's password from then on",
         "the user has none and cannot log in with any, as etcd 3.5",
-        judges=OLD,
+        references=OLD,
         fits=lambda seen: (
             seen.call == "Authenticate" and seen.ours.endswith("authentication failed, invalid user ID or password")
         ),
@@ -344,7 +344,7 @@ KNOWN: Final = {
         "Downgrade CANCEL when there is none",
         "refused: no inflight downgrade job",
         "answered, as etcd 3.6",
-        judges=("3.5.1",),
+        references=("3.5.1",),
         fits=lambda seen: (
             seen.ours.startswith("DowngradeResponse") and seen.etcd.endswith("etcdserver: no inflight downgrade job")
         ),
@@ -353,7 +353,7 @@ KNOWN: Final = {
         "alarms of two kinds at once", "the last raised counts", "CORRUPT counts, as etcd 3.6 (no case tries it)"
     ),
     "alarm header": Known(
-        "the header of Alarm's answer", "none", "there, as etcd 3.5", judges=OLD, fits=_only_header_lacks
+        "the header of Alarm's answer", "none", "there, as etcd 3.5", references=OLD, fits=_only_header_lacks
     ),
     "alarm with auth": Known(
         "an alarm is raised while auth is on",
@@ -364,7 +364,7 @@ KNOWN: Final = {
         "a lock whose key went away while it waited",
         "succeeds",
         "refused: session is expired, as etcd 3.5",
-        judges=OLD,
+        references=OLD,
         fits=lambda seen: seen.ours == "UNKNOWN: mutex: session is expired" and seen.etcd.startswith("LockResponse"),
     ),
     "late campaign": Known(
@@ -392,21 +392,21 @@ KNOWN: Final = {
 }
 
 
-def excuse(judge: str, seen: Seen, rows: dict[str, Known] = KNOWN) -> str:
+def excuse(reference: str, seen: Seen, rows: dict[str, Known] = KNOWN) -> str:
     """The name of the row that allows the difference; empty when none does."""
     for name, known in rows.items():
-        if judge in known.judges and known.fits is not None and known.fits(seen):
+        if reference in known.references and known.fits is not None and known.fits(seen):
             return name
     return ""
 
 
-def harmful(judge: str, message: Message) -> bool:
-    """What would end the judge: a shrunk case must not ask for it either."""
+def harmful(reference: str, message: Message) -> bool:
+    """What would end the reference server: a shrunk case must not ask for it either."""
     if isinstance(message, pb.MemberAddRequest):  # a voter that does not run takes a single member's quorum
         return not message.isLearner and _good(message.peerURLs) and OWN_PEER_URL not in message.peerURLs
-    if isinstance(message, pb.AuthRoleGrantPermissionRequest) and judge in KNOWN["no permission"].judges:
+    if isinstance(message, pb.AuthRoleGrantPermissionRequest) and reference in KNOWN["no permission"].references:
         return not message.HasField("perm")
-    if isinstance(message, pb.AlarmRequest) and judge in KNOWN["alarm of none"].judges:
+    if isinstance(message, pb.AlarmRequest) and reference in KNOWN["alarm of none"].references:
         return message.action != pb.AlarmRequest.GET and message.alarm == pb.NONE
     if isinstance(message, pb.MemberUpdateRequest) and _good(message.peerURLs):
         return message.ID > MEMBER or (message.ID == MEMBER and _good(message.peerURLs, own=True))
@@ -419,7 +419,7 @@ def _good(urls: Sequence[str], own: bool = False) -> bool:
 
 
 def only_ours(message: Message) -> tuple[str, set[str]]:
-    """For a request that must not be asked of the judge: the row, and the answers that may be ours."""
+    """For a request that must not be asked of the reference server: the row, and the answers that may be ours."""
     if isinstance(message, pb.RangeRequest) and (
         message.sort_order not in (0, 1, 2) or message.sort_target not in (0, 1, 2, 3, 4)
     ):

@@ -42,12 +42,12 @@ TTL_TOLERANCE = 30  # seconds by which a lease may have aged since it was grante
 
 
 class Pair:
-    """A judge and us, with so many members."""
+    """A reference server and us, with so many members."""
 
-    def __init__(self, etcd: Side, ours: Side, judge: str, members: int, served: Collection[str]) -> None:
+    def __init__(self, etcd: Side, ours: Side, reference: str, members: int, served: Collection[str]) -> None:
         self.etcd = etcd
         self.ours = ours
-        self.judge = judge
+        self.reference = reference
         self.members = members
         self.served = served  # RPCs that both know
         self.coverage = Coverage()
@@ -113,7 +113,7 @@ class _Run:
         return Names(self._play.names[0].base).sent(message)
 
     def _call(self, step: Step) -> None:
-        if harmful(self._pair.judge, step.message):
+        if harmful(self._pair.reference, step.message):
             return
         row, expected = only_ours(step.message)
         if row:
@@ -148,7 +148,9 @@ class _Run:
             for answer, names in zip((etcd, ours), play.names, strict=True)
         ]
         if texts[0] != texts[1]:
-            row = excuse(self._pair.judge, Seen(step.call, self._based(step.message), *texts, play.compact_revision))
+            row = excuse(
+                self._pair.reference, Seen(step.call, self._based(step.message), *texts, play.compact_revision)
+            )
             if not row:
                 expect(*texts, f"{step.call}({step.message}) {step.client} {step.user} {step.metadata}")
             coverage.excused[row] += 1

@@ -52,9 +52,9 @@ ENDLESS = {"Observe"}  # its first message is the answer; then it is cancelled
 class Side:
     """One server, asked by a few connections. `name` stands in reports; the URLs are what the server says of itself."""
 
-    def __init__(self, name: str, target: str, client_url: str, peer_url: str, *, is_judge: bool) -> None:
+    def __init__(self, name: str, target: str, client_url: str, peer_url: str, *, is_reference: bool) -> None:
         self.name = name
-        self._is_judge = is_judge
+        self._is_reference = is_reference
         self.admin: Metadata = ()  # goes with what the runner asks for itself
         self._urls = (peer_url, client_url)
         options = [("grpc.use_local_subchannel_pool", 1), ("grpc.max_receive_message_length", -1)]
@@ -73,12 +73,12 @@ class Side:
 
     def start(self, step: Step, names: Names) -> "Future[Answer]":
         """Send now; the future never raises."""
-        name = "Range" if step.call == "RangeStream" and self._is_judge else step.call  # etcd has it since 3.7
+        name = "Range" if step.call == "RangeStream" and self._is_reference else step.call  # etcd has it since 3.7
         call = self._calls[step.client][name]
-        answer = _answer_again if self._is_judge and name in LOST else _answer
+        answer = _answer_again if self._is_reference and name in LOST else _answer
         if isinstance(step.message, pb.DowngradeRequest):
             names.minor = self.cluster_minor()
-            if self._is_judge and step.message.action in UNANSWERED:
+            if self._is_reference and step.message.action in UNANSWERED:
                 answer = _answer_briefly
         return self._threads.submit(answer, call, name, names.sent(step.message), names.metadata(step))
 
@@ -119,7 +119,7 @@ class Side:
         try:
             self.ask("Downgrade", pb.DowngradeRequest(version=f"3.{minor - 1}"))
         except grpc.RpcError as error:
-            return error.details() == DOWNGRADE_IN_PROGRESS and (self._is_judge or minor != self._minor)
+            return error.details() == DOWNGRADE_IN_PROGRESS and (self._is_reference or minor != self._minor)
         return minor != self._minor
 
     def sign_in(self) -> None:

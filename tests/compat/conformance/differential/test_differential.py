@@ -19,7 +19,7 @@ from tests.compat.conformance.differential.coverage import Coverage
 from tests.compat.conformance.differential.generator import Generator
 from tests.compat.conformance.differential.known import Seen, excuse
 from tests.compat.conformance.differential.runner import Pair
-from tests.compat.conformance.differential.servers import JUDGES, judge_is_here, running_pair
+from tests.compat.conformance.differential.servers import REFERENCES, is_installed, running_pair
 from tests.compat.conformance.differential.shrink import report, shrink
 from tests.support.seed import share
 
@@ -173,10 +173,10 @@ OF_ONE_MEMBER = {"promote a learner that was removed", "remove the only member"}
 
 @pytest.fixture(scope="module", params=list(SEEDS), ids=lambda param: f"etcd {param[0]} and {param[1]} of ours")
 def pair(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
-    judge, members = request.param
-    if not judge_is_here(judge):
-        pytest.skip(f"etcd {judge} is not installed: {JUDGES[judge]}")
-    with running_pair(tmp_path_factory.mktemp("differential"), members, judge) as pair:
+    reference, members = request.param
+    if not is_installed(reference):
+        pytest.skip(f"etcd {reference} is not installed: {REFERENCES[reference]}")
+    with running_pair(tmp_path_factory.mktemp("differential"), members, reference) as pair:
         yield pair
 
 
@@ -188,10 +188,10 @@ def test_what_once_differed(pair: Pair, name: str) -> None:
 
 
 def test_random_requests(pair: Pair) -> None:
-    for seed in share(SEEDS[pair.judge, pair.members], TRIED, "DIFFERENTIAL_SEED"):
+    for seed in share(SEEDS[pair.reference, pair.members], TRIED, "DIFFERENTIAL_SEED"):
         found = report(pair, Generator(seed, pair.served, pair.members).case())
         assert not found, f"seed {seed}\n{found}"
-    print(pair.coverage.report(pair.judge))
+    print(pair.coverage.report(pair.reference))
 
 
 @pytest.mark.parametrize("pair", [("3.5.1", 1)], indirect=True)

@@ -1,4 +1,4 @@
-"""Tell every story to an etcd and to us: `python -m tests.compat.conformance.rare --judge 3.4.23 --record`."""
+"""Tell every story to an etcd and to us: `python -m tests.compat.conformance.rare --reference 3.4.23 --record`."""
 
 import argparse
 import sys
@@ -8,13 +8,13 @@ from pathlib import Path
 
 from tests.compat.conformance.differential import record
 from tests.compat.conformance.differential.coverage import Coverage
-from tests.compat.conformance.differential.servers import JUDGES
+from tests.compat.conformance.differential.servers import REFERENCES
 from tests.compat.conformance.rare.scenarios import SCENARIOS
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="tests.compat.conformance.rare", description=__doc__.splitlines()[0])
-    parser.add_argument("--judge", choices=list(JUDGES), default="3.5.1")
+    parser.add_argument("--reference", "--judge", choices=list(REFERENCES), default="3.5.1", help="the etcd version")
     parser.add_argument("--only", default="", help="stories whose name has this")
     parser.add_argument(
         "--record", action="store_true", help="add the result to docs/internals/differential-testing.md"
@@ -28,16 +28,16 @@ def main() -> int:
             continue
         told += 1
         with tempfile.TemporaryDirectory() as folder:
-            coverage, different = scenario.compare(Path(folder), options.judge)
-        lacking = scenario.lacking(coverage, options.judge)
+            coverage, different = scenario.compare(Path(folder), options.reference)
+        lacking = scenario.lacking(coverage, options.reference)
         print(f"{scenario.name}: {dict(coverage.errors)}, allowed: {dict(coverage.excused)}", flush=True)
         print(*[f"  differs: {one}" for one in different], *[f"  not said: {one}" for one in lacking], sep="\n")
         whole.add(coverage.as_json())
         differences += bool(different)
         missed += bool(lacking)
-    print(f"{told} stories, {whole.operations} answers compared with etcd {options.judge}, {differences} differ")
+    print(f"{told} stories, {whole.operations} answers compared with etcd {options.reference}, {differences} differ")
     if options.record:
-        run = {"commit": commit, "judge": options.judge, "kind": record.STORIES, "members": 3, "cases": told}
+        run = {"commit": commit, "reference": options.reference, "kind": record.STORIES, "members": 3, "cases": told}
         run |= {"operations": whole.operations, "differences": differences}
         record.add({**run, "seconds": round(time.monotonic() - begin)}, whole)
     return 1 if differences or missed else 0

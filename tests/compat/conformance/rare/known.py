@@ -88,7 +88,7 @@ RARE: Final = {
         "TimeToLive and KeepAlive at a leader that is more than a second behind with applying",
         "request timed out, waiting for the applied index took too long",
         "waits as long as other reads do, and answers",
-        judges=OLD,
+        references=OLD,
         fits=lambda seen: (
             seen.etcd.endswith("waiting for the applied index took too long")
             and seen.ours.startswith(f"{seen.call}Resp")
@@ -98,14 +98,14 @@ RARE: Final = {
         "code of cluster version not found during downgrade",
         "Unavailable",
         "FailedPrecondition, as etcd 3.6",
-        judges=("3.5.1",),
+        references=("3.5.1",),
         fits=_said(f"UNAVAILABLE: {NO_VERSION}", f"FAILED_PRECONDITION: {NO_VERSION}"),
     ),
     "no downgrade": Known(
         "Downgrade",
         "has no such RPC",
         "served, as etcd 3.5",
-        judges=OLD,
+        references=OLD,
         fits=lambda seen: seen.call == "Downgrade" and seen.etcd.startswith("UNIMPLEMENTED: "),
     ),
     "undecided alarm": Known(

@@ -1,4 +1,4 @@
-"""A story of members that fail, told to a judge and to us: the same calls, their answers compared line by line."""
+"""A story of members that fail, told to a reference server and to us: the same calls, their answers compared line by line."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -15,7 +15,7 @@ TIMES_MAX = 3
 @dataclass(frozen=True)
 class Scenario:
     play: Callable[[Side], None]
-    met: dict[str, tuple[str, ...]]  # by judge: the errors that it says on the way, or rows of what may differ
+    met: dict[str, tuple[str, ...]]  # by reference: the errors that it says on the way, or rows of what may differ
     size: int = 3
     is_started: bool = True
     flags: Callable[[Path], Sequence[str]] = lambda folder: ()
@@ -24,20 +24,20 @@ class Scenario:
     def name(self) -> str:
         return self.play.__name__
 
-    def compare(self, folder: Path, judge: str) -> tuple[Coverage, list[str]]:
+    def compare(self, folder: Path, reference: str) -> tuple[Coverage, list[str]]:
         """What was compared, and the differences that no row allows. Told again when the moment was missed."""
         for number in range(TIMES_MAX):
             (folder / str(number)).mkdir()
-            coverage, differences = self._once(folder / str(number), judge)
-            if not self.lacking(coverage, judge):
+            coverage, differences = self._once(folder / str(number), reference)
+            if not self.lacking(coverage, reference):
                 break
         return coverage, differences
 
-    def _once(self, folder: Path, judge: str) -> tuple[Coverage, list[str]]:
+    def _once(self, folder: Path, reference: str) -> tuple[Coverage, list[str]]:
         (folder / "etcd").mkdir()
         (folder / "ours").mkdir()
         flags = self.flags(folder)
-        with a_side(folder / "etcd", judge, self.size, flags) as etcd:
+        with a_side(folder / "etcd", reference, self.size, flags) as etcd:
             self._tell(etcd)
         with a_side(folder / "ours", "", self.size, flags) as ours:
             self._tell(ours)
@@ -47,7 +47,7 @@ class Scenario:
             coverage.count(theirs.call)
             row = ""
             if theirs.answer != line.answer:
-                row = excuse(judge, Seen(line.call, line.message, theirs.answer, line.answer, 0), {**KNOWN, **RARE})
+                row = excuse(reference, Seen(line.call, line.message, theirs.answer, line.answer, 0), {**KNOWN, **RARE})
                 if not row:
                     differences.append(f"{line.call}({line.message}): {theirs.answer!r} {line.answer!r}")
                     continue
@@ -56,8 +56,8 @@ class Scenario:
                 coverage.see(theirs.answer)
         return coverage, differences
 
-    def lacking(self, coverage: Coverage, judge: str) -> set[str]:
-        return set(self.met[judge]) - set(coverage.errors) - set(coverage.excused)
+    def lacking(self, coverage: Coverage, reference: str) -> set[str]:
+        return set(self.met[reference]) - set(coverage.errors) - set(coverage.excused)
 
     def _tell(self, side: Side) -> None:
         if self.is_started:

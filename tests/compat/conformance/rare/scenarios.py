@@ -1,4 +1,4 @@
-"""All stories, and what the judges say in each."""
+"""All stories, and what the reference servers say in each."""
 
 from typing import Final
 

@@ -16,7 +16,7 @@ import grpc
 from google.protobuf.message import Message
 
 from kvstore.pb import rpc_pb2 as pb
-from tests.compat.conformance.differential.servers import JUDGES
+from tests.compat.conformance.differential.servers import REFERENCES
 from tests.compat.conformance.differential.sides import text
 from tests.compat.conformance.etcd import Members
 from tests.compat.conformance.rpcs import RPCS
@@ -220,10 +220,10 @@ def port_of(url: str) -> int:
 
 
 @contextlib.contextmanager
-def a_side(folder: Path, judge: str, size: int, flags: Sequence[str]) -> Iterator[Side]:
-    """judge: the version of the etcd; "" for ours."""
-    cluster = Members(folder, size, program=JUDGES[judge] if judge else None, flags=flags)
-    side = Side(cluster, is_ours=not judge)
+def a_side(folder: Path, reference: str, size: int, flags: Sequence[str]) -> Iterator[Side]:
+    """reference: the version of the etcd; "" for ours."""
+    cluster = Members(folder, size, program=REFERENCES[reference] if reference else None, flags=flags)
+    side = Side(cluster, is_ours=not reference)
     try:
         yield side
     finally:

@@ -50,7 +50,7 @@ class Verdict:
         return "\n".join([*lines, *(f"          - {one[:600]}" for one in self.complaints[:SHOWN])])
 
 
-def judged(name: str, check: Callable[[], Iterable[str]], about: str = "") -> Verdict:
+def verdict_of(name: str, check: Callable[[], Iterable[str]], about: str = "") -> Verdict:
     try:
         complaints = list(check())
     except Undecided as error:
@@ -97,7 +97,7 @@ CHECKS: dict[str, dict[str, tuple[About, Check]]] = {
         "fenced": ("with fencing no append is lost", lambda e: check_fenced(e.calls)),
         "bare": (lambda e: lost_bare(e.calls), lambda e: check_bare(e.calls)),
         "exclusion": (
-            lambda e: "one believes to hold a lock" if e.fastest == 1 else "not judged: clocks ran fast",
+            lambda e: "one believes to hold a lock" if e.fastest == 1 else "not checked: clocks ran fast",
             lambda e: check_exclusion(e.calls) if e.fastest == 1 else [],
         ),
     },
@@ -116,13 +116,13 @@ CHECKS: dict[str, dict[str, tuple[About, Check]]] = {
 }
 
 
-def judge(
+def verdicts_of(
     workload: str, calls: list[Call], lines: list[dict[str, Any]], cluster: Cluster | None, enough: int
 ) -> list[Verdict]:
     """enough: acknowledged operations below which a run shows nothing. cluster: none, only clients are believed."""
     counts = {kind: sum(call.type == kind for call in calls) for kind in ("ok", "fail", "info")}
     about = " ".join(f"{kind}={count}" for kind, count in counts.items())
-    verdicts = [judged("operations", lambda: [f"fewer than {enough} ok"] if counts["ok"] < enough else [], about)]
+    verdicts = [verdict_of("operations", lambda: [f"fewer than {enough} ok"] if counts["ok"] < enough else [], about)]
     evidence = Evidence(calls, lines, history(calls))
 
     def members(cluster: Cluster) -> list[str]:
@@ -131,16 +131,16 @@ def judge(
 
     if cluster is not None:
         about = "equal histories, HashKV and applied indexes; no revision missing"
-        verdicts.append(judged("members", lambda: members(cluster), about))
+        verdicts.append(verdict_of("members", lambda: members(cluster), about))
         about = "equal members, leases, alarms, users and roles"
-        verdicts.append(judged("tables", lambda: check_tables(cluster), about))
-        verdicts.append(judged("logs", lambda: _logs(cluster), "no line above warning"))
+        verdicts.append(verdict_of("tables", lambda: check_tables(cluster), about))
+        verdicts.append(verdict_of("logs", lambda: _logs(cluster), "no line above warning"))
     if truth := evidence.truth:
         about = f"headers against {truth.last} revisions"
-        verdicts.append(judged("revisions", lambda: check_revisions(evidence.told, truth), about))
+        verdicts.append(verdict_of("revisions", lambda: check_revisions(evidence.told, truth), about))
     for name, (said, check) in CHECKS[workload].items():
         about = said if isinstance(said, str) else said(evidence)
-        verdicts.append(judged(name, partial(check, evidence), about))
+        verdicts.append(verdict_of(name, partial(check, evidence), about))
     return verdicts
 
 
@@ -150,7 +150,7 @@ def _logs(cluster: Cluster) -> list[str]:
     return []
 
 
-def judge_availability(faults: list[dict[str, Any]]) -> Verdict:
+def availability_verdict(faults: list[dict[str, Any]]) -> Verdict:
     """faults: as the report has them."""
     found = [one for one in faults if NEMESES[one["name"]].leaves_majority and not one["beside"]]
     late = [
