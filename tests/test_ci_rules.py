@@ -52,7 +52,7 @@ def test_nothing_is_retried_if_an_unmarked_test_fails(tmp_path: Path, other: str
         ("tests/properties/test_a.py", ""),
         ("tests/test_crash.py", ""),
         ("tests/test_a.py", "from hypothesis import given\n"),
-        ("tests/test_a.py", "from tests.e2e import checkers\n"),
+        ("tests/test_a.py", "from tests.support.consistency import checkers\n"),
     ],
 )
 def test_a_checker_cannot_be_marked(tmp_path: Path, file: str, imports: str) -> None:
