@@ -90,7 +90,7 @@ def restore(
 
 
 def _run(config: ServerConfig, path: Path, skip_hash_check: bool, bump: int) -> None:
-    from kvstore.kvctl.transfer import Progress
+    from kvstore.cli.progress import Progress
     from kvstore.server.data import restore as work
 
     os.umask(0o077)

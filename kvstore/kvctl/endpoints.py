@@ -14,6 +14,7 @@ from kvstore.kvctl.session import Session
 if TYPE_CHECKING:
     from kvstore.client import Client
 
+
 R = TypeVar("R")
 
 Cluster: TypeAlias = Annotated[

@@ -1,5 +1,7 @@
 """Exit codes, and errors as one line that says what to do next."""
 
+import sys
+from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final
 
@@ -100,3 +102,16 @@ def explain(error: errors.ClientError, reason: str = "") -> Failure:
         if error.outcome_unknown or isinstance(error, errors.Unavailable):
             code = ExitCode.UNAVAILABLE
     return Failure("; ".join(filter(None, (reason or error.message or error.code.name, step))), code)
+
+
+@dataclass(slots=True)
+class LeftOut:
+    """What was not transferred, and why. Each is also reported on stderr at once."""
+
+    reasons: dict[str, str] = field(default_factory=dict)
+    quiet: bool = False
+
+    def add(self, name: str, reason: str) -> None:
+        self.reasons[name] = reason
+        if not self.quiet:
+            print(f"left out: {name}: {reason}", file=sys.stderr)

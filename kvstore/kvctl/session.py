@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from kvstore.client import Client
     from kvstore.rpc import ChannelTls
 
+
 GLOBAL_PARAMETERS: Final = {
     # The name ends in _ because verbs have parameters of their own, such as `key`.
     flag: option(setting, *(["-w"] if flag == "write-out" else []), of=bool if setting.kind == "bool" else str).replace(

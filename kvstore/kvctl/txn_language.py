@@ -20,9 +20,8 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NoReturn
 
 from kvstore.client import txn
-from kvstore.kvctl.commands.get import ORDERS, SORT_BY
+from kvstore.kvctl.arguments import ORDERS, SORT_BY, key_and_range
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.ranges import key_and_range
 from kvstore.pb import rpc_pb2
 
 _QUOTED: Final = r'"(?:[^"\\]|\\.)*"'

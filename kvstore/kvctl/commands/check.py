@@ -1,20 +1,45 @@
+"""`kvctl check`: the consistency check, and the load tests `perf` and `datascale`, which match etcdctl's."""
+
+import asyncio
+import os
+import random
+import ssl
 import sys
+import urllib.request
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, field
+from statistics import pstdev
 from typing import TYPE_CHECKING, Annotated, Any, Final
 from zlib import crc32
 
 import typer
 
-from kvstore.kvctl.failures import Failure
+from kvstore.cli.progress import Progress
+from kvstore.client.errors import ClientError
+from kvstore.kvctl.failures import ExitCode, Failure, usage
 from kvstore.kvctl.formats import base64_text, escaped, quote, write, write_json, write_table
 from kvstore.kvctl.session import Session
-from kvstore.kvctl.settings import WriteOut
+from kvstore.kvctl.settings import Settings, WriteOut
 
 if TYPE_CHECKING:
     from kvstore.client import Client
     from kvstore.pb.peer_pb2 import CheckResponse
 
+
 REPAIR_SECONDS: Final = 600.0  # the others are compared first
 TITLES: Final = ("member", "hash", "revision", "compact_revision", "wrong", "error")
+
+KEY_BYTES: Final = 256
+VALUE_BYTES: Final = 1024
+LOADS: Final = {"s": "s", "small": "s", "m": "m", "medium": "m", "l": "l", "large": "l", "xl": "xl", "xlarge": "xl"}
+
+RATES: Final = {"s": (150, 50), "m": (1000, 200), "l": (8000, 500), "xl": (15000, 1000)}  # puts a second, clients
+SHARE_MIN: Final = 0.9  # of the rate
+SLOWEST_SECONDS: Final = 0.5
+DEVIATION_SECONDS: Final = 0.1
+
+SCALES: Final = {"s": (10_000, 50), "m": (100_000, 200), "l": (1_000_000, 500), "xl": (3_000_000, 1000)}
+METRIC: Final = b"process_resident_memory_bytes"
 
 
 async def check(
@@ -118,3 +143,203 @@ async def _part(client: "Client", key: bytes, revision: int) -> "CheckResponse":
 
 def _text(value: Any) -> str:
     return " ".join(map(quote, value)) if isinstance(value, list) else escaped(str(value))
+
+
+def load_name(text: str) -> str:
+    if text not in LOADS:
+        raise usage(f"--load={text}: must be s, m, l or xl")
+    return LOADS[text]
+
+
+@dataclass(slots=True)
+class Outcome:
+    """The result of one run."""
+
+    seconds: float = 0.0
+    latencies: list[float] = field(default_factory=list)  # seconds, of the puts that were answered
+    failures: dict[str, int] = field(default_factory=dict)
+
+    @property
+    def rate(self) -> float:
+        return len(self.latencies) / self.seconds if self.seconds else 0.0
+
+    @property
+    def slowest(self) -> float:
+        return max(self.latencies, default=0.0)
+
+    @property
+    def deviation(self) -> float:
+        return pstdev(self.latencies) if self.latencies else 0.0
+
+
+async def put_all(clients: "list[Client]", prefix: bytes, count: int, rate: float, progress: Progress) -> Outcome:
+    """Put `count` random keys, at most `rate` a second (0: no limit). Each client sends one request at a time."""
+    outcome = Outcome()
+    loop = asyncio.get_running_loop()
+    numbers = iter(range(count))
+    began = loop.time()
+
+    async def worker(client: "Client") -> None:
+        for number in numbers:
+            if rate:
+                await asyncio.sleep(began + number / rate - loop.time())
+            key = prefix + random.randbytes(KEY_BYTES)
+            asked = loop.time()
+            try:
+                await client.put(key, bytes(VALUE_BYTES))
+            except ClientError as error:
+                outcome.failures[error.message] = outcome.failures.get(error.message, 0) + 1
+            else:
+                outcome.latencies.append(loop.time() - asked)
+            progress.advance()
+
+    async with asyncio.TaskGroup() as group:
+        for client in clients:
+            group.create_task(worker(client))
+    outcome.seconds = loop.time() - began
+    return outcome
+
+
+async def check_perf(
+    session: Session,
+    load: Annotated[str, typer.Option(help="s, m, l or xl: 150, 1000, 8000 or 15000 puts a second.")] = "s",
+    prefix: Annotated[
+        str, typer.Option(help="Put the keys under this prefix. It must be empty, and is emptied again at the end.")
+    ] = ("/etcdctl-check-perf/"),
+    duration: Annotated[int, typer.Option(min=1, help="How many seconds to write.")] = 60,
+    auto_compact: Annotated[bool, typer.Option("--auto-compact", help="Compact at the end.")] = False,
+    auto_defrag: Annotated[
+        bool, typer.Option("--auto-defrag", help="Accepted, as etcdctl has it; there is nothing to defragment.")
+    ] = False,
+) -> None:
+    """Write for a minute, and tell whether the cluster keeps up with the load.
+
+    All clients run in this one process, so for the loads l and xl kvctl itself may be too slow.
+
+    Examples:
+
+    kvctl check perf
+
+    kvctl check perf --load m --auto-compact
+    """
+    session.simple_or_json("check perf")
+    rate, count = RATES[load_name(load)]
+    where = os.fsencode(prefix)
+    async with AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(session.client()) for _ in range(count)]
+        if (await clients[0].get(where, prefix=True, count_only=True)).count:
+            raise Failure(f"{prefix} has keys; delete them with `kvctl del {prefix} --prefix` first")
+        try:
+            with Progress("check perf", rate * duration) as progress:
+                outcome = await put_all(clients, where, rate * duration, rate, progress)
+        finally:
+            deleted = await clients[0].delete(where, prefix=True, timeout=60)
+        if auto_compact:
+            await clients[0].compact(deleted.header.revision)
+    lines, passed = judge(outcome, rate)
+    if session.write_out is WriteOut.JSON:
+        write_json(
+            {
+                "pass": passed,
+                "writes_per_second": outcome.rate,
+                "slowest_seconds": outcome.slowest,
+                "stddev_seconds": outcome.deviation,
+                "errors": outcome.failures,
+            }
+        )
+    else:
+        for line in [*lines, "PASS" if passed else "FAIL"]:
+            write(line)
+    if not passed:
+        raise typer.Exit(ExitCode.ERROR)
+
+
+def judge(outcome: Outcome, rate: int) -> tuple[list[str], bool]:
+    """The lines that etcdctl prints, and whether its limits are kept."""
+    lines: list[str] = []
+    passed = not outcome.failures
+    if outcome.failures:
+        lines.append("FAIL: too many errors")
+        lines += [f"FAIL: ERROR({text}) -> {count}" for text, count in sorted(outcome.failures.items())]
+    speed = int(outcome.rate) + 1
+    fast = outcome.rate / rate > SHARE_MIN
+    lines.append(f"PASS: Throughput is {speed} writes/s" if fast else f"FAIL: Throughput too low: {speed} writes/s")
+    slowest, deviation = outcome.slowest, outcome.deviation
+    quick = slowest <= SLOWEST_SECONDS
+    lines.append(
+        f"PASS: Slowest request took {slowest:f}s" if quick else f"Slowest request took too long: {slowest:f}s"
+    )
+    even = deviation <= DEVIATION_SECONDS
+    lines.append(f"PASS: Stddev is {deviation:f}s" if even else f"Stddev too high: {deviation:f}s")
+    return lines, passed and fast and quick and even
+
+
+async def check_datascale(
+    session: Session,
+    load: Annotated[str, typer.Option(help="s, m, l or xl: 10,000, 100,000, a million or three million keys.")] = "s",
+    prefix: Annotated[
+        str, typer.Option(help="Put the keys under this prefix. It must be empty, and is emptied again at the end.")
+    ] = ("/etcdctl-check-datascale/"),
+    auto_compact: Annotated[bool, typer.Option("--auto-compact", help="Compact at the end.")] = False,
+    auto_defrag: Annotated[
+        bool, typer.Option("--auto-defrag", help="Accepted, as etcdctl has it; there is nothing to defragment.")
+    ] = False,
+) -> None:
+    """Write many keys, and tell how much more memory the member at the first endpoint uses.
+
+    Examples:
+
+    kvctl check datascale
+
+    kvctl check datascale --load m --auto-compact
+    """
+    session.simple_or_json("check datascale")
+    keys, count = SCALES[load_name(load)]
+    where = os.fsencode(prefix)
+    async with AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(session.client()) for _ in range(count)]
+        if (await clients[0].get(where, prefix=True, count_only=True)).count:
+            raise Failure(f"{prefix} has keys; delete them with `kvctl del {prefix} --prefix` first")
+        before = await asyncio.to_thread(resident_bytes, session.settings)
+        size = f"{keys} key-value pairs, {VALUE_BYTES} bytes per key-value, {count} concurrent clients"
+        if session.write_out is WriteOut.SIMPLE:
+            write(f"Start data scale check for work load [{size}].")
+        try:
+            with Progress("check datascale", keys) as progress:
+                outcome = await put_all(clients, where, keys, 0, progress)
+            after = await asyncio.to_thread(resident_bytes, session.settings)
+        finally:
+            deleted = await clients[0].delete(where, prefix=True, timeout=60)
+        if auto_compact:
+            await clients[0].compact(deleted.header.revision)
+    used = (after - before) / (1 << 20)
+    if session.write_out is WriteOut.JSON:
+        write_json({"memory_megabytes": used, "errors": outcome.failures})
+    elif not outcome.failures:
+        write(f"PASS: Approximate system memory used : {used:.2f} MB.")
+    else:
+        write("FAIL: too many errors")
+        for text, times in sorted(outcome.failures.items()):
+            write(f"FAIL: ERROR({text}) -> {times}")
+    if outcome.failures:
+        raise typer.Exit(ExitCode.ERROR)
+
+
+def resident_bytes(settings: Settings) -> float:
+    """The memory of the member at the first endpoint, from its /metrics."""
+    endpoint = settings.endpoints[0]
+    url = endpoint if "://" in endpoint else f"http{'s' if settings.asks_for_tls else ''}://{endpoint}"
+    context = None
+    if url.startswith("https://"):
+        from kvstore.rpc.tls import client_context
+
+        context = client_context(settings.cacert)
+        if settings.cert is not None:
+            context.load_cert_chain(settings.cert, settings.key)
+        if settings.insecure_skip_tls_verify:
+            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    with urllib.request.urlopen(f"{url}/metrics", timeout=settings.command_timeout, context=context) as answer:
+        for line in answer:
+            if line.startswith(METRIC + b" "):
+                return float(line.split()[1])
+    raise Failure(f"{url}/metrics has no {METRIC.decode()}; the endpoint must be a member's port for clients")

@@ -1,3 +1,5 @@
+"""`kvctl export`: write keys to a directory or a JSON Lines file."""
+
 import json
 import os
 import secrets
@@ -8,16 +10,17 @@ from typing import IO, TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from kvstore.cli.progress import Progress
 from kvstore.client.types import KeyValue, prefix_end
-from kvstore.kvctl.failures import ExitCode, Failure
+from kvstore.kvctl.failures import ExitCode, Failure, LeftOut
 from kvstore.kvctl.formats import base64_text, quote, write, write_json
 from kvstore.kvctl.printers import kv_json
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
-from kvstore.kvctl.transfer import LeftOut, Progress
 
 if TYPE_CHECKING:
     from kvstore.client import Client
+
 
 PAGE_BYTES: Final = 4 * 1024 * 1024  # the aim, estimated from the last page
 PAGE_KEYS_MAX: Final = 1000

@@ -1,14 +1,49 @@
+"""`kvctl history`: query and restore past states, and set the retention policy."""
+
 import os
-from typing import Annotated
+import re
+import sys
+from base64 import b64encode
+from contextlib import suppress
+from datetime import timedelta
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from kvstore.kvctl.failures import usage
-from kvstore.kvctl.history import iso_time, print_changes
-from kvstore.kvctl.ranges import Prefix
+from kvstore.client import errors
+from kvstore.client.types import Change, KeyValue
+from kvstore.common.durations import parse_duration
+from kvstore.kvctl.arguments import Prefix
+from kvstore.kvctl.changes import (
+    Key,
+    Only,
+    User,
+    difference_lines,
+    kind,
+    point,
+    print_change,
+    print_changes,
+    range_of,
+    revision_text,
+    say,
+    text_of,
+    when,
+)
+from kvstore.kvctl.failures import Failure, usage
+from kvstore.kvctl.formats import flush, quote, write, write_json, write_table
+from kvstore.kvctl.formats import size as shown_size
+from kvstore.kvctl.printers import kv_fields, kv_json
 from kvstore.kvctl.session import Session
+from kvstore.kvctl.settings import WriteOut
 
-__all__ = ["history", "iso_time"]  # the verbs of tasks print times alike
+if TYPE_CHECKING:
+    from kvstore.client import Client
+    from kvstore.client.history import Difference, Differences, HistoryBudget
+
+
+KEYS_MAX: Final = 10_000  # more than any sensible --max-txn-ops
+
+_SIZE: Final = re.compile(r"(\d+(?:\.\d+)?) ?([kmgt]?)(i?)b?", re.IGNORECASE)
 
 
 async def history(
@@ -46,3 +81,362 @@ async def history(
                 limit=limit,
             ),
         )
+
+
+async def history_log(
+    session: Session,
+    key: Key = "",
+    prefix: Prefix = False,
+    from_: Annotated[str, when("--from", "Begin here")] = "",
+    to: Annotated[str, when("--to", "End here")] = "",
+    backwards: Annotated[bool, typer.Option("--reverse", help="Print the newest change first.")] = False,
+    by: User = "",
+    only: Only = "",
+    limit: Annotated[int, typer.Option(help="Print at most this many changes; 0: all.")] = 0,
+    after: Annotated[str, typer.Option(metavar="PLACE", help="Go on there: the page before ends with it.")] = "",
+) -> None:
+    """Print who changed what, and when; also before the last compaction.
+
+    Examples:
+
+    kvctl history log config/ --prefix --from "2h ago"
+
+    kvctl history log --reverse --limit 20 --only delete
+    """
+    place = re.fullmatch(r"(\d{1,18})(?:\.(\d{1,9}))?", after)
+    if after and place is None:
+        raise usage(f"--after is a place such as 1234.0, not {after!r}")
+    async with session.client() as client:
+        changes = client.history(
+            **range_of("history log", key, prefix=prefix),
+            **point("from_", from_),
+            **point("to_", to),
+            limit=limit,
+            backwards=backwards,
+            user=by,
+            only=kind(only),
+            after=(int(place[1]), int(place[2] or 0)) if place else None,
+        )
+        last, count = await print_changes(session, changes)
+    if last is not None and count == limit:
+        say(f"For the next page, add --after {last.revision}.{last.sub}")
+
+
+async def history_state(
+    session: Session,
+    key: Key = "",
+    prefix: Prefix = False,
+    at: Annotated[str, when("--at", "Show the keys as they were here")] = "",
+    keys_only: Annotated[bool, typer.Option("--keys-only", help="Print no values.")] = False,
+    limit: Annotated[int, typer.Option(help="Print at most this many keys; 0: all.")] = 0,
+) -> None:
+    """Print the keys as they were at a revision or a time; also before the last compaction.
+
+    Examples:
+
+    kvctl history state config/ --prefix --at "yesterday 18:00"
+
+    kvctl history state config/color --at 3
+    """
+    rows: list[tuple[str, ...]] = []
+    async with session.client() as client:
+        past = await client.state_at(
+            **range_of("history state", key, prefix=prefix), **point("", at), keys_only=keys_only, limit=limit
+        )
+        if session.write_out is not WriteOut.JSON:
+            say(f"As of {revision_text(past.revision, past.time_ns)}")
+        async for kv in past:
+            if session.write_out is WriteOut.JSON:
+                write_json(kv_json(kv))
+            elif session.write_out is WriteOut.FIELDS:
+                kv_fields(kv)
+            elif session.write_out is WriteOut.TABLE:
+                rows.append(_columns(kv))
+            else:
+                write(text_of(kv.key) if keys_only else f"{text_of(kv.key)}\t{text_of(kv.value)}")
+            flush()
+    if session.write_out is WriteOut.TABLE:
+        write_table(("KEY", "VALUE", "CREATE REVISION", "MOD REVISION", "VERSION", "LEASE"), rows)
+    if past.kvs.more:
+        say("There are more keys: raise --limit")
+
+
+def _columns(kv: KeyValue) -> tuple[str, ...]:
+    numbers = (kv.create_revision, kv.mod_revision, kv.version)
+    return (text_of(kv.key), text_of(kv.value), *map(str, numbers), f"{kv.lease:x}")
+
+
+async def history_diff(
+    session: Session,
+    from_: Annotated[str, when("--from", "The first point")],
+    key: Key = "",
+    prefix: Prefix = False,
+    to: Annotated[str, when("--to", "The second point; without it, now")] = "",
+    limit: Annotated[int, typer.Option(help="Print at most this many keys; 0: all.")] = 0,
+) -> None:
+    """Print the keys whose values differ between two points; also before the last compaction.
+
+    A line that begins with - is what there was, and one with + what there is at the other point.
+
+    Examples:
+
+    kvctl history diff config/ --prefix --from "yesterday 18:00"
+
+    kvctl history diff --from 3 --to 9
+    """
+    session.simple_or_json("history diff")
+    async with session.client() as client:
+        found = await client.diff(
+            **range_of("history diff", key, prefix=prefix), **point("from_", from_), **point("to_", to), limit=limit
+        )
+        if session.write_out is WriteOut.SIMPLE:
+            say(f"--- {revision_text(found.from_revision, found.from_time_ns)}")
+            say(f"+++ {revision_text(found.to_revision, found.to_time_ns)}")
+        async for one in found:
+            if session.write_out is WriteOut.JSON:
+                write_json({"before": kv_json(one.before), "after": kv_json(one.after)})
+            else:
+                for line in difference_lines(one):
+                    write(line)
+            flush()
+    if found.items.more:
+        say("There are more differences: raise --limit")
+
+
+async def history_follow(
+    session: Session,
+    key: Key = "",
+    prefix: Prefix = False,
+    from_: Annotated[str, when("--from", "Print the changes since then first")] = "",
+    by: User = "",
+    only: Only = "",
+) -> None:
+    """Print each new change as it comes, until Ctrl-C.
+
+    When the past is printed, stderr says so, or with -w json a line {"caught_up": REVISION}.
+
+    Examples:
+
+    kvctl history follow config/ --prefix
+
+    kvctl history follow config/ --prefix --from "10m ago" -w json
+    """
+    session.no_table("history follow")
+    range_ = range_of("history follow", key, prefix=prefix)
+    async with session.client() as client:
+        begin = point("from_", from_)
+        if not begin:
+            begin = {"from_revision": (await client.state_at(**range_, keys_only=True, limit=1)).revision + 1}
+        async for news in client.follow(**range_, **begin, user=by, only=kind(only)):
+            if isinstance(news, Change):
+                print_change(session, news)
+            elif session.write_out is WriteOut.JSON:
+                write_json({"caught_up": news.revision})
+                flush()
+            else:
+                say(f"Caught up at revision {news.revision}; new changes follow")
+
+
+async def history_restore(
+    session: Session,
+    prefix: Annotated[str, typer.Argument(help="Restore the keys that begin with this text.", show_default=False)],
+    at: Annotated[str, when("--at", "Make them what they were here")],
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+) -> None:
+    """Make the keys under a prefix what they were: show what will change, ask, and write it as one new change.
+
+    A line that begins with - is what there is now, and one with + what there will be. Nothing is written if one of the
+    keys has changed since. Keys that have a lease, now or then, stay as they are, since a program keeps them.
+
+    Examples:
+
+    kvctl history restore config/ --at "yesterday 18:00"
+
+    kvctl history restore config/ --at 1234 --yes
+    """
+    session.simple_or_json("history restore")
+    if not yes and not sys.stdin.isatty():
+        raise usage("history restore asks before it writes; add --yes where nobody can answer")
+    raw = os.fsencode(prefix)
+    async with session.client() as client:
+        found, wanted, leased = await _differences(client, raw, point("from_", at))
+        if leased:
+            say(f"Keys that stay as they are, since they have a lease or had one: {leased}")
+        then = revision_text(found.from_revision, found.from_time_ns)
+        for one in wanted:
+            if session.write_out is WriteOut.JSON:
+                write_json({"before": kv_json(one.before), "after": kv_json(one.after)})
+            else:
+                for line in difference_lines(one):
+                    write(line)
+        flush()
+        if not wanted:
+            say(f"Nothing to restore: the keys are as they were at {then}")
+            return
+        await _write(client, raw, found.to_revision, wanted, is_rehearsal=True)
+        if not yes:
+            typer.confirm(f"Change {_keys(wanted)} to what there was at {then}?", abort=True, err=True)
+        revision = await _write(client, raw, found.to_revision, wanted)
+        say(f"Changed {_keys(wanted)} in revision {revision}; `--at {revision - 1}` takes it back")
+        # The comparison does not see a key that is gone.
+        _, left, _ = await _differences(client, raw, {"from_revision": found.from_revision})
+    if left:
+        raise Failure(f"{_keys(left)} more changed meanwhile: run it again to restore them too")
+
+
+async def _differences(
+    client: "Client", prefix: bytes, from_: dict[str, Any]
+) -> "tuple[Differences, list[Difference], int]":
+    """What is different now, how each key has to change back, and the number of keys with a lease."""
+    from kvstore.client.history import Difference
+
+    found = await client.diff(prefix, prefix=True, limit=KEYS_MAX, **from_)
+    changes = [Difference(one.after, one.before) async for one in found]
+    if found.items.more:
+        raise _too_large(f"more than {KEYS_MAX} keys")
+    wanted = [one for one in changes if not any(kv is not None and kv.lease for kv in (one.before, one.after))]
+    return found, wanted, len(changes) - len(wanted)
+
+
+async def _write(
+    client: "Client", prefix: bytes, revision: int, changes: "list[Difference]", *, is_rehearsal: bool = False
+) -> int:
+    """Change the keys if nothing under the prefix is newer than `revision`. Returns the new revision.
+
+    In a rehearsal the comparison is false. So the server looks at the size of the change and at the user's rights, and
+    writes nothing.
+    """
+    from kvstore.client import txn
+
+    unchanged = txn.mod_revision(prefix, prefix=True).less(0 if is_rehearsal else revision + 1)
+    operations = [txn.put(one.key, one.after.value) if one.after else txn.delete(one.key) for one in changes]
+    try:
+        result = await client.txn(when=[unchanged], then=operations)
+    except errors.RequestTooLarge:
+        raise _too_large("values of this size") from None
+    except errors.InvalidRequest as error:
+        if "too many operations" not in error.message:
+            raise
+        raise _too_large(_keys(changes)) from None
+    if not result.succeeded and not is_rehearsal:
+        raise Failure("nothing was restored: a key has changed since the differences were read; run it again")
+    return result.header.revision
+
+
+def _keys(changes: "list[Difference]") -> str:
+    return f"{len(changes)} key{'s' * (len(changes) != 1)}"
+
+
+def _too_large(what: str) -> Failure:
+    return Failure(
+        f"one transaction cannot change {what}, and nothing was restored: restore longer prefixes one after another, "
+        "or raise the server's --max-txn-ops and --max-request-bytes"
+    )
+
+
+async def history_budget(
+    session: Session,
+    size: Annotated[str, typer.Option(metavar="BYTES", help="Forget what exceeds this size: 10GB; 0: all.")] = "",
+    age: Annotated[str, typer.Option(metavar="AGE", help="Forget what is older: 12h, 30d or 4w.")] = "",
+    prefix: Annotated[
+        list[str] | None,
+        typer.Option(metavar="PREFIX=AGE", help="Give these keys another age: audit/=52w. May be repeated."),
+    ] = None,
+    none: Annotated[bool, typer.Option("--none", help="Keep everything.")] = False,
+) -> None:
+    """Show how much of the history is kept, since when, and what it takes; or change how much is kept.
+
+    Only what a compaction has hidden counts, and is forgotten: the oldest first, on all members, and for ever.
+
+    Examples:
+
+    kvctl history budget
+
+    kvctl history budget --size 10GB --age 30d
+
+    kvctl history budget --age 7d --prefix audit/=52w --prefix locks/=1h
+    """
+    session.simple_or_json("history budget")
+    if none and (size or age or prefix):
+        raise usage("history budget: --none keeps everything; give it alone")
+    async with session.client() as client:
+        if size or age or prefix or none:
+            found = await client.set_history_budget(
+                None if not size else parse_size(size),
+                None if not age else parse_age(age),
+                prefixes=_parse_prefixes(prefix or []),
+            )
+        else:
+            found = await client.history_budget()
+    if session.write_out is WriteOut.JSON:
+        write_json(
+            {
+                "size": found.size,
+                "age_seconds": None if found.age is None else int(found.age.total_seconds()),
+                "prefixes": [
+                    {"prefix": b64encode(key).decode(), "age_seconds": int(own.total_seconds())}
+                    for key, own in found.prefixes.items()
+                ],
+                "whole_revision": found.whole_revision,
+                "is_default": found.is_default,
+                "bytes": found.bytes,
+                "first_revision": found.first_revision,
+                "first_time": found.first_time_ns,
+                "disk_bytes": found.disk_bytes,
+                "disk_full_seconds": None if found.disk_full is None else int(found.disk_full.total_seconds()),
+            }
+        )
+        return
+    write(f"budget: {_budget_text(found)}")
+    for key, own in found.prefixes.items():
+        write(f"  keys that begin with {quote(key)}: {_age_text(own)}")
+    write(f"history takes {shown_size(found.bytes)}, and begins at {revision_text(*_begin(found))}")
+    if found.whole_revision > found.first_revision:
+        write(f"  that of some keys begins later, at revision {found.whole_revision} at most")
+    write(f"this member's store takes {shown_size(found.disk_bytes)} on disk")
+    if found.disk_full is not None:
+        write(f"its disk will be full in about {_age_text(found.disk_full)}; set a budget: --size 10GB")
+
+
+def parse_size(text: str) -> int:
+    """Raises Failure."""
+    found = _SIZE.fullmatch(text.strip())
+    if found is None:
+        raise usage(f"--size is a number of bytes such as 10GB or 500MiB, not {text!r}")
+    return int(float(found[1]) * (1024 if found[3] else 1000) ** " kmgt".index(found[2].lower() or " "))
+
+
+def parse_age(text: str, what: str = "--age") -> timedelta:
+    """Raises Failure. Only whole hours are accepted: a user who writes 6m for six months must not lose history."""
+    with suppress(ValueError, OverflowError):
+        age = timedelta(seconds=parse_duration(text.strip().lower()))
+        if not age % timedelta(hours=1):
+            return age
+    raise usage(f"{what} is a number of hours, days or weeks such as 12h, 30d or 4w, not {text!r}")
+
+
+def _parse_prefixes(texts: list[str]) -> dict[bytes, timedelta]:
+    found = {}
+    for text in texts:
+        prefix, _, age = text.rpartition("=")
+        if not prefix or os.fsencode(prefix) in found:
+            raise usage(f"--prefix names each prefix once, with its age, such as audit/=52w; not {text!r}")
+        found[os.fsencode(prefix)] = parse_age(age, "the age of a prefix")
+    return found
+
+
+def _budget_text(found: "HistoryBudget") -> str:
+    bounds = [shown_size(found.size)] if found.size is not None else []
+    if found.age is not None:
+        bounds.append(_age_text(found.age))
+    unbounded = "none, except for" if found.prefixes else "none, everything is kept"
+    return (" and ".join(bounds) or unbounded) + (" (the default)" if found.is_default else "")
+
+
+def _age_text(age: timedelta) -> str:
+    hours = round(age.total_seconds() / 3600)
+    return f"{hours} hour{'s' * (hours != 1)}" if hours < 48 else f"{round(hours / 24)} days"
+
+
+def _begin(found: "HistoryBudget") -> tuple[int, int]:
+    return found.first_revision, found.first_time_ns

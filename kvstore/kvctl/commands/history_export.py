@@ -1,3 +1,5 @@
+"""`kvctl history export`: write changes as JSON Lines, CSV or Parquet."""
+
 import csv
 import io
 import json
@@ -10,12 +12,12 @@ from typing import IO, Annotated, Any, Final, Protocol, final
 import typer
 
 from kvstore.client.types import Change
+from kvstore.kvctl.arguments import Prefix
+from kvstore.kvctl.changes import Key, Only, User, iso_time, kind, point, range_of, when
 from kvstore.kvctl.commands.export import replacing
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import escaped, write
-from kvstore.kvctl.history import Key, Only, User, iso_time, kind, point, range_of, when
 from kvstore.kvctl.printers import change_json
-from kvstore.kvctl.ranges import Prefix
 from kvstore.kvctl.session import Session
 
 TITLES: Final = ("revision", "time", "type", "key", "value", "user", "member", "request_id", "version", "lease")

@@ -1,13 +1,151 @@
+"""A store that is rebuilt from nothing but its changes, in an SQLite file, to be read or compared with the real one.
+
+What history has forgotten is replaced by the oldest state that it knows.
+
+It is on the disk, so a cluster of any size can be rebuilt. Each change has to follow from the one before: a put whose
+key has version 5 from a put with version 4. So a change that is missing is found, and named.
+"""
+
+import hashlib
+import os
+import sqlite3
+import tempfile
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, Final, final
 
 import typer
 
-from kvstore.kvctl.formats import write, write_json
-from kvstore.kvctl.history import point, revision_text, when
-from kvstore.kvctl.replay import new_replica
+from kvstore.client.errors import Unimplemented
+from kvstore.client.types import Change, KeyValue
+from kvstore.kvctl.changes import point, revision_text, when
+from kvstore.kvctl.endpoints import Cluster, ask_each, complain, targets
+from kvstore.kvctl.failures import Failure
+from kvstore.kvctl.formats import quote, write, write_json
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
+
+if TYPE_CHECKING:
+    from kvstore.client import Client, PastKeys
+
+
+_KEYS: Final = """CREATE TABLE keys (
+    key BLOB PRIMARY KEY, value BLOB, create_revision INTEGER, mod_revision INTEGER, version INTEGER, lease INTEGER
+) WITHOUT ROWID"""
+_BATCH: Final = 1000  # changes that are written together
+
+Row = tuple[bytes, bytes, int, int, int, int]
+
+_REVISIONS: Final = 20_000  # that members read for one answer
+
+
+def row_of(kv: KeyValue) -> Row:
+    return kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease
+
+
+@final
+class Digest:
+    """SHA-256 over keys in their order, with all that the store knows of them."""
+
+    def __init__(self) -> None:
+        self._sha256 = hashlib.sha256()
+        self.count = 0
+
+    def add(self, row: Row) -> None:
+        key, value = row[:2]
+        self._sha256.update(repr((len(key), len(value), *row[2:])).encode() + key + value)
+        self.count += 1
+
+    def __str__(self) -> str:
+        return self._sha256.hexdigest()
+
+
+@contextmanager
+def new_replica(path: Path) -> Iterator["Replica"]:
+    """Makes the file, which only this user may read. Raises OSError if it exists."""
+    os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
+    try:
+        with closing(sqlite3.connect(path, isolation_level=None)) as database:
+            # A file that is left half done is removed, so nothing has to be safe from a crash.
+            database.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
+            database.execute(_KEYS)
+            yield Replica(database)
+    except BaseException:
+        path.unlink()
+        raise
+
+
+@final
+class Replica:
+    def __init__(self, database: sqlite3.Connection) -> None:
+        self._database = database
+        self.changes = 0
+
+    async def rebuild(self, client: "Client", revision: int) -> None:
+        """Make the keys of this revision. Raises Failure if a change does not follow from those before it."""
+        try:
+            first = (await client.history_budget()).whole_revision
+        except Unimplemented:  # a member of a version that forgets nothing
+            first = 1
+        if first == 1:
+            await self.replay(client.history(to_revision=revision))
+            return
+        self._database.execute("BEGIN")
+        async for kv in await client.state_at(revision=first):
+            self._database.execute("INSERT INTO keys VALUES (?, ?, ?, ?, ?, ?)", row_of(kv))
+        self._database.execute("COMMIT")
+        if first < revision:
+            await self.replay(client.history(from_revision=first + 1, to_revision=revision))
+
+    async def replay(self, changes: AsyncIterator[Change]) -> None:
+        """changes: all of the store's, from the first one on. Raises Failure if one does not follow from the others."""
+        batch: list[Change] = []
+        async for change in changes:
+            batch.append(change)
+            if len(batch) == _BATCH:
+                self._write(batch)
+                batch = []
+        self._write(batch)
+
+    def _write(self, batch: list[Change]) -> None:
+        self.changes += len(batch)
+        now: dict[bytes, Row | None] = {}
+        for change in batch:
+            kv = change.event.kv
+            if kv.key not in now:
+                now[kv.key] = self._database.execute("SELECT * FROM keys WHERE key = ?", (kv.key,)).fetchone()
+            before = now[kv.key]
+            if change.time_ns and not _follows(change, before):  # of a snapshot file, older changes may be missing
+                what = f"that in revision {before[3]}" if before else "a key that does not exist"
+                raise Failure(
+                    f"the history is damaged: {quote(kv.key)} in revision {kv.mod_revision} does not follow from {what}"
+                )
+            now[kv.key] = None if change.event.type == "DELETE" else row_of(kv)
+        self._database.execute("BEGIN")
+        self._database.executemany(
+            "DELETE FROM keys WHERE key = ?", [(key,) for key, row in now.items() if row is None]
+        )
+        self._database.executemany("REPLACE INTO keys VALUES (?, ?, ?, ?, ?, ?)", filter(None, now.values()))
+        self._database.execute("COMMIT")
+
+    def rows(self) -> Iterator[Row]:
+        return self._database.execute("SELECT * FROM keys ORDER BY key")
+
+    def digest(self) -> Digest:
+        digest = Digest()
+        for row in self.rows():
+            digest.add(row)
+        return digest
+
+
+def _follows(change: Change, before: Row | None) -> bool:
+    kv = change.event.kv
+    if change.event.type == "DELETE":
+        return before is not None
+    if before is None:
+        return (kv.version, kv.create_revision) == (1, kv.mod_revision)
+    return (kv.version, kv.create_revision) == (before[4] + 1, before[2])
 
 
 async def history_replay(
@@ -35,3 +173,80 @@ async def history_replay(
     else:
         write(f"wrote {digest.count} keys of {revision_text(past.revision, past.time_ns)}, to {file}")
         write(f"sha256 {digest}")
+
+
+async def history_verify(
+    session: Session,
+    at: Annotated[str, when("--at", "Compare the keys as they were here; without it, as they are now")] = "",
+    cluster: Cluster = False,
+) -> None:
+    """Prove that the changes make the keys: rebuild all keys from the changes alone, and compare them with the store's.
+
+    Exit code 1 and the first key that differs, if one does. It needs room in TMPDIR for all keys. With --cluster, each
+    member also reads all of its changes from its disk, and all must have the same.
+
+    Examples:
+
+    kvctl history verify
+
+    kvctl history verify --cluster
+    """
+    session.simple_or_json("history verify")
+    async with session.client() as client:
+        past = await client.state_at(**point("", at))
+        live = Digest()
+        async for kv in past:
+            live.add(row_of(kv))
+        with tempfile.TemporaryDirectory() as folder, new_replica(Path(folder) / "keys.sqlite") as replica:
+            await replica.rebuild(client, past.revision)
+            if str(replica.digest()) != str(live):
+                key = await _first_difference(await client.state_at(revision=past.revision), replica)
+                raise Failure(f"the changes do not make the keys of revision {past.revision}: {quote(key)} differs")
+    members = await _compare_members(session, past.revision) if cluster else 0
+    if session.write_out is WriteOut.JSON:
+        found = {"revision": past.revision, "changes": replica.changes, "keys": live.count, "sha256": str(live)}
+        write_json(found | ({"members": members} if cluster else {}))
+    else:
+        then = revision_text(past.revision, past.time_ns)
+        write(f"{replica.changes} changes make the same {live.count} keys as the store has, at {then}")
+        if cluster:
+            write(f"all {members} members have the same changes")
+        write(f"sha256 {live}")
+
+
+async def _first_difference(past: "PastKeys", replica: Replica) -> bytes:
+    rows = replica.rows()
+    async for kv in past:
+        row = next(rows, None)
+        if row != row_of(kv):
+            return min(kv.key, row[0]) if row else kv.key
+    return next(rows)[0]
+
+
+async def _compare_members(session: Session, last: int) -> int:
+    """Returns how many there are. Raises Failure if one does not answer or has other changes."""
+    urls = await targets(session, cluster=True)
+    async with session.client() as client:
+        first = (await client.history_budget()).first_revision
+    while first <= last:
+        end = min(first + _REVISIONS - 1, last)
+        digests = await _digests(session, urls, first, end)
+        while len(set(digests)) > 1 and first < end:  # halve what differs until one revision is left
+            middle = (first + end) // 2
+            half = await _digests(session, urls, first, middle)
+            if len(set(half)) > 1:
+                digests, end = half, middle
+            else:
+                first = middle + 1
+                digests = await _digests(session, urls, first, end)
+        if len(set(digests)) > 1:
+            found = ", ".join(f"{url} {digest.hex()[:8]}" for url, digest in zip(urls, digests, strict=True))
+            raise Failure(f"the members have different changes in revision {first}: {found}")
+        first = end + 1
+    return len(urls)
+
+
+async def _digests(session: Session, urls: tuple[str, ...], first: int, last: int) -> list[bytes]:
+    answers = await ask_each(session, urls, lambda client, url: client.history_digest(url, first, last))
+    await complain(session, "history", answers)
+    return [answer for _, answer in answers if isinstance(answer, bytes)]

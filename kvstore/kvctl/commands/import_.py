@@ -1,26 +1,46 @@
+"""`kvctl import`: load a directory or a JSON Lines file, and resume after an interruption.
+
+Notes which files an import has put, one JSON line each, so that it can continue after an interruption.
+
+A finished import deletes its journal. An incomplete line is ignored. An entry is valid only if the cluster is the same,
+the file has the same size and time, and the key still has that revision or a newer one. So a new cluster at the same
+addresses gets all files, and a deleted key is put again.
+
+What import and export share: JSON lines, and reports of progress.
+
+A line is the object that `kvctl get -w json` prints for a key: {"key": BASE64, "value": BASE64, ...}. An import also
+accepts {"key_utf8": TEXT, "value_utf8": TEXT}, for files made by hand, and ignores other fields.
+"""
+
 import asyncio
+import base64
+import binascii
+import fcntl
+import hashlib
 import json
 import os
+import stat
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Annotated, Final, TypeVar
+from typing import IO, TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
 import typer
 
+from kvstore.cli.progress import Progress
 from kvstore.client import errors
 from kvstore.client.types import KeyValue, prefix_end
-from kvstore.kvctl.failures import ExitCode, Failure, explain
+from kvstore.kvctl.failures import ExitCode, Failure, LeftOut, explain
 from kvstore.kvctl.formats import base64_text, size, write, write_json
-from kvstore.kvctl.journal import Entry, Journal, default_path
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
-from kvstore.kvctl.sources import Item, scan_folder, scan_lines
-from kvstore.kvctl.transfer import LeftOut, Progress
 from kvstore.settings.values import seconds
 
 if TYPE_CHECKING:
     from kvstore.client import Client
+
+
+FORMAT: Final = 1
 
 REQUEST_BYTES_MAX: Final = 1536 * 1024  # the server's default --max-request-bytes
 REQUEST_OVERHEAD_BYTES: Final = 64  # of a put request, besides key and value
@@ -28,6 +48,111 @@ PAGE_KEYS: Final = 10_000
 BACKOFF_SECONDS_MAX: Final = 2.0
 
 R = TypeVar("R")
+
+
+@dataclass(frozen=True, slots=True)
+class Item:
+    name: str  # for people and for the journal: relative path, or "line N"
+    key: bytes
+    size: int  # bytes of the value
+    mtime_ns: int
+    load: Callable[[], bytes]  # the value; raises OSError
+
+
+def scan_folder(root: Path, prefix: bytes, left_out: LeftOut) -> Iterator[Item]:
+    """The files in the order of their paths, without symbolic links and what cannot be read."""
+
+    def refuse(error: OSError) -> None:
+        left_out.add(os.path.relpath(error.filename or root, root), error.strerror or str(error))
+
+    for folder, folders, files in os.walk(root, onerror=refuse):
+        folders.sort()
+        for name in sorted([*files, *(f for f in folders if os.path.islink(os.path.join(folder, f)))]):
+            path = os.path.join(folder, name)
+            relative = os.path.relpath(path, root)
+            try:
+                status = os.lstat(path)
+            except OSError as error:
+                left_out.add(relative, error.strerror or str(error))
+                continue
+            if stat.S_ISREG(status.st_mode):
+                key = prefix + os.fsencode(relative)
+                yield Item(relative, key, status.st_size, status.st_mtime_ns, Path(path).read_bytes)
+            else:
+                left_out.add(relative, "a symbolic link" if stat.S_ISLNK(status.st_mode) else "not a regular file")
+
+
+def scan_lines(file: Path, prefix: bytes, left_out: LeftOut) -> Iterator[Item]:
+    """Keys are `prefix` + the line's key."""
+    mtime_ns = file.stat().st_mtime_ns
+    with file.open("rb") as lines:
+        for number, line in enumerate(lines, 1):
+            if not line.strip():
+                continue
+            try:
+                key, value = decode_line(line)
+            except ValueError as error:
+                left_out.add(f"line {number}", str(error))
+                continue
+            yield Item(f"line {number}", prefix + key, len(value), mtime_ns, lambda value=value: value)  # type: ignore[misc]
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    size: int
+    mtime_ns: int
+    revision: int
+
+
+def default_path(source: Path, prefix: bytes) -> Path:
+    state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    digest = hashlib.sha256(os.fsencode(source.resolve()) + b"\0" + prefix).hexdigest()[:16]
+    return Path(state, "kvctl", f"import-{digest}.jsonl")
+
+
+class Journal:
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        path.parent.mkdir(parents=True, exist_ok=True)
+        self._file: IO[bytes] = open(path, "a+b")  # noqa: SIM115 - closed by close()
+        try:
+            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError:
+            raise Failure(
+                f"{path}: another import of the same files is running; wait for it, or give another --journal"
+            ) from None
+
+    def load(self, cluster_id: int, resume: bool) -> dict[str, Entry]:
+        """The entries by name. Without `resume`, or if the file is for another cluster or format, it is emptied."""
+        self._file.seek(0)
+        lines = [record for record in map(_record, self._file) if record is not None]
+        if resume and lines and lines[0].get("format") == FORMAT and lines[0].get("cluster_id") == cluster_id:
+            # The last line may be incomplete: the next one must not continue it.
+            self._file.write(b"\n")
+            return {r["name"]: Entry(r["size"], r["mtime_ns"], r["revision"]) for r in lines[1:] if "revision" in r}
+        self._file.truncate(0)
+        self._write({"format": FORMAT, "cluster_id": cluster_id})
+        return {}
+
+    def add(self, name: str, entry: Entry) -> None:
+        self._write({"name": name, "size": entry.size, "mtime_ns": entry.mtime_ns, "revision": entry.revision})
+
+    def _write(self, record: dict[str, str | int]) -> None:
+        self._file.write(json.dumps(record).encode() + b"\n")
+        self._file.flush()
+
+    def close(self, finished: bool) -> None:
+        if finished:
+            self.path.unlink(missing_ok=True)
+        self._file.close()
+
+
+def _record(line: bytes) -> dict[str, Any] | None:
+    try:
+        record = json.loads(line)
+    except ValueError:
+        return None
+    return record if isinstance(record, dict) else None
 
 
 async def import_(
@@ -212,3 +337,28 @@ def _passes(error: BaseException) -> bool:
     if not isinstance(error, errors.ClientError) or isinstance(error, errors.NoSpace):
         return False
     return error.outcome_unknown or isinstance(error, errors.Unavailable | errors.Overloaded)
+
+
+def decode_line(line: bytes) -> tuple[bytes, bytes]:
+    """(key, value). Raises ValueError with a reason for the user."""
+    try:
+        record = json.loads(line)
+    except ValueError as error:
+        raise ValueError(f"not JSON: {error}") from None
+    if not isinstance(record, dict):
+        raise ValueError("not an object with key and value")
+    if "key" not in record and "key_utf8" not in record:
+        raise ValueError('neither "key" (base64) nor "key_utf8"')
+    return _field(record, "key"), _field(record, "value")
+
+
+def _field(record: dict[str, Any], name: str) -> bytes:
+    text, plain = record.get(name), record.get(name + "_utf8")
+    if isinstance(plain, str):
+        return plain.encode()
+    if text is None:
+        return b""
+    try:
+        return base64.b64decode(text, validate=True)
+    except (binascii.Error, TypeError, ValueError):
+        raise ValueError(f'"{name}" is not base64; use "{name}_utf8" for plain text') from None

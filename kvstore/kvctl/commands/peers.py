@@ -1,3 +1,5 @@
+"""`kvctl peers`: connectivity and replication lag between members."""
+
 import asyncio
 import sys
 from typing import Annotated, Any, Final

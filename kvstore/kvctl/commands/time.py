@@ -1,12 +1,14 @@
+"""`kvctl time`: cluster time and clock skew."""
+
 from typing import Annotated
 
 import typer
 
 from kvstore.client.errors import Unimplemented
 from kvstore.client.types import ClusterTime
+from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import escaped, write, write_json
-from kvstore.kvctl.history import iso_time
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 

@@ -1,3 +1,5 @@
+"""`kvctl version`."""
+
 from kvstore.kvctl.formats import write
 from kvstore.kvctl.session import Session
 from kvstore.version import VERSION

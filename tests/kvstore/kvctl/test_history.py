@@ -14,7 +14,7 @@ import pytest
 import typer
 
 from kvstore.client import Client, txn
-from kvstore.kvctl.commands import history_verify
+from kvstore.kvctl.commands import history_replay
 from kvstore.kvctl.commands.history_export import Parquet, cell
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.main import build
@@ -98,10 +98,8 @@ async def test_follow(kvctl: Kvctl, member: RunningMember, monkeypatch: pytest.M
             raise Failure("that is all")
 
     found = []
-    monkeypatch.setattr("kvstore.kvctl.commands.history_follow.print_change", lambda _, change: found.append(change))
-    monkeypatch.setattr(
-        "kvstore.kvctl.commands.history_follow.write_json", lambda news: stop(json.dumps(news).encode())
-    )
+    monkeypatch.setattr("kvstore.kvctl.commands.history.print_change", lambda _, change: found.append(change))
+    monkeypatch.setattr("kvstore.kvctl.commands.history.write_json", lambda news: stop(json.dumps(news).encode()))
     assert (
         await kvctl("history", "follow", "c/", "--prefix", "--from", "3", "-w", "json")
     ).err == "Error: that is all\n"
@@ -252,8 +250,8 @@ async def test_verify_finds_the_first_change_that_members_do_not_share(
     async def targets(*_: object, **__: object) -> tuple[str, ...]:
         return "m1", "m2"
 
-    monkeypatch.setattr(history_verify, "targets", targets)
-    monkeypatch.setattr(history_verify, "_digests", digests)
+    monkeypatch.setattr(history_replay, "targets", targets)
+    monkeypatch.setattr(history_replay, "_digests", digests)
     outcome = await kvctl("history", "verify", "--cluster")
     assert "the members have different changes in revision 3: m1 61, m2 62" in outcome.err
     assert outcome.code == 1

@@ -11,7 +11,7 @@ import pytest
 from kvstore.client import Client, errors
 from kvstore.client.types import MemberList
 from kvstore.errors import LEADER_CHANGED
-from kvstore.kvctl.commands.member_remove import removed
+from kvstore.kvctl.commands.member import removed
 from tests.kvstore.client.clusters import Cluster
 from tests.kvstore.kvctl.processes import Outcome, environment, etcdctl, kvctl, program
 from tests.support.ports import free_ports

@@ -8,9 +8,8 @@ from collections.abc import Iterator
 import grpc
 import pytest
 
-from kvstore.kvctl.commands import check_datascale
-from kvstore.kvctl.commands.check_perf import judge
-from kvstore.kvctl.load import Outcome
+from kvstore.kvctl.commands import check
+from kvstore.kvctl.commands.check import Outcome, judge
 from kvstore.kvctl.main import build
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.rpc_pb2_grpc import KVStub
@@ -130,7 +129,7 @@ def test_what_passes() -> None:
 
 
 def test_check_datascale(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setitem(check_datascale.SCALES, "s", (500, 50))  # of 10,000 the rest show nothing more
+    monkeypatch.setitem(check.SCALES, "s", (500, 50))  # of 10,000 the rest show nothing more
     arguments = [f"--endpoints={','.join(cluster.endpoints)}", "check", "datascale", "--auto-compact"]
     assert not build().main(arguments, prog_name="kvctl", standalone_mode=False)
     said = capsys.readouterr().out

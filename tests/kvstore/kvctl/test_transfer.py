@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from kvstore.kvctl.commands.export import refusal
-from kvstore.kvctl.transfer import decode_line
+from kvstore.kvctl.commands.import_ import decode_line
 from tests.kvstore.client.clusters import Cluster
 from tests.kvstore.kvctl.processes import environment, kvctl, program
 

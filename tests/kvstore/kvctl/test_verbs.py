@@ -204,8 +204,8 @@ def test_a_command_loads_its_own_verb_and_no_grpc() -> None:
 def test_no_verb_loads_grpc_before_it_runs() -> None:
     slow = ("grpc", "google.protobuf", "tenacity", "yaml")
     code = (
-        "import importlib, sys; from kvstore.kvctl.main import VERBS, function_name\n"
-        "for path in VERBS: importlib.import_module('kvstore.kvctl.commands.' + function_name(path))\n"
+        "import importlib, sys; from kvstore.kvctl.main import MODULES\n"
+        "for name in MODULES: importlib.import_module('kvstore.kvctl.commands.' + name)\n"
         f"print([name for name in {slow} if name in sys.modules])"
     )
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, check=True).stdout == b"[]\n"

@@ -1,0 +1,59 @@
+"""Arguments and options that several subcommands share: key ranges, sort orders, lease IDs and values."""
+
+import os
+import sys
+from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
+
+import typer
+
+from kvstore.client.types import key_range
+from kvstore.kvctl.failures import usage
+
+if TYPE_CHECKING:
+    from kvstore.client.txn import Order, SortBy
+
+
+RangeEnd: TypeAlias = Annotated[
+    str | None, typer.Argument(help="Take all keys from KEY up to this one, which is not included.")
+]
+RangeEndOption: TypeAlias = Annotated[str | None, typer.Option("--range-end", help="The same as the second argument.")]
+Prefix: TypeAlias = Annotated[bool, typer.Option("--prefix", help="Take all keys that begin with KEY.")]
+FromKey: TypeAlias = Annotated[bool, typer.Option("--from-key", help="Take all keys from KEY on.")]
+SORT_BY: "Final[dict[str, SortBy]]" = {
+    "": "key",
+    "key": "key",
+    "version": "version",
+    "create": "create",
+    "modify": "mod",
+    "value": "value",
+}
+ORDERS: "Final[dict[str, Order]]" = {"": "none", "ascend": "ascend", "descend": "descend"}
+ID_BITS: Final = 63
+
+
+def key_and_range(
+    verb: str, key: str, range_end: str | None, range_end_option: str | None, prefix: bool, from_key: bool
+) -> tuple[bytes, bytes | None]:
+    """(key, range_end) for the client."""
+    if range_end is not None and range_end_option is not None:
+        raise usage(f"{verb}: give the end of the range either as an argument or with --range-end")
+    last = range_end if range_end is not None else range_end_option
+    try:
+        first, end = key_range(os.fsencode(key), None if last is None else os.fsencode(last), prefix, from_key)
+    except ValueError:
+        raise usage(f"{verb}: choose one of: an end of the range, --prefix, --from-key") from None
+    return first, end or None
+
+
+def value_bytes(value: str | None) -> bytes:
+    return sys.stdin.buffer.read() if value in (None, "-") else os.fsencode(value)
+
+
+def lease_id(text: str) -> int:
+    try:
+        number = int(text, 16)
+    except ValueError:
+        number = 1 << ID_BITS
+    if not -(1 << ID_BITS) <= number < 1 << ID_BITS:
+        raise usage(f"{text!r} is not a lease's id, which is hexadecimal; `kvctl lease list` prints them")
+    return number

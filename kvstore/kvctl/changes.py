@@ -1,0 +1,131 @@
+"""Shared by the subcommands that read history: options for ranges and points in time, and output of changes."""
+
+import os
+import sys
+from collections.abc import AsyncIterator
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeAlias
+
+import typer
+
+from kvstore.client.types import Change
+from kvstore.kvctl import printers
+from kvstore.kvctl.failures import usage
+from kvstore.kvctl.formats import flush, quote, write, write_json, write_table
+from kvstore.kvctl.session import Session
+from kvstore.kvctl.settings import WriteOut
+from kvstore.kvctl.times import EXAMPLES, parse_point, shown_ns
+
+if TYPE_CHECKING:
+    from kvstore.client.history import Difference
+
+
+TITLES: Final = ("REVISION", "TIME", "MEMBER", "TYPE", "KEY", "VALUE")
+
+Key: TypeAlias = Annotated[str, typer.Argument(help="The key; without it, all keys.", show_default=False)]
+User: TypeAlias = Annotated[str, typer.Option("--by", metavar="USER", help="Only the changes of this user.")]
+Only: TypeAlias = Annotated[str, typer.Option(metavar="put|delete", help="Only changes of this kind.")]
+
+
+def when(flag: str, text: str) -> Any:
+    """The option for a point in time."""
+    return typer.Option(flag, metavar="WHEN", help=f"{text}: {EXAMPLES}.", show_default=False)
+
+
+def range_of(verb: str, key: str, *, prefix: bool) -> dict[str, Any]:
+    """The arguments of the client that name the keys."""
+    if prefix and not key:
+        raise usage(f"{verb}: --prefix needs a KEY; leave out both for all keys")
+    return {"key": os.fsencode(key), "prefix": prefix}
+
+
+def point(name: str, text: str) -> dict[str, Any]:
+    """The client's argument for a point in time: `from_revision` or `from_time`, if the name is "from_"."""
+    if not text:
+        return {}
+    found = parse_point(text, datetime.now().astimezone())
+    return {f"{name}revision" if isinstance(found, int) else f"{name}time": found}
+
+
+def kind(only: str) -> Literal["PUT", "DELETE"] | None:
+    if only.upper() not in ("", "PUT", "DELETE"):
+        raise usage(f"--only is put or delete, not {only!r}")
+    return "PUT" if only.upper() == "PUT" else "DELETE" if only else None
+
+
+def say(text: str) -> None:
+    """For people, beside the output."""
+    sys.stdout.flush()
+    print(text, file=sys.stderr, flush=True)
+
+
+def revision_text(revision: int, time_ns: int) -> str:
+    if revision == 1:
+        return "revision 1, which is before the first change"
+    return f"revision {revision}, made {shown_ns(time_ns)}"
+
+
+async def print_changes(session: Session, changes: AsyncIterator[Change]) -> tuple[Change | None, int]:
+    """Returns the last one, and how many there were."""
+    rows: list[tuple[str, ...]] = []
+    last, count = None, 0
+    async for change in changes:
+        last, count = change, count + 1
+        if session.write_out is WriteOut.TABLE:
+            rows.append(columns(change))
+        else:
+            print_change(session, change)
+    if session.write_out is WriteOut.TABLE:
+        write_table(TITLES, rows)
+    return last, count
+
+
+def print_change(session: Session, change: Change) -> None:
+    if session.write_out is WriteOut.JSON:
+        write_json(printers.change_json(change))
+    elif session.write_out is WriteOut.FIELDS:
+        write_fields(change)
+    else:
+        write("\t".join(columns(change)))
+    flush()
+
+
+def text_of(data: bytes) -> str:
+    """Control characters and what is no text come as escapes."""
+    return quote(data)[1:-1]
+
+
+def difference_lines(one: "Difference") -> list[str]:
+    return [
+        f"{sign} {text_of(kv.key)}\t{text_of(kv.value)}" for sign, kv in (("-", one.before), ("+", one.after)) if kv
+    ]
+
+
+def columns(change: Change) -> tuple[str, ...]:
+    kv = change.event.kv
+    return (
+        str(change.revision),
+        iso_time(change.time_ns),
+        f"{change.member_id:x}",
+        change.event.type,
+        text_of(kv.key),
+        text_of(kv.value),
+    )
+
+
+def iso_time(time_ns: int) -> str:
+    """UTC, to the microsecond."""
+    moment = datetime.fromtimestamp(time_ns // 10**9, UTC).replace(microsecond=time_ns // 1000 % 10**6)
+    return moment.isoformat(timespec="microseconds").replace("+00:00", "Z")
+
+
+def write_fields(change: Change) -> None:
+    write(f'"Type" : {change.event.type}')
+    write(f'"Time" : {iso_time(change.time_ns)}')
+    write(f'"Member" : {change.member_id}')
+    write(f'"Index" : {change.index}')
+    write(f'"Term" : {change.term}')
+    write(f'"User" : {quote(change.user.encode())}')
+    write(f'"RequestID" : {quote(change.request_id.encode())}')
+    printers.kv_fields(change.event.kv)
+    write()

@@ -1,0 +1,405 @@
+"""`kvctl auth`, `kvctl user` and `kvctl role`. The output matches etcdctl's."""
+
+import getpass
+import sys
+from typing import TYPE_CHECKING, Annotated, cast
+
+import typer
+
+from kvstore.client.errors import PreconditionFailed
+from kvstore.client.types import Header
+from kvstore.errors import ROLE_EXISTS, ROOT_ROLE_NOT_EXIST
+from kvstore.kvctl.failures import usage
+from kvstore.kvctl.formats import base64_text, present, quote, write, write_json, write_table
+from kvstore.kvctl.printers import header_fields, header_json
+from kvstore.kvctl.session import Session
+from kvstore.kvctl.settings import WriteOut
+from kvstore.settings.values import truth
+
+if TYPE_CHECKING:
+    from kvstore.client.auth import Names, Permission, Role
+
+
+KINDS = ("read", "write", "readwrite")
+
+Interactive = Annotated[
+    str, typer.Option("--interactive", metavar="true|false", help="false: read the password from stdin.")
+]
+
+_TYPES = {"read": 0, "write": 1, "readwrite": 2}
+_OPEN_END = b"\0"
+
+
+async def auth_enable(session: Session) -> None:
+    """Turn authentication on: every request then needs a user. There must be a user root; it gets the role root.
+
+    Example:
+
+    kvctl user add root
+
+    kvctl auth enable
+    """
+    session.simple_or_json("auth enable")
+    async with session.client() as client:
+        try:
+            header = await client.auth.enable()
+        except PreconditionFailed as error:
+            if error.message != ROOT_ROLE_NOT_EXIST.message:
+                raise
+            try:
+                await client.auth.role_add("root")
+            except PreconditionFailed as exists:
+                if exists.message != ROLE_EXISTS.message:
+                    raise
+            await client.auth.user_grant_role("root", "root")
+            header = await client.auth.enable()
+    write_done(session, header, "Authentication Enabled")
+
+
+async def auth_disable(session: Session) -> None:
+    """Turn authentication off: everybody may do everything. Users and roles are kept.
+
+    Example:
+
+    kvctl --user root auth disable
+    """
+    session.simple_or_json("auth disable")
+    async with session.client() as client:
+        header = await client.auth.disable()
+    write_done(session, header, "Authentication Disabled")
+
+
+async def auth_status(session: Session) -> None:
+    """Print whether authentication is on, and the revision of users and roles. Needs no user.
+
+    Example:
+
+    kvctl auth status -w json
+    """
+    session.simple_or_json("auth status")
+    async with session.client() as client:
+        status = await client.auth.status()
+    if session.write_out is WriteOut.JSON:
+        fields = present(enabled=status.enabled or None, authRevision=status.revision)
+        write_json({"header": header_json(status.header), **fields})
+    else:
+        write(f"Authentication Status: {str(status.enabled).lower()}")
+        write(f"AuthRevision: {status.revision}")
+
+
+async def user_add(
+    session: Session,
+    wanted: Annotated[
+        str,
+        typer.Argument(metavar="NAME[:PASSWORD]", help="Name and password. Without a password you are asked for it."),
+    ],
+    no_password: Annotated[
+        bool,
+        typer.Option(
+            "--no-password", help="The user has no password, and logs in with a certificate whose common name is NAME."
+        ),
+    ] = False,
+    new_user_password: Annotated[str, typer.Option(help="The password, instead of asking for it.")] = "",
+    interactive: Interactive = "true",
+) -> None:
+    """Add a user.
+
+    Example:
+
+    kvctl user add ann
+
+    kvctl user add ann --interactive=false < password.txt
+    """
+    session.simple_or_json("user add")
+    name, colon, given = wanted.partition(":")
+    if not name:
+        raise usage("a user needs a name; give NAME or NAME:PASSWORD")
+    password = None if no_password else given if colon else new_user_password or new_password(interactive)
+    if password == "":
+        raise usage("an empty password is not allowed; --no-password makes a user that has none")
+    async with session.client() as client:
+        header = await client.auth.user_add(name, password)
+    write_done(session, header, f"User {name} created")
+
+
+async def user_get(
+    session: Session,
+    name: Annotated[str, typer.Argument(help="The user.")],
+    detail: Annotated[bool, typer.Option("--detail", help="Also print what the roles allow.")] = False,
+) -> None:
+    """Print a user's roles.
+
+    Example:
+
+    kvctl user get ann --detail
+    """
+    session.no_fields("user get")
+    async with session.client() as client:
+        found = await client.auth.user_get(name)
+        if session.write_out is WriteOut.JSON:
+            write_json({"header": header_json(found.header), **present(roles=list(found.names))})
+            return
+        if session.write_out is WriteOut.TABLE:
+            if detail:
+                write_permissions([await client.auth.role_get(role) for role in found.names])
+            else:
+                write_names(session, "roles", found)
+            return
+        write(f"User: {name}")
+        if not detail:
+            write(f"Roles: {' '.join(found.names)}")
+            return
+        for role in found.names:
+            write()
+            write_role(session, await client.auth.role_get(role))
+
+
+async def user_list(session: Session) -> None:
+    """Print the names of all users.
+
+    Example:
+
+    kvctl user list
+    """
+    session.no_fields("user list")
+    async with session.client() as client:
+        write_names(session, "users", await client.auth.user_list())
+
+
+async def user_delete(session: Session, name: Annotated[str, typer.Argument(help="The user.")]) -> None:
+    """Delete a user. Clients that are logged in as this user lose access at once.
+
+    Example:
+
+    kvctl user delete ann
+    """
+    session.simple_or_json("user delete")
+    async with session.client() as client:
+        header = await client.auth.user_delete(name)
+    write_done(session, header, f"User {name} deleted")
+
+
+async def user_passwd(
+    session: Session,
+    name: Annotated[str, typer.Argument(help="The user.")],
+    interactive: Interactive = "true",
+) -> None:
+    """Change a user's password. Clients that are logged in as this user must log in again.
+
+    Example:
+
+    kvctl user passwd ann
+    """
+    session.simple_or_json("user passwd")
+    password = new_password(interactive)
+    if not password:
+        raise usage("an empty password is not allowed")
+    async with session.client() as client:
+        header = await client.auth.user_change_password(name, password)
+    write_done(session, header, "Password updated")
+
+
+async def user_grant_role(
+    session: Session,
+    name: Annotated[str, typer.Argument(help="The user.")],
+    role: Annotated[str, typer.Argument(help="The role; root allows everything.")],
+) -> None:
+    """Give a user a role.
+
+    Example:
+
+    kvctl user grant-role ann web
+    """
+    session.simple_or_json("user grant-role")
+    async with session.client() as client:
+        header = await client.auth.user_grant_role(name, role)
+    write_done(session, header, f"Role {role} is granted to user {name}")
+
+
+async def user_revoke_role(
+    session: Session,
+    name: Annotated[str, typer.Argument(help="The user.")],
+    role: Annotated[str, typer.Argument(help="The role.")],
+) -> None:
+    """Take a role from a user.
+
+    Example:
+
+    kvctl user revoke-role ann web
+    """
+    session.simple_or_json("user revoke-role")
+    async with session.client() as client:
+        header = await client.auth.user_revoke_role(name, role)
+    write_done(session, header, f"Role {role} is revoked from user {name}")
+
+
+async def role_add(session: Session, name: Annotated[str, typer.Argument(help="The role.")]) -> None:
+    """Add a role. It allows nothing until it is granted permissions.
+
+    Example:
+
+    kvctl role add web
+    """
+    session.simple_or_json("role add")
+    async with session.client() as client:
+        header = await client.auth.role_add(name)
+    write_done(session, header, f"Role {name} created")
+
+
+async def role_get(session: Session, name: Annotated[str, typer.Argument(help="The role.")]) -> None:
+    """Print what a role allows.
+
+    Example:
+
+    kvctl role get web
+    """
+    async with session.client() as client:
+        write_role(session, await client.auth.role_get(name))
+
+
+async def role_list(session: Session) -> None:
+    """Print the names of all roles.
+
+    Example:
+
+    kvctl role list
+    """
+    session.no_fields("role list")
+    async with session.client() as client:
+        write_names(session, "roles", await client.auth.role_list())
+
+
+async def role_delete(session: Session, name: Annotated[str, typer.Argument(help="The role.")]) -> None:
+    """Delete a role, and take it from all users.
+
+    Example:
+
+    kvctl role delete web
+    """
+    session.simple_or_json("role delete")
+    async with session.client() as client:
+        header = await client.auth.role_delete(name)
+    write_done(session, header, f"Role {name} deleted")
+
+
+async def role_grant_permission(
+    session: Session,
+    role: Annotated[str, typer.Argument(help="The role.")],
+    kind: Annotated[str, typer.Argument(help="What to allow: read, write or readwrite.")],
+    key: Annotated[str, typer.Argument(help="The key, or the first key of a range.")],
+    range_end: Annotated[str | None, typer.Argument(help="The end of the range, which is not included.")] = None,
+    prefix: Annotated[bool, typer.Option("--prefix", help="Take all keys that begin with KEY.")] = False,
+    from_key: Annotated[bool, typer.Option("--from-key", help="Take all keys from KEY on.")] = False,
+) -> None:
+    """Let a role read or write keys. This replaces an earlier permission for the same key or range.
+
+    Example:
+
+    kvctl role grant-permission web readwrite web/ --prefix
+    """
+    session.simple_or_json("role grant-permission")
+    if kind.lower() not in KINDS:
+        raise usage(f"{kind}: no such permission; must be one of {', '.join(KINDS)}")
+    from kvstore.client.auth import Kind
+
+    async with session.client() as client:
+        header = await client.auth.role_grant_permission(
+            role, cast(Kind, kind.lower()), key, range_end, prefix=prefix, from_key=from_key
+        )
+    write_done(session, header, f"Role {role} updated")
+
+
+async def role_revoke_permission(
+    session: Session,
+    role: Annotated[str, typer.Argument(help="The role.")],
+    key: Annotated[str, typer.Argument(help="The key, or the first key of the range.")],
+    range_end: Annotated[str | None, typer.Argument(help="The end of the range.")] = None,
+    prefix: Annotated[bool, typer.Option("--prefix", help="Take all keys that begin with KEY.")] = False,
+    from_key: Annotated[bool, typer.Option("--from-key", help="Take all keys from KEY on.")] = False,
+) -> None:
+    """Take a permission from a role. Name the key or range exactly as it was granted.
+
+    Example:
+
+    kvctl role revoke-permission web web/ --prefix
+    """
+    session.simple_or_json("role revoke-permission")
+    from kvstore.client.types import key_range
+
+    first, end = key_range(key, range_end, prefix, from_key)
+    async with session.client() as client:
+        header = await client.auth.role_revoke_permission(role, key, range_end, prefix=prefix, from_key=from_key)
+    what = f"range {range_text(first, end).decode(errors='surrogateescape')}" if end else f"key {key}"
+    write_done(session, header, f"Permission of {what} is revoked from role {role}")
+
+
+def write_done(session: Session, header: Header, text: str) -> None:
+    """Print that a change is done."""
+    if session.write_out is WriteOut.JSON:
+        write_json({"header": header_json(header)})
+    else:
+        write(text)
+
+
+def write_names(session: Session, field: str, found: "Names") -> None:
+    """Print users or roles, one a line. etcdctl has no table for them."""
+    if session.write_out is WriteOut.JSON:
+        write_json({"header": header_json(found.header), **present(**{field: list(found.names)})})
+    elif session.write_out is WriteOut.TABLE:
+        write_table((field.removesuffix("s").upper(),), [(name,) for name in found.names])
+    else:
+        for name in found.names:
+            write(name)
+
+
+def write_role(session: Session, role: "Role") -> None:
+    if session.write_out is WriteOut.JSON:
+        perm = [
+            present(permType=_TYPES[one.kind], key=base64_text(one.key), range_end=base64_text(one.range_end))
+            for one in role.permissions
+        ]
+        write_json({"header": header_json(role.header), **present(perm=perm)})
+    elif session.write_out is WriteOut.FIELDS:
+        header_fields(role.header)
+        for one in role.permissions:
+            write(f'"PermType" :  {one.kind.upper()}')
+            write(f'"Key" : {quote(one.key)}')
+            write(f'"RangeEnd" : {quote(one.range_end)}')
+    elif session.write_out is WriteOut.TABLE:
+        write_permissions([role])
+    else:
+        write(f"Role {role.name}")
+        for title, kind in (("KV Read:", "read"), ("KV Write:", "write")):
+            write(title)
+            for one in role.permissions:
+                if one.kind in (kind, "readwrite"):
+                    write(b"\t", range_text(one.key, one.range_end), _prefix_text(one))
+
+
+def write_permissions(roles: list["Role"]) -> None:
+    """Print a table of what the roles allow, one permission a row."""
+    rows = [(role.name, one.kind, quote(one.key), quote(one.range_end)) for role in roles for one in role.permissions]
+    write_table(("ROLE", "MAY", "KEY", "RANGE END"), rows)
+
+
+def range_text(key: bytes, range_end: bytes) -> bytes:
+    if not range_end:
+        return key
+    return b"[" + key + b", " + (b"<open ended>" if range_end == _OPEN_END else range_end + b")")
+
+
+def _prefix_text(permission: "Permission") -> bytes:
+    from kvstore.client.types import prefix_end
+
+    key = permission.key
+    return b" (prefix " + key + b")" if key and permission.range_end == prefix_end(key) else b""
+
+
+def new_password(interactive: str) -> str:
+    """Asked for twice, or read from stdin. interactive: the text of the flag."""
+    if not truth(interactive, "--interactive"):
+        return sys.stdin.readline().rstrip("\r\n")
+    password = getpass.getpass("Password: ")
+    if password != getpass.getpass("Type the password again: "):
+        raise usage("the two passwords differ; nothing was changed")
+    return password

@@ -1,0 +1,210 @@
+"""`kvctl debug`: inspect a member's files and Raft traces offline."""
+
+import os
+import sys
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from kvstore.kvctl.failures import Failure
+from kvstore.kvctl.formats import write, write_json
+from kvstore.kvctl.session import Session
+from kvstore.kvctl.settings import WriteOut
+
+INDEX_MAX = 2**63 - 1
+
+
+async def debug_log(
+    session: Session,
+    path: Annotated[Path, typer.Argument(metavar="DIR", help="A member's data directory, or the log/ in it.")],
+    first: Annotated[int, typer.Option("--from", metavar="INDEX", help="The first entry to print.")] = 0,
+    last: Annotated[
+        int, typer.Option("--to", metavar="INDEX", show_default="the end", help="The last entry to print.")
+    ] = INDEX_MAX,
+    records: Annotated[
+        bool,
+        typer.Option(
+            "--records", help="Print every record of the files, also votes and entries that were overwritten."
+        ),
+    ] = False,
+    show_values: Annotated[
+        bool, typer.Option("--show-values", help="Print stored values, not only their size.")
+    ] = False,
+) -> None:
+    """Print a member's Raft log from its files: term, vote, positions, and every entry with its requests.
+
+    Changes nothing. Damage is reported on stderr, and the exit code is 1. If the member is running, its newest entries
+    may be missing.
+
+    Examples:
+
+    kvctl debug log data/a
+
+    kvctl debug log data/a --from 100 --to 120 -w json
+
+    kvctl debug log data/a --records
+    """
+    from kvstore.debug import log
+    from kvstore.debug.directory import NotThere, is_in_use
+
+    try:
+        image = log.open_log(path)
+    except NotThere as error:
+        raise Failure(str(error)) from None
+    if is_in_use(image.path):
+        print("a member is running on this directory: its newest records may be missing", file=sys.stderr)
+    summary = log.summary(image)
+    json = session.write_out is WriteOut.JSON
+    if json:
+        write_json(summary)
+    else:
+        _write_log_summary(summary)
+    if records:
+        for record in log.records(image, first, last):
+            write_json(record) if json else _write_record(record)
+    else:
+        for entry in log.entries(image, first, last, show_values):
+            write_json(entry) if json else _write_entry(entry)
+    if image.problems:
+        raise Failure("; ".join(image.problems))
+
+
+def _write_log_summary(summary: dict[str, Any]) -> None:
+    for name, value in summary.items():
+        if name != "problems":
+            write(f"# {name:<14} {_groups(value) if name == 'configuration' else value}")
+
+
+def _groups(configuration: dict[str, list[str]]) -> str:
+    return " ".join(f"{name}={','.join(ids)}" for name, ids in configuration.items())
+
+
+def _write_record(record: dict[str, Any]) -> None:
+    more = record.get("kind") or (f"vote {record['vote']}" if "vote" in record else "")
+    position = f"{record['index']}@{record['term']}"
+    write(f"{record['segment']}:{record['offset']:<9} {record['type']:<8} {position:<12} {record['bytes']:>7} B {more}")
+
+
+def _write_entry(entry: dict[str, Any]) -> None:
+    open_ = "" if entry["committed"] else "  (not known to be committed)"
+    position = f"{entry['index']}@{entry['term']}"
+    write(f"{position:<12} {entry['kind']:<13} {entry['bytes']:>7} B  {entry.get('time', '')}{open_}".rstrip())
+    for request in entry.get("requests", ()):
+        by = request.pop("by")
+        origin = " ".join(f"{name}={value}" for name, value in by.items())
+        fields = " ".join(f"{name}={_shown(value)}" for name, value in request.items() if name != "op")
+        write(f"    {request['op']:<14} {fields}   [{origin}]")
+    if "configuration" in entry:
+        change = " ".join(f"{name}={_shown(value)}" for name, value in entry["change"].items())
+        write(f"    {_groups(entry['configuration'])}   [{change}]")
+    if "undecoded" in entry:
+        write(f"    cannot be decoded: {entry['undecoded']}")
+
+
+def _shown(value: Any) -> str:
+    if isinstance(value, dict):
+        return "{" + " ".join(f"{name}={_shown(one)}" for name, one in value.items()) + "}"
+    if isinstance(value, list):
+        return "[" + ", ".join(map(_shown, value)) + "]"
+    return f'"{value}"' if isinstance(value, str) and " " in value else str(value)
+
+
+async def debug_state(
+    session: Session,
+    path: Annotated[
+        Path, typer.Argument(metavar="DIR", help="A member's data directory, or the state directory in it.")
+    ],
+    keys: Annotated[bool, typer.Option("--keys", help="Also print the keys.")] = False,
+    prefix: Annotated[str, typer.Option("--prefix", help="With --keys: only those that begin with this text.")] = "",
+    show_values: Annotated[
+        bool, typer.Option("--show-values", help="Print stored values, not only their size.")
+    ] = False,
+) -> None:
+    """Print a member's data from its files: applied index, revisions, members, leases, and how many rows there are.
+
+    Changes nothing. The member must be stopped. Changes since its last flush are in the Raft log only: see
+    `kvctl debug log`.
+
+    Examples:
+
+    kvctl debug state data/a
+
+    kvctl debug state data/a --keys --prefix config/ --show-values -w json
+    """
+    from kvstore.debug import state
+    from kvstore.debug.directory import NotThere
+
+    json = session.write_out is WriteOut.JSON
+    try:
+        store = state.open_state(path)
+        try:
+            summary = state.summary(store)
+            write_json(summary) if json else _write_state_summary(summary)
+            if keys:
+                for key in state.keys(store, os.fsencode(prefix), show_values):
+                    write_json(key) if json else _write_key(key)
+        finally:
+            store.close()
+    except (NotThere, state.StoreError) as error:
+        raise Failure(str(error)) from None
+
+
+def _write_state_summary(summary: dict[str, Any]) -> None:
+    for name in ("path", "applied", "revision", "compact_revision", "cluster"):
+        write(f"# {name:<24} {summary[name]}")
+    for member in summary["members"]:
+        write(f"# {'member':<24} {_fields(member)}")
+    for removed in summary["removed"]:
+        write(f"# {'removed member':<24} {removed}")
+    for lease in summary["leases"]:
+        write(f"# {'lease':<24} {_fields(lease)}")
+    for kind, count in summary["rows"].items():
+        write(f"# {kind:<24} {count:,} rows")
+
+
+def _write_key(key: dict[str, Any]) -> None:
+    write(f"{key.pop('key')}   {_fields(key)}")
+
+
+def _fields(fields: dict[str, Any]) -> str:
+    return " ".join(f"{name}={','.join(value) if isinstance(value, list) else value}" for name, value in fields.items())
+
+
+async def debug_trace(
+    session: Session,
+    files: Annotated[
+        list[Path],
+        typer.Argument(metavar="FILE...", help="Traces, written by `kvstore serve --raft-trace` or `make trace`."),
+    ],
+    node: Annotated[
+        list[str] | None, typer.Option(help="Only events of this node: its id, or how the id begins. May be repeated.")
+    ] = None,
+    from_ms: Annotated[float, typer.Option("--from", metavar="MS", help="Only events from this time on.")] = 0.0,
+    to_ms: Annotated[float | None, typer.Option("--to", metavar="MS", help="Only events up to this time.")] = None,
+    event: Annotated[
+        list[str] | None, typer.Option(metavar="TEXT", help="Only events that contain this text. May be repeated.")
+    ] = None,
+) -> None:
+    """Print the Raft events of one or more traces in the order of time.
+
+    Times are milliseconds. Traces of members on one machine have the same clock, so they can be read together.
+
+    Examples:
+
+    kvctl debug trace data/*/raft.jsonl --event leader
+
+    make -s trace SEED=7 > seven.txt; kvctl debug trace seven.txt --node n2 --from 1000 --to 2500
+    """
+    from kvstore.debug import trace
+
+    events, strange = trace.read_trace(files)
+    if strange:
+        print(f"{strange} lines are not events, and were skipped", file=sys.stderr)
+    if not events:
+        raise Failure("there are no events in it; traces come from `kvstore serve --raft-trace FILE`")
+    for one in trace.chosen(events, node or [], from_ms, to_ms, event or []):
+        if session.write_out is WriteOut.JSON:
+            write_json({"ms": round(one.ms, 3), "node": one.node, "text": one.text})
+        else:
+            write(f"{one.ms:11.3f} {one.node:>5} {one.text}")

@@ -1,0 +1,84 @@
+"""`kvctl job`: run a built-in job on the members."""
+
+import json
+import sys
+from contextlib import suppress
+from enum import StrEnum
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from kvstore.client.errors import DeadlineExceeded
+from kvstore.common.reserved import BACKUP_QUEUE
+from kvstore.kvctl.commands.check import check
+from kvstore.kvctl.commands.task import ENDED, State, note
+from kvstore.kvctl.failures import Failure
+from kvstore.kvctl.formats import escaped, write, write_json, write_table
+from kvstore.kvctl.session import Session
+from kvstore.kvctl.settings import WriteOut
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+    from kvstore.client.tasks import TaskInfo
+
+
+ASK_SECONDS: Final = 30.0  # for the end of a job, at a time
+START_SECONDS: Final = 20.0  # for a member to begin
+
+
+class Job(StrEnum):
+    BACKUP = "backup"
+    CHECK = "check"
+
+
+async def job_run(
+    session: Session,
+    job: Annotated[Job, typer.Argument(help="What the members are to do.")],
+    keep: Annotated[int, typer.Option(min=0, help="How many backups to keep; 0: all.")] = 7,
+    try_restore: Annotated[
+        bool, typer.Option("--try-restore", help="Restore the backup once, beside its file, before it counts.")
+    ] = False,
+) -> None:
+    """Have a member store the data in its --backup-dir, and print what came of it.
+
+    The exit code is 1 if the job failed. `check` is the same as `kvctl check`.
+
+    Examples:
+
+    kvctl job run backup --keep 30
+    """
+    session.no_fields("job run")
+    if job is Job.CHECK:
+        await check(session)
+        return
+    arguments = {"keep": keep} | ({"try_restore": True} if try_restore else {})  # earlier members do not know it
+    async with session.client() as client:
+        row = _result(await _run(client, BACKUP_QUEUE, "backup", arguments))
+    if session.write_out is WriteOut.JSON:
+        write_json([row])
+    elif session.write_out is WriteOut.TABLE:
+        write_table([title.upper() for title in row], [[escaped(str(value)) for value in row.values()]])
+    else:
+        write(", ".join(f"{title}: {escaped(str(value))}" for title, value in row.items()))
+    if "error" in row:
+        raise Failure(f"{job}: no member has done it")
+
+
+async def _run(client: "Client", queue: str, name: str, arguments: dict[str, Any]) -> "TaskInfo":
+    """Returns the task when it has ended."""
+    from kvstore.tasks.function import TaskOptions, make_task
+
+    options = TaskOptions(start_timeout=START_SECONDS, retries=1, queue=queue)
+    (id_,) = (await client.tasks.submit([make_task(name, [], arguments, options)])).ids
+    print(f"waiting for a member; see `kvctl task show {id_}`", file=sys.stderr)
+    while True:
+        with suppress(DeadlineExceeded):
+            task = await client.tasks.get(id_, wait=True, timeout=ASK_SECONDS)
+            if task.state in ENDED:
+                return task
+
+
+def _result(task: "TaskInfo") -> dict[str, Any]:
+    if task.state == State.DONE:
+        return dict(json.loads(task.result))
+    return {"member": "any member with a --backup-dir", "error": note(task) or task.state}

@@ -1,0 +1,284 @@
+"""The subcommands that read and write keys: put, get, del, txn and watch."""
+
+import os
+import sys
+from collections.abc import Callable, Iterator
+from enum import StrEnum
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from kvstore.client.types import DeleteResult, KeyValue, WatchResponse
+from kvstore.kvctl import formats, printers
+from kvstore.kvctl.arguments import (
+    ORDERS,
+    SORT_BY,
+    FromKey,
+    Prefix,
+    RangeEnd,
+    RangeEndOption,
+    key_and_range,
+    lease_id,
+    value_bytes,
+)
+from kvstore.kvctl.failures import usage
+from kvstore.kvctl.formats import flush
+from kvstore.kvctl.printers import write_result
+from kvstore.kvctl.session import Session
+from kvstore.kvctl.settings import WriteOut
+from kvstore.settings.values import seconds
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+    from kvstore.client.types import GetResult
+
+
+PROMPTS = ("compares:", "success requests (get, put, del):", "failure requests (get, put, del):")
+
+PRINTERS: Final[dict[WriteOut, Callable[[WatchResponse], None]]] = {
+    WriteOut.SIMPLE: printers.watch_simple,
+    WriteOut.JSON: printers.watch_json,
+    WriteOut.FIELDS: printers.watch_fields,
+}
+
+
+async def put(
+    session: Session,
+    key: str,
+    value: Annotated[str | None, typer.Argument(help="The value; read from stdin if it is missing or -.")] = None,
+    lease: Annotated[str, typer.Option(help="Delete the key when this lease ends (a hexadecimal id).")] = "0",
+    prev_kv: Annotated[bool, typer.Option("--prev-kv", help="Also print the key's previous value.")] = False,
+    ignore_value: Annotated[
+        bool, typer.Option("--ignore-value", help="Keep the key's value, and only change its lease.")
+    ] = False,
+    ignore_lease: Annotated[bool, typer.Option("--ignore-lease", help="Keep the key's lease.")] = False,
+) -> None:
+    """Write a key.
+
+    Examples:
+
+    kvctl put config/color green
+
+    kvctl put config/logo < logo.png
+
+    kvctl put numbers/n -- -1
+    """
+    session.no_table("put")
+    if ignore_value and value is not None:
+        raise usage("put: give either a value or --ignore-value")
+    bound_to = lease_id(lease)
+    data = b"" if ignore_value else value_bytes(value)
+    async with session.client() as client:
+        result = await client.put(
+            os.fsencode(key),
+            data,
+            lease=bound_to,
+            prev_kv=prev_kv,
+            ignore_value=ignore_value,
+            ignore_lease=ignore_lease,
+        )
+    write_result(result, session.write_out)
+
+
+class Consistency(StrEnum):
+    LINEARIZABLE = "l"
+    SERIALIZABLE = "s"
+
+
+async def get(
+    session: Session,
+    key: str,
+    range_end: RangeEnd = None,
+    range_end_option: RangeEndOption = None,
+    prefix: Prefix = False,
+    from_key: FromKey = False,
+    rev: Annotated[int, typer.Option(help="Read the keys as they were at this revision; 0: now.")] = 0,
+    limit: Annotated[int, typer.Option(help="Print at most this many keys; 0: all.")] = 0,
+    sort_by: Annotated[str, typer.Option(help="Sort by CREATE, KEY, MODIFY, VALUE or VERSION.")] = "",
+    order: Annotated[str, typer.Option(help="Sort order: ASCEND or DESCEND.")] = "",
+    keys_only: Annotated[bool, typer.Option("--keys-only", help="Print no values.")] = False,
+    count_only: Annotated[bool, typer.Option("--count-only", help="Print only how many keys there are.")] = False,
+    consistency: Annotated[
+        Consistency, typer.Option(help="l: linearizable, the newest data; s: serializable, what the asked member has.")
+    ] = Consistency.LINEARIZABLE,
+    max_staleness: Annotated[
+        str, typer.Option(help="How old the answer may be, such as 5s: any member, also a learner, can give it.")
+    ] = "0s",
+    print_value_only: Annotated[bool, typer.Option("--print-value-only", help="Print no keys.")] = False,
+) -> None:
+    """Read a key or a range of keys.
+
+    Nothing is printed for a key that does not exist; this is no error.
+
+    Examples:
+
+    kvctl get config/color
+
+    kvctl get config/ --prefix --keys-only
+
+    kvctl get a m --limit 10
+
+    kvctl get config/color --rev 7
+    """
+    if sort_by.lower() not in SORT_BY:
+        raise usage(f"get: --sort-by {sort_by}: must be CREATE, KEY, MODIFY, VALUE or VERSION")
+    if order.lower() not in ORDERS:
+        raise usage(f"get: --order {order}: must be ASCEND or DESCEND")
+    staleness = seconds(max_staleness, "get: --max-staleness")
+    if staleness and consistency is Consistency.SERIALIZABLE:
+        raise usage("get: --consistency=s takes data of any age; leave out --max-staleness, or --consistency")
+    if print_value_only and session.write_out is not WriteOut.SIMPLE:
+        raise usage("get: --print-value-only works with -w simple only")
+    first, end = key_and_range("get", key, range_end, range_end_option, prefix, from_key)
+    async with session.client() as client:
+        result = await client.get(
+            first,
+            end,
+            revision=rev,
+            limit=limit,
+            sort_by=SORT_BY[sort_by.lower()],
+            order=ORDERS[order.lower()],
+            keys_only=keys_only,
+            count_only=count_only,
+            max_staleness=staleness,
+            serializable=consistency is Consistency.SERIALIZABLE,
+        )
+    _print(result, session.write_out, count_only, print_value_only)
+
+
+def _print(result: "GetResult", write_out: WriteOut, count_only: bool, values_only: bool) -> None:
+    if write_out is WriteOut.TABLE:
+        printers.kvs_table(result)
+    elif write_out is WriteOut.SIMPLE and count_only:
+        formats.write(str(result.count))
+    elif values_only:
+        for kv in result.kvs:
+            formats.write(kv.value)
+    else:
+        printers.write_result(result, write_out)
+
+
+async def del_(
+    session: Session,
+    key: str,
+    range_end: RangeEnd = None,
+    range_end_option: RangeEndOption = None,
+    prefix: Prefix = False,
+    from_key: FromKey = False,
+    prev_kv: Annotated[bool, typer.Option("--prev-kv", help="Also print the deleted keys and values.")] = False,
+    chunk_size: Annotated[
+        int,
+        typer.Option(min=0, help="Delete so many keys at a time, so that others can write in between; 0: all at once."),
+    ] = 0,
+) -> None:
+    """Delete a key or a range of keys, and print how many were deleted.
+
+    Examples:
+
+    kvctl del config/color
+
+    kvctl del config/ --prefix --prev-kv
+
+    kvctl del logs/ --prefix --chunk-size 5000
+    """
+    session.no_table("del")
+    first, end = key_and_range("del", key, range_end, range_end_option, prefix, from_key)
+    async with session.client() as client:
+        if chunk_size and end is not None:
+            result = await _in_chunks(client, first, end, chunk_size, prev_kv)
+        else:
+            result = await client.delete(first, end, prev_kv=prev_kv)
+    write_result(result, session.write_out)
+
+
+async def _in_chunks(client: "Client", first: bytes, end: bytes, size: int, prev_kv: bool) -> DeleteResult:
+    """One result for all. Each chunk is a change of its own, so others may see some keys gone and some still there."""
+    deleted = 0
+    prev_kvs: tuple[KeyValue, ...] = ()
+    while True:
+        found = await client.get(first, end, limit=size, keys_only=True)
+        last = found.kvs[-1].key + b"\0" if found.more else end
+        result = await client.delete(first, last, prev_kv=prev_kv)
+        deleted += result.deleted
+        prev_kvs += result.prev_kvs
+        if not found.more:
+            return DeleteResult(result.header, deleted, prev_kvs)
+        first = last
+
+
+async def txn(
+    session: Session,
+    file: Annotated[Path | None, typer.Argument(help="The transaction; read from stdin if it is missing or -.")] = None,
+    interactive: Annotated[bool, typer.Option("--interactive", "-i", help="Prompt for each part.")] = False,
+) -> None:
+    """Run a transaction: compare keys, then run one of two lists of operations.
+
+    The input has three parts, each ended by a blank line: the comparisons, what to do if all of them are true, and what
+    to do otherwise. All operations get the same revision.
+
+    Example:
+
+    printf 'value("job") = "open"\\n\\nput job "in work"\\n\\nget job\\n\\n' | kvctl txn
+
+    A comparison is value, version, create, mod or lease, then ("KEY"), then =, !=, < or >, then "VALUE".
+    An operation is put, get or del with its options.
+    """
+    session.no_table("txn")
+    from kvstore.kvctl.txn_language import parse
+
+    if file is not None and str(file) != "-":
+        lines: Iterator[str] = iter(file.read_text(errors="surrogateescape").splitlines())
+    else:
+        lines = _stdin(prompt=interactive or sys.stdin.isatty())
+    when, then, otherwise = parse(lines)
+    async with session.client() as client:
+        result = await client.txn(when, then, otherwise)
+    write_result(result, session.write_out)
+
+
+def _stdin(prompt: bool) -> Iterator[str]:
+    """The lines as they are typed. prompt: print the name of each part before it."""
+    sys.stdin.reconfigure(errors="surrogateescape")  # type: ignore[union-attr]
+    prompts = list(PROMPTS) if prompt else []
+    if prompts:
+        print(prompts.pop(0), flush=True)
+    for line in sys.stdin:
+        yield line
+        if prompts and not line.strip():
+            print(prompts.pop(0), flush=True)
+
+
+async def watch(
+    session: Session,
+    key: str,
+    range_end: RangeEnd = None,
+    range_end_option: RangeEndOption = None,
+    prefix: Prefix = False,
+    from_key: FromKey = False,
+    rev: Annotated[int, typer.Option(help="Start with the changes of this revision; 0: from now on.")] = 0,
+    prev_kv: Annotated[bool, typer.Option("--prev-kv", help="Also print the previous value.")] = False,
+    progress_notify: Annotated[
+        bool, typer.Option("--progress-notify", help="Print the newest revision now and then, even without changes.")
+    ] = False,
+) -> None:
+    """Print every change of a key or a range of keys, until Ctrl-C.
+
+    When a member fails, the watch goes on at another one and misses nothing.
+
+    Examples:
+
+    kvctl watch config/ --prefix
+
+    kvctl watch config/color --rev 1 --prev-kv
+    """
+    session.no_table("watch")
+    first, end = key_and_range("watch", key, range_end, range_end_option, prefix, from_key)
+    show = PRINTERS[session.write_out]
+    async with (
+        session.client() as client,
+        client.watch(first, end, start_revision=rev, prev_kv=prev_kv, progress_notify=progress_notify) as watched,
+    ):
+        async for response in watched:
+            show(response)
+            flush()

@@ -1,0 +1,291 @@
+"""`kvctl member` and `kvctl move-leader`."""
+
+import re
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from kvstore.client.errors import NotFound, Unavailable
+from kvstore.client.types import (
+    Header,
+    Member,
+    MemberList,
+    Status,
+)
+from kvstore.errors import LEADER_CHANGED
+from kvstore.kvctl.endpoints import Cluster, ask_each, targets
+from kvstore.kvctl.failures import Failure, usage
+from kvstore.kvctl.formats import present, quote, write, write_json, write_table
+from kvstore.kvctl.printers import header_fields, header_json
+from kvstore.kvctl.session import Session
+from kvstore.kvctl.settings import WriteOut
+from kvstore.settings.values import SettingsError, seconds
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+
+
+TITLES = ("ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER")
+
+ANY: Final = "any"
+_NUMBER: Final = re.compile(r"[1-9][0-9]{0,3}")
+
+
+async def member_list(session: Session) -> None:
+    """Print the members of the cluster.
+
+    Example:
+
+    kvctl member list -w table
+    """
+    async with session.client() as client:
+        result = await client.member_list()
+    if session.write_out is WriteOut.JSON:
+        write_members_json(result.header, result.members)
+    elif session.write_out is WriteOut.FIELDS:
+        _fields(result)
+    elif session.write_out is WriteOut.TABLE:
+        write_table(TITLES, [_row(member) for member in result.members])
+    else:
+        for member in result.members:
+            write(", ".join(_row(member)))
+
+
+def _row(member: Member) -> tuple[str, ...]:
+    return (
+        f"{member.id:x}",
+        "started" if member.name else "unstarted",
+        member.name,
+        ",".join(member.peer_urls),
+        ",".join(member.client_urls),
+        str(member.is_learner).lower(),
+    )
+
+
+def _fields(result: MemberList) -> None:
+    header_fields(result.header)
+    for member in result.members:
+        write(f'"ID" : {member.id}')
+        write(f'"Name" : {quote(member.name.encode())}')
+        for url in member.peer_urls:
+            write(f'"PeerURL" : {quote(url.encode())}')
+        for url in member.client_urls:
+            write(f'"ClientURL" : {quote(url.encode())}')
+        write(f'"IsLearner" : {str(member.is_learner).lower()}')
+        write()
+
+
+async def member_add(
+    session: Session,
+    name: Annotated[str, typer.Argument(help="Name of the new member.")],
+    peer_urls: Annotated[str, typer.Option(help="The URLs that the other members reach it at, comma-separated.")],
+    learner: Annotated[
+        bool, typer.Option("--learner", help="Add it as a learner, which does not vote until it is promoted.")
+    ] = False,
+) -> None:
+    """Add a member to the cluster, and print the settings to start it with.
+
+    Example:
+
+    kvctl member add m4 --peer-urls=http://10.0.0.4:2380 --learner
+    """
+    session.simple_or_json("member add")
+    urls = split_urls(peer_urls)
+    async with session.client() as client:
+        result = await client.member_add(urls, learner=learner)
+    if session.write_out is WriteOut.JSON:
+        write_members_json(result.header, result.members, member=member_json(result.member))
+        return
+    write(f"Member {result.member.id:16x} added to cluster {result.header.cluster_id:16x}")
+    cluster = [
+        f"{name if member.id == result.member.id else member.name}={url}"
+        for member in result.members
+        for url in member.peer_urls
+    ]
+    write()
+    write(f"ETCD_NAME={quote(name.encode())}")
+    write(f"ETCD_INITIAL_CLUSTER={quote(','.join(cluster).encode())}")
+    write(f"ETCD_INITIAL_ADVERTISE_PEER_URLS={quote(peer_urls.encode())}")
+    write('ETCD_INITIAL_CLUSTER_STATE="existing"')
+
+
+def split_urls(text: str) -> list[str]:
+    urls = [url for url in text.split(",") if url]
+    if not urls:
+        raise usage("--peer-urls has no URL; give for example http://10.0.0.4:2380")
+    return urls
+
+
+def hex_id(text: str) -> int:
+    """A member's id, from its hexadecimal form."""
+    try:
+        return int(text, 16)
+    except ValueError:
+        raise usage(f"{text!r} is not a member's id, which is hexadecimal; `kvctl member list` prints them") from None
+
+
+async def member_voters(
+    session: Session,
+    number: Annotated[str, typer.Argument(help="How many there shall be; any: as many as come.")] = "",
+) -> None:
+    """Show how many members shall vote, or change it.
+
+    The cluster then changes one member after the other. Members with data but without a vote are spares: one of them
+    takes over when a voter is lost. `kvctl peers` tells what happens next.
+
+    Examples:
+
+    kvctl member voters
+
+    kvctl member voters 3
+    """
+    session.simple_or_json("member voters")
+    if number and number != ANY and not _NUMBER.fullmatch(number):
+        raise usage(f"member voters: {number!r} is not a number of members, such as 3, or {ANY}")
+    async with session.client() as client:
+        if number:
+            await client.set_voters(None if number == ANY else int(number))
+        found = await client.peers()
+    present = sum([not one.member.is_learner for one in found.peers])
+    if session.write_out is WriteOut.JSON:
+        write_json({"wanted": found.voters_wanted, "voters": present})
+    else:
+        write(f"wanted: {found.voters_wanted or ANY}, now: {present}")
+
+
+async def member_invite(
+    session: Session,
+    ttl: Annotated[str, typer.Option(help="For how long it is good, such as 10m or 24h.")] = "1h",
+) -> None:
+    """Print a token with which one new member may join.
+
+    Example, on the new machine:
+
+    KVSTORE_JOIN_TOKEN=... kvstore serve --name=m4 --join=10.0.0.1:2380
+    """
+    session.simple_or_json("member invite")
+    try:
+        time = round(seconds(ttl, "--ttl"))
+    except SettingsError as error:
+        raise usage(str(error)) from None
+    if time < 1:
+        raise usage("--ttl must be a second or more")
+    async with session.client() as client:
+        token = await client.member_invite(time)
+    if session.write_out is WriteOut.JSON:
+        write_json({"token": token})
+    else:
+        write(token)
+
+
+async def member_promote(
+    session: Session,
+    member: Annotated[str, typer.Argument(help="The member's id, in hexadecimal.")],
+) -> None:
+    """Give a learner a vote, once it has caught up with the leader.
+
+    Example:
+
+    kvctl member promote 8e9e05c52164694d
+    """
+    session.simple_or_json("member promote")
+    async with session.client() as client:
+        result = await client.member_promote(hex_id(member))
+    if session.write_out is WriteOut.JSON:
+        write_members_json(result.header, result.members)
+    else:
+        write(f"Member {hex_id(member):16x} promoted in cluster {result.header.cluster_id:16x}")
+
+
+async def member_update(
+    session: Session,
+    member: Annotated[str, typer.Argument(help="The member's id, in hexadecimal.")],
+    peer_urls: Annotated[str, typer.Option(help="The URLs that the others reach it at from now on, comma-separated.")],
+) -> None:
+    """Change the URLs that the other members reach a member at.
+
+    Example:
+
+    kvctl member update 8e9e05c52164694d --peer-urls=http://10.0.0.9:2380
+    """
+    session.simple_or_json("member update")
+    async with session.client() as client:
+        result = await client.member_update(hex_id(member), split_urls(peer_urls))
+    if session.write_out is WriteOut.JSON:
+        write_members_json(result.header, result.members)
+    else:
+        write(f"Member {hex_id(member):16x} updated in cluster {result.header.cluster_id:16x}")
+
+
+async def member_remove(
+    session: Session,
+    member: Annotated[str, typer.Argument(help="The member's id, in hexadecimal.")],
+) -> None:
+    """Remove a member for ever. Its process ends, and its id is never used again.
+
+    Example:
+
+    kvctl member remove 8e9e05c52164694d
+    """
+    session.simple_or_json("member remove")
+    async with session.client() as client:
+        result = await removed(client, hex_id(member))
+    if session.write_out is WriteOut.JSON:
+        write_members_json(result.header, result.members)
+    else:
+        write(f"Member {hex_id(member):16x} removed from cluster {result.header.cluster_id:16x}")
+
+
+async def removed(client: "Client", member: int) -> MemberList:
+    """Ask again after a change of the leader. That does no harm, since ids are never used again."""
+    try:
+        return await client.member_remove(member)
+    except Unavailable as error:
+        if error.message != LEADER_CHANGED.message:
+            raise
+    try:
+        return await client.member_remove(member)
+    except NotFound:  # the first request was carried out
+        return await client.member_list()
+
+
+async def move_leader(
+    session: Session,
+    member: Annotated[str, typer.Argument(help="The id of the new leader, in hexadecimal.")],
+    cluster: Cluster = False,
+) -> None:
+    """Make another member the leader. The present one must be among --endpoints, or give --cluster.
+
+    Example:
+
+    kvctl move-leader 8e9e05c52164694d --cluster
+    """
+    session.simple_or_json("move-leader")
+    target = hex_id(member)
+    urls = await targets(session, cluster)
+    answers = await ask_each(session, urls, lambda client, url: client.status(url))
+    leader = next(((url, one) for url, one in answers if isinstance(one, Status) and one.is_leader), None)
+    if leader is None:
+        raise Failure(f"the leader is not among {', '.join(urls)}; add its endpoint, or give --cluster")
+    url, status = leader
+    async with session.client((url,)) as client:
+        await client.move_leader(target)
+    if session.write_out is WriteOut.JSON:
+        write_json({})
+    else:
+        write(f"Leadership transferred from {status.header.member_id:x} to {target:x}")
+
+
+def member_json(member: Member) -> dict[str, Any]:
+    return present(
+        ID=member.id,
+        name=member.name,
+        peerURLs=list(member.peer_urls),
+        clientURLs=list(member.client_urls),
+        isLearner=member.is_learner,
+    )
+
+
+def write_members_json(header: Header, members: tuple[Member, ...], **fields: Any) -> None:
+    """Print the answer to a request about members."""
+    write_json({"header": header_json(header), **fields, **present(members=[member_json(one) for one in members])})

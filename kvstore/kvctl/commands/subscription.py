@@ -1,0 +1,138 @@
+"""`kvctl subscription`: manage consumer groups and their dead letters."""
+
+import os
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from kvstore.kvctl.arguments import Prefix
+from kvstore.kvctl.changes import point, text_of, when
+from kvstore.kvctl.commands.topic import message_json, message_line
+from kvstore.kvctl.failures import usage
+from kvstore.kvctl.formats import base64_text, escaped, present, write, write_json, write_table
+from kvstore.kvctl.session import Session
+from kvstore.kvctl.settings import WriteOut
+
+if TYPE_CHECKING:
+    from kvstore.client.tasks import SubscriptionInfo
+
+
+TITLES: Final = ("NAME", "READS", "WAITING", "DELAYED", "RUNNING", "PARKED", "READERS")
+COUNTED: Final = 10_000  # from there on there may be more
+
+
+async def subscription_list(session: Session) -> None:
+    """Print the subscriptions with many readers, and how many messages each has still to read.
+
+    Examples:
+
+    kvctl subscription list -w table
+    """
+    async with session.client() as client:
+        found = await client.tasks.subscriptions()
+    if session.write_out is WriteOut.TABLE:
+        write_table(TITLES, [_row(one) for one in found])
+        return
+    for one in found:
+        if session.write_out is WriteOut.JSON:
+            fields = asdict(one) | {"key": base64_text(one.key), "range_end": base64_text(one.range_end)}
+            write_json(present(**fields))
+        else:
+            name, reads, waiting, delayed, running, parked, readers = _row(one)
+            counts = f"{waiting} waiting, {delayed} delayed, {running} running, {parked} parked, {readers} readers"
+            missed = (
+                f"; history had forgotten some before revision {one.missed_revision}" if one.missed_revision else ""
+            )
+            write(f"{name}: {counts} of {reads}{missed}")
+
+
+def _row(one: "SubscriptionInfo") -> tuple[str, ...]:
+    reads = (
+        escaped(one.topic) if one.topic else text_of(one.key) + (f"..{text_of(one.range_end)}" if one.range_end else "")
+    )
+    waiting = f"{one.waiting}{'+' * (one.waiting >= COUNTED)}"
+    return (escaped(one.name), reads, waiting, *map(str, (one.delayed, one.running, one.parked, one.readers)))
+
+
+async def subscription_set(
+    session: Session,
+    name: Annotated[str, typer.Argument(help="The name of the subscription.")],
+    key: Annotated[str, typer.Argument(help="Read the changes of this key.", show_default=False)] = "",
+    prefix: Prefix = False,
+    topic: Annotated[str, typer.Option(help="Read this topic, or all with such a name: * is any text.")] = "",
+    from_: Annotated[str, when("--from", "Begin with the messages since then")] = "",
+    only_new: Annotated[bool, typer.Option("--only-new", help="Begin with the next message.")] = False,
+    retries: Annotated[int, typer.Option(min=0, help="How often a message is tried again before it is parked.")] = 3,
+    backoff: Annotated[float, typer.Option(min=0, help="Seconds before the first of these, then twice as many.")] = 1,
+) -> None:
+    """Make a subscription with many readers, or change one.
+
+    It goes on where it was, unless --from or --only-new says otherwise. A new one begins with the first message.
+
+    Examples:
+
+    kvctl subscription set mail --topic orders
+
+    kvctl subscription set mail --topic "orders*" --from "2h ago"
+
+    kvctl subscription set search config/ --prefix --only-new
+    """
+    session.simple_or_json("subscription set")
+    if bool(key) == bool(topic) or (prefix and topic):
+        raise usage("subscription set: give either a KEY or --topic")
+    begin: dict[str, Any] = point("from_", from_)
+    async with session.client() as client:
+        await client.set_subscription(
+            name,
+            os.fsencode(key),
+            prefix=prefix,
+            topic=topic,
+            **begin,
+            only_new=only_new,
+            retries=retries,
+            backoff=backoff,
+        )
+
+
+async def subscription_parked(
+    session: Session,
+    name: Annotated[str, typer.Argument(help="The name of the subscription.")],
+    ids: Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="Only these.", show_default=False)] = None,
+    retry: Annotated[bool, typer.Option("--retry", help="Have them read again.")] = False,
+    discard: Annotated[bool, typer.Option("--discard", help="Throw them away.")] = False,
+) -> None:
+    """Print the messages that have failed too often, and why. They are kept for a week.
+
+    Examples:
+
+    kvctl subscription parked mail
+
+    kvctl subscription parked mail --retry
+    """
+    session.simple_or_json("subscription parked")
+    if retry and discard:
+        raise usage("subscription parked: give either --retry or --discard")
+    async with session.client() as client:
+        async for one in client.parked(name):
+            if ids and one.id not in ids:
+                continue
+            if session.write_out is WriteOut.JSON:
+                message = message_json(one.message) if one.message else {}
+                write_json(present(id=one.id, error=one.error, attempts=one.attempts) | message)
+            else:
+                content = message_line(one.message) if one.message else text_of(one.key)
+                write(f"{escaped(one.id)}\t{content}\t{escaped(one.error.strip().rpartition(chr(10))[2])}")
+            if retry:
+                await client.tasks.retry(one.id)
+            elif discard:
+                await client.tasks.cancel(one.id)
+
+
+async def subscription_delete(
+    session: Session, name: Annotated[str, typer.Argument(help="The name of the subscription.")]
+) -> None:
+    """Delete a subscription with many readers, and what is parked in it. The messages stay in their topic."""
+    session.simple_or_json("subscription delete")
+    async with session.client() as client:
+        await client.tasks.delete_subscription(name)

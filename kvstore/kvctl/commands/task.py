@@ -1,0 +1,431 @@
+"""`kvctl task`: the subcommands for individual tasks. Queues and schedules are in task_queue.py."""
+
+import asyncio
+import json
+import re
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import asdict
+from enum import StrEnum
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from kvstore.client.errors import DeadlineExceeded, NotFound, PreconditionFailed
+from kvstore.kvctl.changes import iso_time
+from kvstore.kvctl.failures import Failure, usage
+from kvstore.kvctl.formats import base64_text, escaped, flush, present, quote, write, write_json, write_table
+from kvstore.kvctl.session import Session
+from kvstore.kvctl.settings import WriteOut
+from kvstore.settings.values import seconds
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+    from kvstore.client.tasks import QueueInfo, ScheduleInfo, TaskInfo
+
+
+PAGE_TASKS: Final = 1000
+
+ASK_SECONDS: Final = 30.0  # for the end of a task, at a time
+
+LOOK_SECONDS: Final = 1.0  # workers tell no more often how far they are
+WATCHED_MAX: Final = 100  # when none is named
+_SHARE: Final = re.compile(r"(\d+(?:\.\d+)?) ?(?:%|(?:/|of) ?(\d+(?:\.\d+)?))")  # 40%, 4/10, 4 of 10
+
+AT_ONCE: Final = 100  # requests
+
+
+class State(StrEnum):
+    WAITING = "waiting"
+    DELAYED = "delayed"
+    BLOCKED = "blocked"
+    RUNNING = "running"
+    DONE = "done"
+    FAILED = "failed"
+    CANCELLED = "cancelled"
+
+
+ENDED: Final = frozenset((State.DONE, State.FAILED, State.CANCELLED))
+TASK_TITLES: Final = ("ID", "STATE", "QUEUE", "NAME", "ATTEMPT", "TIME", "PROGRESS OR ERROR")
+
+
+async def find(client: "Client", queue: str, state: str, page_tasks: int = PAGE_TASKS) -> AsyncIterator["TaskInfo"]:
+    """All tasks of a queue that are in a state; "" is any."""
+    after = ""
+    while True:
+        page, after = await client.tasks.find(queue, state, limit=page_tasks, after=after)
+        for task in page:
+            yield task
+        if not after:
+            return
+
+
+def task_row(task: "TaskInfo") -> tuple[str, ...]:
+    when = iso_time(task.time_ms * 10**6) if task.time_ms else ""
+    names = (escaped(name) for name in (task.queue, task.name))
+    return (escaped(task.id), task.state, *names, str(task.attempt), when, note(task))
+
+
+def note(task: "TaskInfo") -> str:
+    """In a line: how far it is, or why its last attempt failed, which is the last line of a traceback."""
+    return escaped(task.progress or task.error.strip().rpartition("\n")[2])
+
+
+def write_json_of(found: "TaskInfo | QueueInfo | ScheduleInfo") -> None:
+    write_json(present(**{name: _json(value) for name, value in asdict(found).items()}))
+
+
+def _json(value: Any) -> Any:
+    return base64_text(value) if isinstance(value, bytes) else value
+
+
+def write_fields_of(found: "TaskInfo | QueueInfo | ScheduleInfo") -> None:
+    for name, value in asdict(found).items():
+        title = "ID" if name == "id" else "".join(part.capitalize() for part in name.split("_"))
+        write(f'"{title}" : {_field(value)}')
+    write()
+
+
+def _field(value: Any) -> str:
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, str):
+        value = value.encode()
+    return quote(value) if isinstance(value, bytes) else str(value)
+
+
+def parse_arguments(verb: str, arguments: list[str]) -> tuple[list[Any], dict[str, Any]]:
+    """Of a task, as JSON: lists, and objects with named ones."""
+    positional: list[Any] = []
+    named: dict[str, Any] = {}
+    for text in arguments:
+        try:
+            value = json.loads(text)
+        except ValueError as error:
+            raise usage(f"{verb}: {text!r} is not JSON: {error}") from None
+        if isinstance(value, list):
+            positional += value
+        elif isinstance(value, dict):
+            named |= value
+        else:
+            raise usage(f"{verb}: {text!r} is neither a list nor an object; want for example '[{text}]'")
+    return positional, named
+
+
+async def task_submit(
+    session: Session,
+    name: Annotated[str, typer.Argument(help="The task's name: that of the function to run.")],
+    arguments: Annotated[
+        list[str] | None,
+        typer.Argument(help="Its arguments as JSON: a list, an object with named ones, or both.", show_default=False),
+    ] = None,
+    queue: Annotated[str, typer.Option(help="The queue to put it in.")] = "default",
+    priority: Annotated[int, typer.Option(min=0, max=255, help="Tasks with a higher priority start first.")] = 0,
+    delay: Annotated[str, typer.Option(help="How long to wait before it may start, such as 90s or 1h30m.")] = "0",
+    unique_key: Annotated[
+        str, typer.Option(help="While a task of the queue has this key, no second one is made with it.")
+    ] = "",
+    retries: Annotated[
+        int | None, typer.Option(min=0, help="How often to try again when an attempt fails.", show_default="3")
+    ] = None,
+    backoff: Annotated[
+        str,
+        typer.Option(help="How long to wait before the first retry; each further wait is longer.", show_default="1s"),
+    ] = "0",
+    backoff_max: Annotated[str, typer.Option(help="The longest wait before a retry.", show_default="10m")] = "0",
+    run_timeout: Annotated[str, typer.Option(help="How long an attempt may take; 0: no limit.")] = "0",
+    heartbeat_timeout: Annotated[
+        str, typer.Option(help="How long an attempt may be silent; 0: as long as its worker is alive.")
+    ] = "0",
+    start_timeout: Annotated[str, typer.Option(help="Fail if no worker takes it in this time; 0: no limit.")] = "0",
+    keep: Annotated[
+        str, typer.Option(help="How long to keep it and its result after its end.", show_default="24h; failed: 168h")
+    ] = "0",
+    id_: Annotated[
+        str, typer.Option("--id", help="The id to give it. If there is a task with this id, no second one is made.")
+    ] = "",
+    wait: Annotated[
+        bool, typer.Option("--wait", help="Wait for its end, and print its result instead of its id.")
+    ] = False,
+) -> None:
+    """Submit a task for a worker to run, and print its id.
+
+    Examples:
+
+    kvctl task submit thumbnail '["cat.png"]' --queue images --wait
+
+    kvctl task submit report '{"month": 7}' --delay 1h30m
+    """
+    session.simple_or_json("task submit")
+    positional, named = parse_arguments("task submit", arguments or [])
+    from kvstore.tasks.function import TaskOptions, make_task
+
+    options = TaskOptions(
+        queue=queue,
+        priority=priority,
+        unique_key=unique_key,
+        delay=seconds(delay, "--delay"),
+        backoff=seconds(backoff, "--backoff"),
+        backoff_max=seconds(backoff_max, "--backoff-max"),
+        run_timeout=seconds(run_timeout, "--run-timeout"),
+        heartbeat_timeout=seconds(heartbeat_timeout, "--heartbeat-timeout"),
+        start_timeout=seconds(start_timeout, "--start-timeout"),
+        keep=seconds(keep, "--keep"),
+    )
+    if retries is not None:
+        options["retries"] = retries
+    task = make_task(name, positional, named, options)
+    task.id = id_ or task.id
+    async with session.client() as client:
+        made = (await client.tasks.submit([task])).ids[0]
+        if wait:
+            await _print_end(session, client, made)
+        elif session.write_out is WriteOut.JSON:
+            write_json({"id": made})
+        else:
+            write(made)
+
+
+async def _print_end(session: Session, client: "Client", id_: str) -> None:
+    print(f"waiting for task {escaped(id_)}", file=sys.stderr)  # whoever interrupts this can ask for it later
+    task: TaskInfo | None = None
+    while task is None or task.state not in ENDED:
+        with suppress(DeadlineExceeded):
+            task = await client.tasks.get(id_, wait=True, timeout=ASK_SECONDS)
+    if session.write_out is WriteOut.JSON:
+        write_json_of(task)
+    elif task.result:
+        write(task.result)
+    if task.state != State.DONE:
+        raise Failure(": ".join(filter(None, (f"task {escaped(id_)} {task.state}", note(task)))))
+
+
+async def task_list(
+    session: Session,
+    queue: Annotated[str, typer.Option(help="Print only tasks of this queue.")] = "",
+    state: Annotated[State | None, typer.Option(help="Print only tasks in this state.")] = None,
+    limit: Annotated[int, typer.Option(min=0, help="Print at most this many tasks; 0: all.")] = 100,
+) -> None:
+    """Print tasks, also those that have ended, until they are forgotten.
+
+    They are sorted by id, not by time.
+
+    Examples:
+
+    kvctl task list --queue images --state failed
+
+    kvctl task list --limit 0 -w json
+    """
+    rows: list[tuple[str, ...]] = []
+    count = 0
+    async with session.client() as client:
+        async for task in find(client, queue, state or "", min(limit + 1 if limit else PAGE_TASKS, PAGE_TASKS)):
+            if limit and count == limit:
+                print("there are more; see --limit", file=sys.stderr)
+                break
+            count += 1
+            if session.write_out is WriteOut.JSON:
+                write_json_of(task)
+            elif session.write_out is WriteOut.FIELDS:
+                write_fields_of(task)
+            elif session.write_out is WriteOut.SIMPLE:
+                write("\t".join(task_row(task)))
+            else:
+                rows.append(task_row(task))
+    if session.write_out is WriteOut.TABLE:
+        write_table(TASK_TITLES, rows)
+
+
+async def task_show(session: Session, id_: Annotated[str, typer.Argument(metavar="ID", help="The task's id.")]) -> None:
+    """Print everything about a task: its arguments, its state, and its result or last error.
+
+    Example:
+
+    kvctl task show 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
+    """
+    async with session.client() as client:
+        task = await client.tasks.get(id_)
+    if session.write_out is WriteOut.JSON:
+        write_json_of(task)
+    elif session.write_out is WriteOut.FIELDS:
+        write_fields_of(task)
+    elif session.write_out is WriteOut.TABLE:
+        write_table(TASK_TITLES, [task_row(task)])
+    else:
+        _write_simple(task)
+
+
+def _write_simple(task: "TaskInfo") -> None:
+    time = iso_time(task.time_ms * 10**6) if task.time_ms else ""
+    lines = {
+        "ID": task.id,
+        "Queue": task.queue,
+        "Priority": str(task.priority),
+        "Name": task.name,
+        "Payload": _text(task.payload),
+        "State": task.state,
+        "Ended" if task.state in ENDED else "Until": time,
+        "Attempt": str(task.attempt),
+        "Worker": f"{task.worker:x}" if task.worker else "",
+        "Progress": task.progress,
+        "Result": _text(task.result),
+    }
+    for title, text in lines.items():
+        if text:
+            write(f"{title}: {escaped(text)}")
+    if task.error:
+        write("Error:")
+        for line in task.error.splitlines():
+            write(f"  {escaped(line)}")
+
+
+def _text(data: bytes) -> str:
+    return data.decode(errors="surrogateescape")
+
+
+async def task_watch(
+    session: Session,
+    ids: Annotated[
+        list[str] | None, typer.Argument(metavar="[ID]...", help="Which tasks; without an id, those that run now.")
+    ] = None,
+) -> None:
+    """Show the progress of tasks until they have ended: bars on a terminal, elsewhere a line for each change.
+
+    The exit code is 1 if one of them failed or was cancelled.
+
+    Examples:
+
+    kvctl task watch
+
+    kvctl task watch 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
+    """
+    session.no_table("task watch")
+    lost = 0
+    async with session.client() as client:
+        if ids:
+            tasks: Sequence[TaskInfo] = await asyncio.gather(*[client.tasks.get(id_) for id_ in ids])
+        else:
+            tasks = [task async for task in find(client, "", State.RUNNING)][:WATCHED_MAX]
+        with _bars() if session.write_out is WriteOut.SIMPLE and sys.stdout.isatty() else _lines(session) as show:
+            while tasks:
+                for task in tasks:
+                    show(task)
+                lost += sum(task.state in (State.FAILED, State.CANCELLED) for task in tasks)
+                tasks = [task for task in tasks if task.state not in ENDED]
+                if tasks:
+                    await asyncio.sleep(LOOK_SECONDS)
+                    tasks = await asyncio.gather(*[client.tasks.get(task.id) for task in tasks])
+    if lost:
+        raise Failure(f"tasks that failed or were cancelled: {lost}; see `kvctl task show ID`")
+
+
+Show = Callable[["TaskInfo"], None]
+
+
+@contextmanager
+def _lines(session: Session) -> Iterator[Show]:
+    printers = {WriteOut.JSON: write_json_of, WriteOut.FIELDS: write_fields_of}
+    shown: dict[str, TaskInfo] = {}
+
+    def show(task: "TaskInfo") -> None:
+        if shown.get(task.id) != task:
+            shown[task.id] = task
+            printers.get(session.write_out, _write_line)(task)
+            flush()
+
+    yield show
+
+
+def _write_line(task: "TaskInfo") -> None:
+    write("\t".join(task_row(task)))
+
+
+@contextmanager
+def _bars() -> Iterator[Show]:
+    from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
+
+    what, state = (TextColumn(f"{{task.fields[{field}]}}", markup=False) for field in ("what", "state"))
+    with Progress(what, BarColumn(20), state, TimeElapsedColumn()) as progress:
+        bars: dict[str, TaskID] = {}
+
+        def show(task: "TaskInfo") -> None:
+            state = " ".join(filter(None, (task.state, note(task))))
+            if task.id not in bars:
+                what = f"{escaped(task.id)} {escaped(task.name)}"
+                bars[task.id] = progress.add_task("", total=None, what=what, state=state)
+            done, total = (1, 1) if task.state == State.DONE else share(task.progress)
+            progress.update(bars[task.id], completed=done, total=total, state=state)
+            if task.state in ENDED:
+                progress.stop_task(bars[task.id])
+
+        yield show
+
+
+def share(progress: str) -> tuple[float, float | None]:
+    """What is done, and of how much, where a worker's text says it."""
+    found = _SHARE.search(progress)
+    if found is None:
+        return 0, None
+    return float(found[1]), float(found[2] or 100) or None
+
+
+async def task_cancel(
+    session: Session, id_: Annotated[str, typer.Argument(metavar="ID", help="The task's id.")]
+) -> None:
+    """Cancel a task, and print the state that it is in now. If it is running, its worker is told to stop it.
+
+    Example:
+
+    kvctl task cancel 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
+    """
+    session.simple_or_json("task cancel")
+    async with session.client() as client:
+        state = await client.tasks.cancel(id_)
+    if session.write_out is WriteOut.JSON:
+        write_json({"id": id_, "state": state})
+    else:
+        write("running; its worker has been told" if state == "running" else state)
+
+
+async def task_retry(
+    session: Session,
+    id_: Annotated[str, typer.Argument(metavar="[ID]", help="The task's id.", show_default=False)] = "",
+    queue: Annotated[str, typer.Option(help="The queue whose tasks to run again, with --all.")] = "",
+    every: Annotated[bool, typer.Option("--all", help="Run all dead tasks of the queue again.")] = False,
+) -> None:
+    """Run a task again that has failed or was cancelled, or all dead tasks of a queue.
+
+    Prints how many tasks will run again. Each has all its attempts again.
+
+    Examples:
+
+    kvctl task retry 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
+
+    kvctl task retry --queue images --all
+    """
+    session.simple_or_json("task retry")
+    if bool(id_) == every or bool(queue) != every:
+        raise usage("task retry: give the ID of one task, or --queue QUEUE --all")
+    async with session.client() as client:
+
+        async def retry(one: str) -> bool:
+            """False: it is no longer dead."""
+            try:
+                await client.tasks.retry(one)
+            except (NotFound, PreconditionFailed):
+                return False
+            return True
+
+        if every:
+            dead = [task.id async for task in find(client, queue, State.FAILED)]
+            count = 0
+            for at in range(0, len(dead), AT_ONCE):
+                count += sum(await asyncio.gather(*[retry(one) for one in dead[at : at + AT_ONCE]]))
+        else:
+            await client.tasks.retry(id_)
+            count = 1
+    if session.write_out is WriteOut.JSON:
+        write_json({"retried": count})
+    else:
+        write(str(count))

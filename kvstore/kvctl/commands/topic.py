@@ -1,0 +1,117 @@
+"""`kvctl topic`, and the output format of messages."""
+
+import os
+from typing import Annotated, Any
+
+import typer
+
+from kvstore.client.types import Change, Message
+from kvstore.common.topics import topic_key
+from kvstore.kvctl.arguments import value_bytes
+from kvstore.kvctl.changes import iso_time, point, text_of, when
+from kvstore.kvctl.failures import usage
+from kvstore.kvctl.formats import base64_text, escaped, flush, present, write, write_json
+from kvstore.kvctl.session import Session
+from kvstore.kvctl.settings import WriteOut
+
+
+async def topic_list(session: Session) -> None:
+    """Print the names of all topics that have messages."""
+    session.simple_or_json("topic list")
+    async with session.client() as client:
+        names = await client.topics()
+    if session.write_out is WriteOut.JSON:
+        write_json(names)
+    else:
+        for name in names:
+            write(escaped(name))
+
+
+async def topic_publish(
+    session: Session,
+    topic: Annotated[str, typer.Argument(metavar="TOPIC[/KEY]", help="Messages with the same key are read in order.")],
+    value: Annotated[str | None, typer.Argument(help="The message; read from stdin if it is missing or -.")] = None,
+    header: Annotated[list[str] | None, typer.Option(metavar="NAME=TEXT", help="A header; may be repeated.")] = None,
+    id_: Annotated[str, typer.Option("--id", help="Publish a message with this id once in ten minutes.")] = "",
+    expected: Annotated[
+        int | None, typer.Option(min=0, help="Publish only if the key has had so many messages.")
+    ] = None,
+) -> None:
+    """Publish a message, and print its revision.
+
+    Examples:
+
+    kvctl topic publish orders/ann "a cat"
+
+    kvctl topic publish orders --header type=json --id order-7 < order.json
+    """
+    session.simple_or_json("topic publish")
+    headers = dict(one.partition("=")[::2] for one in header or ())
+    if any("=" not in one for one in header or ()):
+        raise usage("topic publish: a header is NAME=TEXT")
+    name, _, key = topic.partition("/")
+    try:
+        async with session.client() as client:
+            data = value_bytes(value)
+            done = await client.publish(name, data, key=os.fsencode(key), headers=headers, id=id_, expected=expected)
+    except ValueError as error:
+        raise usage(f"topic publish: {error}") from None
+    if session.write_out is WriteOut.JSON:
+        write_json({"revision": done.revision, "repeated": done.repeated})
+    else:
+        write(str(done.revision))
+
+
+async def topic_follow(
+    session: Session,
+    topic: Annotated[str, typer.Argument(help="The name of the topic.")],
+    from_: Annotated[str, when("--from", "Print the messages since then first")] = "",
+) -> None:
+    """Print each new message of a topic, until Ctrl-C.
+
+    Examples:
+
+    kvctl topic follow orders
+
+    kvctl topic follow orders --from "10m ago" -w json
+    """
+    session.simple_or_json("topic follow")
+    try:
+        key = topic_key(topic)
+    except ValueError as error:
+        raise usage(f"topic follow: {error}") from None
+    async with session.client() as client:
+        begin = point("from_", from_)
+        if not begin:
+            begin = {"from_revision": (await client.get(key)).header.revision + 1}
+        async for news in client.follow(key, prefix=True, **begin, only="PUT"):
+            if isinstance(news, Change):
+                message = Message.of(news)
+                if session.write_out is WriteOut.JSON:
+                    write_json(message_json(message))
+                else:
+                    write(message_line(message))
+                flush()
+
+
+def message_line(message: Message) -> str:
+    headers = " ".join(f"{escaped(name)}={escaped(text)}" for name, text in message.headers.items())
+    parts = (
+        str(message.change.revision),
+        iso_time(message.change.time_ns),
+        text_of(message.key),
+        text_of(message.value),
+    )
+    return "\t".join([*parts, *([headers] if headers else [])])
+
+
+def message_json(message: Message) -> dict[str, Any]:
+    """Key and value in base64, as everywhere."""
+    return present(
+        topic=message.topic,
+        revision=message.change.revision,
+        time=iso_time(message.change.time_ns),
+        key=base64_text(message.key),
+        value=base64_text(message.value),
+        headers=message.headers or None,
+    )
