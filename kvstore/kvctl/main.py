@@ -37,7 +37,7 @@ MODULES: Final = {
         "history diff",
         "history follow",
         "history restore",
-        "history budget",
+        "history retention",
     ),
     "history_export": ("history export",),
     "history_replay": ("history replay", "history verify"),
@@ -47,7 +47,7 @@ MODULES: Final = {
     "lease": ("lease grant", "lease revoke", "lease keep-alive", "lease timetolive", "lease list"),
     "lock": ("lock", "elect"),
     "topic": ("topic list", "topic publish", "topic follow"),
-    "subscription": ("subscription list", "subscription set", "subscription parked", "subscription delete"),
+    "subscription": ("subscription list", "subscription set", "subscription dead-letters", "subscription delete"),
     "task": ("task submit", "task list", "task show", "task watch", "task cancel", "task retry"),
     "task_queue": ("task queue", "task schedule"),
     "job": ("job run",),
@@ -89,7 +89,12 @@ MODULES: Final = {
     "version": ("version",),
 }
 VERBS: Final = {path: module for module, paths in MODULES.items() for path in paths}
-ALIASES: Final = {"compaction": "compact"}  # etcdctl's names; not in the help texts
+# Hidden from the help text: etcdctl's names, and former names that scripts may still use.
+ALIASES: Final = {
+    "compaction": "compact",
+    "history budget": "history retention",
+    "subscription parked": "subscription dead-letters",
+}
 GROUPS: Final = {
     "lease": "Leases: keys that are deleted when nobody keeps them alive.",
     "topic": "Topics: publish messages, and follow them.",
@@ -162,10 +167,9 @@ def build() -> Group:
     app.callback(help=f"Use a kvstore or etcd cluster from the shell.\n\n{EXIT_CODES_HELP}")(root_options)
     root = typer.main.get_command(app)
     assert isinstance(root, Group)
-    root.commands = {path: partial(_verb, path) for path in VERBS if " " not in path}
+    root.commands = _subcommands("")
     for path in ("history", "check"):
         root.commands[path] = partial(_verb, path, cls=VerbWithGroup)
-    root.commands |= {alias: partial(_verb, path, epilog=None, hidden=True) for alias, path in ALIASES.items()}
     root.commands |= {name: partial(_group, name, text) for name, text in GROUPS.items()}
     return root
 
@@ -173,16 +177,22 @@ def build() -> Group:
 def _group(name: str, text: str) -> Group:
     group = typer.main.get_group(typer.Typer(name=name, cls=Group, no_args_is_help=True, help=text))
     assert isinstance(group, Group)
-    group.commands = {path.split()[1]: partial(_verb, path) for path in VERBS if path.startswith(f"{name} ")}
+    group.commands = _subcommands(name)
     if name == "snapshot":
         group.commands["restore"] = _restore
     return group
 
 
-def _verb(path: str, epilog: str | None = EXIT_CODES_HELP, hidden: bool = False, cls: type[Command] = Command) -> Any:
-    name = function_name(path)
-    function = getattr(importlib.import_module(f"kvstore.kvctl.commands.{VERBS[path]}"), name)
-    return _command(path.rpartition(" ")[2], verb(function), cls, epilog=epilog, hidden=hidden)
+def _subcommands(group: str) -> dict[str, Callable[[], Any]]:
+    """Map each subcommand and alias of a group ("" is the top level) to a function that builds it."""
+    paths = [path for path in (*VERBS, *ALIASES) if path.rpartition(" ")[0] == group]
+    return {path.rpartition(" ")[2]: partial(_verb, path) for path in paths}
+
+
+def _verb(path: str, cls: type[Command] = Command) -> Any:
+    target = ALIASES.get(path, path)
+    function = getattr(importlib.import_module(f"kvstore.kvctl.commands.{VERBS[target]}"), function_name(target))
+    return _command(path.rpartition(" ")[2], verb(function), cls, epilog=EXIT_CODES_HELP, hidden=path in ALIASES)
 
 
 def _restore() -> Any:

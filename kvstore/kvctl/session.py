@@ -62,8 +62,9 @@ _set_parameters(root_options, [_CONTEXT, VERSION_OPTION, *GLOBAL_PARAMETERS.valu
 class Session:
     """One run of one verb."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, name: str = "") -> None:
         self.settings = settings
+        self.name = name  # the last word of the subcommand as the user typed it, which may be an alias
 
     @property
     def write_out(self) -> WriteOut:
@@ -125,7 +126,7 @@ class Session:
 def verb(function: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     def run(ctx: typer.Context, **arguments: Any) -> None:
         given = (ctx.find_root().obj or {}) | _taken(arguments)
-        raise typer.Exit(run_reporting(function, given, arguments))
+        raise typer.Exit(run_reporting(function, ctx.info_name or "", given, arguments))
 
     own = list(inspect.signature(function, eval_str=True).parameters.values())[1:]
     _set_parameters(run, [_CONTEXT, *own, *GLOBAL_PARAMETERS.values()])
@@ -135,13 +136,13 @@ def verb(function: Callable[..., Awaitable[None]]) -> Callable[..., None]:
 
 
 def run_reporting(
-    function: Callable[..., Awaitable[None]], given: dict[str, str], arguments: dict[str, Any]
+    function: Callable[..., Awaitable[None]], name: str, given: dict[str, str], arguments: dict[str, Any]
 ) -> ExitCode:
     """Run a verb. A failure is reported as one line on stderr and by the exit code."""
 
     async def main() -> None:
         try:
-            session = Session(resolve(given, os.environ))
+            session = Session(resolve(given, os.environ), name)
             try:
                 await function(session, **arguments)
             except ClientError as error:

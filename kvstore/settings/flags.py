@@ -45,10 +45,11 @@ _SERVED: Final = [
     Setting("enable-grpc-reflection", "bool", "false", "Let tools such as grpcurl list the services.", MEMBER),
     Setting(
         "rpc",
-        "choice:nghttp2|grpcio",
+        "choice:native|grpcio",
         "",
-        "The gRPC implementation. Default: nghttp2, or grpcio where that cannot be loaded.",
+        "The gRPC implementation. Default: native, or grpcio if native cannot be loaded.",
         MEMBER,
+        former_choices=("nghttp2",),
     ),
     Setting("relays", "int", "0", "Processes that take over clients' sockets and TLS. Each needs a free core.", MEMBER),
     Setting("heartbeat-interval", "int", "100", "Milliseconds between two heartbeats of the leader.", MEMBER),

@@ -33,6 +33,7 @@ class Setting:
     accepts: tuple[str, ...] | None = None  # None: the setting is supported; else only these values are accepted
     ignored: bool = False  # any value is accepted, and has no effect
     alias: str = ""  # the real flag, if this is only another name
+    former_choices: tuple[str, ...] = ()  # still accepted, but not shown in help texts and errors
 
 
 def variables(prefix: str, environment: Mapping[str, str]) -> Found:
@@ -95,7 +96,7 @@ class Values:
         text = self._found[flag][0] if flag in self._found else setting.default
         if setting.kind.startswith("choice:"):
             choices = setting.kind.removeprefix("choice:").split("|")
-            if text not in choices and text != setting.default:
+            if text not in (*choices, *setting.former_choices, setting.default):
                 raise SettingsError(f"{self._origin(flag)}={text}: must be one of {', '.join(choices)}")
         return text
 

@@ -87,7 +87,7 @@ def test_the_members_are_sorted_and_one_may_have_two_urls() -> None:
         ({"listen-metrics-urls": "unixs:///x"}, "unixs:///x: TLS is not possible there"),
         ({"listen-peer-urls": "unix:///x"}, "a URL such as http://127.0.0.1:2379"),
         ({"listen-metrics-urls": "unix://"}, "a URL such as http://127.0.0.1:2379"),
-        ({"rpc": "grpc"}, "must be one of nghttp2, grpcio"),
+        ({"rpc": "grpc"}, "must be one of native, grpcio"),
         ({"max-concurrent-streams": "0"}, "--max-concurrent-streams: must be between 1 and 4294967295, not 0"),
         ({"listen-peer-urls": "a:2380"}, "a URL such as http://127.0.0.1:2379 is needed"),
         ({"listen-peer-urls": "http://a"}, "host and port are needed"),
@@ -284,7 +284,8 @@ def test_http_beside_https_is_taken_with_a_note() -> None:
 
 def test_the_front_is_a_flag_and_an_environment_variable() -> None:
     assert resolve({"rpc": "grpcio"}, {}).rpc == "grpcio"
-    assert resolve({}, {"KVSTORE_RPC": "nghttp2"}).rpc == "nghttp2"
+    assert resolve({}, {"KVSTORE_RPC": "native"}).rpc == "native"
+    assert resolve({}, {"KVSTORE_RPC": "nghttp2"}).rpc == "nghttp2"  # the former name, which kvstore.rpc accepts
     assert resolve({}, {}).rpc == ""
 
 

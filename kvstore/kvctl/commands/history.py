@@ -334,7 +334,7 @@ def _too_large(what: str) -> Failure:
     )
 
 
-async def history_budget(
+async def history_retention(
     session: Session,
     size: Annotated[str, typer.Option(metavar="BYTES", help="Forget what exceeds this size: 10GB; 0: all.")] = "",
     age: Annotated[str, typer.Option(metavar="AGE", help="Forget what is older: 12h, 30d or 4w.")] = "",
@@ -350,15 +350,15 @@ async def history_budget(
 
     Examples:
 
-    kvctl history budget
+    kvctl history retention
 
-    kvctl history budget --size 10GB --age 30d
+    kvctl history retention --size 10GB --age 30d
 
-    kvctl history budget --age 7d --prefix audit/=52w --prefix locks/=1h
+    kvctl history retention --age 7d --prefix audit/=52w --prefix locks/=1h
     """
-    session.simple_or_json("history budget")
+    session.simple_or_json("history retention")
     if none and (size or age or prefix):
-        raise usage("history budget: --none keeps everything; give it alone")
+        raise usage("history retention: --none keeps everything; give it alone")
     async with session.client() as client:
         if size or age or prefix or none:
             found = await client.set_history_budget(
@@ -387,7 +387,7 @@ async def history_budget(
             }
         )
         return
-    write(f"budget: {_budget_text(found)}")
+    write(f"{session.name}: {_policy_text(found)}")  # the alias `history budget` still prints its own label
     for key, own in found.prefixes.items():
         write(f"  keys that begin with {quote(key)}: {_age_text(own)}")
     write(f"history takes {shown_size(found.bytes)}, and begins at {revision_text(*_begin(found))}")
@@ -425,7 +425,7 @@ def _parse_prefixes(texts: list[str]) -> dict[bytes, timedelta]:
     return found
 
 
-def _budget_text(found: "HistoryBudget") -> str:
+def _policy_text(found: "HistoryBudget") -> str:
     bounds = [shown_size(found.size)] if found.size is not None else []
     if found.age is not None:
         bounds.append(_age_text(found.age))

@@ -95,7 +95,7 @@ async def subscription_set(
         )
 
 
-async def subscription_parked(
+async def subscription_dead_letters(
     session: Session,
     name: Annotated[str, typer.Argument(help="The name of the subscription.")],
     ids: Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="Only these.", show_default=False)] = None,
@@ -106,13 +106,13 @@ async def subscription_parked(
 
     Examples:
 
-    kvctl subscription parked mail
+    kvctl subscription dead-letters mail
 
-    kvctl subscription parked mail --retry
+    kvctl subscription dead-letters mail --retry
     """
-    session.simple_or_json("subscription parked")
+    session.simple_or_json("subscription dead-letters")
     if retry and discard:
-        raise usage("subscription parked: give either --retry or --discard")
+        raise usage("subscription dead-letters: give either --retry or --discard")
     async with session.client() as client:
         async for one in client.parked(name):
             if ids and one.id not in ids:

@@ -212,15 +212,20 @@ async def test_replay_and_verify(kvctl: Kvctl, member: RunningMember, tmp_path: 
     assert "all 1 members have the same changes" in shown
 
 
-async def test_a_budget(kvctl: Kvctl, member: RunningMember) -> None:
+async def test_the_former_name_of_retention_prints_what_it_did(kvctl: Kvctl) -> None:
+    assert (await kvctl("history", "budget", "--size", "10GB")).out.startswith("budget: 10 GB\n")
+    assert (await kvctl("history", "retention")).out.startswith("retention: 10 GB\n")
+
+
+async def test_retention(kvctl: Kvctl, member: RunningMember) -> None:
     """What it forgets is refused, and the rest can still be verified."""
-    shown = (await kvctl("history", "budget")).out
-    assert "budget: none, everything is kept\nhistory takes " in shown
+    shown = (await kvctl("history", "retention")).out
+    assert "retention: none, everything is kept\nhistory takes " in shown
     assert "begins at revision 1, which is before the first change\n" in shown
-    assert "budget: 10 GB and 30 days\n" in (await kvctl("history", "budget", "--size", "10GB", "--age", "30d")).out
-    await kvctl("history", "budget", "--size", "0")
+    assert "retention: 10 GB and 30 days\n" in (await kvctl("history", "retention", "--size", "10GB", "--age", "30d")).out
+    await kvctl("history", "retention", "--size", "0")
     await member.server.history.forget()
-    [found] = (await kvctl("history", "budget", "-w", "json")).documents
+    [found] = (await kvctl("history", "retention", "-w", "json")).documents
     assert (found["size"], found["age_seconds"], found["first_revision"]) == (0, None, 4)
     for refused in (("state", "--at", "3"), ("diff", "--from", "3"), ("log", "--from", "3")):
         outcome = await kvctl("history", *refused)
@@ -228,8 +233,8 @@ async def test_a_budget(kvctl: Kvctl, member: RunningMember) -> None:
         assert outcome.code
     assert len((await kvctl("history", "log")).out.splitlines()) == 3  # the deletion in revision 4, and two puts
     assert "2 changes make the same 3 keys as the store has" in (await kvctl("history", "verify")).out
-    assert "budget: none" in (await kvctl("history", "budget", "--none")).out
-    shown = (await kvctl("history", "budget", "--age", "7d", "--prefix", "a=b/=52w", "--prefix", "locks/=1h")).out
+    assert "retention: none" in (await kvctl("history", "retention", "--none")).out
+    shown = (await kvctl("history", "retention", "--age", "7d", "--prefix", "a=b/=52w", "--prefix", "locks/=1h")).out
     assert 'begin with "a=b/": 364 days\n  keys that begin with "locks/": 1 hour\n' in shown
     for wrong in (
         ("--prefix", "a"),
@@ -238,7 +243,7 @@ async def test_a_budget(kvctl: Kvctl, member: RunningMember) -> None:
         ("--age", "3"),
         ("--none", "--size", "1GB"),
     ):
-        assert (await kvctl("history", "budget", *wrong)).code
+        assert (await kvctl("history", "retention", *wrong)).code
 
 
 async def test_verify_finds_the_first_change_that_members_do_not_share(

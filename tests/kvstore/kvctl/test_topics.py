@@ -32,11 +32,12 @@ async def test_what_cannot_be_read_is_seen_and_read_again(member: RunningMember)
     async with Client(member.url) as client:
         async with client.consume("mail") as messages:
             await messages.failed(await anext(aiter(messages)), "no such address", final=True)
-        parked = (await kvctl(member, "subscription", "parked", "mail")).out
+        parked = (await kvctl(member, "subscription", "dead-letters", "mail")).out
         assert b"ann\ta \\x1b[2Jcat\ttype=text\tno such address" in parked
+        assert (await kvctl(member, "subscription", "parked", "mail")).out == parked  # the former name
         listed = json.loads((await kvctl(member, "subscription", "list", "-w", "json")).out)
         assert (listed["topic"], listed["parked"]) == ("ord*", 1)
-        assert (await kvctl(member, "subscription", "parked", "mail", "--retry")).code == 0
+        assert (await kvctl(member, "subscription", "dead-letters", "mail", "--retry")).code == 0
         assert (
             b"1 waiting, 0 delayed, 0 running, 0 parked, 0 readers of ord*"
             in (await kvctl(member, "subscription", "list")).out

@@ -180,6 +180,7 @@ def test_every_verb_of_the_table_can_be_built() -> None:
         built |= {f"{group} {name}": below.get_command(None, name) for name in below.list_commands(None)}
     assert set(built) == {*VERBS, *ALIASES, "snapshot restore"}
     assert all(command.help for command in built.values())
+    assert {path for path, command in built.items() if command.hidden} == set(ALIASES)
 
 
 def test_it_starts_as_a_module_too() -> None:
