@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.kvctl.main import VERBS, function_name
+from kvstore.kvctl.main import MODULES
 
 ROOT = Path(__file__).parent.parent
 FOLDERS = ("raft", "kvstore", "tests", "bench", "tools", "proto")
@@ -258,8 +258,6 @@ def machine_paths(source: Source) -> list[str]:
 def docstrings(source: Source) -> list[str]:
     if not source.text.strip() or ast.get_docstring(source.tree):
         return []
-    if source.path.startswith("kvstore/kvctl/commands/"):
-        return []  # one verb, one file: the function's docstring is the help text that users read
     return [f"{source.path} has no docstring: say in a line or more what the module is for"]
 
 
@@ -304,7 +302,7 @@ def dead_modules(files: list[Source]) -> list[str]:
     ours = [source for source in files if source.path.startswith("kvstore/")]
     used = {module for imported in module_graph(ours).values() for module in imported}
     # kvctl finds the module of a verb by the verb's name.
-    used |= {f"kvstore.kvctl.commands.{function_name(path)}" for path in VERBS}
+    used |= {f"kvstore.kvctl.commands.{name}" for name in MODULES}
     return [
         f"{source.path} is imported by nothing: remove it or use it"
         for source in ours
@@ -394,7 +392,7 @@ def test_dead_module_rule_bites() -> None:
         Source("kvstore/cli/commands.py", "import kvstore.used"),
         Source("kvstore/used.py", ""),
         Source("kvstore/dead.py", ""),
-        Source("kvstore/kvctl/commands/lease_grant.py", ""),
+        Source("kvstore/kvctl/commands/lease.py", ""),
         Source("kvstore/kvctl/commands/dead.py", ""),
     ]
     assert [complaint.split()[0] for complaint in dead_modules(files)] == [

@@ -349,7 +349,7 @@ def test_kvctl_killed_while_it_saves(small: Cluster, tmp_path: Path) -> None:
         "save",
     ]
     stopped = (
-        "import kvstore.kvctl.commands.snapshot_save as s, os, signal\n"
+        "import kvstore.kvctl.commands.snapshot as s, os, signal\n"
         "s.os.fsync = lambda _: os.kill(os.getpid(), signal.SIGKILL)\n"
     )
     file.write_bytes(b"an older one")

@@ -212,7 +212,7 @@ def import_all(tool: str) -> None:
     pydantic.TypeAdapter(int)  # the first one looks for plugins among all that is installed
     if tool == "kvstore restore":
         import kvstore.cli.commands
-        import kvstore.kvctl.transfer
+        import kvstore.cli.progress
         import kvstore.server.data.restore
 
         return
