@@ -22,23 +22,34 @@ FOLDERS = ("raft", "kvstore", "tests", "bench", "tools", "proto")
 GENERATED = re.compile(r"/pb/\w+_pb2(_grpc)?\.pyi?$")
 
 
+# The packages and loose modules of kvstore, from the bottom up. Each imports only those before it.
+LAYERS = [
+    *("version", "__init__", "errors", "pb", "common", "rpc"),
+    *("discovery", "client", "tasks"),  # what programs use knows a server only over the network
+    *("gossip", "auth", "settings", "mvcc", "state", "backup", "debug"),
+    *("server", "services", "gateway", "member"),
+    *("embedded", "cli", "kvctl", "testing", "__main__"),
+]
+
+
 @dataclass(frozen=True)
-class Layer:
-    """What may not be imported where. `only` is a list of files that may, each for the reason beside it."""
+class Ban:
+    """Imports that are forbidden somewhere, beyond the order of LAYERS. `only` lists the files that are exempt."""
 
     where: str  # a path prefix
     banned: frozenset[str]  # module prefixes
     why: str
     only: tuple[str, ...] = ()
+    allowed: tuple[str, ...] = ()  # modules that are exempt
 
 
 def banned(*modules: str) -> frozenset[str]:
     return frozenset(modules)
 
 
-LAYERS = [
-    Layer("raft/", banned("kvstore"), "raft is a library of its own: it replicates bytes and knows no keys"),
-    Layer(
+BANS = [
+    Ban("raft/", banned("kvstore"), "raft is a library of its own: it replicates bytes and knows no keys"),
+    Ban(
         "raft/core/",
         banned(
             *("asyncio", "time", "random", "threading", "logging", "os", "sys", "socket"),
@@ -46,20 +57,20 @@ LAYERS = [
         ),
         "the core is a function of its inputs: no clock, no chance, no IO, no log",
     ),
-    Layer("raft/core/", banned("raft.node", "raft.transport", "raft.codec"), "imports point down only"),
-    Layer(
+    Ban("raft/core/", banned("raft.node", "raft.transport", "raft.codec"), "imports point down only"),
+    Ban(
         "raft/",
         banned("raft.pb"),
         "the wire format of the peers is known in one place: use raft.codec",
         only=("raft/codec.py", "raft/transport/snapshot_codec.py"),
     ),
-    Layer(
+    Ban(
         "raft/",
         banned("grpc"),
         "gRPC is one transport among others",
         only=("raft/transport/grpc.py", "raft/transport/grpc_snapshots.py"),
     ),
-    Layer(
+    Ban(
         "raft/",
         banned("time", "random", "threading", "concurrent"),
         "clock, chance and threads come through Runtime, so that a simulation can replace them",
@@ -70,7 +81,7 @@ LAYERS = [
             "raft/testing/sim/rng.py",  # seeded streams of a simulation
         ),
     ),
-    Layer(
+    Ban(
         "kvstore/",
         banned("raft"),
         "only kvstore/server and what assembles the process know that there is a log",
@@ -80,42 +91,38 @@ LAYERS = [
             "kvstore/debug/",  # prints logs
             "kvstore/common/failpoints.py",  # the mechanism is raft's; it has nothing to do with a log
         ),
+        allowed=("raft.varint",),
     ),
-    Layer("kvstore/", banned("raft.pb", "raft.codec"), "the wire format of the peers is raft's own"),
-    Layer(
+    Ban("kvstore/", banned("raft.pb", "raft.codec"), "the wire format of the peers is raft's own"),
+    Ban(
         "kvstore/backup/bbolt/",
-        banned("asyncio", "grpc", "google", "kvstore.errors", "kvstore.mvcc", "kvstore.pb", "kvstore.backup"),
+        banned("asyncio", "grpc", "google", "kvstore"),
         "bbolt is a library of its own: it knows pages, and nothing of etcd",
+        allowed=("kvstore.backup.bbolt",),
     ),
-    Layer(
-        "kvstore/backup/",
-        banned("grpc", "kvstore.server", "kvstore.services"),
-        "a snapshot file is made from a store and its tables, and becomes them again; the log is not in it",
-    ),
-    Layer("kvstore/mvcc/", banned("grpc", "kvstore.state", "kvstore.server"), "mvcc is a store: it knows no network"),
-    Layer(
+    Ban(
         "kvstore/server/lessor.py",
         banned("asyncio", "time", "random", "grpc", "kvstore.state", "kvstore.server"),
         "the lessor is told the time, and says what is due",
     ),
-    Layer(
+    Ban(
         "kvstore/auth/",
-        banned("asyncio", "time", "random", "threading", "grpc", "kvstore.state", "kvstore.server", "kvstore.rpc"),
+        banned("asyncio", "time", "random", "threading", "kvstore.rpc"),
         "who may do what is a function of the state; tokens are told the time",
     ),
-    Layer(
+    Ban(
         "kvstore/gossip/",
-        banned("asyncio", "time", "random", "threading", "grpc", "google", "kvstore.pb", "kvstore.server"),
+        banned("asyncio", "time", "random", "threading", "google", "kvstore.pb", "kvstore.rpc"),
         "gossip is told the time and given its chance, so that a simulation can run a thousand members",
     ),
-    Layer("kvstore/state/", banned("grpc", "kvstore.server", "asyncio"), "apply is a function of the entries"),
-    Layer(
+    Ban("kvstore/state/", banned("asyncio", "kvstore.rpc"), "apply is a function of the entries"),
+    Ban(
         "kvstore/",
         banned("rocksdict"),
         "what lies in RocksDB is known to the store and to the code that writes into its batches",
         only=("kvstore/mvcc/", "kvstore/state/"),
     ),
-    Layer(
+    Ban(
         "kvstore/",
         banned("grpc", "ngh2"),
         "gRPC is used through kvstore.rpc, so that another front can take its place",
@@ -125,19 +132,19 @@ LAYERS = [
             "kvstore/cli/local.py",  # catches the error of the stub that it asks for a member's state
         ),
     ),
-    Layer("kvstore/rpc/", banned("kvstore.server", "kvstore.state", "kvstore.mvcc"), "rpc knows nothing of keys"),
-    Layer(
-        "kvstore/client/",
-        banned("kvstore.server", "kvstore.state", "kvstore.mvcc", "kvstore.services", "kvstore.member.app"),
-        "the client talks to a server by the wire only",
+    Ban(
+        "kvstore/",
+        banned("kvstore.client", "kvstore.tasks"),
+        "a member does not depend on the client",
+        only=tuple(f"kvstore/{name}/" for name in ("client", "tasks", "cli", "kvctl", "testing")),
     ),
-    Layer(
+    Ban(
         "kvstore/kvctl/",
         banned("kvstore.server", "kvstore.state", "kvstore.mvcc", "kvstore.services", "kvstore.member.app", "grpc"),
         "kvctl does what any user of the client can do",
     ),
     *(
-        Layer(
+        Ban(
             folder,
             banned("time", "random", "threading", "concurrent"),
             "no local clock, chance or thread may decide what every member must decide alike",
@@ -148,8 +155,8 @@ LAYERS = [
         )
         for folder in ("kvstore/mvcc/", "kvstore/state/")
     ),
-    Layer("raft/", banned("tests", "bench"), "what is shipped does not need what is not"),
-    Layer("kvstore/", banned("tests", "bench"), "what is shipped does not need what is not"),
+    Ban("raft/", banned("tests", "bench"), "what is shipped does not need what is not"),
+    Ban("kvstore/", banned("tests", "bench"), "what is shipped does not need what is not"),
 ]
 
 FILE_LINES, FUNCTION_LINES = 800, 60  # more is a reason to look whether it does two things
@@ -226,15 +233,29 @@ def inside(module: str, prefix: str) -> bool:
 
 
 def layers(source: Source) -> list[str]:
+    top, name, *_ = source.path.removesuffix(".py").split("/")
+    if top != "kvstore":
+        return []
+    if name not in LAYERS:
+        return [f"{source.path}: give kvstore.{name} its place in LAYERS"]
+    return [
+        f"{source.path}:{line} imports kvstore.{above}, which is a higher layer"
+        for line, module in imports(source)
+        for above in LAYERS[LAYERS.index(name) + 1 :]
+        if inside(module, f"kvstore.{above}")
+    ]
+
+
+def bans(source: Source) -> list[str]:
     complaints = set()
-    for layer in LAYERS:
-        if not source.path.startswith(layer.where) or source.path.startswith(layer.only or "\0"):
+    for ban in BANS:
+        if not source.path.startswith(ban.where) or source.path.startswith(ban.only):
             continue
         complaints |= {
-            f"{source.path}:{line} imports {prefix}: {layer.why}"
+            f"{source.path}:{line} imports {prefix}: {ban.why}"
             for line, module in imports(source)
-            for prefix in layer.banned
-            if inside(module, prefix)
+            for prefix in ban.banned
+            if inside(module, prefix) and not any(inside(module, one) for one in ban.allowed)
         }
     return sorted(complaints)
 
@@ -287,7 +308,7 @@ def shared_errors(source: Source) -> list[str]:
     ]
 
 
-RULES = [layers, leftovers, machine_paths, docstrings, swallowed, shared_errors]
+RULES = [layers, bans, leftovers, machine_paths, docstrings, swallowed, shared_errors]
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.__name__)
@@ -331,6 +352,34 @@ def test_no_circle_of_imports() -> None:
     assert not found, f"pass a value, or move what both need below them: {' <- '.join(found)}"
 
 
+def mutual_imports(files: list[Source]) -> set[frozenset[str]]:
+    """The pairs of packages with the same parent that import each other."""
+    packages = {source.path.rpartition("/")[0].replace("/", ".") for source in files}
+    edges = {
+        (package, sibling)
+        for module, imported in module_graph(files).items()
+        for package in packages
+        if inside(module, package)
+        for sibling in packages - {package}
+        if sibling.rpartition(".")[0] == package.rpartition(".")[0] and any(inside(one, sibling) for one in imported)
+    }
+    return {frozenset(edge) for edge in edges if edge[::-1] in edges}
+
+
+def test_no_two_packages_import_each_other() -> None:
+    assert not mutual_imports([source for source in sources() if source.path.startswith(("raft/", "kvstore/"))])
+
+
+def test_mutual_imports_rule_bites() -> None:
+    files = [
+        Source("kvstore/server/data/a.py", "import kvstore.server.members.b"),
+        Source("kvstore/server/members/b.py", ""),
+        Source("kvstore/server/members/c.py", "import kvstore.server.data.a"),
+    ]
+    assert mutual_imports(files) == {frozenset({"kvstore.server.data", "kvstore.server.members"})}
+    assert not mutual_imports(files[:2])
+
+
 def long_parts(source: Source) -> list[str]:
     functions = [node for node in source.nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
     sizes = [(node.name, node.end_lineno - node.lineno + 1, FUNCTION_LINES) for node in functions if node.end_lineno]
@@ -345,29 +394,32 @@ def test_sizes_are_told() -> None:
         warnings.warn("\n".join(found), stacklevel=1)
 
 
-def test_layer_exceptions_exist() -> None:
-    gone = [path for layer in LAYERS for path in layer.only if not (ROOT / path).exists()]
+def test_exemptions_exist() -> None:
+    gone = [path for ban in BANS for path in ban.only if not (ROOT / path).exists()]
     assert not gone, f"exceptions for what is not there: {gone}"
 
 
 BAD = [
-    (layers, "raft/node.py", "import kvstore.errors"),
-    (layers, "raft/core/step.py", "import time"),
-    (layers, "raft/core/step.py", "def f():\n    from asyncio import sleep"),
-    (layers, "raft/core/step.py", "from raft.pb import peer_pb2"),
-    (layers, "raft/node.py", "from raft.pb import peer_pb2"),
-    (layers, "raft/node.py", "from . import pb"),
-    (layers, "raft/node.py", "import grpc.aio"),
-    (layers, "raft/node.py", "import random"),
-    (layers, "kvstore/mvcc/store.py", "from raft.types import Index"),
-    (layers, "kvstore/services/kv.py", "import raft"),
-    (layers, "kvstore/services/kv.py", "import grpc"),
-    (layers, "kvstore/state/applier.py", "import time"),
-    (layers, "kvstore/server/lessor.py", "import time"),
+    (bans, "raft/node.py", "import kvstore.errors"),
+    (bans, "raft/core/step.py", "import time"),
+    (bans, "raft/core/step.py", "def f():\n    from asyncio import sleep"),
+    (bans, "raft/core/step.py", "from raft.pb import peer_pb2"),
+    (bans, "raft/node.py", "from raft.pb import peer_pb2"),
+    (bans, "raft/node.py", "from . import pb"),
+    (bans, "raft/node.py", "import grpc.aio"),
+    (bans, "raft/node.py", "import random"),
+    (bans, "kvstore/mvcc/store.py", "from raft.types import Index"),
+    (bans, "kvstore/services/kv.py", "import raft"),
+    (bans, "kvstore/services/kv.py", "import grpc"),
+    (bans, "kvstore/state/applier.py", "import time"),
+    (bans, "kvstore/server/lessor.py", "import time"),
     (layers, "kvstore/state/applier.py", "from kvstore.server.server import KvServer"),
-    (layers, "kvstore/kvctl/main.py", "from kvstore.mvcc.store import MvccStore"),
-    (layers, "kvstore/server/server.py", "import rocksdict"),
-    (layers, "kvstore/member/app.py", "import tests.support.cluster"),
+    (layers, "kvstore/client/kv.py", "def f():\n    from kvstore import mvcc"),
+    (layers, "kvstore/unlisted.py", ""),
+    (bans, "kvstore/services/kv.py", "from kvstore.client import Client"),
+    (bans, "kvstore/kvctl/main.py", "from kvstore.mvcc.store import MvccStore"),
+    (bans, "kvstore/server/server.py", "import rocksdict"),
+    (bans, "kvstore/member/app.py", "import tests.support.cluster"),
     (leftovers, "raft/node.py", "# " + "TO" + "DO later"),
     (machine_paths, "raft/node.py", "PATH = '/" + "work/main'"),
     (docstrings, "raft/node.py", "x = 1"),

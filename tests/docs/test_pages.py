@@ -4,8 +4,8 @@ A page is run from top to bottom: its shell commands in one bash, its Python in 
 member, which takes the place of every 127.0.0.1:PORT. Expected output is what stands below a `$ command`, and in the
 comment behind a print().
 
-Lines that need more than one member, a folder and a few seconds are not run (see BEYOND). A page that asks for all its
-blocks to be typed "in one bash" starts members of its own, as test_operating.py does with it.
+Lines that need more than one member, a folder and a few seconds are not run (see BEYOND). The pages of
+docs/operations start members of their own, so test_operating.py runs those.
 """
 
 import re
@@ -28,7 +28,8 @@ from tools.pages import filled
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-PROGRAMS = [*PAGES, ROOT / "deploy" / "client" / "README.md"]
+SHARING_A_MEMBER = [page for page in PAGES if page.parent.name != "operations"]
+PROGRAMS = [*SHARING_A_MEMBER, ROOT / "deploy" / "client" / "README.md"]
 BEYOND = re.compile(
     r"""  ^(make|docker|sudo|etcd|pip|\.venv/bin/\S+)\s      # builds, servers, tests and measurements
         | \bkvstore\ (serve|local)\b
@@ -55,8 +56,6 @@ def blocks(page: Path, *languages: str) -> list[str]:
 
 def commands(page: Path) -> list[tuple[str, str]]:
     """What can be typed into a shell, and what the page shows as its output, if it does."""
-    if "in one bash" in page.read_text():
-        return []
     found = (
         [(one, "") for one in re.findall(r"\| `(kvctl [^`]+)`", page.read_text())] if page.name == "README.md" else []
     )
@@ -121,7 +120,7 @@ def typed(
 
 @pytest.mark.slow
 @pytest.mark.timeout(TIMEOUT_SECONDS + 60)
-@pytest.mark.parametrize("page", [page for page in PAGES if commands(page)], ids=name_of)
+@pytest.mark.parametrize("page", [page for page in SHARING_A_MEMBER if commands(page)], ids=name_of)
 def test_commands(page: Path, folder: Path, member: Member) -> None:
     found = commands(page)
     script = "".join(f"{command}\necho '{DONE}'\n" for command, _ in found)
@@ -186,6 +185,12 @@ def test_links_lead_somewhere() -> None:
             target = page.parent / path if path else page
             assert target.exists(), f"{page.name}: {path}"
             assert not heading or heading in headings(target), f"{page.name}: {path}#{heading}"
+
+
+def test_the_tests_that_the_guarantees_name_exist() -> None:
+    named = re.findall(r"`(tests/[^`]+)`", (ROOT / "docs/concepts/guarantees.md").read_text())
+    assert named
+    assert [path for path in named if not (ROOT / path).exists()] == []
 
 
 def test_the_site_has_all_pages() -> None:
