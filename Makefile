@@ -60,7 +60,7 @@ run: $(RUN_READY) ## three members on this machine and a short tour; serves unti
 test: $(DEV_READY) ## the whole suite, WORKERS at a time; what is skipped is named at the end
 	$(PYTEST) -n $(WORKERS) --dist loadfile --no-loadscope-reorder -m "not long" --durations=10 $(ARGS)
 
-test-fast: $(DEV_READY) ## what takes seconds, for the edit loop
+test-fast: $(DEV_READY) ## the tests that take seconds, for the edit loop
 	$(PYTEST) -m "not slow and not long" -x $(ARGS)
 
 test-all: $(DEV_READY) ## the whole suite with many more random cases, and new seeds
@@ -82,7 +82,7 @@ lint: $(DEV_READY) ## ruff (style and format) and mypy --strict
 	$(BIN)/ruff format --check $(CODE)
 	$(BIN)/mypy $(TYPED)
 
-format: $(DEV_READY) ## let ruff format and mend what it can
+format: $(DEV_READY) ## let ruff format the code and fix what it can
 	$(BIN)/ruff format $(CODE)
 	$(BIN)/ruff check --fix $(CODE)
 
@@ -107,14 +107,14 @@ properties: $(DEV_READY) ## both property tests at once, with new seeds for MINU
 	$(BIN)/python -m tests.properties.isolation --minutes $(MINUTES) & \
 		$(BIN)/python -m tests.properties.apply --minutes $(MINUTES); result=$$?; wait $$! && exit $$result
 
-mutants: $(DEV_READY) ## put known bugs back, one by one: the simulator must find each; resumes (ARGS=--compiled)
+mutants: $(DEV_READY) ## reintroduce known bugs one by one: the simulator must find each; resumes (ARGS=--compiled)
 	$(BIN)/python -m tests.sim.mutants $(ARGS)
 
-compatibility: $(DEV_READY) ## write docs/reference/etcd-compatibility.md anew, from etcd's names and running members
+compatibility: $(DEV_READY) ## regenerate docs/reference/etcd-compatibility.md from etcd's names and running members
 	$(BIN)/python -m tests.compat.conformance.compatibility
 
 .PHONY: surface
-surface: $(DEV_READY) ## what names has etcd RELEASE=3.8.0? into tests/compat/conformance/surface/surface.tsv; git diff shows them (Go)
+surface: $(DEV_READY) ## record the RPCs, flags and metrics of etcd RELEASE=3.8.0; git diff shows what is new (Go)
 	$(BIN)/python -m tests.compat.conformance.surface.table $(or $(RELEASE),$(error make surface RELEASE=3.8.0))
 
 jepsen: $(DEV_READY) ## members in containers or namespaces, faults, clients, verdicts (root; TIME, SEED, WORKLOAD, NEMESIS, BACKEND, SERVER)
@@ -158,17 +158,17 @@ bench-soak: $(DEV_READY) ## our members under a full mixed load for MINUTES: doe
 	$(BIN)/python -m bench.soak --minutes $(MINUTES) $(ARGS)
 
 .PHONY: first-hour
-first-hour: $(DEV_READY) ## what a new user meets, from a wheel: the page with 100,000 keys, the pytest fixtures (Chromium)
+first-hour: $(DEV_READY) ## what a new user meets, from a wheel: the web UI with 100,000 keys, the pytest fixtures (Chromium)
 	$(BIN)/python -m bench.first_hour $(ARGS)
 
-bench-failover: $(DEV_READY) ## how long no write goes through when the leader changes, beside etcd's (ARGS="--rounds 20")
+bench-failover: $(DEV_READY) ## how long writes stop when the leader changes, beside etcd's (ARGS="--rounds 20")
 	ETCD="$(ETCD)" $(BIN)/python -m bench.failover $(ARGS)
 
-clients: $(DEV_READY) ## what etcdctl, Go, grpcio and Node read from us and an etcd, and what fails (ARGS="--etcd PROGRAM --etcdctl PROGRAM")
+clients: $(DEV_READY) ## run etcdctl and the Go, grpcio and Node clients against kvstore and etcd (ARGS="--etcd PROGRAM --etcdctl PROGRAM")
 	$(BIN)/python -m tests.compat.clients $(ARGS)
 
 .PHONY: etcd etcd-tests kubernetes
-etcd: $(DEV_READY) ## build an etcd of today, and say where it is (Go, ten minutes; RELEASE=3.7.5)
+etcd: $(DEV_READY) ## build a current etcd and print its path (Go, ten minutes; RELEASE=3.7.5)
 	@$(BIN)/python -m tests.compat.suites.modules $(RELEASE)
 
 etcd-tests: $(DEV_READY) ## etcd's own end-to-end tests on our members, an hour (Go; ARGS="--only TestAuth"); docs/internals/compatibility-suites.md
@@ -194,7 +194,7 @@ lock: $(DEV_READY) ## pin the newest versions pyproject.toml allows, with hashes
 		--custom-compile-command "make lock" -o tools/docs-requirements.lock
 
 .PHONY: docs
-docs: $(DEV_READY) ## build the manual into build/site, with search; a link that leads nowhere fails
+docs: $(DEV_READY) ## build the manual into build/site, with search; a broken link fails
 	rm -rf build/manual build/site && mkdir -p build/manual
 	git ls-files -z | grep -zE '\.(md|svg|png)$$|^deploy/([^/]*|chart/.*)$$|^examples/|^LICENSE$$' | xargs -0 cp --parents -t build/manual
 	cp tools/zensical.toml build
@@ -204,7 +204,7 @@ docs: $(DEV_READY) ## build the manual into build/site, with search; a link that
 build: $(DEV_READY) ## a wheel in dist/ whose hot path is compiled (a C compiler, Python's headers; two minutes)
 	$(BIN)/python -m tools.build_compiled
 
-test-compiled: build ## simulators, real members and etcd's answers, with the compiled modules
+test-compiled: build ## simulators, real members and conformance tests, with the compiled modules
 	cd build/compiled && PYTHONPATH=$$PWD ../../$(PYTEST) -n $(WORKERS) --dist loadfile -m "not long" $(COMPILED_TESTS) $(ARGS)
 
 docker: ## build the image (needs a container engine)
@@ -214,7 +214,7 @@ docker-run: ## three members in containers (needs a container engine)
 	$(ENGINE) compose -f deploy/compose.yaml up
 
 .PHONY: manifests
-manifests: $(DEV_READY) ## write deploy/kubernetes.yaml anew from deploy/chart (helm)
+manifests: $(DEV_READY) ## regenerate deploy/kubernetes.yaml from deploy/chart (helm)
 	$(BIN)/python -m tools.manifests
 
 # 22 MB that only tests/test_chart.py needs, which reads them as they are packed.
