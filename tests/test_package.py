@@ -1,21 +1,25 @@
-"""The packages that users install, each in an environment of its own with the oldest libraries that it names."""
+"""The two distributions, each installed in a fresh environment with the oldest dependencies that it allows."""
 
 import json
 import re
 import tomllib
+import zipfile
 from pathlib import Path
 
 import pytest
 
 from tests.support.cluster import Cluster
 from tests.support.installs import ROOT, UV, installed, run, wheel
-from tests.test_tidy import module_graph, sources
+from tests.test_tidy import Source, imports
 
 CLIENT = ROOT / "deploy" / "client"
+PUBLIC = ("kvstore.client", "kvstore.tasks", "kvstore.discovery")
+# Imports that run only when a server, or its options, are created.
+ONLY_FOR_SERVERS = {"kvstore.rpc": "kvstore.rpc.server", "kvstore.rpc.options": "kvstore.common.memory_budget"}
 OLDEST = ("--resolution", "lowest-direct", "--only-binary", ":all:")
 USE = """
 import asyncio, sys
-import kvstore.tasks
+import kvstore.discovery, kvstore.tasks
 from kvstore.client import Client
 
 async def main():
@@ -24,6 +28,11 @@ async def main():
         print((await client.get("color")).value.decode())
 
 asyncio.run(main())
+"""
+IMPORT_ALL = """
+import importlib, pkgutil, kvstore
+for module in pkgutil.walk_packages(kvstore.__path__, "kvstore."):
+    importlib.import_module(module.name)
 """
 
 
@@ -36,8 +45,11 @@ def cluster(tmp_path: Path) -> Cluster:
 @pytest.mark.timeout(600)
 def test_the_client_alone(tmp_path: Path, cluster: Cluster) -> None:
     programs = installed(tmp_path, *OLDEST, wheel(CLIENT, tmp_path))
+    run(programs / "python", "-c", IMPORT_ALL, folder=tmp_path)
     with cluster:
-        assert run(programs / "python", "-c", USE, cluster.members[0].target, folder=tmp_path) == "green\n"
+        for rpc in ("native", "grpcio"):
+            python = ("env", f"KVSTORE_RPC={rpc}", programs / "python")
+            assert run(*python, "-c", USE, cluster.members[0].target, folder=tmp_path) == "green\n"
     found = json.loads(run(UV, "pip", "list", "--format=json", "--python", programs.parent, folder=tmp_path))
     assert len(found) <= 10
 
@@ -59,21 +71,36 @@ def test_the_whole_package(tmp_path: Path, cluster: Cluster) -> None:
         assert str(tmp_path) in Path(f"/proc/{member.pid}/maps").read_text()  # it runs what was installed
 
 
-def test_the_client_has_all_that_it_imports() -> None:
-    packages = set(tomllib.loads((CLIENT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"])
-    graph = module_graph([source for source in sources() if source.path.startswith("kvstore/")])
+def client_modules() -> set[str]:
+    """Return the modules of the client's public packages and everything that they import."""
+    paths = {}
+    for file in (ROOT / "kvstore").rglob("*.py"):
+        path = file.relative_to(ROOT).as_posix()
+        paths[module_of(path)] = path
+    found: set[str] = set()
+    pending = [module for module in paths if module.startswith(PUBLIC)]
+    while pending:
+        module = pending.pop()
+        if module in paths and module not in found:
+            found.add(module)
+            names = [name for _, name in imports(Source(paths[module], (ROOT / paths[module]).read_text()))]
+            pending += [name for name in names if not name.startswith(ONLY_FOR_SERVERS.get(module, ()))]
+        if "." in module:
+            pending.append(module.rpartition(".")[0])
+    return found
 
-    def inside(module: str) -> bool:
-        return module in packages or module.rpartition(".")[0] in packages
 
-    missing = {
-        f"{module} imports {name}"
-        for module, names in graph.items()
-        if module.rpartition(".")[0] in packages - {"kvstore"}
-        for name in names
-        if not inside(name)
-    }
-    assert not missing
+def module_of(path: str) -> str:
+    return path.rpartition(".")[0].removesuffix("/__init__").replace("/", ".")
+
+
+def test_the_client_wheel_holds_exactly_what_the_client_imports(tmp_path: Path) -> None:
+    with zipfile.ZipFile(wheel(CLIENT, tmp_path)) as packed:
+        files = {name for name in packed.namelist() if ".dist-info/" not in name}
+    code = {name for name in files if name.endswith(".py")}
+    assert {module_of(name) for name in code} == client_modules()
+    assert files - code == {"kvstore/py.typed"} | {f"{name}i" for name in code if "_pb2" in name}
+    assert not [name for name in files if re.search("/(server|http2|state)/|embedded|__main__|memory_budget", name)]
 
 
 def test_the_client_asks_for_nothing_that_the_whole_does_not() -> None:

@@ -30,8 +30,8 @@ MODULES: Final = {
     "kvstore/services": "kv lease",
     "kvstore/services/queues": "checks tasks workers",
     "kvstore/rpc/http2": "connection frames headers hpack outbox",
-    "kvstore/rpc/wire": "deadlines framing metadata session",
-    "kvstore/rpc/server": "fast_path requests",
+    "kvstore/rpc/wire": "deadlines framing headers metadata session",
+    "kvstore/rpc/server": "fast_path request_parsing session",
     "kvstore/rpc/client": "nghttp2 sending session stream",
 }
 FILES: Final = [f"{folder}/{name}.py" for folder, names in MODULES.items() for name in names.split()]

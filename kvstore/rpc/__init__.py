@@ -1,8 +1,8 @@
 """Create gRPC servers and channels for clients and peers.
 
 There are two interchangeable implementations: `native` (the default; `nghttp2` is its former name) and `grpcio`. The
-variable KVSTORE_RPC selects one for a process, `kvstore serve --rpc` for a member, and the argument `front` for a single
-server or channel.
+variable KVSTORE_RPC selects one for a process, `kvstore serve --rpc` for a member, and the argument `front` for a
+single server or channel.
 """
 
 import os
@@ -81,7 +81,7 @@ def make_server(options: ServerOptions | None = None, front: str | None = None) 
         from kvstore.rpc.server.native import NativeServer
 
         return NativeServer(options or ServerOptions())
-    from kvstore.rpc import grpcio
+    from kvstore.rpc.server import grpcio
 
     return grpcio.GrpcioServer(options or ServerOptions())
 
@@ -96,7 +96,7 @@ def make_channel(target: str, options: ChannelOptions | None = None, front: str 
         from kvstore.rpc.client.channel import Channel
 
         return Channel(target, options or ChannelOptions())
-    from kvstore.rpc import grpcio
+    from kvstore.rpc.client import grpcio
 
     return grpcio.channel(target, options or ChannelOptions())
 
@@ -107,7 +107,7 @@ def make_peer_server(arguments: list[tuple[str, Any]], front: str | None = None,
         from kvstore.rpc.server.listener import Server
 
         return Server(ServerOptions.of_grpc(arguments, tls))
-    from kvstore.rpc import grpcio
+    from kvstore.rpc.server import grpcio
 
     return grpcio.peer_server(arguments, tls)
 
@@ -124,6 +124,6 @@ def make_peer_channel(
         from kvstore.rpc.client.channel import Channel
 
         return Channel(address, ChannelOptions.of_grpc(arguments, tls))
-    from kvstore.rpc import grpcio
+    from kvstore.rpc.client import grpcio
 
     return grpcio.peer_channel(address, arguments, tls)

@@ -4,10 +4,12 @@ The transport of peers works with any gRPC, so it names its limits as gRPC does;
 """
 
 from dataclasses import dataclass, field, fields
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.common.memory_budget import ResponseBudget
 from kvstore.rpc.tls import ChannelTls, ServerTls
+
+if TYPE_CHECKING:
+    from kvstore.common.memory_budget import ResponseBudget
 
 MESSAGE_BYTES_MAX: Final = 2**31 - 1  # what a gRPC length can say; etcd's send limit
 REQUEST_OVERHEAD_BYTES: Final = 512 * 1024  # etcd's grpcOverheadBytes
@@ -28,6 +30,12 @@ _GRPC_NAMES: Final = {
 }
 _GRPC_RECEIVE_BYTES_MAX: Final = 4 * 1024 * 1024
 _GRPC_PING_INTERVAL_MS: Final = 300_000
+
+
+def _unlimited_budget() -> "ResponseBudget":
+    from kvstore.common.memory_budget import ResponseBudget  # not part of the client wheel
+
+    return ResponseBudget.unlimited()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,9 +60,9 @@ class ServerOptions:
     relays: int = 0  # processes that have the sockets and do TLS
     measure_calls: bool = False  # how long unary calls take, for /metrics
     # Counts what clients have not read. The peers' port has no limit, since Raft bounds its own messages.
-    responses: ResponseBudget = field(default_factory=ResponseBudget.unlimited, compare=False)
+    responses: "ResponseBudget" = field(default_factory=_unlimited_budget, compare=False)
     # Counts requests that have arrived only in part. The peers' port has no limit here either.
-    uploads: ResponseBudget = field(default_factory=ResponseBudget.unlimited, compare=False)
+    uploads: "ResponseBudget" = field(default_factory=_unlimited_budget, compare=False)
 
     @property
     def receive_bytes_max(self) -> int:

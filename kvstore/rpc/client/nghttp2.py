@@ -29,7 +29,7 @@ from ngh2 import (
     TrailersReceived,
 )
 
-from kvstore.rpc.http2.frames import Headers
+from kvstore.rpc.wire.headers import Headers
 
 __all__ = [
     "Connection",

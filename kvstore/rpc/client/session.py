@@ -28,9 +28,9 @@ from kvstore.rpc.client.nghttp2 import (
 from kvstore.rpc.client.sending import ClientSending
 from kvstore.rpc.client.status import NO_TRAILERS, STATUS, Ending, of_head, of_reset, of_trailers
 from kvstore.rpc.client.stream import Stream
-from kvstore.rpc.http2.headers import size_of
 from kvstore.rpc.options import ChannelOptions
 from kvstore.rpc.wire.framing import ENCODINGS, IDENTITY
+from kvstore.rpc.wire.headers import size_of
 from kvstore.rpc.wire.session import Flusher
 
 HEADER_LIST_SETTING: Final = 6  # SETTINGS_MAX_HEADER_LIST_SIZE

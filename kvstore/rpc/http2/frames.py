@@ -1,12 +1,8 @@
 """Frames and error codes of HTTP/2 (RFC 9113 sections 4, 6 and 7)."""
 
-from collections.abc import Sequence
 from enum import IntEnum
 from struct import Struct
-from typing import Final, TypeAlias
-
-Header: TypeAlias = tuple[bytes, bytes]
-Headers: TypeAlias = Sequence[Header]
+from typing import Final
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 

@@ -9,8 +9,9 @@ Any :authority will do. etcd's clients send "http://host:port" (3.4) or "#initia
 import re
 from typing import Final, final
 
-from kvstore.rpc.http2.frames import Header, Headers, Reason, Violation
-from kvstore.rpc.http2.hpack import ENTRY_BYTES, Decoder
+from kvstore.rpc.http2.frames import Reason, Violation
+from kvstore.rpc.http2.hpack import Decoder
+from kvstore.rpc.wire.headers import ENTRY_BYTES, Header, Headers, size_of
 
 BYTES_MAX: Final = 1024 * 1024  # more ends the connection, so this is far above the limit that refuses a single call
 REMEMBERED_BYTES: Final = 8 * 1024  # by a connection
@@ -21,11 +22,6 @@ _NAME: Final = re.compile(rb"[0-9a-z!#$%&'*+.^_`|~-]+")
 _VALUE: Final = re.compile(rb"(?![ \t])[\t\x20-\x7e\x80-\xff]*+(?<![ \t])")
 _PSEUDO: Final = frozenset([b":method", b":scheme", b":path", b":authority"])
 _OF_HTTP1: Final = frozenset([b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"])
-
-
-def size_of(headers: Headers) -> int:
-    """As SETTINGS_MAX_HEADER_LIST_SIZE counts."""
-    return sum([len(name) + len(value) + ENTRY_BYTES for name, value in headers])
 
 
 def _are_valid(headers: Headers, found: dict[bytes, bytes]) -> bool:

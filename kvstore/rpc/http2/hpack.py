@@ -6,10 +6,11 @@ from typing import Final, final
 from hpack.huffman_table import HUFFMAN_COMPLETE, HUFFMAN_EMIT_SYMBOL, HUFFMAN_FAIL, HUFFMAN_TABLE
 from hpack.table import HeaderTable
 
-from kvstore.rpc.http2.frames import Header, Headers, Reason, Violation
+from kvstore.rpc.http2.frames import Reason, Violation
+from kvstore.rpc.wire.headers import ENTRY_BYTES, Header, Headers
 
 TABLE_BYTES_MAX: Final = 4096  # the default, which we do not change
-ENTRY_BYTES: Final = 32  # what a header counts beside its name and value
+
 HEADERS_MAX: Final = 1024  # in a block
 NO_TABLE: Final = b"\x20"  # at the beginning of a block: its sender uses no dynamic table
 

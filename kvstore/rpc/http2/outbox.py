@@ -23,13 +23,13 @@ from kvstore.rpc.http2.frames import (
     NUMBER_MAX,
     PAYLOAD_BYTES_MAX,
     RST_STREAM,
-    Headers,
     Reason,
     Violation,
     frame,
     number,
 )
 from kvstore.rpc.http2.hpack import NO_TABLE, encode
+from kvstore.rpc.wire.headers import Headers
 
 FRAMED_BYTES_MAX: Final = 256 * 1024  # beyond this, data waits in queues
 RESPONSE: Final[Headers] = ((b":status", b"200"), (b"content-type", b"application/grpc"))

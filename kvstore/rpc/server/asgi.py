@@ -11,10 +11,11 @@ from urllib.parse import unquote
 
 import structlog
 
-from kvstore.common.memory_budget import PART_BYTES
 from kvstore.errors import UPLOAD_DROPPED, KvError
 from kvstore.rpc.http2.frames import Reason
-from kvstore.rpc.server.requests import Method, Request, ServerSession, ServerStream
+from kvstore.rpc.server.request_parsing import Request
+from kvstore.rpc.server.session import Method, ServerSession, ServerStream
+from kvstore.rpc.wire.framing import PART_BYTES
 
 log = structlog.get_logger(__name__)
 

@@ -16,18 +16,8 @@ from kvstore.rpc.http2.outbox import OK, RESPONSE
 from kvstore.rpc.server.base import DEADLINE_EXCEEDED, UNEXPECTED, Call, CallHandler, StreamHandlerFactory
 from kvstore.rpc.server.counts import MethodCounts
 from kvstore.rpc.server.gate import Gate, deliver
-from kvstore.rpc.server.requests import (
-    CUT_MESSAGE,
-    NO_MESSAGE,
-    NO_TIMEOUT,
-    SECOND_MESSAGE,
-    Method,
-    Request,
-    ServerSession,
-    ServerStream,
-    Shared,
-    failure,
-)
+from kvstore.rpc.server.request_parsing import CUT_MESSAGE, NO_MESSAGE, NO_TIMEOUT, SECOND_MESSAGE, Request, failure
+from kvstore.rpc.server.session import Method, ServerSession, ServerStream, Shared
 from kvstore.rpc.wire import metadata
 from kvstore.rpc.wire.framing import HEAD_BYTES, Deframer, frame, head_of, is_one_message
 

@@ -16,22 +16,14 @@ import grpc.aio
 import structlog
 
 from kvstore.errors import Code, KvError
-from kvstore.rpc.http2.frames import Headers
 from kvstore.rpc.http2.outbox import OK, RESPONSE
 from kvstore.rpc.server.base import DEADLINE_EXCEEDED
 from kvstore.rpc.server.certificates import auth_context
-from kvstore.rpc.server.requests import (
-    CUT_MESSAGE,
-    NO_MESSAGE,
-    NO_TIMEOUT,
-    SECOND_MESSAGE,
-    Method,
-    Request,
-    ServerSession,
-    ServerStream,
-)
+from kvstore.rpc.server.request_parsing import CUT_MESSAGE, NO_MESSAGE, NO_TIMEOUT, SECOND_MESSAGE, Request
+from kvstore.rpc.server.session import Method, ServerSession, ServerStream
 from kvstore.rpc.wire import metadata
 from kvstore.rpc.wire.framing import Deframer, frame, head_of
+from kvstore.rpc.wire.headers import Headers
 
 log = structlog.get_logger(__name__)
 

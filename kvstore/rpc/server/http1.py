@@ -27,8 +27,9 @@ from uvicorn.server import ServerState
 
 from kvstore.common.memory_budget import Backlog, ResponseBudget
 from kvstore.common.urls import is_secure
-from kvstore.rpc.address import bound_url, can_listen, host_port, listen, port_of, remove_file, serve
+from kvstore.rpc.address import host_port
 from kvstore.rpc.certificate_policy import Admission
+from kvstore.rpc.server.sockets import bound_url, can_listen, listen, port_of, remove_file, serve
 from kvstore.rpc.server.tcp_liveness import Presence
 from kvstore.rpc.tls import RELOAD_SECONDS, LiveTls, ServerTls
 

@@ -13,12 +13,12 @@ from typing import Any, Final, NoReturn, final
 import grpc
 
 from kvstore.errors import STOPPED
-from kvstore.rpc.address import listen, port_of, remove_file, serve
 from kvstore.rpc.options import ServerOptions
 from kvstore.rpc.server.acceptor import Acceptor
 from kvstore.rpc.server.handlers import HandlerMethod
 from kvstore.rpc.server.relay.pool import Port, Relays
-from kvstore.rpc.server.requests import Method, Shared
+from kvstore.rpc.server.session import Method, Shared
+from kvstore.rpc.server.sockets import listen, port_of, remove_file, serve
 from kvstore.rpc.server.tcp_liveness import LOOK_SECONDS
 from kvstore.rpc.tls import RELOAD_SECONDS, LiveTls, ServerTls
 

@@ -6,7 +6,7 @@ from typing import Any, final
 
 from kvstore.common.urls import is_secure
 from kvstore.errors import STOPPED
-from kvstore.rpc.address import bound_url, can_listen, host_port
+from kvstore.rpc.address import host_port
 from kvstore.rpc.options import ServerOptions
 from kvstore.rpc.server.asgi import PageMethod, PageStream
 from kvstore.rpc.server.base import CallHandler, StreamHandlerFactory
@@ -17,6 +17,7 @@ from kvstore.rpc.server.generated import UnknownMethods, WrappingRegistry
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.rpc.server.listener import Server
 from kvstore.rpc.server.local import LocalMethods
+from kvstore.rpc.server.sockets import bound_url, can_listen
 
 
 @final

@@ -8,10 +8,10 @@ import zlib
 from struct import Struct
 from typing import Final, final
 
-from kvstore.common.memory_budget import PART_BYTES
 from kvstore.errors import Code, KvError
 
 HEAD_BYTES: Final = 5
+PART_BYTES: Final = 64  # Python's memory overhead for each buffered piece of an upload, however short
 IDENTITY, GZIP, DEFLATE = "identity", "gzip", "deflate"
 ENCODINGS: Final = {b"identity": IDENTITY, b"gzip": GZIP, b"deflate": DEFLATE}  # by their names on the wire
 ACCEPTED: Final = b"identity,deflate,gzip"

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from kvstore.rpc import make_server
-from kvstore.rpc.address import IDLE_SECONDS, PROBE_SECONDS, PROBES, can_listen, listen
 from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
+from kvstore.rpc.server.sockets import IDLE_SECONDS, PROBE_SECONDS, PROBES, can_listen, listen
 
 HERE, ALSO_HERE, ELSEWHERE = "127.0.0.1", "127.0.0.2", "2001:db8::1"  # the last is nobody's: RFC 3849
 
@@ -25,7 +25,7 @@ def localhost(monkeypatch: pytest.MonkeyPatch) -> Any:
                 found.append((family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (address, port, *rest)))
             return found
 
-        monkeypatch.setattr("kvstore.rpc.address.socket.getaddrinfo", getaddrinfo)
+        monkeypatch.setattr("kvstore.rpc.server.sockets.socket.getaddrinfo", getaddrinfo)
 
     return set_
 

@@ -150,7 +150,7 @@ async def test_generated_code(served: Any) -> None:
 
 async def test_versions_of_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     """They come with each call. Whatever is no version, or one version too many, counts as unknown."""
-    monkeypatch.setattr("kvstore.rpc.server.requests.VERSIONS_MAX", 5)
+    monkeypatch.setattr("kvstore.rpc.server.session.VERSIONS_MAX", 5)
     served = Served("native")
     [url] = await served.server.start(["http://127.0.0.1:0"])
 

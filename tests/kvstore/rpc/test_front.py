@@ -9,10 +9,10 @@ from kvstore import rpc
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.rpc import ServerOptions, make_server
 from kvstore.rpc.client.channel import Channel
-from kvstore.rpc.grpcio import CallCollector, Unread, server_arguments
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.counts import MethodCounts
 from kvstore.rpc.server.gate import Gate
+from kvstore.rpc.server.grpcio import CallCollector, Unread, server_arguments
 from kvstore.rpc.server.native import NativeServer
 
 

@@ -5,7 +5,7 @@ import socket
 import struct
 from typing import Any
 
-from kvstore.rpc.address import listen, serve
+from kvstore.rpc.server.sockets import listen, serve
 from kvstore.rpc.server.tcp_liveness import ABSENT_SECONDS, Presence
 
 

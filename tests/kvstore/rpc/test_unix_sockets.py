@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.rpc.address import can_listen, host_port, listen
+from kvstore.rpc.address import host_port
 from kvstore.rpc.server.base import Call
+from kvstore.rpc.server.sockets import can_listen, listen
 from tests.kvstore.rpc.ends import Ends, soon
 
 

@@ -11,10 +11,10 @@ from functools import partial
 from typing import Final, cast, final
 
 from kvstore.common.event_loop import loop_factory
-from kvstore.rpc.address import serve
 from kvstore.rpc.certificate_policy import Admission
 from kvstore.rpc.server.relay import link
 from kvstore.rpc.server.relay.link import DATA, Link, Note, Orders
+from kvstore.rpc.server.sockets import serve
 from kvstore.rpc.server.tcp_liveness import LOOK_SECONDS, Presence
 from kvstore.rpc.tls import RELOAD_SECONDS, LiveTls
 

@@ -14,67 +14,31 @@ from functools import partial
 from typing import Final, final
 
 from kvstore.common.memory_budget import Backlog
-from kvstore.errors import INVALID_CLIENT_API_VERSION, UPLOAD_DROPPED, Code, KvError
+from kvstore.errors import UPLOAD_DROPPED, Code, KvError
 from kvstore.rpc.http2.connection import Connection
-from kvstore.rpc.http2.frames import Headers, Reason, Violation
-from kvstore.rpc.http2.headers import Fields, Head
-from kvstore.rpc.http2.outbox import RESPONSE
+from kvstore.rpc.http2.frames import Reason, Violation
+from kvstore.rpc.http2.headers import Head
 from kvstore.rpc.options import ServerOptions
 from kvstore.rpc.server.certificates import auth_context
 from kvstore.rpc.server.generated import common_name
 from kvstore.rpc.server.interface import Http1
+from kvstore.rpc.server.request_parsing import API_VERSION, Request, failure, is_grpc, refusal
 from kvstore.rpc.server.tcp_liveness import LOOK_SECONDS, Presence
-from kvstore.rpc.wire import metadata
 from kvstore.rpc.wire.deadlines import Deadlines
-from kvstore.rpc.wire.framing import ACCEPTED, ENCODINGS, IDENTITY
+from kvstore.rpc.wire.headers import Headers
 from kvstore.rpc.wire.session import KEEPALIVE, Flusher, Session
 
-NO_MESSAGE: Final = KvError(Code.INTERNAL, "grpc: the client ended the call without a message")
-CUT_MESSAGE: Final = KvError(Code.INTERNAL, "grpc: the client ended the call in the middle of a message")
-SECOND_MESSAGE: Final = KvError(Code.INTERNAL, "grpc: the client sent a second message in a unary call")
-
-API_VERSION: Final = b"client-api-version"  # Go's client sends it with each call
 UNKNOWN: Final = "unknown"
 VERSIONS_MAX: Final = 100  # remembered of clients that have gone, since clients may send any version they like
 PING_STRIKES_MAX: Final = 2  # as gRPC's servers
 PONG_BYTES: Final = 17  # the answer to a ping
 STREAM_BYTES: Final = 4096  # roughly what an open stream costs, or one whose end the client has not read
 QUEUE_CHECK_CALLS: Final = 64  # a connection's queue is checked after so many calls
-NO_TIMEOUT: Final = -1.0
+
 
 _VERSION: Final = re.compile(r"\d{1,4}(\.\d{1,4}){1,2}[-+.\w]{0,20}", re.ASCII)
 _TOO_MANY: Final = KvError(Code.UNAVAILABLE, "grpc: too many calls at once on this server")
 _UNREAD: Final = KvError(Code.RESOURCE_EXHAUSTED, "grpc: the client does not read what it is sent")
-
-
-def failure(error: KvError) -> Headers:
-    """The whole answer to a call that ends without a message."""
-    return (*RESPONSE, *metadata.status_headers(error))
-
-
-def _is_grpc(fields: Fields) -> bool:
-    return fields.found.get(b"content-type", b"").startswith(metadata.CONTENT_TYPE)
-
-
-def _refusal(fields: Fields, bytes_max: int) -> Headers | None:
-    """The whole answer to a call that reaches no method."""
-    found = fields.found
-    if fields.size > bytes_max:
-        text = f"grpc: received metadata size exceeds hard limit ({fields.size} vs. {bytes_max})"
-        return failure(KvError(Code.RESOURCE_EXHAUSTED, text))
-    if found[b":method"] != b"POST":
-        return ((b":status", b"405"), (b"allow", b"POST"))
-    if not _is_grpc(fields):
-        return ((b":status", b"415"),)
-    encoding = found.get(b"grpc-encoding", b"identity")
-    if encoding not in ENCODINGS:
-        text = f"grpc: Decompressor is not installed for grpc-encoding {encoding[:100].decode('latin-1')!r}"
-        return (*failure(KvError(Code.UNIMPLEMENTED, text)), (b"grpc-accept-encoding", ACCEPTED))
-    try:
-        found.get(API_VERSION, b"").decode()
-    except UnicodeDecodeError:  # older etcds crash on it
-        return failure(INVALID_CLIENT_API_VERSION)
-    return None
 
 
 class ServerStream(ABC):
@@ -104,27 +68,7 @@ class Method(ABC):
     """What serves a path."""
 
     @abstractmethod
-    def open(self, session: "ServerSession", stream_id: int, request: "Request") -> ServerStream: ...
-
-
-class Request:
-    """The head of a call."""
-
-    __slots__ = ("encoding", "found", "headers", "timeout")
-
-    def __init__(self, headers: Headers, found: dict[bytes, bytes], timeout: float, encoding: str) -> None:
-        self.headers = headers
-        self.found = found  # by name; the last of equal names
-        self.timeout = timeout  # seconds, or NO_TIMEOUT
-        self.encoding = encoding
-
-    def text(self, name: str) -> str:
-        value = self.found.get(name.encode())
-        return "" if value is None else value.decode("latin-1")
-
-    def deadline(self, loop: asyncio.AbstractEventLoop) -> float:
-        """Of a call that begins now: on the loop's clock, or NO_TIMEOUT."""
-        return NO_TIMEOUT if self.timeout == NO_TIMEOUT else loop.time() + self.timeout
+    def open(self, session: "ServerSession", stream_id: int, request: Request) -> ServerStream: ...
 
 
 @final
@@ -269,21 +213,20 @@ class ServerSession(Session):
 
     def _read_head(self, head: Head) -> Headers | None:
         """Sets `_method` and `_head`, or returns the whole answer."""
-        fields, found, pages = head.fields, head.fields.found, self.shared.pages
+        fields, pages = head.fields, self.shared.pages
         last, self._last = self._last, None
         if last is None or last.fields is not fields:
-            if pages is not None and not _is_grpc(fields) and self.is_tls:
-                self._method, self._head = pages, Request(fields.headers, found, NO_TIMEOUT, IDENTITY)
+            if pages is not None and not is_grpc(fields) and self.is_tls:
+                self._method, self._head = pages, Request(fields, None)
                 return ((b":status", b"431"),) if fields.size > self.shared.options.metadata_bytes_max else None
-            refused = _refusal(fields, self.shared.options.metadata_bytes_max)
+            refused = refusal(fields, self.shared.options.metadata_bytes_max)
             if refused is not None:
                 return refused
-            self._method = self.shared.method(found[b":path"])
+            self._method = self.shared.method(fields.found[b":path"])
         try:
-            timeout = NO_TIMEOUT if head.timeout is None else metadata.decode_timeout(head.timeout)
+            self._head = Request(fields, head.timeout)
         except KvError as error:
             return failure(error)
-        self._head = Request(fields.headers, found, timeout, ENCODINGS[found.get(b"grpc-encoding", b"identity")])
         self._last = head
         return None
 

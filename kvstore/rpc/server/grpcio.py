@@ -24,8 +24,8 @@ import structlog
 from kvstore.common.memory_budget import SMALL_BYTES, Backlog, ResponseBudget
 from kvstore.common.urls import is_secure
 from kvstore.errors import RESPONSE_DROPPED, STOPPED, STREAM_DROPPED, Code, KvError
-from kvstore.rpc.address import bound_url, can_listen, host_of, host_port, is_unix
-from kvstore.rpc.options import MESSAGE_BYTES_MAX, ChannelOptions, ServerOptions, grpc_arguments
+from kvstore.rpc.address import host_port
+from kvstore.rpc.options import MESSAGE_BYTES_MAX, ServerOptions, grpc_arguments
 from kvstore.rpc.server.base import UNEXPECTED, Call, CallHandler, Stream, StreamHandlerFactory
 from kvstore.rpc.server.counts import Counts, MethodCounts
 from kvstore.rpc.server.gate import Gate, deliver
@@ -39,35 +39,12 @@ from kvstore.rpc.server.generated import (
 )
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.rpc.server.local import LocalMethods
-from kvstore.rpc.tls import ChannelTls, ServerTls, tls_for
+from kvstore.rpc.server.sockets import bound_url, can_listen
+from kvstore.rpc.tls import ServerTls
 
 log = structlog.get_logger(__name__)
 
 EOF: Any = grpc.aio.EOF  # type: ignore[attr-defined]  # missing in the stubs
-
-
-def channel(target: str, options: ChannelOptions) -> grpc.aio.Channel:
-    """A channel to one member."""
-    arguments = [
-        *grpc_arguments(options),
-        ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
-        # Only the caller may send a request again that may have been sent.
-        ("grpc.enable_retries", 0),
-        # Members are addressed directly; an http_proxy of the environment is for the internet.
-        ("grpc.enable_http_proxy", 0),
-        # Channels that share a connection would also share its fate and its flow control.
-        ("grpc.use_local_subchannel_pool", 1),
-    ]
-    return peer_channel(host_port(target), arguments, tls_for(target, options.tls))
-
-
-def peer_channel(target: str, arguments: list[tuple[str, Any]], tls: ChannelTls | None = None) -> grpc.aio.Channel:
-    if tls is None:
-        return grpc.aio.insecure_channel(target, options=arguments)
-    name = tls.server_name or (host_of(target) if is_unix(target) else None)  # grpcio would check for the whole path
-    if name is not None:
-        arguments = [*arguments, ("grpc.ssl_target_name_override", name)]
-    return grpc.aio.secure_channel(target, tls.grpc_credentials(), options=arguments)
 
 
 def peer_server(arguments: list[tuple[str, Any]], tls: ServerTls | None = None) -> grpc.aio.Server:

@@ -1,0 +1,33 @@
+"""Channels of the grpcio implementation: `grpc.aio` channels configured from our options."""
+
+from typing import Any
+
+import grpc.aio
+
+from kvstore.rpc.address import host_of, host_port, is_unix
+from kvstore.rpc.options import MESSAGE_BYTES_MAX, ChannelOptions, grpc_arguments
+from kvstore.rpc.tls import ChannelTls, tls_for
+
+
+def channel(target: str, options: ChannelOptions) -> grpc.aio.Channel:
+    """A channel to one member."""
+    arguments = [
+        *grpc_arguments(options),
+        ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
+        # Only the caller may send a request again that may have been sent.
+        ("grpc.enable_retries", 0),
+        # Members are addressed directly; an http_proxy of the environment is for the internet.
+        ("grpc.enable_http_proxy", 0),
+        # Channels that share a connection would also share its fate and its flow control.
+        ("grpc.use_local_subchannel_pool", 1),
+    ]
+    return peer_channel(host_port(target), arguments, tls_for(target, options.tls))
+
+
+def peer_channel(target: str, arguments: list[tuple[str, Any]], tls: ChannelTls | None = None) -> grpc.aio.Channel:
+    if tls is None:
+        return grpc.aio.insecure_channel(target, options=arguments)
+    name = tls.server_name or (host_of(target) if is_unix(target) else None)  # grpcio would check for the whole path
+    if name is not None:
+        arguments = [*arguments, ("grpc.ssl_target_name_override", name)]
+    return grpc.aio.secure_channel(target, tls.grpc_credentials(), options=arguments)

@@ -1,0 +1,79 @@
+"""Parse and validate the headers of a gRPC request on the native server.
+
+This is one step on a request's way from the socket to a service:
+
+    http2/connection.py    bytes -> HTTP/2 frames
+    http2/headers.py       header block -> header list
+    request_parsing.py     header list -> Request (metadata, timeout, encoding), or a refusal
+    session.py             path -> method
+    wire/framing.py        DATA frames -> messages
+    generated.py           message -> protobuf object (fast-path services get the bytes and parse them themselves)
+"""
+
+import asyncio
+from typing import Final
+
+from kvstore.errors import INVALID_CLIENT_API_VERSION, Code, KvError
+from kvstore.rpc.http2.headers import Fields
+from kvstore.rpc.http2.outbox import RESPONSE
+from kvstore.rpc.wire import metadata
+from kvstore.rpc.wire.framing import ACCEPTED, ENCODINGS, IDENTITY
+from kvstore.rpc.wire.headers import Headers
+
+NO_MESSAGE: Final = KvError(Code.INTERNAL, "grpc: the client ended the call without a message")
+CUT_MESSAGE: Final = KvError(Code.INTERNAL, "grpc: the client ended the call in the middle of a message")
+SECOND_MESSAGE: Final = KvError(Code.INTERNAL, "grpc: the client sent a second message in a unary call")
+
+API_VERSION: Final = b"client-api-version"  # Go's client sends it with each call
+NO_TIMEOUT: Final = -1.0
+
+
+class Request:
+    """The head of a call."""
+
+    __slots__ = ("encoding", "found", "headers", "timeout")
+
+    def __init__(self, fields: Fields, timeout: bytes | None) -> None:
+        """`timeout` is the value of the grpc-timeout header. Raises KvError if it is malformed."""
+        self.headers = fields.headers
+        self.found = found = fields.found  # by name; the last value of a repeated header
+        self.timeout = NO_TIMEOUT if timeout is None else metadata.decode_timeout(timeout)  # in seconds
+        self.encoding = ENCODINGS.get(found.get(b"grpc-encoding", b"identity"), IDENTITY)
+
+    def text(self, name: str) -> str:
+        value = self.found.get(name.encode())
+        return "" if value is None else value.decode("latin-1")
+
+    def deadline(self, loop: asyncio.AbstractEventLoop) -> float:
+        """Of a call that begins now: on the loop's clock, or NO_TIMEOUT."""
+        return NO_TIMEOUT if self.timeout == NO_TIMEOUT else loop.time() + self.timeout
+
+
+def failure(error: KvError) -> Headers:
+    """The whole answer to a call that ends without a message."""
+    return (*RESPONSE, *metadata.status_headers(error))
+
+
+def is_grpc(fields: Fields) -> bool:
+    return fields.found.get(b"content-type", b"").startswith(metadata.CONTENT_TYPE)
+
+
+def refusal(fields: Fields, bytes_max: int) -> Headers | None:
+    """The whole answer to a call that reaches no method."""
+    found = fields.found
+    if fields.size > bytes_max:
+        text = f"grpc: received metadata size exceeds hard limit ({fields.size} vs. {bytes_max})"
+        return failure(KvError(Code.RESOURCE_EXHAUSTED, text))
+    if found[b":method"] != b"POST":
+        return ((b":status", b"405"), (b"allow", b"POST"))
+    if not is_grpc(fields):
+        return ((b":status", b"415"),)
+    encoding = found.get(b"grpc-encoding", b"identity")
+    if encoding not in ENCODINGS:
+        text = f"grpc: Decompressor is not installed for grpc-encoding {encoding[:100].decode('latin-1')!r}"
+        return (*failure(KvError(Code.UNIMPLEMENTED, text)), (b"grpc-accept-encoding", ACCEPTED))
+    try:
+        found.get(API_VERSION, b"").decode()
+    except UnicodeDecodeError:  # older etcds crash on it
+        return failure(INVALID_CLIENT_API_VERSION)
+    return None
