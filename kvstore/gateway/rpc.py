@@ -19,7 +19,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, final
 
-from kvstore.common.memory_budget import PART_BYTES, ResponseBudget
+from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import UPLOAD_DROPPED, Code, KvError
 from kvstore.gateway.documents import Documents
 from kvstore.gateway.mapping import MappingError, message_of
@@ -27,6 +27,7 @@ from kvstore.gateway.responses import Converter, Dropped, send_counted
 from kvstore.gateway.routes import ROUTES, Route
 from kvstore.gateway.uploads import next_chunk
 from kvstore.rpc.server.local import LocalMethods, Origin
+from kvstore.rpc.wire.framing import PART_BYTES
 
 Scope = MutableMapping[str, Any]
 Receive = Any

@@ -298,7 +298,8 @@ async def _check_front(config: ServerConfig) -> str:
     import structlog
 
     from kvstore.rpc import choose_front, default_front
-    from kvstore.rpc.address import can_listen, host_port
+    from kvstore.rpc.address import host_port
+    from kvstore.rpc.server.sockets import can_listen
     from kvstore.server.data.directory import BootstrapError
 
     if config.rpc:
