@@ -3,9 +3,11 @@
 A table never changes. Apply creates a new one (changes.py), which the store shows together with the batch that holds
 its rows. So the permissions for a read always come from the same state as the data.
 
-    a state        -> enabled, revision
-    a role/ NAME   -> authpb.Role
-    a user/ NAME   -> authpb.User, the password as its bcrypt string
+    state        -> enabled, revision
+    role/ NAME   -> authpb.Role
+    user/ NAME   -> authpb.User, the password as its bcrypt string
+
+The store keeps these rows under a prefix of its own (AUTH in kvstore/mvcc/schema.py).
 
 The revision begins at 1 and grows with each change. A caller's identity carries the revision at which it was
 established. If the table has changed since, requests for keys are refused and the client must authenticate again, as in
@@ -14,21 +16,20 @@ etcd.
 Each `refuse_*` returns None or the reason for a refusal. While authentication is off, nothing is refused.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from struct import Struct
 from typing import Final, NamedTuple, final
 
 from kvstore.auth.ranges import Interval, Ranges
+from kvstore.common.key_ranges import range_bounds
 from kvstore.errors import AUTH_OLD_REVISION, PERMISSION_DENIED, USER_EMPTY, KvError
-from kvstore.mvcc import schema
-from kvstore.mvcc.engine import Engine
 from kvstore.pb.auth_pb2 import Permission, Role, User
 
 ROOT: Final = "root"  # the user that must exist to enable authentication, and the role that may do everything
 
-STATE_ROW: Final = schema.AUTH + b"state"
-_ROLE: Final = schema.AUTH + b"role/"
-_USER: Final = schema.AUTH + b"user/"
+STATE_ROW: Final = b"state"
+_ROLE: Final = b"role/"
+_USER: Final = b"user/"
 _STATE: Final = Struct(">?Q")
 
 READS: Final = frozenset((Permission.READ, Permission.READWRITE))
@@ -82,12 +83,12 @@ class AuthTable:
         return f"AuthTable(enabled={self.enabled}, revision={self.revision}, {len(self.users)} users)"
 
     @classmethod
-    def load(cls, engine: Engine) -> "AuthTable":
-        """Raises struct.error or DecodeError on a damaged row."""
+    def from_rows(cls, rows: Iterable[tuple[bytes, bytes]]) -> "AuthTable":
+        """Build the table from its stored rows. Raises struct.error or DecodeError if a row is corrupt."""
         enabled, revision = False, 1
         users: dict[str, User] = {}
         roles: dict[str, Role] = {}
-        for row, value in engine.scan(schema.AUTH, schema.after(schema.AUTH)).rest():
+        for row, value in rows:
             if row == STATE_ROW:
                 enabled, revision = _STATE.unpack(value)
             elif row.startswith(_USER):
@@ -155,7 +156,7 @@ class AuthTable:
         if allowed.is_root:
             return None
         ranges = allowed.write if write else allowed.read
-        return None if ranges.covers(*schema.range_bounds(key, range_end)) else PERMISSION_DENIED
+        return None if ranges.covers(*range_bounds(key, range_end)) else PERMISSION_DENIED
 
     def _allowed_of(self, name: str) -> _Allowed | None:
         allowed = self._allowed.get(name)
@@ -176,4 +177,4 @@ class AuthTable:
 
 
 def _interval(permission: Permission) -> Interval:
-    return schema.range_bounds(permission.key, permission.range_end)
+    return range_bounds(permission.key, permission.range_end)

@@ -125,10 +125,10 @@ class _Loading:
         if table.enabled and not table.is_root(ROOT):
             raise BboltError("authentication is on, but there is no user `root` with the role `root`")
         for name, user in users.items():
-            self._put(user_row(name), user.SerializeToString(deterministic=True))
+            self._put(rows.AUTH + user_row(name), user.SerializeToString(deterministic=True))
         for name, role in roles.items():
-            self._put(role_row(name), role.SerializeToString(deterministic=True))
-        self._put(STATE_ROW, table.state_row())
+            self._put(rows.AUTH + role_row(name), role.SerializeToString(deterministic=True))
+        self._put(rows.AUTH + STATE_ROW, table.state_row())
 
     def _load_alarms(self) -> None:
         """As at etcd, alarms survive a restore."""

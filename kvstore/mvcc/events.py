@@ -6,6 +6,7 @@ events, since the history needs them; that a watch may not begin before the comp
 
 from typing import Final, final
 
+from kvstore.common.key_ranges import contains, range_bounds
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, event_kv, is_delete
 from kvstore.mvcc.meter import Meter
@@ -78,7 +79,7 @@ async def read_events(
     left out. This also finds events from before the compact revision.
     """
     high = min(high, reader.current_revision)  # rows of later revisions are not visible
-    first, end = schema.range_bounds(key, range_end)
+    first, end = range_bounds(key, range_end)
     everything = first == b"\0" and end is None
     found: list[RevisionEvents] = []
     size = 0
@@ -87,7 +88,7 @@ async def read_events(
     while rows := scan.rows(_CHUNK):
         for row, event in rows:
             event_on = event_key(event)
-            if not everything and not schema.contains(first, end, event_on):
+            if not everything and not contains(first, end, event_on):
                 continue
             revision, _ = schema.split_event(row)
             if not found or found[-1].revision != revision:

@@ -15,6 +15,7 @@ from operator import itemgetter
 from typing import Any, Final, final
 
 from kvstore import errors
+from kvstore.common.key_ranges import range_bounds
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import without_value
 from kvstore.mvcc.events import stored_kv
@@ -98,7 +99,7 @@ def _small_page(store: MvccStore, request: RangeRequest) -> RangeResult | None:
 
 
 def _interval(request: RangeRequest) -> tuple[bytes, bytes | None]:
-    return schema.range_bounds(request.key, request.range_end)
+    return range_bounds(request.key, request.range_end)
 
 
 async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = None) -> RangeResult:

@@ -9,9 +9,9 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Final, final
 
+from kvstore.common.key_ranges import range_bounds
 from kvstore.common.memory_budget import SMALL_BYTES, Backlog
 from kvstore.errors import STREAM_DROPPED, Code, KvError
-from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import key_of, without_value
 from kvstore.mvcc.meter import Meter
 from kvstore.mvcc.range import Source, check_revision, has_filters, range_, source_of
@@ -62,7 +62,7 @@ async def range_stream(store: MvccStore, request: RangeRequest, bytes_max: int) 
         return
     newest = store.current_revision
     revision = request.revision if request.revision > 0 else newest
-    low, high = schema.range_bounds(request.key, request.range_end)
+    low, high = range_bounds(request.key, request.range_end)
     keys, sent = FIRST_KEYS, 0
     while True:
         with store.view() as view:

@@ -26,7 +26,7 @@ LEVEL_NEWEST: Final = LEVEL_GUARDED
 REVISION_MAX: Final = 2**63 - 1
 _SUB_MAX: Final = 2**32 - 1
 
-AUTH: Final = b"a"  # users and roles (kvstore/auth/table.py)
+AUTH: Final = b"a"  # + a row of kvstore/auth/table.py: users and roles
 LATEST: Final = b"l"  # the KeyValue; if that has LARGE_BYTES or more, the row key of the event that has it
 LARGE_BYTES: Final = 4 << 10
 VERSION: Final = b"v"
@@ -73,17 +73,6 @@ def unpack_u64(row: bytes) -> int:
 def unpack_pair(row: bytes) -> tuple[int, int]:
     first, second = _PAIR.unpack(row)
     return first, second
-
-
-def range_bounds(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:
-    """The interval [low, high) that etcd's (key, range_end) means. None: there is no upper end."""
-    if not range_end:
-        return key, key + b"\0"
-    return key, None if range_end == b"\0" else range_end
-
-
-def contains(low: bytes, high: bytes | None, key: bytes) -> bool:
-    return low <= key and (high is None or key < high)
 
 
 def latest_rows(low: bytes, high: bytes | None) -> tuple[bytes, bytes]:

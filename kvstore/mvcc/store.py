@@ -109,6 +109,12 @@ def history_state(row: bytes | None) -> HistoryState:
     return HistoryState(budget=HistoryBudget()) if row is None else HistoryState.FromString(row)
 
 
+def load_auth(engine: Engine) -> AuthTable:
+    """Read the users and roles. Raises struct.error or DecodeError if a row is corrupt."""
+    rows = engine.scan(schema.AUTH, schema.after(schema.AUTH)).rest()
+    return AuthTable.from_rows([(row.removeprefix(schema.AUTH), value) for row, value in rows])
+
+
 class Reader(ABC):
     """What ranges, events and hashes are read from: the store itself, a view of it, or a write that is under way."""
 
@@ -317,7 +323,7 @@ class MvccStore(EngineReader):
             self.seen = self._load_seen()
             self.ended = load_ended(engine)
             self.live = load_live(engine)
-            self.auth = AuthTable.load(engine)
+            self.auth = load_auth(engine)
             self.load_history()
         except (StructError, DecodeError, UnicodeDecodeError) as error:
             raise engine.unreadable(error) from error

@@ -502,7 +502,8 @@ class WriteGroup(Reader):
                 put(b"l" + key, kv if len(kv) < large_bytes else self._large[key])
         self._put_format(batch)
         self.leases.write(batch)
-        for row, value in (*self._cluster.items(), *self.auth.rows.items(), *self.tasks.items()):
+        auth_rows = [(schema.AUTH + row, value) for row, value in self.auth.rows.items()]
+        for row, value in (*self._cluster.items(), *auth_rows, *self.tasks.items()):
             if value is None:
                 batch.delete(row)
             else:

@@ -29,13 +29,13 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Final, Protocol, final
 
+from kvstore.common.key_ranges import contains, range_bounds
 from kvstore.common.memory_budget import SMALL_BYTES
 from kvstore.errors import COMPACTED, RESPONSE_MEMORY_FULL, KvError
 from kvstore.mvcc import watch_encoding as wire
 from kvstore.mvcc.encoding import event_kv
 from kvstore.mvcc.events import AppliedEvent, RevisionEvents, prev_kv, read_events
 from kvstore.mvcc.meter import Meter
-from kvstore.mvcc.schema import contains, range_bounds
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.watch_encoding import FRAGMENT, NO_DELETE, NO_PUT, PREV_KV
 from kvstore.mvcc.watch_index import Group, WatchIndex

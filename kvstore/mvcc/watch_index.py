@@ -7,7 +7,7 @@ and one comparison for each range that is neither (rare: clients make them only 
 
 from typing import Generic, TypeVar, final
 
-from kvstore.mvcc.schema import contains
+from kvstore.common.key_ranges import contains
 
 K = TypeVar("K")
 W = TypeVar("W")  # a watcher; the index only keeps it

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Final, NamedTuple, final
 
 from kvstore import errors
+from kvstore.common.key_ranges import range_bounds
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import KVS_TAG, PREV_KVS_TAG, RESPONSES_TAG, field, range_response
@@ -177,7 +178,7 @@ async def _holds(reader: Reader, compare: Compare, allowance: Allowance | None, 
         if allowance is not None:
             allowance.charge(0, len(kv))  # the size of the entry bounds the number of such keys
         return _compares(compare, KeyValue.FromString(kv))
-    scan = reader.scan_latest(*schema.range_bounds(compare.key, compare.range_end))
+    scan = reader.scan_latest(*range_bounds(compare.key, compare.range_end))
     found, count = False, 1
     while not scan.done:
         for _, kv in scan.rows(count):
@@ -312,7 +313,7 @@ async def measure_txn(reader: Reader, request: TxnRequest, cost: EntryCost, mete
             await range_(reader, op.request_range, meter)
         elif op.request_delete_range.prev_kv:
             delete = op.request_delete_range
-            add_interval(deleted, *schema.latest_rows(*schema.range_bounds(delete.key, delete.range_end)))
+            add_interval(deleted, *schema.latest_rows(*range_bounds(delete.key, delete.range_end)))
         elif op.request_put.prev_kv:
             meter.keep([reader.get_latest(op.request_put.key) or b""])
         await budget.pause_if_spent()
@@ -412,7 +413,7 @@ class _Run:
         prevs: list[bytes] = []
         group.deletes += 1
         if request.range_end:
-            low, high = schema.range_bounds(request.key, request.range_end)
+            low, high = range_bounds(request.key, request.range_end)
             deleted = await group.delete_range(low, high, partial(self._keep, prevs) if request.prev_kv else None)
         else:
             prev = group.get_latest(request.key)

@@ -4,6 +4,7 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Final
 
+from kvstore.common.key_ranges import range_bounds
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import is_delete
 from kvstore.mvcc.history.log import StoredEvent, events_of
@@ -31,7 +32,7 @@ async def read_history(reader: EngineReader, request: ReadHistoryRequest) -> Asy
     left = request.limit
     # Whoever follows the writes reads a few new revisions at a time, and must not rest as a long search does.
     budget = reader.budget() if last - request.from_revision < _FEW else reader.background_budget()
-    range_ = schema.range_bounds(request.key, request.range_end)
+    range_ = range_bounds(request.key, request.range_end)
     found = events_of(reader, *range_, first, end, backwards=request.backwards)
     async with aclosing(metered(found, reader.responses, lambda event: len(event[1]))) as lists:
         async for events in lists:

@@ -12,6 +12,7 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Final
 
+from kvstore.common.key_ranges import contains
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.history.records import forgotten
@@ -122,7 +123,7 @@ async def _logged(
                 budget = reader.background_budget()
             chosen = rows
             if not everything:
-                chosen = [row for row in rows if part in row[1] and schema.contains(low, high, event_key(row[1]))]
+                chosen = [row for row in rows if part in row[1] and contains(low, high, event_key(row[1]))]
             found += chosen
             size += sum([len(event) for _, event in chosen])
             if backwards:

@@ -9,6 +9,7 @@ from typing import TypeVar
 
 import pytest
 
+from kvstore.common.key_ranges import contains
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.compaction import Compactor
@@ -56,7 +57,7 @@ async def written(state: State, rng: Random, count: int) -> list[Keys]:
 
 
 def values(keys: Keys, low: bytes, high: bytes | None) -> dict[bytes, bytes]:
-    return {key: KeyValue.FromString(kv).value for key, kv in sorted(keys.items()) if schema.contains(low, high, key)}
+    return {key: KeyValue.FromString(kv).value for key, kv in sorted(keys.items()) if contains(low, high, key)}
 
 
 @pytest.mark.parametrize("keys_max", [4, 50_000])
@@ -81,7 +82,7 @@ async def test_past_states_equal_a_model(
         for low, high in ((b"\0", None), (b"k1", b"k2"), *((b"k%02d" % n, b"k%02d\0" % n) for n in (5, 11, 23))):
             for old in {max(forgotten, 1), newest, *rng.sample(range(forgotten + 1, newest), 6)}:
                 found = await joined(state_at(state.store, low, high, old))
-                expected = [kv for key, kv in sorted(states[old].items()) if schema.contains(low, high, key)]
+                expected = [kv for key, kv in sorted(states[old].items()) if contains(low, high, key)]
                 assert found == expected, (forgotten, old, low)
                 new = rng.randint(old, newest)
                 before, after = values(states[old], low, high), values(states[new], low, high)

@@ -3,6 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvstore.common.key_ranges import range_bounds
 from kvstore.mvcc import schema
 
 keys = st.lists(st.sampled_from([b"\0", b"\x01", b"a", b"\xfe", b"\xff"]), min_size=1, max_size=5).map(b"".join)
@@ -28,7 +29,7 @@ def test_version_rows_covers_exactly_the_interval(low: bytes, high: bytes, key: 
     assert (first <= row < last) == (low <= key < high)
     first, last = schema.version_rows(low, None)
     assert (first <= row < last) == (low <= key)
-    first, last = schema.version_rows(*schema.range_bounds(low, b""))
+    first, last = schema.version_rows(*range_bounds(low, b""))
     assert (first <= row < last) == (low == key)
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc.schema import contains, range_bounds
+from kvstore.common.key_ranges import contains, range_bounds
 from kvstore.mvcc.watch import WatchLimits
 from kvstore.pb import kv_pb2
 from kvstore.pb import rpc_pb2 as pb

@@ -9,6 +9,7 @@ import pytest
 from google.protobuf.message import Message
 
 from kvstore import errors
+from kvstore.common.key_ranges import contains
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import KvError
 from kvstore.mvcc import entry_cost, schema, transaction
@@ -186,7 +187,7 @@ async def test_scans_of_a_group_match_a_dictionary(state: State, monkeypatch: py
         scan, found = group.scan_latest(low, high), []
         while not scan.done:
             found += scan.rows(rng.randint(1, 9))
-        expected = [one for one in sorted(live) if schema.contains(low, high, one)]
+        expected = [one for one in sorted(live) if contains(low, high, one)]
         assert found == [(schema.LATEST + one, group.get_latest(one)) for one in expected]
 
 
