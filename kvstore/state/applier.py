@@ -347,7 +347,7 @@ def _apply_put(group: WriteGroup, request: PutRequest, answer: bool) -> Result:
 
 
 def _apply_compaction(group: WriteGroup, revision: int) -> Result:
-    """Hide older revisions at once. Their rows are removed later (kvstore/mvcc/compaction.py)."""
+    """Hide older revisions at once. Their rows are removed later (kvstore/mvcc/history/pruning.py)."""
     if revision > group.current_revision:
         return errors.FUTURE_REVISION
     if revision <= group.compact_revision:

@@ -3,7 +3,7 @@
     an operator:  budget  --> the row
     the leader:   forget F, when what is kept exceeds the budget (server/maintenance/history_retention.py) --> the row
 
-Forgetting only hides. Each member then removes the changes by itself (mvcc/compaction.py).
+Forgetting only hides. Each member then removes the changes by itself (mvcc/history/pruning.py).
 """
 
 from kvstore.mvcc import schema

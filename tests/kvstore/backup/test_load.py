@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from kvstore.backup.bbolt.reader import BboltError, BboltReader
 from kvstore.backup.load import INDEX, TERM, Loaded, load
 from kvstore.mvcc import schema as rows
-from kvstore.mvcc.compaction import Compactor
 from kvstore.mvcc.events import read_events
 from kvstore.mvcc.hash import hash_kv
 from kvstore.mvcc.history.changes import read_history
+from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.leases import keys_of
 from kvstore.mvcc.range import range_
 from kvstore.mvcc.store import MvccStore, StoreOptions

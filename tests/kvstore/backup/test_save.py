@@ -19,8 +19,8 @@ from kvstore.backup.revisions import RevisionSet
 from kvstore.backup.save import BLOB_BYTES, NO_SPACE, SnapshotFiles, SpooledFile, blobs
 from kvstore.errors import TOO_MANY_REQUESTS, KvError
 from kvstore.mvcc import schema as rows
-from kvstore.mvcc.compaction import Compactor
 from kvstore.mvcc.encoding import delete_event
+from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.scans import Scan
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore, StoreOptions

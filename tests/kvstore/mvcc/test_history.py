@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from kvstore.mvcc.compaction import Compactor
 from kvstore.mvcc.history import log
 from kvstore.mvcc.history.changes import read_history
+from kvstore.mvcc.history.pruning import Compactor
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.history_pb2 import Change, Place, ReadHistoryRequest
 from kvstore.state.command import Op, encode_batch, encode_request

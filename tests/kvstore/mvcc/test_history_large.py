@@ -13,10 +13,10 @@ from random import Random
 import pytest
 
 from kvstore.mvcc import schema
-from kvstore.mvcc.compaction import Compactor
 from kvstore.mvcc.encoding import event_key, is_delete
 from kvstore.mvcc.history.changes import read_history
 from kvstore.mvcc.history.log import events_of
+from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.history.state import state_at
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import ReadHistoryRequest

@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
-from kvstore.mvcc.compaction import Compactor
+from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.history.records import check_known, first_known, revision_at, revision_since, time_of
 from kvstore.mvcc.history.retention import SECOND_NS, daily_bytes, due_revision, history_bytes
 from kvstore.mvcc.store import MvccStore

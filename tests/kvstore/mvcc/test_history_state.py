@@ -12,11 +12,11 @@ import pytest
 from kvstore.common.key_ranges import contains
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
-from kvstore.mvcc.compaction import Compactor
 from kvstore.mvcc.encoding import event_kv, is_delete
 from kvstore.mvcc.hash import hash_kv
 from kvstore.mvcc.history import log, records
 from kvstore.mvcc.history import state as history_state
+from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.history.retention import history_bytes
 from kvstore.mvcc.history.state import differences, state_at
 from kvstore.mvcc.range import range_

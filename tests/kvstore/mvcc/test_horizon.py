@@ -7,13 +7,14 @@ from random import Random
 import pytest
 
 from kvstore.errors import KvError
-from kvstore.mvcc import compaction, schema
-from kvstore.mvcc.compaction import Compactor
+from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, event_kv
 from kvstore.mvcc.hash import hash_kv
+from kvstore.mvcc.history import pruning
 from kvstore.mvcc.history.digest import digest
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.history.log import events_of
+from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.history.retention import due_horizon, due_revision
 from kvstore.mvcc.history.state import state_at
 from kvstore.pb import rpc_pb2 as pb
@@ -73,8 +74,8 @@ async def test_what_is_kept_equals_a_model(tmp_path: Path, seed: int, monkeypatc
             with pytest.raises(KvError, match="is forgotten"):
                 await joined(state_at(store, key, key + b"\0", first - 1))
 
-    monkeypatch.setattr(compaction, "fail_async", crash)
-    monkeypatch.setattr(compaction, "_EVENTS", 8)
+    monkeypatch.setattr(pruning, "fail_async", crash)
+    monkeypatch.setattr(pruning, "_EVENTS", 8)
     for compact in (50, 100, 150, 200):
         prefixes = [b"", *rng.sample([b"k0", b"k1", b"k11", b"k2", b"k25\0"], 3)]
         wanted = {prefix: rng.randrange(3, compact + 20) for prefix in prefixes}

@@ -4,7 +4,7 @@ import random
 from pathlib import Path
 
 from kvstore.mvcc import live, schema, transaction
-from kvstore.mvcc.compaction import Compactor
+from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.live import MARK_BYTES, load_live
 from kvstore.mvcc.store import PAGE_BYTES, MvccStore
 from kvstore.pb import rpc_pb2 as pb

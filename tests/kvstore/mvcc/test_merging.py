@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc.compaction import Compactor
+from kvstore.mvcc.history.pruning import Compactor
 from tests.kvstore.state.support import State, state_hash
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.errors import COMPACTED, KvError
 from kvstore.mvcc import range_hash, schema
-from kvstore.mvcc.compaction import Compactor
+from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.range_hash import KeyHash, RangeHash, hash_keys, hash_ranges
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.state.support import State

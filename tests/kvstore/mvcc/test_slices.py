@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc.compaction import Compactor
 from kvstore.mvcc.events import read_events
 from kvstore.mvcc.hash import hash_kv
+from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.range import range_
 from kvstore.mvcc.slices import Budget, in_thread
 from kvstore.mvcc.store import StoreOptions

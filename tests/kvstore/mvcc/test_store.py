@@ -9,8 +9,8 @@ import pytest
 from rocksdict import Options, Rdict, WriteBatch
 
 from kvstore.mvcc import schema
-from kvstore.mvcc.compaction import Compactor
 from kvstore.mvcc.events import kv_at
+from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.range import range_
 from kvstore.mvcc.store import PAGE_BYTES, MvccStore, StoreDamaged, StoreInUse, UnknownStoreFormat
 from kvstore.pb import rpc_pb2 as pb

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from kvstore.mvcc import events
-from kvstore.mvcc.compaction import Compactor
 from kvstore.mvcc.events import RevisionEvents
+from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.watch import WatchLimits
 from kvstore.pb import kv_pb2

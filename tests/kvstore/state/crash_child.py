@@ -17,9 +17,10 @@ from pathlib import Path
 from google.protobuf.message import Message
 from rocksdict import WriteBatch
 
-from kvstore.mvcc import compaction, transaction
-from kvstore.mvcc.compaction import Compactor
+from kvstore.mvcc import transaction
 from kvstore.mvcc.engine import Engine
+from kvstore.mvcc.history import pruning
+from kvstore.mvcc.history.pruning import Compactor
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import HistoryCommand
 from tests.kvstore.state.support import Entry, State, entry
@@ -105,9 +106,9 @@ async def delete(path: Path, point: int) -> None:
 
 
 async def compact(path: Path, point: int) -> None:
-    compaction._VERSIONS = 3  # type: ignore[misc]
-    compaction._EVENTS = 10  # type: ignore[misc]
-    compaction._BATCH_BYTES = 100  # type: ignore[misc]
+    pruning._VERSIONS = 3  # type: ignore[misc]
+    pruning._EVENTS = 10  # type: ignore[misc]
+    pruning._BATCH_BYTES = 100  # type: ignore[misc]
     state = State(path)
     await state.feed(compaction_entries())
     await state.store.flush()

@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 from kvstore.mvcc import schema
-from kvstore.mvcc.compaction import Compactor
+from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.store import MvccStore
 from tests.kvstore.state.crash_child import COMPACTED, compaction_entries, delete_entries
 from tests.kvstore.state.support import Entry, State, state_hash

@@ -8,9 +8,9 @@ from google.protobuf.message import Message
 
 from kvstore.errors import KvError
 from kvstore.mvcc import transaction
-from kvstore.mvcc.compaction import Compactor
 from kvstore.mvcc.hash import hash_kv
 from kvstore.mvcc.history.digest import digest
+from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.leases import LeaseSweeper
 from kvstore.mvcc.store import StoreOptions
 from kvstore.pb.command_pb2 import HistoryCommand

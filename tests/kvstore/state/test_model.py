@@ -7,9 +7,9 @@ import pytest
 
 from kvstore.errors import KvError
 from kvstore.mvcc import schema, transaction
-from kvstore.mvcc.compaction import Compactor
 from kvstore.mvcc.encoding import range_response
 from kvstore.mvcc.events import prev_kv, read_events
+from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.leases import LeaseSweeper, keys_of, read_leases
 from kvstore.mvcc.range import range_, range_small
 from kvstore.mvcc.store import StoreOptions

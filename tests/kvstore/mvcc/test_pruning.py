@@ -5,8 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc import compaction, schema, transaction
-from kvstore.mvcc.compaction import Compactor
+from kvstore.mvcc import schema, transaction
+from kvstore.mvcc.history import pruning
+from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.leases import LeaseSweeper
 from kvstore.mvcc.range import range_
 from kvstore.mvcc.store import StoreOptions
@@ -17,10 +18,10 @@ from tests.kvstore.state.support import State
 
 @pytest.fixture
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compaction, "_EVENTS", 4)
-    monkeypatch.setattr(compaction, "_VERSIONS", 2)
-    monkeypatch.setattr(compaction, "_BATCH_BYTES", 100)
-    monkeypatch.setattr(compaction, "_HANDLED_MAX", 3)
+    monkeypatch.setattr(pruning, "_EVENTS", 4)
+    monkeypatch.setattr(pruning, "_VERSIONS", 2)
+    monkeypatch.setattr(pruning, "_BATCH_BYTES", 100)
+    monkeypatch.setattr(pruning, "_HANDLED_MAX", 3)
 
 
 def versions(state: State) -> list[bytes]:
@@ -71,7 +72,7 @@ async def test_what_is_left_is_what_a_question_can_reach(tmp_path: Path, seed: i
 
 
 async def test_a_key_that_changed_often_is_looked_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compaction, "_EVENTS", 4)
+    monkeypatch.setattr(pruning, "_EVENTS", 4)
     state = State(tmp_path / "s")
     await state.apply(*[pb.PutRequest(key=key) for _ in range(50) for key in (b"a", b"b")])
     await state.forget(state.store.current_revision)
