@@ -29,7 +29,7 @@ from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.lease_pb2 import Lease
 from kvstore.pb.rpc_pb2 import AlarmMember, AlarmType
 from kvstore.state.alarms import alarm_row
-from kvstore.state.queues.ledger import Ledger
+from kvstore.state.queues.assignment import Ledger
 from kvstore.state.queues.rows import TaskRows
 from raft.varint import varint
 

@@ -37,7 +37,7 @@ CLUSTER: Final = b"c"
 LEASE: Final = b"g"  # + id
 LEASED: Final = b"k"  # + id + key: the key may be bound to the lease; its KeyValue decides (leases.py)
 
-TASK: Final = b"q"  # + a row of kvstore/state/queues/ledger.py or tasks.py
+TASK: Final = b"q"  # + a row of kvstore/state/queues/assignment.py or tasks.py
 HISTORY: Final = CLUSTER + b"history"  # a HistoryState: what is pruned, and the retention policy
 FEATURE_LEVEL: Final = CLUSTER + b"features"
 

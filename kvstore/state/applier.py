@@ -30,6 +30,7 @@ from kvstore.state.checks import check_delete_range, check_put, check_txn
 from kvstore.state.command import UnknownRequest, parse_batch
 from kvstore.state.leases import apply_checkpoint, apply_grant, leases_to_revoke
 from kvstore.state.plain_puts import Run, runs_of, time_of
+from kvstore.state.queues import attempts
 from kvstore.state.queues.tasks import Tasks
 from kvstore.state.txn import AppliedResult, delete_range, is_plain, put, refuse_put, txn, txn_small
 from raft.varint import varint
@@ -280,7 +281,7 @@ class Applier:
             return leases
         for lease in leases:
             await group.revoke(lease)
-            await self.tasks.worker_gone(group, lease)
+            await attempts.worker_gone(self.tasks.lifecycle, group, lease)
             if group.end_request():
                 origins.append(_origin(group.revision_varint, position, _author(request.member), request))
         return AppliedResult(group.current_revision, b"")
@@ -328,7 +329,7 @@ def _apply_small(group: WriteGroup, tasks: Tasks, request: Request, answer: bool
         revision = group.put_plain(plain.key, plain.value)
         return AppliedResult(revision, b"") if answer else _UNTOLD
     if request.HasField("task"):
-        return tasks.apply_small(group, request.task)
+        return attempts.try_complete(tasks.lifecycle, group, request.task)
     if not request.HasField("txn"):
         return None
     try:

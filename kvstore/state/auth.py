@@ -19,7 +19,7 @@ from kvstore.mvcc.leases import lease_of
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.pb.rpc_pb2 import TxnRequest
-from kvstore.state.queues.ledger import Ledger
+from kvstore.state.queues.assignment import Ledger
 from kvstore.state.queues.permissions import refuse_worker
 from kvstore.state.txn import AppliedResult
 

@@ -8,7 +8,7 @@ from typing import Final
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import Code, KvError
 from kvstore.pb.tasks_pb2 import TaskCommand
-from kvstore.state.queues.ledger import Ledger
+from kvstore.state.queues.assignment import Ledger
 from kvstore.state.queues.permissions import is_job_queue
 from kvstore.state.queues.reads import queue_of
 from kvstore.state.queues.rows import TaskRows

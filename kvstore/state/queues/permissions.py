@@ -11,7 +11,7 @@ from kvstore.common.reserved import BACKUP_QUEUE, MEMBER_QUEUE, QUEUE_KEYS, SUBS
 from kvstore.errors import PERMISSION_DENIED, KvError
 from kvstore.mvcc.store import EngineReader
 from kvstore.pb.tasks_pb2 import Task, TaskCommand
-from kvstore.state.queues.ledger import Ledger
+from kvstore.state.queues.assignment import Ledger
 from kvstore.state.queues.reads import queue_of
 from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.schedules import read_schedule

@@ -5,9 +5,10 @@ from typing import Final
 from kvstore.mvcc.store import EngineReader
 from kvstore.pb.tasks_pb2 import Delivery, Task, TaskEnd, TaskState, TaskStatus
 from kvstore.state.cluster_time import time_offset
+from kvstore.state.queues.assignment import DELIVERIES, HELD, Ledger
 from kvstore.state.queues.groups import GROUPS, Groups
-from kvstore.state.queues.ledger import DELIVERIES, HELD, MILLISECOND, Ledger
 from kvstore.state.queues.rows import PIECE_BYTES, TaskRows
+from kvstore.state.queues.timer_rows import MILLISECOND
 from raft.varint import varint_at
 
 TASKS: Final = b"i"  # how the rows of each kind begin; the id follows

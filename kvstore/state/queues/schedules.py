@@ -13,9 +13,9 @@ from kvstore.errors import Code, KvError
 from kvstore.mvcc.store import EngineReader
 from kvstore.pb.tasks_pb2 import LedgerTotals, Task, TaskSchedule
 from kvstore.state.cluster_time import time_offset
-from kvstore.state.queues.ledger import MILLISECOND, timer_row, timer_time
 from kvstore.state.queues.reads import PAGE_BYTES
 from kvstore.state.queues.rows import TaskRows
+from kvstore.state.queues.timer_rows import MILLISECOND, timer_row, timer_time
 
 NO_SCHEDULE: Final = KvError(Code.NOT_FOUND, "kvstore: there is no such schedule")
 TIMER: Final = b"s"  # the kind of its timers

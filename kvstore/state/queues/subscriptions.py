@@ -19,7 +19,7 @@ from kvstore.mvcc.history.records import Records
 from kvstore.mvcc.store import EngineReader
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import Subscription, Task, TaskSetSubscriptionRequest, TasksFeed
-from kvstore.state.queues.ledger import Ledger
+from kvstore.state.queues.assignment import Ledger
 
 END_OF_REVISION: Final = 2**32 - 1  # no change of a revision has a later place
 _PLACE: Final = re.compile(r"/(\d{1,18})\.(\d{1,9})$", re.ASCII)

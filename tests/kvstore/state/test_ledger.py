@@ -7,8 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.pb.tasks_pb2 import Delivery
-from kvstore.state.queues import ledger as module
-from kvstore.state.queues.ledger import DELIVERY, SECOND, Ledger, timer_time
+from kvstore.state.queues import assignment as module
+from kvstore.state.queues.assignment import Ledger
+from kvstore.state.queues.timer_rows import DELIVERY, SECOND, timer_time
 
 
 class Rows(dict[bytes, bytes]):

@@ -9,10 +9,10 @@ from kvstore.pb.tasks_pb2 import CANCELLED, Task, TaskCommand, TasksDue
 from kvstore.state.applier import AppliedResult
 from kvstore.state.command import UnknownRequest
 from kvstore.state.queues import limits, tasks
-from kvstore.state.queues.ledger import MILLISECOND
 from kvstore.state.queues.reads import list_tasks, read_options
 from kvstore.state.queues.rows import PIECE_BYTES, TaskRows
 from kvstore.state.queues.schedules import list_schedules
+from kvstore.state.queues.timer_rows import MILLISECOND
 from tests.kvstore.state.support import State, entry
 from tests.kvstore.state.test_tasks import WORKER, Cluster, cluster  # noqa: F401
 
@@ -60,7 +60,7 @@ async def test_raising_the_level_removes_the_empty_rows_of_earlier_versions(tmp_
 async def test_what_an_entry_may_not_start_is_started_by_the_next_ones(guarded, monkeypatch) -> None:
     monkeypatch.setattr(tasks, "STARTS_MAX", 4)
     monkeypatch.setattr(tasks, "RUNNING_MAX", 9)
-    monkeypatch.setattr("kvstore.state.queues.ledger.SHARE", 2)
+    monkeypatch.setattr("kvstore.state.queues.assignment.SHARE", 2)
     await guarded.submit(*[Task(id=str(number), queue="q") for number in range(11)])
     await guarded.work(100)
     ledger, running = guarded.state.applier.tasks.ledger, []

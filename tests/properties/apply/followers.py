@@ -13,7 +13,7 @@ from kvstore.mvcc.leases import LeaseSweeper
 from kvstore.mvcc.store import MvccStore
 from kvstore.server.state_machine import read_configuration
 from kvstore.state.applier import Applier
-from kvstore.state.queues.ledger import Ledger
+from kvstore.state.queues.assignment import Ledger
 from raft.types import Entry
 from tests.kvstore.state.support import Sinks, state_hash
 from tests.properties.apply.leader import store_options

@@ -34,27 +34,21 @@ from struct import Struct
 from typing import Final, Protocol, final
 
 from kvstore.pb.tasks_pb2 import Delivery, LedgerHolder, LedgerQueue, LedgerTotals, Subscription
+from kvstore.state.queues.queue_state import Holder, Queue
+from kvstore.state.queues.timer_rows import DELIVERY, MILLISECOND, timer_row
 
 DELIVERIES: Final = b"d"  # how rows begin
 HELD: Final = b"h"
-TIMERS: Final = b"t"
-DELIVERY: Final = b"d"  # the kind of a timer that brings a delivery back
 WINDOW: Final = 256  # of a queue's waiting items, in memory
 SHARE: Final = 10  # items of a queue that may be held however many of other queues are
-SECOND: Final = 1_000_000_000
-MILLISECOND: Final = 1_000_000
 
 _TOTALS: Final = b"n"
 _LAST: Final = b"l"
 _ID: Final = Struct(">q")
 _RANK: Final = Struct(">BQ")
-_TIMER: Final = Struct(">cQQ")
 _PRIORITY_MAX: Final = 255
 _NO_LIMIT: Final = 2**60
 _OPENED_MAX: Final = 1000  # queues that are named at once
-# Logs of earlier versions may hold times and rates that are refused now. They must not overflow.
-_TIME_MAX: Final = 2**64 - 1
-_RATE_MIN: Final = 1e-9
 
 
 class Rows(Protocol):
@@ -73,96 +67,8 @@ def _delivery_row(item: str) -> bytes:
     return DELIVERIES + item.encode()
 
 
-def _waiting_rows(queue: str) -> bytes:
-    name = queue.encode()
-    return b"w" + bytes((len(name),)) + name
-
-
 def _holder_row(holder: int) -> bytes:
     return b"o" + _ID.pack(holder)
-
-
-def timer_row(time: int, number: int) -> bytes:
-    return _TIMER.pack(TIMERS, max(0, min(time, _TIME_MAX)), number)
-
-
-def timer_time(row: bytes) -> int:
-    time: int = _TIMER.unpack(row)[1]
-    return time
-
-
-def timer_number(row: bytes) -> int:
-    number: int = _TIMER.unpack(row)[2]
-    return number
-
-
-def timers_until(time: int) -> bytes:
-    """All timers that are due lie before it."""
-    return timer_row(time + 1, 0)
-
-
-@final
-class Queue:
-    """Its row, and what memory has of what waits in it."""
-
-    __slots__ = (
-        *("bound", "free", "listed", "listeners", "low", "name", "row", "running", "window"),
-        *("completed", "failed", "submitted"),
-    )
-
-    def __init__(self, name: str, row: LedgerQueue) -> None:
-        self.name = name
-        self.row = row
-        self.running = 0
-        self.listeners = 0  # holders that take from it
-        self.submitted = self.completed = self.failed = 0  # for the metrics of this member; the ledger's user counts
-        self.low = _waiting_rows(name)
-        self.window: list[tuple[bytes, bytes]] = []  # the first rows of what waits, with their items, in order ...
-        self.bound: bytes | None = self.low if row.waiting else None  # ... up to here; None: all of them
-        # A heap of (newest token, holder): of all who have room, and maybe others. Tokens only grow, so an entry that
-        # is out of date comes too early, and is seen to be.
-        self.free: list[tuple[int, int]] = []
-        self.listed: set[int] = set()  # the holders in it
-
-    def is_open(self, now: int) -> bool:
-        """Its limits allow another start."""
-        row = self.row
-        if row.paused or (row.concurrency and self.running >= row.concurrency):
-            return False
-        return not row.rate or row.next <= now + max(0, SECOND - self.interval)
-
-    @property
-    def interval(self) -> int:
-        """Nanoseconds between two starts, if it has a rate."""
-        rate = self.row.rate
-        return int(SECOND / (rate if rate > _RATE_MIN else _RATE_MIN))  # NaN counts as the least
-
-    @property
-    def is_forgettable(self) -> bool:
-        """Nothing would be lost with it."""
-        row = self.row
-        counted = row.waiting or row.delayed or row.dead or self.running or self.listeners
-        return not (counted or row.paused or row.concurrency or row.rate or row.HasField("source"))
-
-
-@final
-class Holder:
-    __slots__ = ("held", "id", "queues", "row")
-
-    def __init__(self, id_: int, row: LedgerHolder) -> None:
-        self.id = id_
-        self.row = row
-        self.queues = tuple(row.queues)
-        self.held: dict[int, Delivery] = {}  # by token
-
-    @property
-    def has_room(self) -> bool:
-        return len(self.held) < self.row.capacity
-
-    @property
-    def all_queues(self) -> list[str]:
-        """Those that it listens to, and those of what it holds."""
-        return [*self.queues, *[delivery.queue for delivery in self.held.values()]]
 
 
 @final

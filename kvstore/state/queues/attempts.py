@@ -1,0 +1,166 @@
+"""The commands of workers: register, report progress, and complete, acknowledge or fail an attempt.
+
+A worker is a lease. When the lease expires or is revoked, every attempt that the worker was running counts as failed.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from kvstore import errors
+from kvstore.auth.table import Identity
+from kvstore.errors import Code, KvError
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb.tasks_pb2 import (
+    DONE,
+    WAITING,
+    Delivery,
+    TaskBeat,
+    TaskCommand,
+    TaskCompleteRequest,
+    TaskCompleteResponse,
+    TaskFailRequest,
+    TaskFailResponse,
+    TaskWorkRequest,
+)
+from kvstore.state.queues.ids import isolate
+from kvstore.state.queues.lifecycle import TASK_BYTES, Lifecycle
+from kvstore.state.queues.permissions import refuse_work, refuse_work_guarded
+from kvstore.state.queues.reads import TASKS, read_end
+from kvstore.state.queues.subscriptions import (
+    is_subscription,
+)
+from kvstore.state.queues.txns import run_txn, with_txn
+from kvstore.state.txn import AppliedResult
+
+ERROR_LENGTH_MAX: Final = 4_000  # characters
+
+NOT_YOURS: Final = KvError(
+    Code.FAILED_PRECONDITION, "kvstore: this attempt is over: the task has ended, or was handed out again"
+)
+
+_COMPLETED: Final = TaskCompleteResponse(completed=True).SerializeToString()
+
+
+async def work(tasks: Lifecycle, group: WriteGroup, wanted: TaskWorkRequest, who: Identity) -> None:
+    if wanted.is_beat:
+        _progress(tasks, wanted.beats)
+        return
+    known = tasks.ledger.holders.get(wanted.worker)
+    if wanted.is_closed:
+        # It may be connected to another member already, which then knows better.
+        if known is None or known.row.stream != wanted.stream:
+            return
+        if wanted.is_gone:
+            await worker_gone(tasks, group, wanted.worker)
+            if known.row.user:  # the lease stays its user's for as long as it lives
+                tasks.ledger.join(wanted.worker, (), 0, wanted.stream, known.row.user)
+        else:
+            tasks.ledger.join(wanted.worker, known.queues, 0, wanted.stream)
+        return
+    if not group.has_lease(wanted.worker):
+        raise errors.LEASE_NOT_FOUND.fresh()
+    queues = dict.fromkeys(wanted.queues) or (known.queues if known is not None else ())
+    tasks.ledger.join(wanted.worker, queues, wanted.capacity, wanted.stream, who.user if tasks.isolates(group) else "")
+
+
+def _progress(tasks: Lifecycle, beats: Sequence[TaskBeat]) -> None:
+    for beat in beats:
+        delivery = tasks.ledger.held.get(beat.token)
+        if delivery is not None:
+            delivery.task.progress = beat.progress
+            tasks.ledger.write(delivery)
+
+
+async def worker_gone(tasks: Lifecycle, group: WriteGroup, lease: int) -> None:
+    """A lease has ended. Works in slices."""
+    if lease in tasks.ledger.holders:
+        budget = group.budget()
+        for delivery in tasks.ledger.leave(lease):
+            tasks.attempt_failed(delivery, "the worker is gone", group.entry_time)
+            await budget.pause_if_spent()
+        tasks.match(group.entry_time)
+
+
+def try_complete(tasks: Lifecycle, group: WriteGroup, command: TaskCommand) -> AppliedResult | None:
+    """The fast path: complete a task that has no transaction and no new tasks. Permissions are not checked.
+
+    Returns None, and changes nothing, for any other command.
+    """
+    if not command.HasField("complete"):
+        return None
+    wanted, now = command.complete, group.entry_time
+    if wanted.HasField("txn") or wanted.tasks or _held(tasks, wanted.id, wanted.token) is None:
+        return None
+    _done(tasks, wanted, now)
+    tasks.match(now)
+    return AppliedResult(group.latest_revision, _COMPLETED)
+
+
+async def complete(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequest, answer: bool) -> bytes | KvError:
+    if _held(tasks, wanted.id, wanted.token) is None:
+        end = read_end(tasks.rows, wanted.id)
+        if end is None or end.token != wanted.token or end.state != DONE:
+            raise NOT_YOURS.fresh()
+        return TaskCompleteResponse(completed=True, repeated=True).SerializeToString()
+    if tasks.isolates(group):
+        isolate(tasks.rows, wanted.tasks)
+    tasks.groups.check(wanted.tasks)
+    succeeded, done = await run_txn(group, wanted, answer)
+    if succeeded:
+        _done(tasks, wanted, group.entry_time)
+        tasks.create_all(wanted.tasks, group.entry_time)
+    return with_txn(TaskCompleteResponse(completed=succeeded), done)
+
+
+def _done(tasks: Lifecycle, wanted: TaskCompleteRequest, now: int) -> None:
+    delivery = tasks.ledger.settle(wanted.token)
+    tasks.ledger.queues[delivery.queue].completed += 1
+    tasks.end(delivery, DONE, now, result=wanted.result)
+
+
+def acknowledge(
+    tasks: Lifecycle, group: WriteGroup, attempts: Sequence[TaskCompleteRequest], who: Identity
+) -> AppliedResult:
+    """End attempts of which nobody will ask again. Nothing stays of the messages of a subscription."""
+    now, ledger = group.entry_time, tasks.ledger
+    held = {one.token: found for one in attempts if (found := _held(tasks, one.id, one.token))}
+    if group.auth.table.enabled:
+        rule = refuse_work_guarded if tasks.is_guarded else refuse_work
+        refused = rule(group.auth.table, [one.queue for one in held.values()], who, ledger)
+        if refused is not None:
+            raise refused.fresh()
+    for token, delivery in held.items():
+        ledger.settle(token)
+        queue, id_ = delivery.queue, delivery.item
+        ledger.queues[queue].completed += 1
+        if not is_subscription(queue):
+            tasks.end(delivery, DONE, now)
+            continue
+        if delivery.order:
+            tasks.gone.append(delivery)
+        ledger.totals.bytes -= tasks.rows.delete_large(TASKS + id_.encode()) + TASK_BYTES
+        tasks.ended.append(id_)
+    tasks.match(now)
+    return AppliedResult(group.latest_revision, b"")
+
+
+def fail(tasks: Lifecycle, wanted: TaskFailRequest, now: int) -> bytes:
+    if _held(tasks, wanted.id, wanted.token) is None:
+        raise NOT_YOURS.fresh()
+    if wanted.is_leaving:
+        holder = tasks.ledger.holders[tasks.ledger.held[wanted.token].holder]
+        tasks.ledger.join(holder.id, holder.queues, 0, holder.row.stream)
+    delivery = tasks.ledger.settle(wanted.token)
+    if wanted.is_released and not delivery.task.is_cancelled:
+        delivery.attempt -= 1
+        delivery.at = 0
+        tasks.ledger.offer(delivery, now)
+        state = WAITING
+    else:
+        state = tasks.attempt_failed(delivery, wanted.error[:ERROR_LENGTH_MAX], now, is_final=wanted.is_final)
+    return TaskFailResponse(state=state).SerializeToString()
+
+
+def _held(tasks: Lifecycle, id_: str, token: int) -> Delivery | None:
+    delivery = tasks.ledger.held.get(token)
+    return delivery if delivery is not None and delivery.item == id_ else None

@@ -1,0 +1,243 @@
+"""The life cycle of a task: how it is created, retried after a failed attempt, finished and deleted.
+
+    i ID                  -> Task
+    e ID                  -> TaskEnd           the task has finished, and the ledger no longer has it
+    x ID                                       the task has finished without success: it is dead-lettered or cancelled
+    u QUEUE KEY           -> ID                the unfinished task that has this unique key
+
+submission.py, attempts.py and timers.py build their commands from these steps.
+"""
+
+from collections.abc import Sequence
+from typing import Final, final
+
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb.tasks_pb2 import (
+    CANCELLED,
+    DELAYED,
+    DONE,
+    FAILED,
+    Delivery,
+    Task,
+    TaskDelivery,
+    TaskEnd,
+    TaskState,
+)
+from kvstore.state import cluster_time
+from kvstore.state.queues.assignment import Ledger
+from kvstore.state.queues.groups import Groups
+from kvstore.state.queues.limits import has_room_later
+from kvstore.state.queues.options import backoff_ms, keep_ms, retries
+from kvstore.state.queues.reads import DEAD, ENDS, TASKS, queue_of, read_end, read_options
+from kvstore.state.queues.rows import TaskRows
+from kvstore.state.queues.schedules import Schedules
+from kvstore.state.queues.subscriptions import (
+    FORGET_MS,
+    is_subscription,
+)
+from kvstore.state.queues.timer_rows import FORGET, GROUP_FAILED, LATE, MILLISECOND, timer_row
+
+TASK_BYTES: Final = 300  # of a task's rows beside what its client has written
+
+_UNIQUE: Final = b"u"
+
+
+@final
+class Lifecycle:
+    """The state that all task commands share, and the transitions of a task."""
+
+    def __init__(self, rows: TaskRows) -> None:
+        self.rows = rows
+        self.ledger = Ledger(rows)
+        self.groups = Groups(rows)
+        self.schedules = Schedules(rows)
+        self.is_guarded = False  # whether the current entry is applied by the rules of LEVEL_GUARDED
+        self.gone: list[Delivery] = []  # finished tasks with an ordering key; `match` releases their successors
+        # The events of the current write group (TaskNews).
+        self.cancelled: list[tuple[int, int]] = []
+        self.ended: list[str] = []
+
+    def isolates(self, group: WriteGroup) -> bool:
+        """Whether queues may belong to different users, which ids and workers must respect."""
+        return self.is_guarded and group.auth.table.enabled
+
+    def match(self, now: int) -> None:
+        for delivery in self.gone:  # which grows where the next one was cancelled meanwhile
+            following = self.ledger.next_turn(delivery)
+            if following is not None and following.task.is_cancelled:
+                self.ledger.withdraw(following)
+                self.end(following, CANCELLED, now)
+            elif following is not None:
+                self.ledger.offer(following, now)
+        self.gone.clear()
+        self.ledger.match(now)
+
+    def is_known(self, id_: str) -> bool:
+        return self.rows.get(TASKS + id_.encode()) is not None
+
+    def unique_key_owner(self, task: Task) -> bytes | None:
+        """The id of the task that has its unique key."""
+        return self.rows.get(unique_row(task.queue, task.unique_key)) if task.unique_key else None
+
+    def create_all(self, tasks: Sequence[Task], now: int) -> list[str]:
+        joining = [task for task in tasks if task.then and self.is_guarded and not self.is_known(task.id)]
+        ids = [task.id if self.is_known(task.id) else self._create(task, now) for task in tasks]
+        for task in joining:
+            self.groups.bind(task.id, queue_of(self.rows, task.then) or "")
+        return ids
+
+    def _create(self, task: Task, now: int) -> str:
+        """Returns its id, or that of the task that has its unique key."""
+        if task.unique_key:
+            other = self.unique_key_owner(task)
+            if other is not None:
+                return other.decode()
+            self.rows.put(unique_row(task.queue, task.unique_key), task.id.encode())
+        definition = task.SerializeToString()
+        self.rows.put_large(TASKS + task.id.encode(), definition)
+        self.ledger.totals.bytes += len(definition) + TASK_BYTES
+        if task.waits_for:
+            self.groups.open(task)
+        else:
+            self._begin(task, now)
+        if task.queue in self.ledger.queues:  # a task that waits for its group is in no queue yet
+            self.ledger.queues[task.queue].submitted += 1
+        return task.id
+
+    def _begin(self, task: Task, now: int) -> None:
+        start = task.start_time_ms and task.start_time_ms * MILLISECOND + cluster_time.time_offset(self.rows)
+        self.offer(task, now, max(now + task.delay_ms * MILLISECOND, start))
+
+    def offer(self, task: Task, now: int, at: int) -> None:
+        delivery = new_delivery(task)
+        if task.start_timeout_ms:
+            latest = max(now, at) + task.start_timeout_ms * MILLISECOND
+            delivery.task.late = self.set_timer(latest, LATE, task.id)
+        delivery.at = at
+        self.enter(delivery, now)
+
+    def enter(self, delivery: Delivery, now: int) -> None:
+        if delivery.order:
+            self.ledger.line_up(delivery, now)
+        else:
+            self.ledger.offer(delivery, now)
+
+    def set_timer(self, time: int, kind: bytes, id_: str) -> int:
+        number = self.ledger.next_number()
+        self.rows.put(timer_row(time, number), kind + id_.encode())
+        return number
+
+    def attempt_failed(
+        self, delivery: Delivery, error: str, now: int, *, is_final: bool = False
+    ) -> "TaskState.ValueType":
+        """It has been settled."""
+        task = read_options(self.rows, delivery.item)
+        if delivery.task.is_cancelled:
+            return self.end(delivery, CANCELLED, now, error=error)
+        self.ledger.queues[delivery.queue].failed += 1
+        if is_final or delivery.attempt > retries(task):
+            return self.end(delivery, FAILED, now, error=error)
+        delivery.task.error = error
+        delivery.at = now + backoff_ms(task, delivery.attempt) * MILLISECOND
+        self.ledger.offer(delivery, now)
+        return DELAYED
+
+    def end(
+        self, delivery: Delivery, state: "TaskState.ValueType", now: int, *, result: bytes = b"", error: str = ""
+    ) -> "TaskState.ValueType":
+        note = delivery.task
+        keep = FORGET_MS if state != FAILED and is_subscription(delivery.queue) else keep_ms(note, state)
+        if delivery.order:
+            self.gone.append(delivery)
+        if note.unique_key:
+            self.rows.put(unique_row(delivery.queue, note.unique_key), None)
+        end = TaskEnd(
+            state=state,
+            token=delivery.number,
+            attempt=delivery.attempt,
+            worker=delivery.holder,
+            result=result,
+            error=error,
+            time=now,
+            timer=self.set_timer(now + keep * MILLISECOND, FORGET, delivery.item),
+        )
+        self.rows.put_large(ENDS + delivery.item.encode(), end.SerializeToString())
+        self.ledger.totals.bytes += len(result)
+        if state == FAILED:
+            self.ledger.touch(delivery.queue).dead += 1
+        if state != DONE:
+            self.rows.put(DEAD + delivery.item.encode(), b"")
+        self.ended.append(delivery.item)
+        if note.then and self._is_same_group(delivery.item, note.then):
+            self._one_ended(delivery.item, note.then, state, now)
+        return state
+
+    def _is_same_group(self, id_: str, then: str) -> bool:
+        """False if the group's last task is gone, and a task of another queue has its id now."""
+        bound = self.groups.bound_queue(id_)
+        return bound is None or bound == queue_of(self.rows, then)
+
+    def _one_ended(self, id_: str, then: str, state: "TaskState.ValueType", now: int) -> None:
+        """Of the tasks that the last one of a group waits for."""
+        if state != DONE:
+            # By a timer, for the last one may be one of another group, and so on: that would have no end here.
+            self.set_timer(now, GROUP_FAILED, f"{then}\0{id_}")
+        elif self.groups.one_done(then):
+            task, end = read_options(self.rows, then), read_end(self.rows, then)
+            if end is None or end.state == FAILED:
+                if end is not None:
+                    self.delete_end(task, end)
+                if not self._cancel_if_no_room(task, now):
+                    self._begin(task, now)
+
+    def fail_group(self, then: str, id_: str, now: int) -> None:
+        end = read_end(self.rows, id_)
+        is_dead = end is not None and end.state != DONE
+        if not is_dead or self.groups.left(then) is None or read_end(self.rows, then) is not None:
+            return
+        dead, last = read_options(self.rows, id_), read_options(self.rows, then)
+        if self.is_guarded and not (dead.then == then and self._is_same_group(id_, then)):
+            return  # one of the ids was taken by another task before this timer came
+        if not self._cancel_if_no_room(last, now):
+            error = f"the task {id_} of its group is dead; retry that one, and this one follows"
+            self.end(new_delivery(last), FAILED, now, error=error)
+
+    def _cancel_if_no_room(self, last: Task, now: int) -> bool:
+        """Cancel the last task of a group if its queue would be one too many. Returns whether it was cancelled."""
+        if not self.is_guarded or has_room_later(self.ledger, last.queue):
+            return False
+        self.end(new_delivery(last), CANCELLED, now, error="there are too many queues; retry it when there are fewer")
+        return True
+
+    def delete_end(self, task: Task, end: TaskEnd) -> None:
+        self.rows.delete_large(ENDS + task.id.encode(), end.ByteSize())
+        self.ledger.totals.bytes -= len(end.result)
+        if end.state == FAILED:
+            self.ledger.touch(task.queue).dead -= 1
+        if end.state != DONE:
+            self.rows.put(DEAD + task.id.encode(), None)
+
+    def remove(self, task: Task, end: TaskEnd) -> None:
+        self.delete_end(task, end)
+        if task.waits_for:
+            self.groups.forget(task.id)
+        if task.then:
+            self.groups.unbind(task.id)
+        size = self.rows.delete_large(TASKS + task.id.encode(), task.ByteSize())
+        self.ledger.totals.bytes -= size + TASK_BYTES
+
+
+def new_delivery(task: Task) -> Delivery:
+    delivery = Delivery(
+        queue=task.queue, item=task.id, priority=task.priority, hold_ms=task.run_timeout_ms, order=task.order
+    )
+    if task.heartbeat_timeout_ms or task.keep_ms or task.unique_key or task.then:
+        note = TaskDelivery(
+            heartbeat_ms=task.heartbeat_timeout_ms, keep_ms=task.keep_ms, unique_key=task.unique_key, then=task.then
+        )
+        delivery.task.CopyFrom(note)
+    return delivery
+
+
+def unique_row(queue: str, key: str) -> bytes:
+    return _UNIQUE + queue.encode() + b"\0" + key.encode()

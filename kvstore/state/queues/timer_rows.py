@@ -1,0 +1,40 @@
+"""The row keys of timers, which sort by the time at which they are due. timers.py fires them.
+
+t TIME NUMBER         -> KIND and a name   TIME is in nanoseconds; NUMBER makes the row unique
+"""
+
+from struct import Struct
+from typing import Final
+
+TIMERS: Final = b"t"  # the prefix of these rows
+
+# Kinds of timers. schedules.py has one more.
+DELIVERY: Final = b"d"  # a delayed task becomes ready
+FORGET: Final = b"f"  # a finished task is deleted
+LATE: Final = b"l"  # the start timeout of a task expires
+GROUP_FAILED: Final = b"v"  # a task that the last task of a group waits for was dead-lettered or cancelled
+
+SECOND: Final = 1_000_000_000
+MILLISECOND: Final = 1_000_000
+
+_TIMER: Final = Struct(">cQQ")
+_TIME_MAX: Final = 2**64 - 1  # logs of earlier versions may hold later times, which must not overflow
+
+
+def timer_row(time: int, number: int) -> bytes:
+    return _TIMER.pack(TIMERS, max(0, min(time, _TIME_MAX)), number)
+
+
+def timer_time(row: bytes) -> int:
+    time: int = _TIMER.unpack(row)[1]
+    return time
+
+
+def timer_number(row: bytes) -> int:
+    number: int = _TIMER.unpack(row)[2]
+    return number
+
+
+def timers_until(time: int) -> bytes:
+    """All timers that are due lie before it."""
+    return timer_row(time + 1, 0)

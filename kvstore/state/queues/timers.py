@@ -1,0 +1,114 @@
+"""Firing timers: delayed tasks, schedules, timeouts, and the deletion of finished tasks.
+
+Apply has no clock. The leader finds the timers that are due and proposes them (server/queues/timers.py).
+"""
+
+from typing import Final
+
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb.command_pb2 import TimeCommand
+from kvstore.pb.tasks_pb2 import (
+    DONE,
+    FAILED,
+    TasksDue,
+)
+from kvstore.state import cluster_time
+from kvstore.state.queues import schedules
+from kvstore.state.queues.ids import id_in_queue
+from kvstore.state.queues.lifecycle import Lifecycle
+from kvstore.state.queues.reads import ENDS, read_end, read_task
+from kvstore.state.queues.timer_rows import (
+    DELIVERY,
+    FORGET,
+    GROUP_FAILED,
+    LATE,
+    MILLISECOND,
+    timer_number,
+    timer_row,
+    timer_time,
+)
+from kvstore.state.txn import AppliedResult
+
+KEEP_LONGER_MS: Final = 3_600_000  # at a time, while the rest of its group is not done
+# From LEVEL_GUARDED on. Timers beyond this limit wait until the leader proposes them again.
+DUE_BYTES_MAX: Final = 16 << 20  # of payloads and results that the timers of one request read and write
+
+
+def change_time(tasks: Lifecycle, group: WriteGroup, command: TimeCommand) -> AppliedResult:
+    if command.HasField("correct_to"):
+        cluster_time.correct(tasks.rows, group.current_revision, group.entry_time, command.correct_to)
+    else:
+        moved = command.move_schedule
+        schedule = tasks.schedules.get(moved.name)
+        if schedule is not None and schedule.timer == moved.timer:
+            schedule.next_ms = moved.next_ms
+            tasks.schedules.set(schedule, tasks.ledger.totals, tasks.ledger.next_number())
+    return AppliedResult(group.latest_revision, b"")
+
+
+def fire(tasks: Lifecycle, found: TasksDue, now: int) -> None:
+    enough = tasks.rows.large_bytes + DUE_BYTES_MAX
+    for timer in found.timers:
+        if tasks.is_guarded and tasks.rows.large_bytes >= enough:
+            break
+        value = tasks.rows.get(timer)
+        if value is None or timer_time(timer) > now:
+            continue
+        tasks.rows.drop(timer)
+        kind, id_ = value[:1], value[1:].decode()
+        if kind == DELIVERY:
+            tasks.ledger.due(timer, id_, now)
+        elif kind == FORGET:
+            _forget(tasks, id_, timer, now)
+        elif kind == LATE:
+            _too_late(tasks, id_, timer_number(timer), now)
+        elif kind == GROUP_FAILED:
+            then, _, dead = id_.partition("\0")
+            tasks.fail_group(then, dead, now)
+        elif kind == schedules.TIMER:
+            _scheduled(tasks, timer, id_, found.next[id_], now)
+    for token in found.tokens:
+        delivery = tasks.ledger.held.get(token)
+        if delivery is not None and 0 < delivery.at <= now:
+            tasks.cancelled.append((delivery.holder, token))
+            limit = delivery.hold_ms / 1000
+            tasks.attempt_failed(tasks.ledger.settle(token), f"the attempt took longer than {limit:g} s", now)
+    for queue in found.queues:
+        tasks.ledger.touch(queue)
+
+
+def _scheduled(tasks: Lifecycle, timer: bytes, name: str, next_ms: int, now: int) -> None:
+    found = tasks.schedules.due(timer, name, next_ms)
+    if found is not None:
+        schedule, task = found
+        if tasks.is_guarded:
+            task.id = id_in_queue(tasks.rows, task.queue, task.id)
+        # A member that lags may set a schedule back to the run just made, whose task may be forgotten by now.
+        is_repeated = tasks.is_guarded and task.id == schedule.last_id
+        id_ = task.id if is_repeated else tasks.create_all([task], now)[0]
+        tasks.schedules.made(schedule, id_, task, tasks.ledger.totals, tasks.ledger.next_number())
+
+
+def _is_needed(tasks: Lifecycle, then: str) -> bool:
+    """The last task of a group still has to ask for the results of the others."""
+    end = read_end(tasks.rows, then)
+    return tasks.is_known(then) and (end is None or end.state != DONE)
+
+
+def _forget(tasks: Lifecycle, id_: str, timer: bytes, now: int) -> None:
+    end = read_end(tasks.rows, id_)
+    if end is None or timer != timer_row(timer_time(timer), end.timer):
+        return  # it was retried since
+    task = read_task(tasks.rows, id_)
+    if task.then and _is_needed(tasks, task.then):
+        end.timer = tasks.set_timer(now + KEEP_LONGER_MS * MILLISECOND, FORGET, id_)
+        tasks.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
+        return
+    tasks.remove(task, end)
+
+
+def _too_late(tasks: Lifecycle, id_: str, number: int, now: int) -> None:
+    delivery = tasks.ledger.find(id_)
+    if delivery is not None and not (delivery.holder or delivery.attempt) and delivery.task.late == number:
+        tasks.ledger.withdraw(delivery)
+        tasks.end(delivery, FAILED, now, error="no worker has taken it in time")
