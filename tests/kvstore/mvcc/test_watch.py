@@ -273,7 +273,7 @@ async def test_a_fleet_that_comes_back_reads_the_store_once(tmp_path: Path, monk
         reads.append(low)
         return await events.read_events(store, low, *arguments, **options)
 
-    monkeypatch.setattr("kvstore.mvcc.watch.read_events", read_events)
+    monkeypatch.setattr("kvstore.mvcc.watch.catch_up.read_events", read_events)
     small.client().create(b"k", b"l", start_revision=2)
     await small.sync()
     alone, reads = reads, []

@@ -23,23 +23,20 @@ Events are held back in the same way while the member's memory budget for respon
 Responses go to a sink, and the caller passes the time in: this file knows neither connections nor a clock.
 """
 
-from bisect import bisect_left
 from collections.abc import Callable
-from dataclasses import dataclass
-from operator import attrgetter
 from typing import Final, Protocol, final
 
-from kvstore.common.key_ranges import contains, range_bounds
+from kvstore.common.key_ranges import range_bounds
 from kvstore.common.memory_budget import SMALL_BYTES
 from kvstore.errors import COMPACTED, RESPONSE_MEMORY_FULL, KvError
-from kvstore.mvcc import watch_encoding as wire
-from kvstore.mvcc.encoding import event_kv
-from kvstore.mvcc.events import AppliedEvent, RevisionEvents, prev_kv, read_events
+from kvstore.mvcc.events import RevisionEvents
 from kvstore.mvcc.meter import Meter
 from kvstore.mvcc.store import MvccStore
-from kvstore.mvcc.watch_encoding import FRAGMENT, NO_DELETE, NO_PUT, PREV_KV
-from kvstore.mvcc.watch_index import Group, WatchIndex
-from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.mvcc.watch import encoding as wire
+from kvstore.mvcc.watch.catch_up import RecentEvents, StoredEvents
+from kvstore.mvcc.watch.encoding import FRAGMENT, NO_DELETE, NO_PUT, PREV_KV
+from kvstore.mvcc.watch.index import Group, WatchIndex
+from kvstore.mvcc.watch.limits import WatchLimits
 from kvstore.pb.rpc_pb2 import WatchCreateRequest
 
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
@@ -48,25 +45,6 @@ TOO_MANY: Final = "etcdserver: too many watches on the stream"
 NO_MEMORY: Final = (
     "kvstore: the watches on this member take half of --max-response-memory-bytes, and no more are allowed"
 )
-
-CHUNK: Final = 256  # events encoded at once
-SLICES_MAX: Final = 16  # slices of catch-up that are kept for other watchers that lack the same; 16 MB at most
-
-_revision = attrgetter("revision")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WatchLimits:
-    response_bytes_max: int = 1536 * 1024  # --max-request-bytes; larger responses are split into fragments
-    stream_bytes_max: int = 4 * 1024 * 1024  # with more queued, the watchers of a stream become unsynced
-    stream_bytes_resume: int = 512 * 1024  # with less queued, they catch up
-    watches_per_stream_max: int = 100_000
-    deliveries_max: int = 2_000  # in one notify, which takes about 5 ms; the other watchers become unsynced
-    recent_bytes_max: int = 8 * 1024 * 1024  # of the newest events, which are kept in memory for catching up
-    recent_events_max: int = 5_000  # likewise; a watcher looks at all of them at once, which takes about 2 ms
-    catch_up_bytes: int = 512 * 1024  # in one slice of one watcher
-    catch_up_revisions: int = 10_000  # likewise, so that a range with few events does not hold up the others
-    progress_seconds: float = 600.0  # --watch-progress-notify-interval
 
 
 class WatchSink(Protocol):
@@ -151,11 +129,8 @@ class WatchHub:
         self.streams: set[WatchStream] = set()
         self._index: WatchIndex[Watcher] = WatchIndex()
         self._unsynced: dict[Watcher, None] = {}  # first come, first served
-        self._slices: dict[object, tuple[list[wire.Encoded], int]] = {}  # what `_stored_of` has read
-        self._recent: list[RevisionEvents] = []  # the newest revisions, without a gap
-        self._recent_first = self.revision + 1  # all from here on are in `_recent`
-        self._recent_bytes = 0
-        self._recent_events = 0
+        self._recent = RecentEvents(store, limits)
+        self._stored = StoredEvents(store, limits)
         self.watcher_bytes = 0  # of memory, about
         self.sent_events = 0  # to all watchers
         self._deliveries = 0
@@ -190,7 +165,7 @@ class WatchHub:
             return
         if not self._unsynced and not self._concerns_anybody(batch):
             self.revision = batch[-1].revision
-            self._forget()
+            self._recent.clear(self.revision)
             return
         live: list[RevisionEvents] = []
         self._deliveries = 0
@@ -203,8 +178,8 @@ class WatchHub:
             else:
                 live.append(item)
             self.revision = item.revision
-            self._remember(item)
-        self._trim()
+            self._recent.add(item)
+        self._recent.trim()
         self._fan_out(live)
 
     def _concerns_anybody(self, batch: list[RevisionEvents]) -> bool:
@@ -265,34 +240,10 @@ class WatchHub:
         responses = wire.event_responses(encoded, variant, self.limits.response_bytes_max, self.header)
         return responses, sum([len(events) for _, events in encoded])
 
-    def _remember(self, item: RevisionEvents) -> None:
-        if item.stored:
-            self._forget()
-            return
-        self._recent.append(item)
-        self._recent_bytes += size_of(item)
-        self._recent_events += len(item.events)
-
-    def _trim(self) -> None:
-        limits = self.limits
-        dropped = 0
-        while self._recent_bytes > limits.recent_bytes_max or self._recent_events > limits.recent_events_max:
-            self._recent_bytes -= size_of(self._recent[dropped])
-            self._recent_events -= len(self._recent[dropped].events)
-            self._recent_first = self._recent[dropped].revision + 1
-            dropped += 1
-        del self._recent[:dropped]
-
-    def _forget(self) -> None:
-        """From now on, everything up to this revision has to be read from the store."""
-        self._recent.clear()
-        self._recent_bytes = self._recent_events = 0
-        self._recent_first = self.revision + 1
-
     def reload(self) -> None:
         """The store has moved on without a `notify` for each revision."""
         first_missing, self.revision = self.revision + 1, self.store.current_revision
-        self._forget()
+        self._recent.clear(self.revision)
         for group in self._index.groups():
             for watcher in list(group.watchers):
                 # One that begins at a future revision does not lack those before it.
@@ -323,7 +274,7 @@ class WatchHub:
         del self._unsynced[watcher]
         watcher.stream.unsynced_count -= 1
         if not self._unsynced:
-            self._slices.clear()
+            self._stored.clear()
 
     def _make_synced(self, watcher: Watcher) -> None:
         watcher.synced = True
@@ -365,11 +316,11 @@ class WatchHub:
             return
         meter = Meter(self.store.responses)
         try:
-            if watcher.next_revision >= self._recent_first:
+            if watcher.next_revision >= self._recent.first_revision:
                 # There is no pause from here to the end, so no new events come before the watcher is synced.
-                found, high = self._recent_of(watcher)
+                found, high = self._recent.read(watcher, self.revision)
             else:
-                found, high = await self._stored_of(watcher, meter)
+                found, high = await self._stored.read(watcher, self.revision, meter)
             if not meter.size:  # they were in memory, and the response will be a copy
                 for _, events in found:
                     meter.keep(events)
@@ -398,74 +349,6 @@ class WatchHub:
             self.starved[watcher.stream] = min(needed, self.store.responses.limit)
         else:
             watcher.stream.cancel(watcher.watch_id, f"revision {watcher.next_revision} or a later one: {error.message}")
-
-    def _recent_of(self, watcher: Watcher) -> tuple[list[wire.Encoded], int]:
-        """The next slice of its events from memory, and the revision up to which it then has everything."""
-        low, high = watcher.bounds
-        found: list[wire.Encoded] = []
-        size = 0
-        for at in range(bisect_left(self._recent, watcher.next_revision, key=_revision), len(self._recent)):
-            item = self._recent[at]
-            mine = [e for e in item.events if contains(low, high, e.key)]
-            if item.revision <= self.store.compact_revision:  # then the previous values are compacted
-                mine = [AppliedEvent(e.key, e.event, e.is_delete, None) for e in mine]
-            events = wire.encode_events(mine, watcher.variant)
-            if events:
-                if size >= self.limits.catch_up_bytes:
-                    return found, found[-1][0]
-                found.append((item.revision, events))
-                size += sum(map(len, events))
-        return found, self.revision
-
-    async def _stored_of(self, watcher: Watcher, meter: Meter) -> tuple[list[wire.Encoded], int]:
-        """The same from the store. When many clients come back and lack the same, it is read once."""
-        same = watcher.bounds, watcher.next_revision, watcher.variant, self.store.compact_revision
-        found = self._slices.get(same)
-        if found is None:
-            found = await self._read_stored(watcher, meter)
-            size = sum([sum(map(len, events)) for _, events in found[0]])
-            if size <= 2 * self.limits.catch_up_bytes:  # a big delete is one revision, but too large to keep
-                if len(self._slices) >= SLICES_MAX:
-                    del self._slices[next(iter(self._slices))]
-                self._slices[same] = found
-        return found
-
-    async def _read_stored(self, watcher: Watcher, meter: Meter) -> tuple[list[wire.Encoded], int]:
-        """Encodes in slices too, since a single revision may be large."""
-        high = min(self.revision, watcher.next_revision + self.limits.catch_up_revisions - 1)
-        found = await read_events(
-            self.store,
-            watcher.next_revision,
-            high,
-            bytes_max=self.limits.catch_up_bytes,
-            key=watcher.key,
-            range_end=watcher.range_end,
-            meter=meter,
-        )
-        budget = self.store.budget()
-        encoded: list[wire.Encoded] = []
-        step, prev_bytes = 1 if watcher.variant & PREV_KV else CHUNK, 0  # each previous value may be large
-        for item in found:
-            events: list[bytes] = []
-            encoded.append((item.revision, events))
-            for at in range(0, len(item.events), step):
-                chunk = item.events[at : at + step]
-                if watcher.variant & PREV_KV:
-                    chunk = [self._with_prev(chunk[0], item.revision)]
-                    if chunk[0].prev is not None:
-                        meter.keep([chunk[0].prev])
-                        prev_bytes += len(chunk[0].prev)
-                events += wire.encode_events(chunk, watcher.variant)
-                await budget.pause_if_spent()
-            if prev_bytes >= self.limits.catch_up_bytes:
-                break
-        return encoded, encoded[-1][0] if encoded else high
-
-    def _with_prev(self, event: AppliedEvent, revision: int) -> AppliedEvent:
-        # A creation has none, even if the same txn has deleted the key just before (IsCreateEvent at etcd).
-        if not event.is_delete and KeyValue.FromString(event_kv(event.event)).create_revision == revision:
-            return event
-        return AppliedEvent(event.key, event.event, event.is_delete, prev_kv(self.store, event.key, revision))
 
     # Progress
 
@@ -628,12 +511,3 @@ class WatchStream:
         self.watchers.clear()
         self.hub.streams.discard(self)
         self.hub.starved.pop(self, None)
-
-
-def size_of(item: RevisionEvents) -> int:
-    size = 0
-    for event in item.events:
-        size += len(event.event)
-        if event.prev is not None:
-            size += len(event.prev)
-    return size

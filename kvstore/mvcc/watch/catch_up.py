@@ -1,0 +1,159 @@
+"""Where an unsynced watcher gets the events that it lacks: from memory if they are recent, or else from the store."""
+
+from bisect import bisect_left
+from operator import attrgetter
+from typing import Final, Protocol, final
+
+from kvstore.common.key_ranges import contains
+from kvstore.mvcc.encoding import event_kv
+from kvstore.mvcc.events import AppliedEvent, RevisionEvents, prev_kv, read_events
+from kvstore.mvcc.meter import Meter
+from kvstore.mvcc.store import MvccStore
+from kvstore.mvcc.watch import encoding as wire
+from kvstore.mvcc.watch.encoding import PREV_KV
+from kvstore.mvcc.watch.limits import WatchLimits
+from kvstore.pb.kv_pb2 import KeyValue
+
+CHUNK: Final = 256  # events encoded at once
+SLICES_MAX: Final = 16  # slices of catch-up that are kept for other watchers that lack the same; 16 MB at most
+
+_revision = attrgetter("revision")
+
+
+class Position(Protocol):
+    """The part of a watcher that says which events it lacks."""
+
+    key: bytes
+    range_end: bytes
+    next_revision: int
+    variant: int
+
+    @property
+    def bounds(self) -> tuple[bytes, bytes | None]: ...
+
+
+@final
+class RecentEvents:
+    """The events of the newest revisions, in memory and without a gap."""
+
+    def __init__(self, store: MvccStore, limits: WatchLimits) -> None:
+        self._store = store
+        self._limits = limits
+        self.first_revision = store.current_revision + 1  # every revision from here on is in `_recent`
+        self._recent: list[RevisionEvents] = []
+        self._recent_bytes = 0
+        self._recent_events = 0
+
+    def add(self, item: RevisionEvents) -> None:
+        if item.stored:
+            self.clear(item.revision)
+            return
+        self._recent.append(item)
+        self._recent_bytes += _size_of(item)
+        self._recent_events += len(item.events)
+
+    def trim(self) -> None:
+        limits = self._limits
+        dropped = 0
+        while self._recent_bytes > limits.recent_bytes_max or self._recent_events > limits.recent_events_max:
+            self._recent_bytes -= _size_of(self._recent[dropped])
+            self._recent_events -= len(self._recent[dropped].events)
+            self.first_revision = self._recent[dropped].revision + 1
+            dropped += 1
+        del self._recent[:dropped]
+
+    def clear(self, revision: int) -> None:
+        """Drop all events. Everything up to `revision` must now be read from the store."""
+        self._recent.clear()
+        self._recent_bytes = self._recent_events = 0
+        self.first_revision = revision + 1
+
+    def read(self, watcher: Position, revision: int) -> tuple[list[wire.Encoded], int]:
+        """Return the watcher's next slice of events, and the last revision that it covers (at most `revision`)."""
+        low, high = watcher.bounds
+        found: list[wire.Encoded] = []
+        size = 0
+        for at in range(bisect_left(self._recent, watcher.next_revision, key=_revision), len(self._recent)):
+            item = self._recent[at]
+            mine = [e for e in item.events if contains(low, high, e.key)]
+            if item.revision <= self._store.compact_revision:  # then the previous values are compacted
+                mine = [AppliedEvent(e.key, e.event, e.is_delete, None) for e in mine]
+            events = wire.encode_events(mine, watcher.variant)
+            if events:
+                if size >= self._limits.catch_up_bytes:
+                    return found, found[-1][0]
+                found.append((item.revision, events))
+                size += sum(map(len, events))
+        return found, revision
+
+
+@final
+class StoredEvents:
+    """Reads older events from the store, and caches the slices for other watchers that lack the same events."""
+
+    def __init__(self, store: MvccStore, limits: WatchLimits) -> None:
+        self._store = store
+        self._limits = limits
+        self._slices: dict[object, tuple[list[wire.Encoded], int]] = {}
+
+    def clear(self) -> None:
+        self._slices.clear()
+
+    async def read(self, watcher: Position, revision: int, meter: Meter) -> tuple[list[wire.Encoded], int]:
+        """Like RecentEvents.read. When many clients reconnect and lack the same events, these are read only once."""
+        same = watcher.bounds, watcher.next_revision, watcher.variant, self._store.compact_revision
+        found = self._slices.get(same)
+        if found is None:
+            found = await self._read_stored(watcher, revision, meter)
+            size = sum([sum(map(len, events)) for _, events in found[0]])
+            if size <= 2 * self._limits.catch_up_bytes:  # a big delete is one revision, but too large to keep
+                if len(self._slices) >= SLICES_MAX:
+                    del self._slices[next(iter(self._slices))]
+                self._slices[same] = found
+        return found
+
+    async def _read_stored(self, watcher: Position, revision: int, meter: Meter) -> tuple[list[wire.Encoded], int]:
+        """Encodes in slices too, since a single revision may be large."""
+        high = min(revision, watcher.next_revision + self._limits.catch_up_revisions - 1)
+        found = await read_events(
+            self._store,
+            watcher.next_revision,
+            high,
+            bytes_max=self._limits.catch_up_bytes,
+            key=watcher.key,
+            range_end=watcher.range_end,
+            meter=meter,
+        )
+        budget = self._store.budget()
+        encoded: list[wire.Encoded] = []
+        step, prev_bytes = 1 if watcher.variant & PREV_KV else CHUNK, 0  # each previous value may be large
+        for item in found:
+            events: list[bytes] = []
+            encoded.append((item.revision, events))
+            for at in range(0, len(item.events), step):
+                chunk = item.events[at : at + step]
+                if watcher.variant & PREV_KV:
+                    chunk = [self._with_prev(chunk[0], item.revision)]
+                    if chunk[0].prev is not None:
+                        meter.keep([chunk[0].prev])
+                        prev_bytes += len(chunk[0].prev)
+                events += wire.encode_events(chunk, watcher.variant)
+                await budget.pause_if_spent()
+            if prev_bytes >= self._limits.catch_up_bytes:
+                break
+        return encoded, encoded[-1][0] if encoded else high
+
+    def _with_prev(self, event: AppliedEvent, revision: int) -> AppliedEvent:
+        # A creation has none, even if the same txn has deleted the key just before (IsCreateEvent at etcd).
+        if not event.is_delete and KeyValue.FromString(event_kv(event.event)).create_revision == revision:
+            return event
+        return AppliedEvent(event.key, event.event, event.is_delete, prev_kv(self._store, event.key, revision))
+
+
+def _size_of(item: RevisionEvents) -> int:
+    size = 0
+    for event in item.events:
+        size += len(event.event)
+        if event.prev is not None:
+            size += len(event.prev)
+    return size

@@ -1,0 +1,17 @@
+"""The limits on the memory and the time that watches may use."""
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WatchLimits:
+    response_bytes_max: int = 1536 * 1024  # --max-request-bytes; larger responses are split into fragments
+    stream_bytes_max: int = 4 * 1024 * 1024  # with more queued, the watchers of a stream become unsynced
+    stream_bytes_resume: int = 512 * 1024  # with less queued, they catch up
+    watches_per_stream_max: int = 100_000
+    deliveries_max: int = 2_000  # in one notify, which takes about 5 ms; the other watchers become unsynced
+    recent_bytes_max: int = 8 * 1024 * 1024  # of the newest events, which are kept in memory for catching up
+    recent_events_max: int = 5_000  # likewise; a watcher looks at all of them at once, which takes about 2 ms
+    catch_up_bytes: int = 512 * 1024  # in one slice of one watcher
+    catch_up_revisions: int = 10_000  # likewise, so that a range with few events does not hold up the others
+    progress_seconds: float = 600.0  # --watch-progress-notify-interval
