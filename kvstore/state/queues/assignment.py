@@ -1,11 +1,11 @@
 """The delivery ledger: who has been handed what, and what waits for whom.
 
-    offer --> waits for a free holder --> is held, under a token --> settled: it is gone
+    offer --> waits for a free worker --> is held, under a token --> settled: it is gone
                  ^                             |
                  +---- delayed until a time <--+ offered again
 
-An *item* waits in a queue until a *holder* that listens to the queue has room. Each hand-out draws a new *token*, and
-only the newest one settles: a holder that was given up can do no harm, however late it comes back. Whenever a request
+An *item* waits in a queue until a *worker* that listens to the queue has room. Each hand-out draws a new *token*, and
+only the newest one settles: a worker that was given up can do no harm, however late it comes back. Whenever a request
 has been applied, nothing waits that could be handed out (`match`), so nobody has to ask for work. Only where `limit`
 has stopped that, `opened` names the queues that need another request.
 
@@ -13,7 +13,7 @@ Items of a queue may have an *order*: those with the same one are held one after
 next one, whose turn comes when it is gone for good.
 
 It is a function of its calls: the time comes in as `now`, in nanoseconds, and rows go to whatever has `get`, `put` and
-`scan`. It knows nothing of what the items are. What is small stands in memory as well: queues, holders and what they
+`scan`. It knows nothing of what the items are. What is small stands in memory as well: queues, workers and what they
 hold. Of what waits, memory has the first few of each queue, so a million of them cost no more than ten. Every member
 must decide alike, also one that has just read its rows: nothing that memory has by chance may decide anything.
 
@@ -34,7 +34,7 @@ from struct import Struct
 from typing import Final, Protocol, final
 
 from kvstore.pb.tasks_pb2 import Delivery, LedgerHolder, LedgerQueue, LedgerTotals, Subscription
-from kvstore.state.queues.queue_state import Holder, Queue
+from kvstore.state.queues.queue_state import Queue, Worker
 from kvstore.state.queues.timer_rows import DELIVERY, MILLISECOND, timer_row
 
 DELIVERIES: Final = b"d"  # how rows begin
@@ -67,8 +67,8 @@ def _delivery_row(item: str) -> bytes:
     return DELIVERIES + item.encode()
 
 
-def _holder_row(holder: int) -> bytes:
-    return b"o" + _ID.pack(holder)
+def _worker_row(worker: int) -> bytes:
+    return b"o" + _ID.pack(worker)
 
 
 @final
@@ -98,13 +98,13 @@ class Ledger:
         totals = self._rows.get(_TOTALS)
         self.totals = LedgerTotals() if totals is None else LedgerTotals.FromString(totals)
         self.queues: dict[str, Queue] = {}
-        self.holders: dict[int, Holder] = {}
+        self.workers: dict[int, Worker] = {}
         self.held: dict[int, Delivery] = {}
-        self.handed: list[Delivery] = []  # since somebody took the list
+        self.assigned: list[Delivery] = []  # since somebody took the list
         self._touched: dict[str, Queue] = {}  # queues that the request has changed
-        self._freed: dict[int, Holder] = {}  # holders that it may have given room
+        self._freed: dict[int, Worker] = {}  # workers that it may have given room
         self._dirty_queues: set[str] = set()  # rows to be written by `flush`
-        self._dirty_holders: set[int] = set()
+        self._dirty_workers: set[int] = set()
         self._is_behind = True  # `limit` may have kept something from being handed out; only for `opened`
         self.sources: dict[str, Subscription] = {}  # by queue
         for row, value in _all(self._rows, b"q"):
@@ -113,20 +113,20 @@ class Ledger:
             if self.queues[name].row.HasField("source"):
                 self.sources[name] = self.queues[name].row.source
         # Queues whose source has come, gone or changed since somebody took the set.
-        self.source_news = set(self.sources)
+        self.changed_sources = set(self.sources)
         self._limited = {name: queue for name, queue in self.queues.items() if queue.row.rate}
         for row, value in _all(self._rows, b"o"):
             id_ = _ID.unpack(row[1:])[0]
-            self.holders[id_] = Holder(id_, LedgerHolder.FromString(value))
+            self.workers[id_] = Worker(id_, LedgerHolder.FromString(value))
         for row, _ in _all(self._rows, HELD):
             found = self.read(self._rows, row[1:].decode())
             assert found is not None, f"what is held has no delivery: {row!r}"
-            self.held[found.number] = self.holders[found.holder].held[found.number] = found
+            self.held[found.number] = self.workers[found.holder].held[found.number] = found
             self._queue(found.queue).running += 1
-        for holder in self.holders.values():
-            for name in holder.queues:
+        for worker in self.workers.values():
+            for name in worker.queues:
                 self._queue(name).listeners += 1
-            self._list(holder)
+            self._list(worker)
 
     def _queue(self, name: str) -> Queue:
         """Private, since a queue that is made without being touched would stay in the memory of some members only."""
@@ -157,7 +157,7 @@ class Ledger:
     # -- what waits ----------------------------------------------------------------------------------
 
     def offer(self, delivery: Delivery, now: int) -> None:
-        """Hand it out as soon as a holder has room; not before `delivery.at`."""
+        """Hand it out as soon as a worker has room; not before `delivery.at`."""
         queue = self._touch(delivery.queue)
         if delivery.is_behind:
             queue.row.behind -= 1
@@ -171,9 +171,9 @@ class Ledger:
             return
         delivery.at, delivery.since = 0, now
         if not queue.row.waiting and self._may_start(queue, now):
-            holder = self._next_holder(queue)
-            if holder is not None:
-                self._hold(delivery, queue, holder, now)
+            worker = self._next_worker(queue)
+            if worker is not None:
+                self._assign(delivery, queue, worker, now)
                 return
         row = queue.low + _RANK.pack(_PRIORITY_MAX - delivery.priority, delivery.number)
         self._rows.put(row, delivery.item.encode())
@@ -250,51 +250,51 @@ class Ledger:
     # -- who holds it --------------------------------------------------------------------------------
 
     def join(self, id_: int, queues: Iterable[str], capacity: int, stream: int = 0, user: str = "") -> None:
-        """A holder is there, or has changed what it can take.
+        """A worker is there, or has changed what it can take.
 
         stream: over which connection it said so. user: becomes its owner, unless it has one.
         """
-        holder = self.holders.get(id_)
-        if holder is None:
-            holder = self.holders[id_] = Holder(id_, LedgerHolder(last=self.next_number()))
-        for name in holder.queues:
+        worker = self.workers.get(id_)
+        if worker is None:
+            worker = self.workers[id_] = Worker(id_, LedgerHolder(last=self.next_number()))
+        for name in worker.queues:
             self._touch(name).listeners -= 1
-        before = holder.row
-        holder.row = LedgerHolder(
+        before = worker.row
+        worker.row = LedgerHolder(
             queues=queues, capacity=capacity, last=before.last, stream=stream, user=before.user or user
         )
-        holder.queues = tuple(holder.row.queues)
-        for name in holder.queues:
+        worker.queues = tuple(worker.row.queues)
+        for name in worker.queues:
             self._touch(name).listeners += 1
-        self._free(holder)
+        self._free(worker)
 
     def leave(self, id_: int) -> list[Delivery]:
-        """A holder is gone. Returns what it held, settled."""
-        holder = self.holders[id_]
-        held = [self.settle(token) for token in sorted(holder.held)]
-        for name in holder.queues:
+        """A worker is gone. Returns what it held, settled."""
+        worker = self.workers[id_]
+        held = [self.settle(token) for token in sorted(worker.held)]
+        for name in worker.queues:
             self._touch(name).listeners -= 1
-        del self.holders[id_]
+        del self.workers[id_]
         self._freed.pop(id_, None)
-        self._dirty_holders.add(id_)
+        self._dirty_workers.add(id_)
         return held
 
     def settle(self, token: int) -> Delivery:
         """It is no longer held, and gone from the ledger unless it is offered again."""
         delivery = self.held.pop(token)
-        holder = self.holders[delivery.holder]
-        del holder.held[token]
-        self._free(holder)
+        worker = self.workers[delivery.holder]
+        del worker.held[token]
+        self._free(worker)
         self._touch(delivery.queue).running -= 1
         item = delivery.item.encode()
         self._rows.put(HELD + item, None)
         self._rows.put(DELIVERIES + item, None)
         return delivery
 
-    def _free(self, holder: Holder) -> None:
-        self._freed[holder.id] = holder
-        self._dirty_holders.add(holder.id)
-        self._list(holder)
+    def _free(self, worker: Worker) -> None:
+        self._freed[worker.id] = worker
+        self._dirty_workers.add(worker.id)
+        self._list(worker)
 
     def overdue(self, now: int) -> list[int]:
         """Tokens of what has been held for too long."""
@@ -304,25 +304,25 @@ class Ledger:
         """Queues that can hand something out though no request has touched them, by their rate or after a `limit`."""
         queues = self.queues if self._is_behind else self._limited
         waiting = [queue for queue in queues.values() if queue.row.waiting and queue.is_open(now)]
-        ready = [queue for queue in waiting if self._next_holder(queue) is not None]
+        ready = [queue for queue in waiting if self._next_worker(queue) is not None]
         self._is_behind = self._is_behind and bool(ready)
         return [queue.name for queue in ready if self._has_share(queue)][:_OPENED_MAX]
 
-    def _hold(self, delivery: Delivery, queue: Queue, holder: Holder, now: int) -> None:
+    def _assign(self, delivery: Delivery, queue: Queue, worker: Worker, now: int) -> None:
         token = delivery.number = self.next_number()
         self._starts_left -= 1
         delivery.attempt += 1
-        delivery.holder = holder.id
+        delivery.holder = worker.id
         delivery.at = now + delivery.hold_ms * MILLISECOND if delivery.hold_ms else 0
-        self.held[token] = holder.held[token] = delivery
+        self.held[token] = worker.held[token] = delivery
         self._rows.put(HELD + delivery.item.encode(), b"")
         self.write(delivery)
-        holder.row.last = queue.row.served = token
-        self._dirty_holders.add(holder.id)
+        worker.row.last = queue.row.served = token
+        self._dirty_workers.add(worker.id)
         queue.running += 1
         if queue.row.rate:
             queue.row.next = max(queue.row.next, now) + queue.interval
-        self.handed.append(delivery)
+        self.assigned.append(delivery)
 
     # -- who gets what -------------------------------------------------------------------------------
 
@@ -333,7 +333,7 @@ class Ledger:
     def set_source(self, name: str, source: Subscription | None) -> None:
         """What fills the queue. The ledger only keeps it."""
         row = self._touch(name).row
-        self.source_news.add(name)
+        self.changed_sources.add(name)
         if source is None:
             row.ClearField("source")
             self.sources.pop(name, None)
@@ -343,18 +343,18 @@ class Ledger:
 
     def match(self, now: int) -> None:
         """At the end of each request: whoever has got room is served, and whatever may go on."""
-        for holder in self._freed.values():
-            while holder.has_room:
-                queue = self._next_queue(holder, now)
+        for worker in self._freed.values():
+            while worker.has_room:
+                queue = self._next_queue(worker, now)
                 if queue is None:
                     break
-                self._hold_first(queue, holder, now)
+                self._assign_first(queue, worker, now)
         for name, queue in list(self._touched.items()):
             while queue.row.waiting and self._may_start(queue, now):
-                found = self._next_holder(queue)
+                found = self._next_worker(queue)
                 if found is None:
                     break
-                self._hold_first(queue, found, now)
+                self._assign_first(queue, found, now)
             if queue.row.rate:
                 self._limited[name] = queue
             elif self._limited:
@@ -370,47 +370,47 @@ class Ledger:
             del self.queues[name]
             self._dirty_queues.add(name)
 
-    def _hold_first(self, queue: Queue, holder: Holder, now: int) -> None:
+    def _assign_first(self, queue: Queue, worker: Worker, now: int) -> None:
         row, item = self._first(queue)
         del queue.window[0]
         delivery = self.read(self._rows, item.decode())
         assert delivery is not None, f"what waits has no delivery: {row!r}"
         self._rows.drop(row)
         self._touch(queue.name).row.waiting -= 1
-        self._hold(delivery, queue, holder, now)
+        self._assign(delivery, queue, worker, now)
 
-    def _next_queue(self, holder: Holder, now: int) -> Queue | None:
-        """Of those that a holder listens to, the one that has been served longest ago."""
+    def _next_queue(self, worker: Worker, now: int) -> Queue | None:
+        """Of those that a worker listens to, the one that has been served longest ago."""
         found: Queue | None = None
-        for name in holder.queues:
+        for name in worker.queues:
             queue = self.queues[name]
             is_earlier = found is None or queue.row.served < found.row.served
             if queue.row.waiting and is_earlier and self._may_start(queue, now):
                 found = queue
         return found
 
-    def _list(self, holder: Holder) -> None:
+    def _list(self, worker: Worker) -> None:
         """Each queue knows who might have room. An entry stays until it is met and is wrong."""
-        if holder.has_room:
-            for name in holder.queues:
+        if worker.has_room:
+            for name in worker.queues:
                 queue = self.queues[name]
-                if holder.id not in queue.listed:
-                    queue.listed.add(holder.id)
-                    heappush(queue.free, (holder.row.last, holder.id))
+                if worker.id not in queue.listed:
+                    queue.listed.add(worker.id)
+                    heappush(queue.free, (worker.row.last, worker.id))
 
-    def _next_holder(self, queue: Queue) -> Holder | None:
+    def _next_worker(self, queue: Queue) -> Worker | None:
         """Of those who have room, the one that has been served longest ago."""
         free = queue.free
         while free:
             last, id_ = free[0]
-            holder = self.holders.get(id_)
-            if holder is None or not holder.has_room or queue.name not in holder.queues:
+            worker = self.workers.get(id_)
+            if worker is None or not worker.has_room or queue.name not in worker.queues:
                 heappop(free)
                 queue.listed.discard(id_)
-            elif holder.row.last != last:
-                heapreplace(free, (holder.row.last, id_))
+            elif worker.row.last != last:
+                heapreplace(free, (worker.row.last, id_))
             else:
-                return holder
+                return worker
         return None
 
     def _touch(self, name: str) -> Queue:
@@ -422,18 +422,18 @@ class Ledger:
     @property
     def is_changed(self) -> bool:
         """There is something to flush, though maybe no row has been written yet."""
-        return bool(self._dirty_queues or self._dirty_holders)
+        return bool(self._dirty_queues or self._dirty_workers)
 
     def flush(self) -> None:
         """Write what was only changed in memory. Before the rows are made durable."""
         for name in sorted(self._dirty_queues):
             queue = self.queues.get(name)
             self._rows.put(b"q" + name.encode(), None if queue is None else queue.row.SerializeToString())
-        for id_ in sorted(self._dirty_holders):
-            holder = self.holders.get(id_)
-            self._rows.put(_holder_row(id_), None if holder is None else holder.row.SerializeToString())
+        for id_ in sorted(self._dirty_workers):
+            worker = self.workers.get(id_)
+            self._rows.put(_worker_row(id_), None if worker is None else worker.row.SerializeToString())
         self._rows.put(_TOTALS, self.totals.SerializeToString())
-        self._dirty_queues, self._dirty_holders = set(), set()
+        self._dirty_queues, self._dirty_workers = set(), set()
 
 
 def _all(rows: Rows, kind: bytes) -> Iterator[tuple[bytes, bytes]]:

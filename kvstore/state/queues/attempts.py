@@ -34,7 +34,7 @@ from kvstore.state.txn import AppliedResult
 
 ERROR_LENGTH_MAX: Final = 4_000  # characters
 
-NOT_YOURS: Final = KvError(
+STALE_ATTEMPT: Final = KvError(
     Code.FAILED_PRECONDITION, "kvstore: this attempt is over: the task has ended, or was handed out again"
 )
 
@@ -45,7 +45,7 @@ async def work(tasks: Lifecycle, group: WriteGroup, wanted: TaskWorkRequest, who
     if wanted.is_beat:
         _progress(tasks, wanted.beats)
         return
-    known = tasks.ledger.holders.get(wanted.worker)
+    known = tasks.ledger.workers.get(wanted.worker)
     if wanted.is_closed:
         # It may be connected to another member already, which then knows better.
         if known is None or known.row.stream != wanted.stream:
@@ -73,7 +73,7 @@ def _progress(tasks: Lifecycle, beats: Sequence[TaskBeat]) -> None:
 
 async def worker_gone(tasks: Lifecycle, group: WriteGroup, lease: int) -> None:
     """A lease has ended. Works in slices."""
-    if lease in tasks.ledger.holders:
+    if lease in tasks.ledger.workers:
         budget = group.budget()
         for delivery in tasks.ledger.leave(lease):
             tasks.attempt_failed(delivery, "the worker is gone", group.entry_time)
@@ -100,7 +100,7 @@ async def complete(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequ
     if _held(tasks, wanted.id, wanted.token) is None:
         end = read_end(tasks.rows, wanted.id)
         if end is None or end.token != wanted.token or end.state != DONE:
-            raise NOT_YOURS.fresh()
+            raise STALE_ATTEMPT.fresh()
         return TaskCompleteResponse(completed=True, repeated=True).SerializeToString()
     if tasks.isolates(group):
         isolate(tasks.rows, wanted.tasks)
@@ -146,10 +146,10 @@ def acknowledge(
 
 def fail(tasks: Lifecycle, wanted: TaskFailRequest, now: int) -> bytes:
     if _held(tasks, wanted.id, wanted.token) is None:
-        raise NOT_YOURS.fresh()
+        raise STALE_ATTEMPT.fresh()
     if wanted.is_leaving:
-        holder = tasks.ledger.holders[tasks.ledger.held[wanted.token].holder]
-        tasks.ledger.join(holder.id, holder.queues, 0, holder.row.stream)
+        worker = tasks.ledger.workers[tasks.ledger.held[wanted.token].holder]
+        tasks.ledger.join(worker.id, worker.queues, 0, worker.row.stream)
     delivery = tasks.ledger.settle(wanted.token)
     if wanted.is_released and not delivery.task.is_cancelled:
         delivery.attempt -= 1

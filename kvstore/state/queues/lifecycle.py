@@ -53,7 +53,7 @@ class Lifecycle:
         self.schedules = Schedules(rows)
         self.is_guarded = False  # whether the current entry is applied by the rules of LEVEL_GUARDED
         self.gone: list[Delivery] = []  # finished tasks with an ordering key; `match` releases their successors
-        # The events of the current write group (TaskNews).
+        # The events of the current write group (TaskEvents).
         self.cancelled: list[tuple[int, int]] = []
         self.ended: list[str] = []
 

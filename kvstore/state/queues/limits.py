@@ -28,8 +28,8 @@ def check_room(command: TaskCommand, rows: TaskRows, ledger: Ledger) -> None:
         queues = [task.queue for task in getattr(command, kind).tasks]
     elif kind == "work":
         queues = list(command.work.queues)
-        if queues and command.work.worker not in ledger.holders:
-            counts.append((len(ledger.holders) + 1, WORKERS_MAX, "workers"))
+        if queues and command.work.worker not in ledger.workers:
+            counts.append((len(ledger.workers) + 1, WORKERS_MAX, "workers"))
     elif kind == "retry" and (queue := queue_of(rows, command.retry.id)) is not None:
         queues = [queue]
     elif kind == "set_queue":

@@ -20,7 +20,7 @@ from kvstore.state.queues.subscriptions import is_subscription, message_key
 # Members run the tasks of these queues with the permissions of root (services/queues/jobs.py).
 
 
-def rights_key(queue: str) -> bytes:
+def permission_key(queue: str) -> bytes:
     if is_subscription(queue):
         return SUBSCRIPTION_KEYS + queue.removeprefix(SUBSCRIPTION_QUEUE).encode()
     return QUEUE_KEYS + queue.encode()
@@ -39,7 +39,7 @@ def _refuse_jobs(table: AuthTable, who: Identity, queue: str) -> KvError | None:
 
 def refuse_queue(table: AuthTable, who: Identity, queue: str) -> KvError | None:
     """Why the user may not see the queue, or None."""
-    return table.refuse_read(who, rights_key(queue)) or _refuse_jobs(table, who, queue)
+    return table.refuse_read(who, permission_key(queue)) or _refuse_jobs(table, who, queue)
 
 
 def refuse_task(table: AuthTable, who: Identity, task: Task, store: EngineReader) -> KvError | None:
@@ -59,7 +59,7 @@ def refuse(table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows
         return table.refuse_root(who)
     refused = table.refuse_stale(who)
     for queue in dict.fromkeys(_written(command, rows)):
-        refused = refused or table.refuse_write(who, rights_key(queue))
+        refused = refused or table.refuse_write(who, permission_key(queue))
     if command.HasField("set_subscription"):
         source = command.set_subscription.subscription
         refused = refused or table.refuse_read(who, source.key, source.range_end)
@@ -69,7 +69,7 @@ def refuse(table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows
 def refuse_work(table: AuthTable, queues: Iterable[str], who: Identity, ledger: Ledger) -> KvError | None:
     refused = None
     for queue in dict.fromkeys(queues):
-        refused = refused or table.refuse_read(who, rights_key(queue))
+        refused = refused or table.refuse_read(who, permission_key(queue))
         source = ledger.sources.get(queue)
         if source is not None:  # who reads changes must be allowed to read the keys
             refused = refused or table.refuse_read(who, source.key, source.range_end)
@@ -81,14 +81,14 @@ def refuse_guarded(
 ) -> KvError | None:
     """All of `refuse`, and what keeps the users of one queue from affecting another."""
     refused = refuse(table, command, who, rows, ledger)
-    holder = ledger.holders.get(command.work.worker)
+    worker = ledger.workers.get(command.work.worker)
     is_registration = not (command.work.is_beat or command.work.is_closed)
-    if holder is not None and is_registration and holder.row.user not in ("", who.user):
+    if worker is not None and is_registration and worker.row.user not in ("", who.user):
         return refused or PERMISSION_DENIED  # also for root: a worker has the permissions of its one owner
     if refused is not None or table.is_root(who.user):
         return refused
     for queue in dict.fromkeys([*_written(command, rows), *_awaiting(command, rows)]):
-        refused = refused or table.refuse_write(who, rights_key(queue)) or _refuse_jobs(table, who, queue)
+        refused = refused or table.refuse_write(who, permission_key(queue)) or _refuse_jobs(table, who, queue)
     if command.HasField("work"):
         refused = refused or refuse_worker(table, who, command.work.worker, ledger)
     if command.fail.is_leaving and command.fail.token in ledger.held:  # it stops all queues of that worker
@@ -103,19 +103,19 @@ def refuse_work_guarded(table: AuthTable, queues: Iterable[str], who: Identity, 
     for queue in distinct:
         refused = refused or _refuse_jobs(table, who, queue)
         if is_subscription(queue):
-            refused = refused or table.refuse_write(who, rights_key(queue))
+            refused = refused or table.refuse_write(who, permission_key(queue))
     return refused
 
 
 def refuse_worker(table: AuthTable, who: Identity, lease: int, ledger: Ledger) -> KvError | None:
     """Why the user may not use a lease that is a worker, or None."""
-    holder = ledger.holders.get(lease)
-    if holder is None or holder.row.user == who.user or table.is_root(who.user):
+    worker = ledger.workers.get(lease)
+    if worker is None or worker.row.user == who.user or table.is_root(who.user):
         return None
-    if holder.row.user:
+    if worker.row.user:
         return PERMISSION_DENIED
     # It has no owner, since it registered without authentication or at a lower feature level.
-    return refuse_work_guarded(table, holder.all_queues, who, ledger)
+    return refuse_work_guarded(table, worker.all_queues, who, ledger)
 
 
 def _written(command: TaskCommand, rows: TaskRows) -> list[str]:

@@ -26,15 +26,15 @@ class Queue:
         self.name = name
         self.row = row
         self.running = 0
-        self.listeners = 0  # holders that take from it
+        self.listeners = 0  # workers that take from it
         self.submitted = self.completed = self.failed = 0  # for the metrics of this member; the ledger's user counts
         self.low = _waiting_rows(name)
         self.window: list[tuple[bytes, bytes]] = []  # the first rows of what waits, with their items, in order ...
         self.bound: bytes | None = self.low if row.waiting else None  # ... up to here; None: all of them
-        # A heap of (newest token, holder): of all who have room, and maybe others. Tokens only grow, so an entry that
+        # A heap of (newest token, worker): of all who have room, and maybe others. Tokens only grow, so an entry that
         # is out of date comes too early, and is seen to be.
         self.free: list[tuple[int, int]] = []
-        self.listed: set[int] = set()  # the holders in it
+        self.listed: set[int] = set()  # the workers in it
 
     def is_open(self, now: int) -> bool:
         """Its limits allow another start."""
@@ -58,7 +58,7 @@ class Queue:
 
 
 @final
-class Holder:
+class Worker:
     __slots__ = ("held", "id", "queues", "row")
 
     def __init__(self, id_: int, row: LedgerHolder) -> None:

@@ -42,11 +42,11 @@ STARTS_MAX: Final = 10_000  # attempts that one entry starts
 RUNNING_MAX: Final = 100_000  # attempts at a time; every member has them in memory
 
 
-class TaskNews(NamedTuple):
+class TaskEvents(NamedTuple):
     """What a group of entries has done, for whoever talks to workers and to those who wait."""
 
-    handed: list[Delivery]
-    cancelled: list[tuple[int, int]]  # (holder, token) of attempts that are no longer wanted
+    assigned: list[Delivery]
+    cancelled: list[tuple[int, int]]  # (worker, token) of attempts that are no longer wanted
     ended: list[str]
 
 
@@ -58,7 +58,7 @@ class Tasks:
         self._rows = TaskRows(store)
         self.lifecycle = Lifecycle(self._rows)
         self.ledger = self.lifecycle.ledger
-        self.on_news: list[Callable[[TaskNews], None]] = []  # called when a group is in the store; must not raise
+        self.on_events: list[Callable[[TaskEvents], None]] = []  # called when a group is in the store; must not raise
         self.mark = 0  # that the entry under way has; then its group ends with it
         self.on_mark: list[Callable[[int], None]] = []  # called when just that entry is in the store; must not raise
         # No stored timer lies before this row. The task clock raises it, so that its scans skip the deleted timers.
@@ -104,11 +104,11 @@ class Tasks:
         self._rows.changes, self._rows.size_bytes = {}, 0
         self._count()
         # What has ended in the same group may be forgotten by now.
-        handed = [one for one in self.ledger.handed if one.number in self.ledger.held]
-        news = TaskNews(handed, self.lifecycle.cancelled, self.lifecycle.ended)
-        self.ledger.handed, self.lifecycle.cancelled, self.lifecycle.ended = [], [], []
-        for tell in self.on_news:
-            tell(news)
+        assigned = [one for one in self.ledger.assigned if one.number in self.ledger.held]
+        events = TaskEvents(assigned, self.lifecycle.cancelled, self.lifecycle.ended)
+        self.ledger.assigned, self.lifecycle.cancelled, self.lifecycle.ended = [], [], []
+        for notify in self.on_events:
+            notify(events)
 
     async def apply(self, group: WriteGroup, request: Request, answer: bool) -> AppliedResult | KvError:
         """answer: whether a caller waits here. Raises KvError if it is refused, and then has changed nothing."""

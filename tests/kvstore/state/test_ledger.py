@@ -47,8 +47,8 @@ class Member:
     def end(self, now: int) -> None:
         self.ledger.match(now)
         self.ledger.flush()
-        self.handed += [(one.number, one.item, one.holder) for one in self.ledger.handed]
-        self.ledger.handed = []
+        self.handed += [(one.number, one.item, one.holder) for one in self.ledger.assigned]
+        self.ledger.assigned = []
 
 
 QUEUES = st.sampled_from(["a", "b", "c"])
@@ -88,7 +88,7 @@ def carry_out(ledger: Ledger, step: tuple, now: int, number: int) -> None:
             ledger.offer(delivery, now)
     elif kind == "join":
         ledger.join(step[1], sorted(step[2]), step[3])
-    elif kind == "leave" and step[1] in ledger.holders:
+    elif kind == "leave" and step[1] in ledger.workers:
         for delivery in ledger.leave(step[1]):
             delivery.at = 0
             ledger.offer(delivery, now)
@@ -135,11 +135,11 @@ def check(member: Member, now: int) -> None:
         delayed = [one for one in deliveries if one.queue == name and one.at and not (one.holder or one.is_behind)]
         assert queue.row.delayed == len(delayed)
         assert queue.running == len([one for one in deliveries if one.queue == name and one.holder])
-        free = [one for one in ledger.holders.values() if name in one.queues and one.has_room]
+        free = [one for one in ledger.workers.values() if name in one.queues and one.has_room]
         assert not (waiting and free and queue.is_open(now)), (name, waiting, free)
     turns = sorted([one.order for one in deliveries if one.order and not one.is_behind])
     assert turns == sorted({one.order for one in deliveries if one.order}), "of each order, it is the turn of one"
-    for holder in ledger.holders.values():
+    for holder in ledger.workers.values():
         assert sorted(holder.held) == sorted([one.number for one in deliveries if one.holder == holder.id])
 
 
@@ -161,7 +161,7 @@ def test_a_ledger_that_restarts_decides_alike(monkeypatch: pytest.MonkeyPatch, w
                     carry_out(member.begin(), step, now, number)
                     member.end(now)
                 check(member, now)
-            assert members[0].handed == members[1].handed
+            assert members[0].assigned == members[1].assigned
             assert members[0].rows == members[1].rows
 
     run()
@@ -173,7 +173,7 @@ def test_the_highest_priority_goes_first_then_the_oldest() -> None:
         member.ledger.offer(Delivery(queue="q", item=f"i{number}", priority=priority), 1)
     member.ledger.join(1, ["q"], 5)
     member.end(1)
-    assert [item for _, item, _ in member.handed] == ["i3", "i1", "i4", "i0", "i2"]
+    assert [item for _, item, _ in member.assigned] == ["i3", "i1", "i4", "i0", "i2"]
 
 
 def test_holders_and_queues_take_turns() -> None:
@@ -183,15 +183,15 @@ def test_holders_and_queues_take_turns() -> None:
     for number in range(6):
         member.ledger.offer(Delivery(queue="a", item=f"a{number}"), 1)
     member.end(1)
-    assert [holder for _, _, holder in member.handed] == [1, 2, 3, 1, 2, 3]
+    assert [holder for _, _, holder in member.assigned] == [1, 2, 3, 1, 2, 3]
     for number in range(3):
         member.ledger.offer(Delivery(queue="a", item=f"x{number}"), 1)
         member.ledger.offer(Delivery(queue="b", item=f"y{number}"), 1)
-    member.handed.clear()
+    member.assigned.clear()
     for token in sorted(member.ledger.held)[:4]:
         member.ledger.settle(token)
         member.end(1)
-    assert [item[0] for _, item, _ in member.handed] == ["y", "x", "y", "x"]
+    assert [item[0] for _, item, _ in member.assigned] == ["y", "x", "y", "x"]
 
 
 def test_an_order_is_kept_through_retries() -> None:
@@ -201,9 +201,9 @@ def test_an_order_is_kept_through_retries() -> None:
         member.ledger.line_up(Delivery(queue="q", item=f"i{number}", order=b"ann"), 1)
         member.end(1)
     for _ in range(2):
-        assert [item for _, item, _ in member.handed] == ["i0"]
+        assert [item for _, item, _ in member.assigned] == ["i0"]
         (token,) = member.ledger.held
-        member.handed.clear()
+        member.assigned.clear()
         member.ledger.offer(member.ledger.settle(token), 1)  # tried again, while the others wait
         member.end(1)
     for expected in ("i0", "i1", "i2"):
@@ -224,8 +224,8 @@ def test_a_rate_lets_so_many_start_at_once_and_then_in_time() -> None:
     for number in range(20):
         member.ledger.offer(Delivery(queue="q", item=f"i{number}"), SECOND)
     member.end(SECOND)
-    assert len(member.handed) == 4
+    assert len(member.assigned) == 4
     for quarter in range(1, 9):
         member.ledger.touch("q")
         member.end(SECOND + quarter * SECOND // 4)
-        assert len(member.handed) == 4 + quarter
+        assert len(member.assigned) == 4 + quarter

@@ -42,7 +42,7 @@ from kvstore.pb.tasks_pb2 import (
 from kvstore.state.applier import AppliedResult, Result
 from kvstore.state.command import UnknownRequest
 from kvstore.state.queues.assignment import Ledger
-from kvstore.state.queues.attempts import NOT_YOURS
+from kvstore.state.queues.attempts import STALE_ATTEMPT
 from kvstore.state.queues.groups import NO_GROUP
 from kvstore.state.queues.options import backoff_ms
 from kvstore.state.queues.reads import list_tasks, read_status
@@ -61,7 +61,7 @@ class Cluster:
         self.state = State(path)
         self.state.time = 100 * SECOND
         self.handed: list[Delivery] = []
-        self.state.applier.tasks.on_news.append(lambda news: self.handed.extend(news.handed))
+        self.state.applier.tasks.on_events.append(lambda news: self.handed.extend(news.assigned))
 
     async def ask(self, **command: object) -> Result:
         (result,) = await self.state.apply(TaskCommand(**command))
@@ -126,7 +126,7 @@ async def test_a_task_and_its_keys_are_one_change(cluster: Cluster) -> None:
     assert (refused.ids, refused.txn.succeeded) == ([], False)
     assert read_status(cluster.state.store, "b") is None
     await cluster.work()
-    (attempt,) = cluster.handed
+    (attempt,) = cluster.assigned
     lost = await cluster.complete(attempt, txn=put_once(b"order"))
     assert isinstance(lost, TaskCompleteResponse)
     assert not lost.completed
@@ -136,21 +136,21 @@ async def test_a_task_and_its_keys_are_one_change(cluster: Cluster) -> None:
     assert done.completed
     assert cluster.state.store.get_latest(b"out") is not None
     assert (cluster.status("a").state, cluster.status("a").result) == (TaskState.DONE, b"7")
-    assert [one.item for one in cluster.handed] == ["a", "c"]
+    assert [one.item for one in cluster.assigned] == ["a", "c"]
 
 
 async def test_only_the_newest_attempt_counts(cluster: Cluster) -> None:
     await cluster.work()
     await cluster.work(worker=6)
     await cluster.submit(Task(id="a", queue="q"))
-    await cluster.state.apply(pb.LeaseRevokeRequest(ID=cluster.handed[0].holder))
+    await cluster.state.apply(pb.LeaseRevokeRequest(ID=cluster.assigned[0].holder))
     assert cluster.status("a").error == "the worker is gone"
     await cluster.wait(2)
-    first, second = cluster.handed
+    first, second = cluster.assigned
     assert (second.attempt, second.item) == (2, "a")
     assert first.holder != second.holder
-    assert await cluster.complete(first, txn=put(b"twice")) == NOT_YOURS
-    assert await cluster.fail(first) == NOT_YOURS
+    assert await cluster.complete(first, txn=put(b"twice")) == STALE_ATTEMPT
+    assert await cluster.fail(first) == STALE_ATTEMPT
     assert cluster.state.store.get_latest(b"twice") is None
     done = await cluster.complete(second)
     again = await cluster.complete(second, txn=put(b"twice"))
@@ -179,19 +179,19 @@ async def test_a_taken_unique_key_leaves_the_keys_alone(cluster: Cluster) -> Non
 async def test_a_task_that_fails_is_tried_again_and_then_dead(cluster: Cluster) -> None:
     await cluster.work()
     await cluster.submit(Task(id="a", queue="q", retries=1, backoff_ms=4000))
-    assert await cluster.fail(cluster.handed[-1]) == TaskState.DELAYED
+    assert await cluster.fail(cluster.assigned[-1]) == TaskState.DELAYED
     await cluster.wait(1.9)
-    assert len(cluster.handed) == 1, "it waits for half of its time at least"
+    assert len(cluster.assigned) == 1, "it waits for half of its time at least"
     await cluster.wait(2.1)
-    assert await cluster.fail(cluster.handed[-1]) == TaskState.FAILED
+    assert await cluster.fail(cluster.assigned[-1]) == TaskState.FAILED
     assert cluster.state.applier.tasks.ledger.queues["q"].row.dead == 1
     assert await cluster.ask(retry=TaskRetryRequest(id="nobody")) == NO_TASK
     await cluster.ask(retry=TaskRetryRequest(id="a"))
-    assert [one.attempt for one in cluster.handed] == [1, 2, 1]
+    assert [one.attempt for one in cluster.assigned] == [1, 2, 1]
     assert isinstance(await cluster.ask(retry=TaskRetryRequest(id="a")), AppliedResult), "asked again, it is no error"
-    assert await cluster.fail(cluster.handed[-1], is_released=True) == TaskState.WAITING
-    assert cluster.handed[-1].attempt == 1, "an attempt that was given back does not count"
-    assert await cluster.fail(cluster.handed[-1], is_final=True) == TaskState.FAILED
+    assert await cluster.fail(cluster.assigned[-1], is_released=True) == TaskState.WAITING
+    assert cluster.assigned[-1].attempt == 1, "an attempt that was given back does not count"
+    assert await cluster.fail(cluster.assigned[-1], is_final=True) == TaskState.FAILED
 
 
 async def test_times_are_kept(cluster: Cluster) -> None:
@@ -200,9 +200,9 @@ async def test_times_are_kept(cluster: Cluster) -> None:
     slow = Task(id="slow", queue="q", run_timeout_ms=2000, retries=0)
     at = Task(id="at", queue="q", start_time_ms=104_000)
     await cluster.submit(Task(id="delayed", queue="q", delay_ms=1500), late, slow, at)
-    assert [one.item for one in cluster.handed] == ["slow"]
+    assert [one.item for one in cluster.assigned] == ["slow"]
     await cluster.wait(1.5)
-    assert [one.item for one in cluster.handed] == ["slow", "delayed"]
+    assert [one.item for one in cluster.assigned] == ["slow", "delayed"]
     await cluster.wait(1)
     assert (cluster.status("slow").state, cluster.status("slow").error) == (
         TaskState.FAILED,
@@ -210,7 +210,7 @@ async def test_times_are_kept(cluster: Cluster) -> None:
     )
     await cluster.wait(1.5)
     assert cluster.status("late").state == TaskState.FAILED
-    assert [one.item for one in cluster.handed] == ["slow", "delayed", "at"]
+    assert [one.item for one in cluster.assigned] == ["slow", "delayed", "at"]
 
 
 async def test_a_retried_task_has_all_its_time_to_start(cluster: Cluster) -> None:
@@ -233,10 +233,10 @@ async def test_cancelled_where_it_waits_and_told_where_it_runs(cluster: Cluster)
     await cluster.work()
     await cluster.submit(Task(id="a", queue="q"), Task(id="b", queue="q"), Task(id="c", queue="q", delay_ms=5))
     assert [await cancel(id_) for id_ in "abc"] == [TaskState.RUNNING, TaskState.CANCELLED, TaskState.CANCELLED]
-    assert await cluster.fail(cluster.handed[0]) == TaskState.CANCELLED
+    assert await cluster.fail(cluster.assigned[0]) == TaskState.CANCELLED
     assert await cluster.ask(cancel=TaskCancelRequest(id="d")) == NO_TASK
     await cluster.wait(1)
-    assert len(cluster.handed) == 1
+    assert len(cluster.assigned) == 1
 
 
 async def test_a_unique_key_has_one_task_at_a_time(cluster: Cluster) -> None:
@@ -244,7 +244,7 @@ async def test_a_unique_key_has_one_task_at_a_time(cluster: Cluster) -> None:
     assert (await cluster.submit(Task(id="b", queue="q", unique_key="k"))).ids == ["a"]
     assert (await cluster.submit(Task(id="c", queue="r", unique_key="k"))).ids == ["c"]
     await cluster.work()
-    await cluster.complete(cluster.handed[0])
+    await cluster.complete(cluster.assigned[0])
     assert (await cluster.submit(Task(id="d", queue="q", unique_key="k"))).ids == ["d"]
 
 
@@ -255,8 +255,8 @@ async def test_what_has_ended_is_forgotten_whole(cluster: Cluster) -> None:
     await cluster.submit(Task(id="a", queue="q", payload=big, keep_ms=1000), Task(id="b", queue="q", keep_ms=1000))
     assert cluster.state.store.size_bytes() > 20_000
     assert cluster.status("a").task.payload == big
-    await cluster.complete(cluster.handed[0], result=big)
-    await cluster.fail(cluster.handed[1], is_final=True)
+    await cluster.complete(cluster.assigned[0], result=big)
+    await cluster.fail(cluster.assigned[1], is_final=True)
     assert cluster.status("a").result == big
     await cluster.wait(1.1)
     assert list_tasks(cluster.state.store, "", 9) == []
@@ -270,8 +270,8 @@ async def test_a_list_looks_at_few_others_than_it_shows(cluster: Cluster) -> Non
     await cluster.ask(cancel=TaskCancelRequest(id="03"))
     await cluster.submit(Task(id="last", queue="q", waits_for=1), Task(id="later", queue="q", delay_ms=10, then="last"))
     await cluster.work(capacity=3)
-    await cluster.fail(cluster.handed[0])
-    await cluster.complete(cluster.handed[1])
+    await cluster.fail(cluster.assigned[0])
+    await cluster.complete(cluster.assigned[1])
 
     def listed(state: "TaskState.ValueType", after: str = "", count: int = 99) -> list[str]:
         return [found.task.id for found in list_tasks(cluster.state.store, after, count, state=state)]
@@ -290,13 +290,13 @@ async def test_a_queue_can_be_paused_and_limited(cluster: Cluster) -> None:
     await cluster.work(capacity=9)
     await cluster.ask(set_queue=TaskSetQueueRequest(name="q", paused=True))
     await cluster.submit(*[Task(id=f"t{number}", queue="q") for number in range(5)])
-    assert cluster.handed == []
+    assert cluster.assigned == []
     await cluster.ask(set_queue=TaskSetQueueRequest(name="q", concurrency=2))
-    assert cluster.handed == [], "what is not given stays"
+    assert cluster.assigned == [], "what is not given stays"
     await cluster.ask(set_queue=TaskSetQueueRequest(name="q", paused=False))
-    assert len(cluster.handed) == 2
-    await cluster.complete(cluster.handed[0])
-    assert len(cluster.handed) == 3
+    assert len(cluster.assigned) == 2
+    await cluster.complete(cluster.assigned[0])
+    assert len(cluster.assigned) == 3
 
 
 def group(*ids: str) -> list[Task]:
@@ -307,12 +307,12 @@ async def test_the_last_task_of_a_group_starts_when_all_are_done(cluster: Cluste
     await cluster.work(capacity=9)
     assert await cluster.ask(submit=TaskSubmitRequest(tasks=[Task(id="x", queue="q", then="last")])) == NO_GROUP
     await cluster.submit(*group("a", "b"))
-    assert [one.item for one in cluster.handed] == ["a", "b"]
-    await cluster.complete(cluster.handed[0])
-    await cluster.complete(cluster.handed[0])
+    assert [one.item for one in cluster.assigned] == ["a", "b"]
+    await cluster.complete(cluster.assigned[0])
+    await cluster.complete(cluster.assigned[0])
     assert (cluster.status("last").state, cluster.status("last").progress) == (TaskState.BLOCKED, "1/2")
-    await cluster.complete(cluster.handed[1])
-    assert [one.item for one in cluster.handed] == ["a", "b", "last"]
+    await cluster.complete(cluster.assigned[1])
+    assert [one.item for one in cluster.assigned] == ["a", "b", "last"]
     assert await cluster.ask(submit=TaskSubmitRequest(tasks=[Task(id="x", queue="q", then="last")])) == NO_GROUP
 
 
@@ -322,8 +322,8 @@ async def test_a_dead_task_fails_its_group_until_it_is_retried(cluster: Cluster)
     wanted = group("a", "b")
     wanted[0].then = "outer"
     await cluster.submit(outer, *wanted)
-    await cluster.complete(cluster.handed[0])
-    await cluster.fail(cluster.handed[1], is_final=True)
+    await cluster.complete(cluster.assigned[0])
+    await cluster.fail(cluster.assigned[1], is_final=True)
     await cluster.wait(0)
     await cluster.wait(0)
     assert "task b of its group is dead" in cluster.status("last").error
@@ -331,8 +331,8 @@ async def test_a_dead_task_fails_its_group_until_it_is_retried(cluster: Cluster)
     assert cluster.state.applier.tasks.ledger.queues["q"].row.dead == 3
     await cluster.ask(retry=TaskRetryRequest(id="b"))
     for item in ("b", "last", "outer"):
-        assert cluster.handed[-1].item == item
-        await cluster.complete(cluster.handed[-1])
+        assert cluster.assigned[-1].item == item
+        await cluster.complete(cluster.assigned[-1])
     assert cluster.state.applier.tasks.ledger.queues["q"].row.dead == 0
 
 
@@ -342,11 +342,11 @@ async def test_results_stay_until_the_last_task_has_read_them(cluster: Cluster) 
     for task in wanted:
         task.keep_ms = 1000
     await cluster.submit(*wanted)
-    await cluster.complete(cluster.handed[0], result=b"7")
+    await cluster.complete(cluster.assigned[0], result=b"7")
     await cluster.wait(5)
     assert cluster.status("a").result == b"7"
-    await cluster.complete(cluster.handed[1])
-    await cluster.complete(cluster.handed[2])
+    await cluster.complete(cluster.assigned[1])
+    await cluster.complete(cluster.assigned[2])
     await cluster.wait(2)
     await cluster.wait(3600)
     assert list_tasks(cluster.state.store, "", 9) == []
@@ -357,7 +357,7 @@ async def test_a_blocked_task_can_be_cancelled(cluster: Cluster) -> None:
     await cluster.ask(cancel=TaskCancelRequest(id="last"))
     assert cluster.status("last").state == TaskState.CANCELLED
     await cluster.work()
-    await cluster.complete(cluster.handed[0])
+    await cluster.complete(cluster.assigned[0])
     assert cluster.status("last").state == TaskState.CANCELLED
 
 
@@ -372,25 +372,25 @@ async def test_a_schedule_makes_a_task_each_time_unless_the_last_one_goes_on(clu
     await set_schedule()  # takes the place of the one before, with its timer
     await cluster.work(capacity=9)
     await cluster.wait(4)
-    assert cluster.handed == []
+    assert cluster.assigned == []
     await cluster.wait(1)
-    assert [one.item for one in cluster.handed] == ["tidy@1970-01-01T00:01:45Z"]
+    assert [one.item for one in cluster.assigned] == ["tidy@1970-01-01T00:01:45Z"]
     await cluster.wait(10)
     (schedule,) = list_schedules(cluster.state.store, "", 9)
-    assert (schedule.last_id, schedule.skipped) == (cluster.handed[0].item, 1)
-    await cluster.complete(cluster.handed[0])
+    assert (schedule.last_id, schedule.skipped) == (cluster.assigned[0].item, 1)
+    await cluster.complete(cluster.assigned[0])
     await cluster.wait(10)
-    assert len(cluster.handed) == 2
+    assert len(cluster.assigned) == 2
     await set_schedule(may_overlap=True)
     await cluster.wait(5)
-    assert len(cluster.handed) == 3
+    assert len(cluster.assigned) == 3
     await set_schedule(paused=True)
     await cluster.wait(50)
-    assert len(cluster.handed) == 3
+    assert len(cluster.assigned) == 3
     delete = TaskDeleteScheduleRequest(name="tidy")
     await cluster.ask(delete_schedule=delete)
     assert await cluster.ask(delete_schedule=delete) == NO_SCHEDULE
-    for attempt in cluster.handed[1:]:
+    for attempt in cluster.assigned[1:]:
         await cluster.complete(attempt)
     await cluster.wait(8 * 24 * 3600)
     assert cluster.state.store.size_bytes() == size
@@ -399,7 +399,7 @@ async def test_a_schedule_makes_a_task_each_time_unless_the_last_one_goes_on(clu
 async def test_progress_is_seen_by_whoever_asks(cluster: Cluster) -> None:
     await cluster.work()
     await cluster.submit(Task(id="a", queue="q"))
-    beat = TaskBeat(token=cluster.handed[0].number, progress="3/4")
+    beat = TaskBeat(token=cluster.assigned[0].number, progress="3/4")
     await cluster.ask(work=TaskWorkRequest(worker=WORKER, beats=[beat], is_beat=True))
     assert cluster.status("a").progress == "3/4"
 
@@ -498,7 +498,7 @@ async def test_a_store_of_an_earlier_version_goes_on(tmp_path: Path) -> None:
     states = {id_: cluster.status(id_).state for id_ in ("running", "waiting", "later")}
     assert states == {"running": TaskState.RUNNING, "waiting": TaskState.WAITING, "later": TaskState.DELAYED}
     assert isinstance(await cluster.complete(Delivery(item="running", number=3)), TaskCompleteResponse)
-    assert [one.item for one in cluster.handed] == ["waiting"]
+    assert [one.item for one in cluster.assigned] == ["waiting"]
     assert store.format == schema.FORMAT_RETENTION  # the earlier version can still open it
     subscription = Subscription(name="s", key=b"k", range_end=b"l")
     assert isinstance(
@@ -526,11 +526,11 @@ def ack(*deliveries: Delivery) -> TaskCompleteManyRequest:
 
 async def test_nothing_stays_of_acknowledged_messages(cluster: Cluster) -> None:
     await cluster.state.apply(await feed_of_two(cluster))
-    [first] = cluster.handed
+    [first] = cluster.assigned
     await cluster.state.apply(ack(Delivery(item="other", number=first.number), Delivery(item=first.item, number=99)))
-    assert cluster.handed == [first]
+    assert cluster.assigned == [first]
     await cluster.state.apply(ack(first, first))
-    await cluster.state.apply(ack(first, cluster.handed[1]))
+    await cluster.state.apply(ack(first, cluster.assigned[1]))
     assert {row[1:2] for row, _ in cluster.state.store.scan(b"q", b"r").rest()} == {b"n", b"o", b"q"}
     assert cluster.state.store.task_bytes == 0
 
@@ -538,16 +538,16 @@ async def test_nothing_stays_of_acknowledged_messages(cluster: Cluster) -> None:
 async def test_an_acknowledged_task_is_done_and_kept(cluster: Cluster) -> None:
     await cluster.work()
     await cluster.submit(Task(id="a", queue="q"))
-    await cluster.state.apply(ack(*cluster.handed))
+    await cluster.state.apply(ack(*cluster.assigned))
     assert cluster.status("a").state == TaskState.DONE
 
 
 async def test_a_member_that_is_behind_does_not_hand_out_what_is_gone(cluster: Cluster, tmp_path: Path) -> None:
     await cluster.state.apply(await feed_of_two(cluster))
     behind = Cluster(tmp_path / "behind")
-    await behind.state.apply(await feed_of_two(behind), ack(*cluster.handed))
+    await behind.state.apply(await feed_of_two(behind), ack(*cluster.assigned))
     behind.state.close()
-    assert [one.item.rpartition("/")[2] for one in behind.handed] == ["3.0"]
+    assert [one.item.rpartition("/")[2] for one in behind.assigned] == ["3.0"]
 
 
 async def test_a_command_of_a_newer_version_stops_the_member(cluster: Cluster) -> None:

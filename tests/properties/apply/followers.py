@@ -99,7 +99,7 @@ async def hashes(store: MvccStore, ledger: Ledger) -> dict[str, object]:
         "size": store.live.keys + store.task_bytes,
         # What only some members have in memory may reach their rows only after a rare sequence of entries.
         "queues in memory": sorted(ledger.queues),
-        "workers in memory": sorted(ledger.holders),
+        "workers in memory": sorted(ledger.workers),
     }
     with store.view() as view:
         for name, kind in ROWS.items():
