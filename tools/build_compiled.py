@@ -21,10 +21,11 @@ MODULES: Final = {
     "raft/core": "election following log membership progress quorum raw_node reads replication roles snapshots state "
     "step transfer ports",
     "raft/storage": "base cache file_system record segment segmented",
-    "kvstore/common": "histogram",
+    "kvstore/common": "histogram key_ranges",
     "kvstore/mvcc": "encoding events history/records live range scans schema store transaction",
     "kvstore/state": "applier checks command plain_puts txn",
-    "kvstore/state/queues": "ledger rows subscriptions tasks",
+    "kvstore/state/queues": "assignment attempts lifecycle queue_state rows submission subscriptions tasks timer_rows "
+    "timers",
     "kvstore/server": "leases lessor members/traffic",
     "kvstore/server/requests": "batcher entry_clock headers linger proposal reads",
     "kvstore/services": "kv lease",

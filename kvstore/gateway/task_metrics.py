@@ -5,7 +5,8 @@ from collections.abc import Iterable
 from prometheus_client.metrics_core import Metric
 
 from kvstore.gateway.families import counters, gauges
-from kvstore.state.queues.ledger import SECOND, Ledger
+from kvstore.state.queues.assignment import Ledger
+from kvstore.state.queues.timer_rows import SECOND
 
 
 def task_metrics(ledger: Ledger, now: int) -> Iterable[Metric]:

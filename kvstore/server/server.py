@@ -30,8 +30,8 @@ from kvstore.errors import (
     TIMEOUT_LEADER_FAIL,
     KvError,
 )
-from kvstore.mvcc.compaction import Compactor
 from kvstore.mvcc.events import RevisionEvents
+from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.watch import WatchHub, WatchLimits
 from kvstore.pb import rpc_pb2
 from kvstore.pb.command_pb2 import MemberPublish

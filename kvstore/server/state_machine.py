@@ -17,8 +17,8 @@ from typing import Final, Protocol, final
 import structlog
 
 from kvstore.common.histogram import APPLIES, COMPACTIONS
-from kvstore.mvcc.compaction import Compactor
 from kvstore.mvcc.engine import BUFFER_BYTES
+from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.leases import LeaseSweeper
 from kvstore.mvcc.store import MvccStore, StoreError
 from kvstore.server.data.snapshots import Snapshots

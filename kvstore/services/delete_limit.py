@@ -7,8 +7,8 @@ protects the others' writes from a mistake. It is no promise, and apply does not
 from collections.abc import Callable, Iterator
 from typing import Final, TypeVar, final
 
+from kvstore.common.key_ranges import range_bounds
 from kvstore.errors import Code, KvError
-from kvstore.mvcc import schema
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, TxnRequest
 from kvstore.rpc.server.base import Call
 from kvstore.server.server import KvServer
@@ -41,7 +41,7 @@ class DeleteLimit:
     def _is_too_large(self, call: Call, request: DeleteRangeRequest) -> bool:
         if not request.range_end or not self._may_write(call, request):
             return False
-        scan = self._server.store.scan_latest(*schema.range_bounds(request.key, request.range_end))
+        scan = self._server.store.scan_latest(*range_bounds(request.key, request.range_end))
         found = 0
         while found <= self._keys_max and not scan.done:
             found += scan.count(CHUNK)

@@ -13,7 +13,7 @@ import grpc
 import pytest
 
 from kvstore import errors
-from kvstore.mvcc.compaction import Compactor
+from kvstore.mvcc.history.pruning import Compactor
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.rpc_pb2_grpc import KVStub, MaintenanceStub
 from tests.kvstore.mvcc.watching import Watched

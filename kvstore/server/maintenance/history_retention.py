@@ -83,7 +83,7 @@ class HistoryKeeper:
         """Propose what has to be forgotten now, if anything has."""
         store = self._replica.store
         if store.compacted_revision:
-            return  # how much it takes is not known yet (mvcc/compaction.py)
+            return  # how much it takes is not known yet (mvcc/history/pruning.py)
         command = self._due()
         if command is None:
             return

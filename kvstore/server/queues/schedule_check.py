@@ -19,8 +19,8 @@ from kvstore.server.queues.cron import next_time
 from kvstore.server.queues.timers import CALENDAR_SECONDS, LOOK_SECONDS
 from kvstore.server.replica import Replica
 from kvstore.state.command import Op
-from kvstore.state.queues.ledger import MILLISECOND
 from kvstore.state.queues.schedules import list_schedules
+from kvstore.state.queues.timer_rows import MILLISECOND
 
 POLL_SECONDS: Final = 1.0
 INTERVAL_SLACK_MS: Final = 60_000  # members' estimates of the time differ a little

@@ -16,10 +16,10 @@ from kvstore.server.requests.proposal import Proposal
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
 from kvstore.state.queues import schedules
-from kvstore.state.queues.ledger import MILLISECOND, timers_until
 from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.schedules import read_schedule
 from kvstore.state.queues.tasks import Tasks
+from kvstore.state.queues.timer_rows import MILLISECOND, timers_until
 
 LOOK_SECONDS: Final = 0.1  # how much later than its time a task may start
 REFUSED_SECONDS: Final = 1.0

@@ -10,6 +10,7 @@ from functools import partial
 from itertools import starmap
 from typing import Any, Final, TypeVar, final
 
+from kvstore.common.key_ranges import range_bounds
 from kvstore.errors import FUTURE_REVISION, KEY_NOT_PROVIDED, TOO_MANY_REQUESTS, Code, KvError
 from kvstore.mvcc.encoding import without_value
 from kvstore.mvcc.history.changes import read_history
@@ -18,7 +19,6 @@ from kvstore.mvcc.history.records import check_known, first_known, revision_at, 
 from kvstore.mvcc.history.retention import history_bytes
 from kvstore.mvcc.history.state import differences, state_at
 from kvstore.mvcc.meter import metered
-from kvstore.mvcc.schema import range_bounds
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.watch import EMPTY_RANGE
 from kvstore.pb import history_pb2 as pb

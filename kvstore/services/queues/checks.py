@@ -10,7 +10,7 @@ from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskSchedule, TaskWorkRequest
-from kvstore.state.queues.ledger import Ledger
+from kvstore.state.queues.assignment import Ledger
 from kvstore.state.queues.limits import check_room
 from kvstore.state.queues.permissions import refuse_guarded
 from kvstore.state.queues.rows import TaskRows

@@ -14,6 +14,7 @@ from typing import Final, final
 
 import structlog
 
+from kvstore.common.key_ranges import range_bounds
 from kvstore.common.reserved import SUBSCRIPTION_KEYS
 from kvstore.common.topics import order_of, split_key
 from kvstore.errors import KvError
@@ -26,9 +27,9 @@ from kvstore.server.background import Background
 from kvstore.server.server import KvServer
 from kvstore.services.history.follow import news
 from kvstore.state.command import Op
-from kvstore.state.queues.ledger import Ledger
+from kvstore.state.queues.assignment import Ledger
 from kvstore.state.queues.subscriptions import END_OF_REVISION, next_revision
-from kvstore.state.queues.tasks import TaskNews
+from kvstore.state.queues.tasks import TaskEvents
 
 log = structlog.get_logger(__name__)
 
@@ -51,7 +52,7 @@ class Feeders:
         self._full: dict[str, asyncio.Event] = {}  # by queue: set when there is room again
         self._reads = asyncio.Semaphore(READS_MAX)
         self._background = Background()
-        server.tasks.on_news.append(self._news)
+        server.tasks.on_events.append(self._news)
 
     def start(self) -> None:
         self._background.start(self._run())
@@ -64,7 +65,7 @@ class Feeders:
     def look(self) -> None:
         """Begin and end feeders, where this member has begun or ceased to lead, or subscriptions have changed."""
         ledger, leads = self._server.tasks.ledger, self._server.leads
-        changed, ledger.source_news = ledger.source_news, set()
+        changed, ledger.changed_sources = ledger.changed_sources, set()
         if leads != self._leads:
             self._leads = leads
             changed = {*ledger.sources, *self._feeders}
@@ -84,7 +85,7 @@ class Feeders:
             feeder.cancel()
         await asyncio.gather(*feeders, return_exceptions=True)
 
-    def _news(self, _: TaskNews) -> None:
+    def _news(self, _: TaskEvents) -> None:
         self.look()
         for queue, event in self._full.items():
             if fed(self._server.tasks.ledger, queue) <= WINDOW // 2:
@@ -107,7 +108,7 @@ class Feeders:
             await asyncio.sleep(wait)
 
     async def _follow(self, queue: str, source: Subscription) -> None:
-        first = self._server.store.horizon.highest(*schema.range_bounds(source.key, source.range_end))
+        first = self._server.store.horizon.highest(*range_bounds(source.key, source.range_end))
         if source.place.revision and next_revision(source.place) < first:
             log.warning("history has forgotten what a subscription had not read", subscription=queue, before=first)
             await self._propose(queue, source, Place(revision=first - 1, sub=END_OF_REVISION), missed=first)
@@ -133,7 +134,7 @@ class Feeders:
 
     async def _find(self, queue: str, source: Subscription, begin: bytes, end: bytes) -> tuple[list[Fed], bytes]:
         """The wanted changes among the next events, and where to go on. No value is kept while a feeder waits."""
-        pattern, bounds = pattern_of(source), schema.range_bounds(source.key, source.range_end)
+        pattern, bounds = pattern_of(source), range_bounds(source.key, source.range_end)
         place, kind = schema.event_row(source.place.revision, source.place.sub), source.kind
         async with aclosing(events_of(self._server.store, *bounds, begin, end)) as lists:
             async for events in lists:

@@ -37,7 +37,7 @@ from kvstore.server.requests.proposal import Answer
 from kvstore.server.server import KvServer
 from kvstore.state.command import Op
 from kvstore.state.queues.reads import read_raw_task
-from kvstore.state.queues.tasks import TaskNews
+from kvstore.state.queues.tasks import TaskEvents
 
 log = structlog.get_logger(__name__)
 
@@ -58,7 +58,7 @@ class MemberJobs:
         self._lease = 0
         self._handed: asyncio.Queue[pb.Delivery] = asyncio.Queue()
         self._background = Background()
-        server.tasks.on_news.append(self._news)
+        server.tasks.on_events.append(self._news)
 
     def start(self) -> None:
         self._background.start(self._run())
@@ -66,9 +66,9 @@ class MemberJobs:
     async def stop(self) -> None:
         await self._background.stop()
 
-    def _news(self, news: TaskNews) -> None:
+    def _news(self, news: TaskEvents) -> None:
         if self._lease:
-            for delivery in news.handed:
+            for delivery in news.assigned:
                 if delivery.holder == self._lease:
                     self._handed.put_nowait(delivery)
 

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Final, final
 
 from kvstore.auth.table import Identity
+from kvstore.common.key_ranges import range_bounds
 from kvstore.common.reserved import SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE, TOPIC_KEYS
 from kvstore.common.task_ids import qualified
 from kvstore.errors import KvError
@@ -127,7 +128,7 @@ class SubscriptionService:
             return 0
         store, count, pattern = self._server.store, 0, pattern_of(source)
         behind = schema.event_row(source.place.revision, source.place.sub) + b"\0"
-        bounds = schema.range_bounds(source.key, source.range_end)
+        bounds = range_bounds(source.key, source.range_end)
         first = max(behind, schema.event_from(store.horizon.highest(*bounds)))
         end = schema.event_from(store.current_revision + 1)
         async with aclosing(events_of(store, *bounds, first, end)) as lists:

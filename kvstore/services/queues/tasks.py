@@ -44,12 +44,14 @@ from kvstore.services.txn_screen import TxnScreen
 from kvstore.state.applier import AppliedResult, Result
 from kvstore.state.checks import check_all_ops, check_txn
 from kvstore.state.command import Op
-from kvstore.state.queues.ledger import MILLISECOND, Ledger
+from kvstore.state.queues.assignment import Ledger
 from kvstore.state.queues.permissions import refuse_queue, refuse_task
 from kvstore.state.queues.reads import PAGE_BYTES, list_tasks, read_status
 from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.schedules import list_schedules, read_schedule
-from kvstore.state.queues.tasks import NO_TASK, TaskNews
+from kvstore.state.queues.submission import NO_TASK
+from kvstore.state.queues.tasks import TaskEvents
+from kvstore.state.queues.timer_rows import MILLISECOND
 from kvstore.state.quota import task_cost
 
 log = structlog.get_logger(__name__)
@@ -83,7 +85,7 @@ class TaskService:
         self._cursors = Cursors()
         self._background = Background()
         self._screen = TxnScreen(server, self._background)
-        server.tasks.on_news.append(self._news)
+        server.tasks.on_events.append(self._news)
         server.store.on_swap.append(self._swapped)
 
     def register(self, rpc: RpcServer) -> None:
@@ -319,7 +321,7 @@ class TaskService:
 
     # -- news ---------------------------------------------------------------------------------------
 
-    def _news(self, news: TaskNews) -> None:
+    def _news(self, news: TaskEvents) -> None:
         if self._waiting:
             for id_ in news.ended:
                 if id_ in self._waiting:

@@ -16,8 +16,8 @@ from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
-from kvstore.state.queues.ledger import Holder
 from kvstore.state.queues.permissions import refuse_work_guarded
+from kvstore.state.queues.queue_state import Worker
 
 GONE_SECONDS: Final = 2.0  # from the end of a worker's stream until its tasks go to others; it may connect elsewhere
 RETRY_SECONDS: Final = 1.0
@@ -50,15 +50,15 @@ class WorkerCleanup:
         before, self._checked = self._checked, table if self._server.leads else None
         if self._checked is None or table is before or not table.enabled:
             return
-        for holder in list(ledger.holders.values()):
+        for holder in list(ledger.workers.values()):
             if holder.row.user and (holder.row.capacity or holder.held):
                 who = Identity(holder.row.user, table.revision)
                 if refuse_work_guarded(table, holder.all_queues, who, ledger) is not None:
                     self.denied(holder.id, holder.row.stream)
 
-    def holder(self, worker: int, stream: int) -> Holder | None:
+    def holder(self, worker: int, stream: int) -> Worker | None:
         """None if the worker is gone, or has another stream by now."""
-        holder = self._server.tasks.ledger.holders.get(worker)
+        holder = self._server.tasks.ledger.workers.get(worker)
         return holder if holder is not None and holder.row.stream == stream else None
 
     def _gone(self, worker: int, stream: int) -> None:

@@ -33,7 +33,7 @@ from kvstore.state.queues.permissions import refuse_task, refuse_work_guarded
 from kvstore.state.queues.reads import read_options, read_raw_task
 from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.subscriptions import is_subscription, read_change
-from kvstore.state.queues.tasks import TaskNews
+from kvstore.state.queues.tasks import TaskEvents
 from raft.varint import varint
 
 PROGRESS_LENGTH_MAX: Final = 128
@@ -49,7 +49,7 @@ class Workers:
         self._streams: dict[int, WorkerStream] = {}  # by lease; the newest stream of each
         self.cleanup = WorkerCleanup(server)
         server.auth.on_change.append(self._check_again)
-        server.tasks.on_news.append(self._news)
+        server.tasks.on_events.append(self._news)
         server.store.on_swap.append(self._swapped)
 
     def open(self, stream: Stream) -> "WorkerStream":
@@ -65,11 +65,11 @@ class Workers:
         if self._streams.get(worker) is stream:
             del self._streams[worker]
 
-    def _news(self, news: TaskNews) -> None:
+    def _news(self, news: TaskEvents) -> None:
         if not self._streams:
             return
         handed: dict[int, list[Delivery]] = {}
-        for delivery in news.handed:
+        for delivery in news.assigned:
             if delivery.holder in self._streams:
                 handed.setdefault(delivery.holder, []).append(delivery)
         for worker, deliveries in handed.items():

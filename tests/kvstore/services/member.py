@@ -9,8 +9,8 @@ from unittest.mock import AsyncMock
 
 from kvstore.auth.settings import AuthSettings
 from kvstore.errors import TIMEOUT_CONNECTION_LOST, KvError
-from kvstore.mvcc.compaction import Compactor
 from kvstore.mvcc.events import RevisionEvents
+from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.watch import WatchHub, WatchLimits
 from kvstore.pb import rpc_pb2 as pb

@@ -8,7 +8,7 @@ import asyncio
 from collections import defaultdict
 from typing import Any, Final, final
 
-from kvstore.auth.table import AuthTable
+from kvstore.mvcc.store import load_auth
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.state.command import decode_batch
@@ -117,7 +117,7 @@ def check_users(world: World) -> list[str]:
     for member in world.members:
         assert member.server is not None
         store = member.server.store
-        kept = AuthTable.load(store.engine)
+        kept = load_auth(store.engine)
         for what, table in (("shows", store.auth), ("has rows of", kept)):
             users = {user: set(one.roles) for user, one in table.users.items()}
             roles = {role: {one.key: one.permType for one in of.keyPermission} for role, of in table.roles.items()}

@@ -16,10 +16,10 @@ from kvstore.pb.kv_pb2 import Event
 from kvstore.server.requests.proposal import Proposal
 from kvstore.services.queues.dispatch import fed
 from kvstore.state.command import Op
+from kvstore.state.queues.attempts import STALE_ATTEMPT
 from kvstore.state.queues.reads import read_status
 from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.schedules import NO_SCHEDULE, read_schedule
-from kvstore.state.queues.tasks import NOT_YOURS
 from tests.sim.member.clients import BACKOFF_SECONDS
 from tests.sim.member.leases import keep_alive
 from tests.sim.member.loop import SECOND
@@ -174,7 +174,7 @@ class Crew:
         try:
             return await link.call(method, request.SerializeToString(), self._rng.choice([0.3, 1.0, 3.0]))  # type: ignore[attr-defined]
         except KvError as error:
-            return b"" if error in (NOT_YOURS, LEASE_EXISTS, NO_SCHEDULE) else None
+            return b"" if error in (STALE_ATTEMPT, LEASE_EXISTS, NO_SCHEDULE) else None
 
     # Workers
 
@@ -257,7 +257,7 @@ class Crew:
 def _is_acknowledged(answer: bytes | None) -> bool:
     """Until all members know the short way, each attempt can fail by itself."""
     ends = pb.TaskCompleteManyResponse.FromString(answer or b"").attempts
-    return answer is not None and all(one.code in (0, NOT_YOURS.code) for one in ends)
+    return answer is not None and all(one.code in (0, STALE_ATTEMPT.code) for one in ends)
 
 
 def _place(attempt: pb.TaskAttempt) -> tuple[int, int]:
