@@ -1,6 +1,8 @@
 """`make bench`: measures every row of docs/reference/benchmarks.md, for our members and for etcd's.
 
-python -m bench [--row NAMES] [--quick] [--rounds N] [--seconds S] [--only SYSTEM] [--readme] [--show FILE] [--list]
+python -m bench [--row NAMES] [--quick] [--rounds N] [--seconds S] [--only SYSTEM] [--publish] [--show FILE] [--list]
+
+Results and plots go to build/bench. Only --publish changes files in the tree.
 """
 
 import argparse
@@ -17,26 +19,33 @@ from bench import plots, report
 from bench.clusters import etcd_release
 from bench.measure import QUICK, Effort
 from bench.progress import Progress
+from bench.publish import publish
 from bench.rows import LONG, Row, chosen
 from bench.runner import SYSTEMS, Runner, wanted
-from tools.pages import filled
 
 ROUNDS = 3
+MACHINE = f"{platform.machine()}, {os.cpu_count()} cores, Python {platform.python_version()}"
 
 
 def arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="bench", description="our members beside etcd's, row by row")
-    parser.add_argument("--row", default="", metavar="NAMES", help="one row, a list a,b, or how their names begin")
-    parser.add_argument("--quick", action="store_true", help="one short round, only to see that it works")
+    parser = argparse.ArgumentParser(prog="bench", description="Compare a kvstore cluster with an etcd cluster.")
+    parser.add_argument("--row", default="", metavar="NAMES", help="comma-separated row names or name prefixes")
+    parser.add_argument("--quick", action="store_true", help="run one short round as a smoke test")
     parser.add_argument("--rounds", type=int, help=f"default {ROUNDS}")
-    parser.add_argument("--seconds", type=float, help="of each window")
+    parser.add_argument("--seconds", type=float, help="length of each measurement window")
     parser.add_argument("--only", choices=SYSTEMS, help="measure this system only")
     parser.add_argument(
-        "--readme", action="store_true", help="write the tables into docs/reference/benchmarks.md and README.md"
+        "--publish",
+        "--readme",
+        action="store_true",
+        help="copy the results to bench/results, and update docs/reference/benchmarks.md and README.md",
     )
-    parser.add_argument("--show", type=Path, metavar="FILE", help="show the table and plots of these results instead")
+    parser.add_argument("--show", type=Path, metavar="FILE", help="report on a results file without measuring")
     parser.add_argument("--list", action="store_true", help="list the rows")
-    return parser.parse_args()
+    options = parser.parse_args()
+    if options.publish and (options.quick or options.only):
+        parser.error("--publish needs a full run of both systems, so it cannot be combined with --quick or --only")
+    return options
 
 
 def main() -> int:
@@ -51,19 +60,18 @@ def main() -> int:
     if options.list:
         print("\n".join(f"{row.name:16} {row.what}" for row in rows))
         return 0
-    machine = f"{platform.machine()}, {os.cpu_count()} cores, Python {platform.python_version()}"
     if options.show:
-        conclude(report.read(options.show), rows, options, f"{options.show.stem} on {machine}")
+        conclude(report.read(options.show), rows, options)
         return 0
     name, release = report.commit(), "" if options.only == "kvstore" else etcd_release()
     print(
-        f"{name} on {machine}{release and ', etcd '}{release}; connections go to the leader, of both systems",
+        f"{name} on {MACHINE}{release and ', etcd '}{release}; clients connect to the leader of each system",
         flush=True,
     )
     results: list[dict[str, Any]] = []
     interrupted = not _run(options, rows, name, release, results)
     print(f"\nresults: {report.RESULTS / f'{name}.jsonl'}")
-    conclude(results, rows, options, f"{name} on {machine}")
+    conclude(results, rows, options)
     if interrupted:
         return 130
     return 1 if report.refused(results) else 0
@@ -80,8 +88,8 @@ def _run(options: argparse.Namespace, rows: list[Row], name: str, release: str, 
     def keep(result: dict[str, Any]) -> None:
         if result["system"] == "etcd":
             result["release"] = release
-        results.append(result)
-        report.append([{"commit": name, **result}], name)
+        results.append({"commit": name, "machine": MACHINE, **result})
+        report.append(results[-1:], name)
 
     async def measure() -> None:
         task = asyncio.current_task()
@@ -109,29 +117,23 @@ def event_loop() -> Any:
     return asyncio.run
 
 
-def conclude(results: list[dict[str, Any]], rows: list[Row], options: argparse.Namespace, where: str) -> None:
-    """Prints the table and refusals, draws the plots, and writes the pages if that is asked for."""
+def conclude(results: list[dict[str, Any]], rows: list[Row], options: argparse.Namespace) -> None:
+    """Print the table and the refusals, draw the plots, and publish the results if requested."""
     measured = {(one["system"], one["measure"]) for one in results}
     shown = [row for row in rows if wanted([row]) & measured]
     found = report.lines(results, shown)
     if not found:
         return
-    effort, release = results[-1]["effort"], report.release(results)
+    effort = results[-1]["effort"]
     print(f"\n{report.table(found)}\n\n{report.summary(found)}")
     if not effort.items() <= vars(Effort()).items():  # an older run has fewer
         print(f"Not of full size ({', '.join(f'{name} {value:g}' for name, value in effort.items())}).")
     for text in report.refused(results):
         print(f"refused: {text}", file=sys.stderr)
-    drawn = [*plots.ratios(found, release), *plots.latencies(results, shown)]
-    for path in drawn:
+    for path in [*plots.ratios(found), *plots.latencies(results, shown)]:
         print(f"plot: {path}")
-    if options.readme:
-        medians = f"Medians of up to {max(one['round'] for one in results) + 1} rounds at {where}, etcd {release}."
-        images = [f"![{path.stem}](../{path.relative_to(report.ROOT)})" for path in drawn]
-        whole = "\n\n".join([report.table(found), f"{report.summary(found)} {medians}", *images])
-        report.PAGE.write_text(filled(report.PAGE, "bench", whole))
-        if {row.name for row in shown} >= report.HEADLINES.keys():  # a run of some rows leaves the README as it is
-            report.README.write_text(filled(report.README, "bench", f"{report.headline(found, release)}\n\n{medians}"))
+    if options.publish:
+        publish([one for one in results if one["measure"] in {row.measure for row in shown}])
 
 
 if __name__ == "__main__":

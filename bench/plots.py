@@ -1,4 +1,4 @@
-"""Plots of results, as SVG under results/: ratios as bars, latencies as curves, series over a quantity."""
+"""Plots of results, as SVG in build/bench: ratios as bars, latencies as curves, series over a quantity."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -13,8 +13,6 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 COLORS: Final = {"kvstore": "#1f6fb4", "etcd": "#d9822b", "pysyncobj": "#7a7a7a"}
-MET: Final = {"aim": "#2a8f4f", "yes": "#8cc79b", "": "#9aa5b1"}
-NOT_MET: Final = "#c8553d"
 LATENCY_ROWS: Final = ("put-1", "put-50", "put-1000", "put-1m", "put-latency", "get-lin-50", "get-ser-50", "mix-50")
 CURVE_PERCENTS: Final = [*range(1, 100), 99.5, 99.9, 99.95, 99.99]
 
@@ -33,14 +31,14 @@ def figure(width: float, height: float, *, rows: int = 1, columns: int = 1) -> t
 
 def save(made: "Figure", name: str, folder: Path | None = None) -> list[Path]:
     folder = folder or RESULTS
-    folder.mkdir(exist_ok=True)
+    folder.mkdir(parents=True, exist_ok=True)
     path = folder / f"{name}.svg"
     made.savefig(path, metadata={"Date": None})  # the same results make the same file
     return [path]
 
 
-def ratios(lines: list[Line], etcd: str, folder: Path | None = None) -> list[Path]:
-    """Our figures divided by the other's, or the inverse where less is better, with marks for must and aim."""
+def ratios(lines: list[Line], folder: Path | None = None) -> list[Path]:
+    """Plot our figures divided by the other system's, or the inverse where less is better."""
     drawn = [line for line in lines if line.ratio and line.row.must is not None]
     if not drawn:
         return []
@@ -48,17 +46,14 @@ def ratios(lines: list[Line], etcd: str, folder: Path | None = None) -> list[Pat
     for place, line in enumerate(drawn):
         assert line.ratio is not None
         bar = _better(line.ratio, line.row)
-        axes.barh(place, bar - 1, left=1, color=MET.get(line.met, NOT_MET), height=0.7)
+        axes.barh(place, bar - 1, left=1, color=COLORS["kvstore" if bar >= 1 else "etcd"], height=0.7)
         axes.annotate(f"{bar:.2f}", (1.01, place), xycoords=("axes fraction", "data"), va="center", fontsize=8)
-        for asked, mark in ((line.row.must, "|"), (line.row.aim, "d")):
-            if asked is not None:
-                axes.plot(_better(asked, line.row), place, marker=mark, color="k", ms=6, mew=1.5)
     axes.axvline(1.0, color="k", lw=0.8)
-    axes.set_yticks(range(len(drawn)), [line.row.what + (" (inverse)" if line.row.lower else "") for line in drawn])
+    axes.set_yticks(range(len(drawn)), [line.row.name + (" (inverse)" if line.row.lower else "") for line in drawn])
     axes.set_ylim(len(drawn) - 0.4, -0.6)
     axes.set_xscale("log")
     axes.set_xticks([0.25, 0.5, 1, 2, 4, 8, 16], ["1/4", "1/2", "1", "2", "4", "8", "16"])
-    axes.set_xlabel(f"times as good as etcd {etcd} (log scale); | must, \N{BLACK DIAMOND} aim; green: met")
+    axes.set_xlabel("kvstore relative to the other system (log scale; further right is better)")
     return save(made, "ratios", folder)
 
 

@@ -1,4 +1,4 @@
-"""Keeps results as lines of JSON under results/, and makes the tables of docs/reference/benchmarks.md and the README."""
+"""Stores results as JSON lines in build/bench, and formats them as tables."""
 
 import json
 import statistics
@@ -10,20 +10,10 @@ from typing import Any, Final
 
 from bench.rows import Row
 
-RESULTS: Final = Path(__file__).parent / "results"
 ROOT: Final = Path(__file__).parent.parent
-README: Final = ROOT / "README.md"  # has the headline figures
-PAGE: Final = ROOT / "docs/reference/benchmarks.md"  # has all of them
-HEADLINES: Final = {  # rows of the README, in plain words
-    "put-1": "writes, 1 client",
-    "put-50": "writes, 50 clients",
-    "get-lin-50": "reads of the newest value, 50 clients",
-    "watch-fanout": "events to 1,000 watchers",
-    "lease-keepalive": "leases renewed, 50 clients",
-    "rss-1m": "memory of a member with 1,000,000 keys",
-    "restart-1m": "restart of all members with 1,000,000 keys",
-    "failover": "no writes after the leader is killed",
-}
+# `make bench-compiled` runs in a copy of the checkout, which the next build deletes.
+CHECKOUT: Final = ROOT.parents[1] if ROOT.match("build/compiled") else ROOT
+RESULTS: Final = CHECKOUT / "build/bench"
 FAILURES: Final = {"refused": "refused", "not_served": "not served", "not_installed": "not installed"}
 
 Result = dict[str, Any]
@@ -32,14 +22,14 @@ Result = dict[str, Any]
 def commit() -> str:
     """The current commit, with `-dirty` if files have changed since, and `-compiled` in that build."""
     done = subprocess.run(
-        ["git", "describe", "--always", "--dirty"], capture_output=True, text=True, check=False, cwd=RESULTS.parent
+        ["git", "describe", "--always", "--dirty"], capture_output=True, text=True, check=False, cwd=ROOT
     )
     return (done.stdout.strip() or "unknown") + ("-compiled" if any(ROOT.glob("*__mypyc.*")) else "")
 
 
 def append(rows: Iterable[Result], name: str) -> Path:
     """Adds rows to the file of this name."""
-    RESULTS.mkdir(exist_ok=True)
+    RESULTS.mkdir(parents=True, exist_ok=True)
     path = RESULTS / f"{name}.jsonl"
     with path.open("a") as file:
         file.writelines(json.dumps(row) + "\n" for row in rows)
@@ -141,16 +131,17 @@ def lines(results: list[Result], rows: list[Row]) -> list[Line]:
     return [Line(row, side(results, row.other, row), side(results, "kvstore", row)) for row in rows]
 
 
-def table(found: list[Line]) -> str:
-    """All rows as a Markdown table."""
-    head = ["row", "what", "other", "kvstore", "ratio", "must", "aim", "met"]
-    head += ["p99 ms, other / ours", "CPU us/op, other / ours", "spread, other / ours", "puts per entry"]
+def table(found: list[Line], *, targets: bool = True) -> str:
+    """Return a Markdown table. The developers' targets are shown in the terminal but not in the manual."""
+    head = ["row", "what", "other", "kvstore", "ratio", *(["must", "aim", "met"] if targets else [])]
+    head += ["p99 ms, other / kvstore", "CPU us/op, other / kvstore", "spread, other / kvstore", "puts per entry"]
     out = ["| " + " | ".join(head) + " |", "|" + "---|" * len(head)]
     for line in found:
         row, other, ours = line.row, line.other, line.ours
         name = "" if row.other == "etcd" else f" ({row.other})"
         cells = [row.name, row.what, value(other, row.unit) + name, value(ours, row.unit), number(line.ratio, "{:.2f}")]
-        cells += [number(row.must, "{:g}"), number(row.aim, "{:g}"), line.met]
+        if targets:
+            cells += [number(row.must, "{:g}"), number(row.aim, "{:g}"), line.met]
         cells += [pair(other.p99_ms, ours.p99_ms, "{:.1f}"), pair(other.cpu_us, ours.cpu_us, "{:.0f}")]
         spreads = [one.spread if one.rounds > 1 else None for one in (other, ours)]
         cells += [pair(spreads[0], spreads[1], "{:.0%}")]
@@ -160,18 +151,8 @@ def table(found: list[Line]) -> str:
 
 
 def release(results: list[Result]) -> str:
-    """Of the etcd that was measured. Results that do not name it are of the packaged one."""
+    """Return the version of the measured etcd. Results that name none come from the packaged etcd."""
     return next((one["release"] for one in results if "release" in one), "3.5.1")
-
-
-def headline(found: list[Line], etcd: str) -> str:
-    """The table of the README."""
-    out = [f"| | etcd {etcd} | kvstore |", "|---|--:|--:|"]
-    for line in found:
-        if line.row.name in HEADLINES:
-            cells = [HEADLINES[line.row.name], value(line.other, line.row.unit), value(line.ours, line.row.unit)]
-            out.append("| " + " | ".join(cells) + " |")
-    return "\n".join(out)
 
 
 def value(side_: Side, unit: str) -> str:
@@ -189,12 +170,12 @@ def pair(one: float | None, two: float | None, form: str) -> str:
 
 
 def summary(found: list[Line]) -> str:
-    """How many rows are good enough, and which are not."""
-    judged = [line for line in found if line.row.must is not None]
-    met = [line for line in judged if line.met in {"yes", "aim"}]
-    aims = [line for line in judged if line.met == "aim"]
-    text = f"{len(met)} of {len(judged)} rows are met, {len(aims)} reach the aim."
-    missed = [f"{line.row.name} ({line.met or 'not measured'})" for line in judged if line not in met]
+    """Say how many rows meet their targets, and which do not."""
+    targeted = [line for line in found if line.row.must is not None]
+    met = [line for line in targeted if line.met in {"yes", "aim"}]
+    aims = [line for line in targeted if line.met == "aim"]
+    text = f"{len(met)} of {len(targeted)} rows are met, {len(aims)} reach the aim."
+    missed = [f"{line.row.name} ({line.met or 'not measured'})" for line in targeted if line not in met]
     return text + (f" Not met: {', '.join(missed)}." if missed else "")
 
 

@@ -139,12 +139,12 @@ MEASURES: Final = {one.name: one for one in _MEASURES}
 _TASKS: Final = [
     ("submit-1", "submit, 1 client", "submit_1"),
     ("submit-20", "submit, 20 clients", "submit_20"),
-    ("complete-1", "done, 1 at once", "complete_1"),
-    ("complete-20", "done, 20 at once", "complete_20"),
-    ("start-1", "p50 from submit to start, 1 at once", "start_p50_1"),
-    ("start-p99-1", "p99 of it", "start_p99_1"),
-    ("start-20", "p50 from submit to start, 20 at once", "start_p50_20"),
-    ("start-p99-20", "p99 of it", "start_p99_20"),
+    ("complete-1", "completed, concurrency 1", "complete_1"),
+    ("complete-20", "completed, concurrency 20", "complete_20"),
+    ("start-1", "p50 from submit to start, concurrency 1", "start_p50_1"),
+    ("start-p99-1", "p99 from submit to start, concurrency 1", "start_p99_1"),
+    ("start-20", "p50 from submit to start, concurrency 20", "start_p50_20"),
+    ("start-p99-20", "p99 from submit to start, concurrency 20", "start_p99_20"),
 ]
 
 
@@ -164,8 +164,8 @@ def _topics(name: str, other: str, must: float | None, mode: str = "") -> list[R
     wait = partial(row, must=must, unit="ms", lower=True)
     return [
         row(f"{name}-publish", "topics: publish, 100 x 10", must=must, aim=must and 1.5, metric=f"{mode}publish"),
-        wait(f"{name}-wait", "p50 until read, at half of JetStream's rate", metric=f"{mode}wait_p50"),
-        wait(f"{name}-wait-p99", "p99 of it", metric=f"{mode}wait_p99"),
+        wait(f"{name}-wait", "topics: p50 delivery latency", metric=f"{mode}wait_p50"),
+        wait(f"{name}-wait-p99", "topics: p99 delivery latency", metric=f"{mode}wait_p99"),
         *[
             row(f"{name}-fan-{count}", f"topics: fan-out to {count:,}", metric=f"fan_{count}")
             for count in FANS
@@ -199,12 +199,30 @@ ROWS: Final = [
     Row("value-1m", "put of 1 MiB, 10 clients", "value-1m", 0.8, 1.2, p99=1.0),
     Row("rss-idle", "RSS per member, idle", "rss-idle", 2.5, 1.5, "rss_mb", "MB", lower=True),
     Row("rss-1m", "RSS per member at 1,000,000 keys", "size-1m", 0.5, 0.33, "rss_mb", "MB", lower=True),
-    Row("rss-restart", "RSS per member, restarted with them", "restart-1m", 0.33, 0.25, "rss_mb", "MB", lower=True),
+    Row(
+        "rss-restart",
+        "RSS per member after a restart with 1,000,000 keys",
+        "restart-1m",
+        0.33,
+        0.25,
+        "rss_mb",
+        "MB",
+        lower=True,
+    ),
     Row("disk-1m", "disk per member at 1,000,000 keys", "size-1m", 0.9, 0.5, "disk_mb", "MB", lower=True),
-    Row("restart-1m", "all restarted with them: first read", "restart-1m", 0.5, 0.25, "restart_s", "s", lower=True),
-    Row("failover", "kill -9 of the leader: write gap", "failover", 0.75, 0.3, "gap_ms", "ms", lower=True),
+    Row(
+        "restart-1m",
+        "restart with 1,000,000 keys, to the first read",
+        "restart-1m",
+        0.5,
+        0.25,
+        "restart_s",
+        "s",
+        lower=True,
+    ),
+    Row("failover", "kill -9 of the leader: write outage", "failover", 0.75, 0.3, "gap_ms", "ms", lower=True),
     Row("cpu-put-1000", "CPU per put, 100 x 10, all members", "put-1000", 0.6, 0.4, "cpu_us", "us", lower=True),
-    Row("put-latency", "p99 of puts begun at 2,000/s", "put-latency", 1.0, None, "p99_ms", "ms", lower=True),
+    Row("put-latency", "p99 of puts at a fixed 2,000/s", "put-latency", 1.0, None, "p99_ms", "ms", lower=True),
     Row("fsync", "syncs per put, 1 client, all members", "fsync", metric="syncs_per_put", unit=""),
     Row("h2load-put", "h2load: put of one key, 100 x 10", "h2load-put"),
     Row("h2load-get", "h2load: get of one key, 100 x 10", "h2load-get"),
@@ -218,7 +236,7 @@ ROWS: Final = [
     *_tasks("celery"),
     Row(
         "tasks-celery-prefetch",
-        "tasks: done, 1 at once, 3 taken ahead",
+        "tasks: completed, concurrency 1, prefetch 3",
         "tasks",
         1.0,
         3.0,
@@ -228,7 +246,7 @@ ROWS: Final = [
     *_tasks("rq"),
     *_topics("topics", "nats", 1.0),
     *_topics("topics-shared", "nats", 1.0, "shared_"),
-    Row("topics-group-10", "topics: read and acknowledged by a group of 10", "topics", metric="group", other="nats"),
+    Row("topics-group-10", "topics: consumer group of 10", "topics", metric="group", other="nats"),
     *_topics("topics-etcd", "etcd", None),
 ]
 LONG: Final = frozenset(f"check-perf-{load}" for load in ("s", "m", "l", "xl"))  # a minute each, whatever the effort

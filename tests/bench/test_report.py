@@ -1,13 +1,12 @@
 """Medians, spread, ratios, verdicts, the tables and the blocks of the pages that hold them."""
 
 from argparse import Namespace
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from bench import plots, report
+from bench import plots, publish, report
 from bench.__main__ import conclude
 from bench.rows import ROWS, Row
 
@@ -78,40 +77,56 @@ def test_results_are_kept_by_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert report.read(path) == rates("etcd", 1, 2)
 
 
-def test_the_headline_has_some_rows_in_plain_words() -> None:
-    range_, failover = (row for row in ROWS if row.name in {"range-1000", "failover"})
-    found = rates("etcd", 100) + rates("kvstore", 200)
-    found += results("etcd", "failover", {"gap_ms": 1217.0}) + results("kvstore", "failover", {"gap_ms": 72.9})
-    assert report.headline(report.lines(found, [PUT, range_, failover]), "3.7.4").splitlines()[2:] == [
-        "| writes, 50 clients | 100/s | 200/s |",
-        "| no writes after the leader is killed | 1,217 ms | 72.90 ms |",
-    ]
-
-
 def test_every_headline_is_a_row() -> None:
-    assert report.HEADLINES.keys() <= {row.name for row in ROWS}
+    assert publish.HEADLINES.keys() <= {row.name for row in ROWS}
 
 
-@pytest.mark.parametrize(("names", "readme"), [(report.HEADLINES, "| | etcd 3.7.4"), (["put-50"], "old")])
-def test_readme_writes_the_whole_table_and_the_headline(
-    names: Iterable[str], readme: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    rows = [row for row in ROWS if row.name in names]
+@pytest.fixture
+def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A stand-in for the files that publishing writes."""
     for name in ("README", "PAGE"):
-        monkeypatch.setattr(report, name, tmp_path / name)
+        monkeypatch.setattr(publish, name, tmp_path / name)
         (tmp_path / name).write_text("<!-- bench -->\nold\n<!-- /bench -->\n")
-    monkeypatch.setattr(plots, "ratios", lambda found, release: [report.RESULTS / "ratios.svg"])
-    monkeypatch.setattr(plots, "latencies", lambda results, rows: [])
-    found = [
-        {"system": system, "measure": row.measure, "round": 0, row.metric: 1.0, "effort": {}, "release": "3.7.4"}
-        for row in rows
-        for system in ("etcd", "kvstore")
-    ]
-    conclude(found, rows, Namespace(readme=True), "abc on a machine")
-    assert (tmp_path / "README").read_text().splitlines()[1].startswith(readme)
-    page = (tmp_path / "PAGE").read_text()
-    assert page.count("\n| ") == len(rows) + 1
-    assert "rounds at abc on a machine, etcd 3.7.4.\n\n![ratios](../bench/results/ratios.svg)\n" in page
+    monkeypatch.setattr(publish, "FOLDER", tmp_path)
+    monkeypatch.setattr(plots, "ratios", lambda *_: [])
+    monkeypatch.setattr(plots, "latencies", lambda *_: [])
+    return tmp_path
+
+
+def run(commit: str, measure: str, etcd: float, ours: float) -> list[dict[str, Any]]:
+    about = {"commit": commit, "machine": "a machine", "effort": {"seconds": 5.0}, "release": "3.7.4"}
+    found = results("etcd", measure, {"rate": etcd}) + results("kvstore", measure, {"rate": ours})
+    return [one | about for one in found]
+
+
+def test_a_run_changes_the_tree_only_on_request(tree: Path) -> None:
+    assert report.RESULTS.is_relative_to(report.CHECKOUT / "build")
+    before = {path: path.read_text() for path in tree.iterdir()}
+    conclude(run("abc", "put-50", 100, 200), [PUT], Namespace(publish=False))
+    assert {path: path.read_text() for path in tree.iterdir()} == before
+
+
+def test_publishing_replaces_only_the_measured_rows_of_its_build(tree: Path) -> None:
+    for results_ in (
+        run("abc", "put-1", 100, 110) + run("abc", "put-50", 100, 900),
+        run("abc-compiled", "put-50", 200, 600),
+        run("def", "put-50", 400, 800),
+    ):
+        conclude(results_, ROWS, Namespace(publish=True))
+    readme, page = ((tree / name).read_text().replace("\N{MULTIPLICATION SIGN}", "x") for name in ("README", "PAGE"))
+    assert "| writes, 1 client | **1.10x** (110/s vs. 100/s) | not measured |" in readme
+    assert "| writes, 50 clients | **2.00x** (800/s vs. 400/s) | **3.00x** (600/s vs. 200/s) |" in readme
+    assert "plain build at abc and def; compiled build at abc." in readme
+    assert "Measured at abc against etcd 3.7.4, on a machine." in page
+    assert page.count("\n| put-") == 3
+    assert "must" not in page
+
+
+def test_the_manual_shows_the_published_results() -> None:
+    runs = publish.published()
+    assert publish.headline(runs) in publish.README.read_text()
+    for build, found in runs.items():
+        assert publish.section(build, found) in publish.PAGE.read_text()
 
 
 def test_what_a_tool_says_itself_stands_where_nothing_is_asked_for() -> None:

@@ -54,5 +54,5 @@ def test_plots_are_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
 
 def test_nothing_measured_draws_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plots, "RESULTS", tmp_path)
-    assert growth.draw([]) == soak.draw([]) == plots.ratios([], "3.7.4") == plots.latencies([], []) == []
+    assert growth.draw([]) == soak.draw([]) == plots.ratios([]) == plots.latencies([], []) == []
     assert list(tmp_path.iterdir()) == []
