@@ -51,6 +51,7 @@ from kvstore.server.members.admission import Admission
 from kvstore.server.members.autopilot_loop import Steering
 from kvstore.server.members.clocks import Clocks
 from kvstore.server.members.failure_detector import Presence
+from kvstore.server.members.features import FeatureGate
 from kvstore.server.members.leader_calls import GrpcLeaderCalls, LeaderCalls
 from kvstore.server.members.membership import Membership
 from kvstore.server.members.overview import Overview
@@ -104,6 +105,7 @@ class KvServer:
     """Create it on the event loop, then `start`, and `stop` at the end."""
 
     on_results: Callable[[], None] = staticmethod(lambda: None)  # called when clients have been answered
+    _leader_since = 0.0  # when the current leader became known, in the seconds of `now`
 
     def __init__(
         self,
@@ -141,18 +143,20 @@ class KvServer:
         self.steering = Steering(self, calls, self.peers, self.membership, self.presence)
         self.overview = Overview(self, calls, self.peers, self.steering)
         self.versions = ClusterVersions(self, calls, self.peers)
-        self.clocks = Clocks(self, calls, self.peers, self.versions, self._clock)
+        self.published = asyncio.Event()  # set once this member's name and URLs have gone through the log
+        self.features = FeatureGate(self, calls, self.peers, self.published)
+        self.clocks = Clocks(self, calls, self.peers, self.features, self._clock)
         self.alarms = Alarms(self, self.versions)
         self.quota = Quota(self, self.alarms)
         self.corruption = Corruption(self, calls, self.peers, self.alarms)
         self.defragmenter = Defragmenter(self)
-        self.history = HistoryKeeper(self, self.versions)
+        self.history = HistoryKeeper(self, self.features)
         self.leases = Leases(self, calls)
         self.auth = Auth(self, config.auth)
         self.leader_changes = 0  # how often a new leader became known
         self._hard_commit = member.loaded.hard_state.commit
 
-        self._batcher = self._make_batcher()
+        self._batcher = self._make_batcher(member.bootstraps_with_features)
         self.compactor = Compactor(member.store)
         self.housekeeper = Housekeeper(member.store, self.compactor, config.snapshot_count)
         self.snapshots = Snapshots(member.store, member.folders, self.cluster_id)
@@ -173,14 +177,12 @@ class KvServer:
         self._role = Role.FOLLOWER
         self._term = member.loaded.hard_state.term
         self._leader_id = NO_NODE
-        self._leader_since = 0.0  # when the present leader became known, as `now` counts
         self._beat: asyncio.TimerHandle | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
-        self.published = asyncio.Event()
 
-    def _make_batcher(self) -> Batcher:
-        return Batcher(
+    def _make_batcher(self, bootstraps_with_features: bool) -> Batcher:
+        batcher = Batcher(
             self.member_id,
             self.identity.boot,
             request_bytes_max=self.config.max_request_bytes,
@@ -192,6 +194,9 @@ class KvServer:
             timeout_error=self._timeout_error,
             company=Company(asyncio.get_running_loop().call_later, lambda: self.node.wake()),  # noqa: PLW0108 -- made later
         )
+        if bootstraps_with_features and not self.store.seen:
+            batcher.first_request = self.features.first_request
+        return batcher
 
     def _make_machine(self) -> Machine:
         told = (self.leases.changed, self.auth.changed)
@@ -330,6 +335,7 @@ class KvServer:
         self._spawn(self.peers.run())
         self._spawn(self.presence.run())
         self._spawn(self.versions.run())
+        self._spawn(self.features.run())
         self._spawn(self.steering.run())
         self._spawn(self.clocks.run())
         self._spawn(TaskClock(self, self.tasks, self.clocks.is_ready).run())
@@ -366,6 +372,7 @@ class KvServer:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self.membership.stop()
+        await self.features.stop()
         self.catching_up.stop()
         await self.leader_calls.close()
         self.state_source.stop()
@@ -423,6 +430,7 @@ class KvServer:
                 log.warning("could not reach a quorum yet", reason=error.message)
                 await asyncio.sleep(PUBLISH_RETRY_SECONDS)
         self.clocks.saw_fresh_entry()
+        self._batcher.first_request = None
         self.published.set()
 
     # ApplySinks: called by the applier

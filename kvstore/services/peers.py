@@ -23,6 +23,7 @@ from kvstore.pb.peer_pb2 import (
 )
 from kvstore.pb.peer_pb2_grpc import PeersServicer
 from kvstore.server.maintenance.comparison import NOBODY
+from kvstore.server.members.features import VOTER_TARGET
 from kvstore.server.server import KvServer
 from kvstore.services.permissions import check_root, identify
 
@@ -40,7 +41,7 @@ class PeersService(PeersServicer):
 
     async def SetVoters(self, request: SetVotersRequest, context: Any) -> SetVotersResponse:
         await check_root(self._server, context)
-        await self._server.versions.check_voters()
+        await self._server.features.require(VOTER_TARGET)
         await self._server.membership.want_voters(request.voters)
         return SetVotersResponse(header=self._server.header_message(0))
 

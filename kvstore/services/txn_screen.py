@@ -61,7 +61,7 @@ class TxnScreen:
                 cost = await self._measure(call, txns)
             # Raising the level rules out a downgrade, so requests that no limit can affect do not raise it.
             if cost.compares.exceeds_share or cost.copies.exceeds_share:
-                await self._server.versions.prefer_level()
+                await self._server.features.prefer_level()
             if not call.cancelled:
                 later([(call, request)])
         except KvError as error:

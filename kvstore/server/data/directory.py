@@ -4,6 +4,9 @@
     DATA/member.json   who this is: format, cluster, member, name, instance, boot
     DATA/log/          the Raft log, term and vote (raft/storage)
     DATA/CURRENT       which state-INDEX/ is the store (kvstore/mvcc; folders.py)
+    DATA/bootstrap-with-features
+                       empty; this release bootstrapped or restored the directory, so the cluster's first entry may set
+                       the feature level (members/features.py)
 
 `instance` is a random number, drawn when the directory is created. The cluster learns it through the log, and peers
 refuse a member that comes back with another one. Such a member has lost its disk: it has forgotten its votes and what
@@ -40,7 +43,7 @@ from kvstore.server.data.folders import CURRENT_FILE, OLD_STATE, FolderError, St
 from kvstore.server.data.repair import Repair, is_damaged, mark
 from kvstore.server.data.snapshots import configuration_of
 from kvstore.server.members.auto_join import ServerFactory, check_cluster, join
-from kvstore.server.members.bootstrap import found as found_cluster
+from kvstore.server.members.bootstrap import agree_on_members
 from kvstore.server.members.leader_calls import ChannelFactory
 from kvstore.server.members.peers import Told
 from kvstore.server.members.srv_records import discovered
@@ -61,6 +64,7 @@ FORMAT: Final = 1  # of member.json and of the directory's layout
 MEMBER_FILE: Final = "member.json"
 LOCK_FILE: Final = "LOCK"
 LOG_DIRECTORY: Final = "log"
+FEATURES_FILE: Final = "bootstrap-with-features"  # a file, because older releases reject unknown fields in member.json
 
 
 class BootstrapError(Exception):
@@ -93,6 +97,7 @@ class OpenMember:
     folders: StateFolders
     lock: int  # file descriptor; the lock is held until it is closed
     told: Told | None = None  # the members as another one knows them, if this one is known to be behind
+    bootstraps_with_features: bool = False  # FEATURES_FILE exists
 
     def release(self) -> None:
         """Release the lock. Close storage and store before."""
@@ -120,24 +125,17 @@ async def open_member(
     lock = take_lock(path)
     try:
         found = _read_identity(path)
-        joining = None
         if config.discovery.domain:
             config = await discovered(config, has_data=found is not None and found.bootstrapped)
-        if found is not None and found.bootstrapped:
-            if config.join:
-                await check_cluster(config, found.cluster_id, channel_factory)
+        joining, with_features = None, False
+        if found is None or not found.bootstrapped:
+            config, joining, with_features = await _find_cluster(config, channel_factory, server_factory)
         elif config.join:
-            _check_empty(path)
-            founding = await found_cluster(config, channel_factory, server_factory) if config.bootstrap_expect else None
-            if founding is None:
-                joining = await join(config, channel_factory, server_factory)
-            else:
-                config = founding
-        elif config.initial_cluster_state == "existing":
-            _check_empty(path)
-            joining = await ask_to_join(config, channel_factory)
+            await check_cluster(config, found.cluster_id, channel_factory)
         members = first_members(config) if joining is None else joining.first
         identity = _identify(path, config, members, found, joining, new_instance)
+        if with_features:
+            (path / FEATURES_FILE).touch()  # it becomes durable with the next write of member.json
         disk = OsFileSystem(FSYNCS.timed(os.fdatasync), WRITES.timed(os.pwritev))
         open_log = open_log or partial(SegmentedStorage, segment_bytes=config.log_segment_bytes, file_system=disk)
         options = store_options or StoreOptions()
@@ -154,6 +152,25 @@ async def open_member(
         if isinstance(error, OSError):
             raise BootstrapError(_unusable(path, error)) from error
         raise
+
+
+async def _find_cluster(
+    config: ServerConfig, channel_factory: ChannelFactory, server_factory: ServerFactory
+) -> tuple[ServerConfig, Joining | None, bool]:
+    """Join a cluster or prepare to bootstrap one, for a member without data. Raises JoinRefused.
+
+    Returns the settings with all initial members, the cluster that was joined (None when bootstrapping), and whether
+    the first entry may set the feature level.
+    """
+    if config.join:
+        _check_empty(config.data_dir)
+        if config.bootstrap_expect and (agreed := await agree_on_members(config, channel_factory, server_factory)):
+            return agreed.config, None, not agreed.has_older_member
+        return config, await join(config, channel_factory, server_factory), False
+    if config.initial_cluster_state == "existing":
+        _check_empty(config.data_dir)
+        return config, await ask_to_join(config, channel_factory), False
+    return config, None, True
 
 
 async def _open_healthy(
@@ -374,7 +391,14 @@ async def _open(
             store.close()
         raise
     return OpenMember(
-        identity=identity, storage=storage, loaded=loaded, store=store, cluster=cluster, folders=folders, lock=lock
+        identity=identity,
+        storage=storage,
+        loaded=loaded,
+        store=store,
+        cluster=cluster,
+        folders=folders,
+        lock=lock,
+        bootstraps_with_features=(path / FEATURES_FILE).exists(),
     )
 
 

@@ -21,6 +21,7 @@ from kvstore.backup.bbolt.reader import BboltError
 from kvstore.backup.file import SnapshotFileError, Told
 from kvstore.mvcc.store import MvccStore, StoreError
 from kvstore.server.data.directory import (
+    FEATURES_FILE,
     FORMAT,
     LOCK_FILE,
     LOG_DIRECTORY,
@@ -139,6 +140,7 @@ def _build(
         storage.reset(load.INDEX, load.TERM, Configuration(tuple(member.id for member in members)))
     finally:
         storage.close()
+    (part / FEATURES_FILE).touch()
     write_identity(
         part,
         Identity(

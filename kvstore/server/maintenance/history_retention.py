@@ -18,7 +18,7 @@ from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import HistoryBudget
 from kvstore.server.maintenance.quota import DEFAULT_BYTES
-from kvstore.server.members.versions import ClusterVersions
+from kvstore.server.members.features import PREFIX_RETENTION, RETENTION, FeatureGate
 from kvstore.server.replica import Replica
 from kvstore.state.command import Op
 
@@ -33,9 +33,9 @@ FULL_DAYS: Final = 30  # a disk that lasts longer is no news
 
 @final
 class HistoryKeeper:
-    def __init__(self, replica: Replica, versions: ClusterVersions) -> None:
+    def __init__(self, replica: Replica, features: FeatureGate) -> None:
         self._replica = replica
-        self._versions = versions
+        self._features = features
         self._refused = ""  # why nothing could be forgotten the last time
         self._compact_revision = replica.store.compact_revision
         self._compacted = asyncio.Event()
@@ -57,9 +57,9 @@ class HistoryKeeper:
     async def set(self, budget: HistoryBudget, user: str, auth_revision: int) -> None:
         """Raises KvError."""
         _check_prefixes([one.prefix for one in budget.prefixes])
-        await self._versions.check_history()
+        await self._features.require(RETENTION)
         if budget.prefixes:
-            await self._versions.check_prefix_ages()
+            await self._features.require(PREFIX_RETENTION)
         command = HistoryCommand(budget=budget)
         await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), user, auth_revision)
 
@@ -89,7 +89,7 @@ class HistoryKeeper:
             return
         before = history_bytes(store)
         try:
-            await self._versions.check_history()
+            await self._features.require(RETENTION)
             await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
         except KvError as error:
             if error.message != self._refused:

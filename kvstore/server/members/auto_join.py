@@ -17,7 +17,8 @@ from google.protobuf.message import DecodeError
 
 from kvstore.common.urls import is_secure
 from kvstore.errors import Code, KvError
-from kvstore.pb.peer_pb2 import JoinRequest, JoinResponse, MemberView
+from kvstore.mvcc import schema
+from kvstore.pb.peer_pb2 import Founder, JoinRequest, JoinResponse, MemberView
 from kvstore.rpc import peer_calls
 from kvstore.server.members.leader_calls import JOIN, MEMBERS, SERVICE, ChannelFactory, ask_members, ask_peer
 from kvstore.server.members.peers import Told
@@ -45,7 +46,7 @@ async def join(config: ServerConfig, channel_factory: ChannelFactory, server_fac
         raise JoinRefused(f"--join={','.join(config.join)} is this member's own address; give that of another member")
     ticket = secrets.token_hex(16)
     request = JoinRequest(name=config.name, peer_urls=own, ticket=ticket, token=config.join_token).SerializeToString()
-    async with at_home(config, server_factory, lambda: MemberView(ticket=ticket)):
+    async with at_home(config, server_factory, ticket):
         answer = await _ask(others, request, channel_factory)
     return Joining(
         cluster_id=answer.view.cluster_id,
@@ -95,12 +96,12 @@ def _own_address(url: str) -> str:
 
 @asynccontextmanager
 async def at_home(
-    config: ServerConfig, server_factory: ServerFactory, view: Callable[[], MemberView]
+    config: ServerConfig, server_factory: ServerFactory, ticket: str, founder: Founder | None = None
 ) -> AsyncIterator[None]:
-    """Answer with `view` those who want to see whether this process is here."""
+    """Serve the Members RPC on the peer port, so that others can verify that this process is at its address."""
 
     async def answer(method: str, request: bytes, metadata: peer_calls.Metadata) -> bytes:
-        return view().SerializeToString()
+        return MemberView(ticket=ticket, founder=founder, feature_level=schema.LEVEL_NEWEST).SerializeToString()
 
     server = server_factory(SERVER_OPTIONS)
     peer_calls.serve(server, SERVICE, (MEMBERS,), answer)

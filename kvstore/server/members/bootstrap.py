@@ -24,6 +24,7 @@ import structlog
 from kvstore.pb.peer_pb2 import Founder, MemberView
 from kvstore.server.data.folders import sync_directory
 from kvstore.server.members.auto_join import LOOK_SECONDS, ServerFactory, at_home, look
+from kvstore.server.members.features import supports_level
 from kvstore.server.members.leader_calls import ChannelFactory
 from kvstore.server.members.static_join import JoinRefused
 from kvstore.settings.config import ServerConfig
@@ -49,10 +50,16 @@ class Step:
     text: str = ""  # the list to promise or to found; else the reason
 
 
-async def found(
+@dataclass(frozen=True, slots=True)
+class Agreement:
+    config: ServerConfig  # with all initial members as its --initial-cluster
+    has_older_member: bool  # one of them runs a release without the newest feature level
+
+
+async def agree_on_members(
     config: ServerConfig, channel_factory: ChannelFactory, server_factory: ServerFactory
-) -> ServerConfig | None:
-    """The settings with all founders, as soon as all have promised; None if there is a cluster to join.
+) -> Agreement | None:
+    """Return as soon as all initial members have promised the same list, or None if there is a cluster to join.
 
     Waits for the others for as long as it takes. Raises JoinRefused.
     """
@@ -66,12 +73,13 @@ async def found(
     if own.promise and own.name not in dict(members_of(own.promise)):
         raise JoinRefused(f"this member has promised to found {own.promise}, where it has another --name")
     told = ""
-    async with at_home(config, server_factory, lambda: MemberView(ticket=ticket, founder=own)):
+    async with at_home(config, server_factory, ticket, own):
         while True:
-            step = next_step(own, ticket, await look(config.join, channel_factory))
+            seen = await look(config.join, channel_factory)
+            step = next_step(own, ticket, seen)
             if step.do is Do.FOUND:
                 log.info("founds a cluster", members=step.text)
-                return _with_founders(config, step.text)
+                return Agreement(_with_founders(config, step.text), not all(map(supports_level, seen.values())))
             if step.do is Do.JOIN:
                 return None
             if step.do is Do.REFUSE:

@@ -22,9 +22,9 @@ from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb.command_pb2 import TimeCommand
 from kvstore.pb.peer_pb2 import ClockResponse
 from kvstore.server.background import Background
+from kvstore.server.members.features import FeatureGate
 from kvstore.server.members.leader_calls import CLOCK, LeaderCalls
 from kvstore.server.members.peers import Peers
-from kvstore.server.members.versions import ClusterVersions
 from kvstore.server.replica import Replica
 from kvstore.server.requests.entry_clock import SKEW_MAX_NS, Bounds, EntryClock, Nanoseconds
 from kvstore.state.command import Op
@@ -61,12 +61,12 @@ class _Reading(NamedTuple):
 @final
 class Clocks:
     def __init__(
-        self, replica: Replica, calls: LeaderCalls, peers: Peers, versions: ClusterVersions, monotonic: Nanoseconds
+        self, replica: Replica, calls: LeaderCalls, peers: Peers, features: FeatureGate, monotonic: Nanoseconds
     ) -> None:
         self._replica = replica
         self._calls = calls
         self._peers = peers
-        self._versions = versions
+        self._features = features
         self._monotonic = monotonic
         self._entry_clock = EntryClock(monotonic)
         self._readings: dict[int, _Reading] = {}
@@ -253,7 +253,7 @@ class Clocks:
             raise NO_AGREEMENT.fresh()
         if self.cluster_time() - self.agreed_time() <= SKEW_MAX_NS:
             return 0
-        await self._versions.require_level("correcting the cluster's time")
+        await self._features.require_level("time correction")
         before, command = self._offset, TimeCommand(correct_to=self.agreed_time())
         await self._replica.propose_one(Op.TIME, command.SerializeToString(), user, auth_revision)
         self.refresh()

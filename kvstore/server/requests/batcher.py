@@ -148,6 +148,9 @@ class Batcher(ProposalSource):
         self._applied_term = 0
         self._stopped = False
         self.failed = 0  # requests accepted since the start that got no result
+        # Set in a new cluster until its first request has been applied (members/features.py). It returns an encoded
+        # FeatureLevel to put in front of the leader's entry, b"" for none, or None if the entry has to wait.
+        self.first_request: Callable[[], bytes | None] | None = None
 
     @property
     def waiting(self) -> int:
@@ -231,6 +234,9 @@ class Batcher(ProposalSource):
             return []
         if leading and not self._knows_time():
             return []
+        level = self.first_request() if leading and self.first_request is not None else b""
+        if level is None:
+            return []
         limit = min(bytes_max, ENTRY_BYTES_MAX)
         if not self._is_full(limit) and self._should_wait(leading):
             self._gathers = True
@@ -263,6 +269,8 @@ class Batcher(ProposalSource):
             size += len(data)
             requests.append(data)
             self._taken_forwarded.append(data)
+        if level and requests:  # sequence 0 precedes all of our requests, and nobody waits for its result
+            requests.insert(0, encode_tail(self._head, Op.FEATURE_LEVEL, level, 0, "", 0, ""))
         return [encode_batch(self._stamp(), requests)] if requests else []
 
     @property

@@ -22,6 +22,7 @@ from kvstore.pb.history_pb2 import Change
 from kvstore.pb.tasks_pb2 import Subscription, TaskCommand
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.interface import RpcServer
+from kvstore.server.members.features import CONSUMER_GROUPS
 from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.server.server import KvServer
 from kvstore.services.permissions import check
@@ -73,7 +74,7 @@ class SubscriptionService:
 
     async def _set(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
         fill_in(request.subscription)
-        await self._server.versions.check_subscriptions()
+        await self._server.features.require(CONSUMER_GROUPS)
         if request.from_time:
             await self._server.linearizable()
             request.from_revision = revision_since(self._server.store, request.from_time)
@@ -85,7 +86,7 @@ class SubscriptionService:
     async def _delete(self, call: Call, request: pb.TaskDeleteSubscriptionRequest) -> None:
         """And what is in its queue, parked changes too."""
         check_size("the name of a subscription", request.name, NAME_BYTES_MAX)
-        await self._server.versions.check_subscriptions()
+        await self._server.features.require(CONSUMER_GROUPS)
         await self._propose(call, TaskCommand(delete_subscription=request))
         store, queue = self._server.store, SUBSCRIPTION_QUEUE + request.name
         budget = store.budget()

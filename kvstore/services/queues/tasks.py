@@ -21,6 +21,7 @@ from kvstore.rpc.server.base import UNEXPECTED, Call
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.auth import Login
 from kvstore.server.background import Background
+from kvstore.server.members.features import BATCHED_ACKS, TASKS
 from kvstore.server.queues.cron import first_time
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
@@ -167,7 +168,8 @@ class TaskService:
         self, name: str, parse: Callable[[bytes], Any], check_: Callable[[Any], None], calls: list[Call]
     ) -> None:
         """Requests that go into the log."""
-        self._server.versions.with_tasks(partial(self._propose, name, parse, check_, calls), partial(_refuse, calls))
+        propose = partial(self._propose, name, parse, check_, calls)
+        self._server.features.when_enabled(TASKS, propose, partial(_refuse, calls))
 
     def _propose(
         self, name: str, parse: Callable[[bytes], Any], check_: Callable[[Any], None], calls: list[Call]
@@ -187,7 +189,7 @@ class TaskService:
             except KvError as error:
                 call.fail(error)
                 continue
-            if name == "complete_many" and request.is_ack and self._server.versions.has_acks():
+            if name == "complete_many" and request.is_ack and self._server.features.poll(BATCHED_ACKS):
                 proposals.append(Proposal(Op.ACK, call.request, partial(self._changed, call), who.user, who.revision))
                 continue
             commands = _commands(name, request)

@@ -22,6 +22,7 @@ from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.rpc.server.base import Stream
 from kvstore.server.auth import LOGGED_OUT, Login
+from kvstore.server.members.features import TASKS
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.services.queues.checks import CAPACITY_MAX, DEFAULT_QUEUE, bad_request, check_early, check_work
@@ -151,7 +152,7 @@ class WorkerStream:
         request.DiscardUnknownFields()
         request.ClearField("beats")
         request.stream, request.is_closed, request.is_gone = self._number, False, False
-        self._server.versions.with_tasks(lambda: self._tell(request), self._registered)
+        self._server.features.when_enabled(TASKS, lambda: self._tell(request), self._registered)
 
     def _tell(self, request: pb.TaskWorkRequest) -> None:
         """Put what the worker said into the log."""

@@ -8,6 +8,7 @@ async with Live(tmp_path, 3) as live:
 
 import asyncio
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -51,6 +52,7 @@ class LiveMember:
         self.url = config.listen_client_urls[0]
         self.failed: BaseException | None = None
         self.running = False
+        self.prepare: Callable[[KvServer], None] = lambda _: None  # called with each server before it starts
 
     async def open(self) -> None:
         """The first half of `start`: opens the data directory and creates the server."""
@@ -71,6 +73,7 @@ class LiveMember:
 
     async def start(self) -> None:
         await self.open()
+        self.prepare(self.server)
         self._rpc = make_server()
         self._services = register(self._rpc, self.server)
         self._services.start()
@@ -149,10 +152,15 @@ class Live:
             }
         )
 
-    async def __aenter__(self) -> "Live":
+    def create(self) -> list[LiveMember]:
+        """Create the initial members without starting them."""
         for name, peer_url in self._peer_urls.items():
             self.members[name] = LiveMember(self.config(name, peer_url))
             self.members[name].skew_ns = self.skews_ns.get(name, 0)
+        return list(self.members.values())
+
+    async def __aenter__(self) -> "Live":
+        self.create()
         try:
             await asyncio.gather(*[member.start() for member in self.members.values()])
             await until(self.all_published, "all published")

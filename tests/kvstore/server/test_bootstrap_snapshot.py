@@ -135,6 +135,7 @@ async def test_what_an_interrupted_snapshot_left_is_removed_once_the_state_was_f
     kept = [
         "CURRENT",
         "LOCK",
+        "bootstrap-with-features",
         "log",
         "member.json",
         "state-0",

@@ -18,7 +18,7 @@ from kvstore.pb.peer_pb2 import InviteRequest, ListPeersRequest, SetVotersReques
 from kvstore.pb.peer_pb2_grpc import PeersStub
 from kvstore.server.data.directory import BootstrapError
 from kvstore.server.members import auto_join, autopilot, autopilot_loop, membership
-from kvstore.server.members.leader_calls import JOIN, MEMBERS
+from kvstore.server.members.leader_calls import JOIN
 from kvstore.server.members.peers import REMOVED_FILE
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster import invited_id, token_hash
@@ -316,20 +316,6 @@ async def test_of_too_many_voters_some_become_spares(tmp_path: Path, monkeypatch
         await answered(lambda: peers.SetVoters(SetVotersRequest()))
         assert first.server.cluster.voters_wanted() == 0
         assert "100 voters at most" in (await refused(peers.SetVoters(SetVotersRequest(voters=101)))).message
-
-
-async def test_older_members_have_to_be_upgraded_before_a_number_of_voters_is_wanted(tmp_path: Path) -> None:
-    async with Live(tmp_path, 2) as live:
-        leader, older = await live.leader(), await live.follower()
-        view = older.server.peers.view()
-        view.ClearField("learner_forwards")
-
-        async def answer(request: bytes) -> bytes:
-            return view.SerializeToString()
-
-        older.server.leader_calls.methods[MEMBERS] = answer
-        error = await refused(PeersStub(leader._channel).SetVoters(SetVotersRequest(voters=1)))
-        assert f"{older.config.name} is of a version" in error.message
 
 
 async def test_the_longest_silent_learner_makes_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,6 +22,7 @@ from kvstore.server.maintenance.defragment import Defragmenter
 from kvstore.server.maintenance.history_retention import HistoryKeeper
 from kvstore.server.maintenance.quota import Quota
 from kvstore.server.members.clocks import Clocks
+from kvstore.server.members.features import FeatureGate
 from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.members.versions import ClusterVersions
 from kvstore.server.queues.timers import TaskClock
@@ -96,13 +97,16 @@ class FakeServer:
         )
         self.peers: Any = SimpleNamespace(listed=self.cluster.members, table=list, name_of=str)
         self.versions = ClusterVersions(self, self.leader_calls, self.peers)  # type: ignore[arg-type]
+        self.published = asyncio.Event()
+        self.published.set()
+        self.features = FeatureGate(self, self.leader_calls, self.peers, self.published)  # type: ignore[arg-type]
         self.overview = SimpleNamespace(look=AsyncMock(return_value=[]))
         self.peers.voters = self.cluster.members
-        self.clocks = Clocks(self, self.leader_calls, self.peers, self.versions, lambda: int(self.clock * 1e9))  # type: ignore[arg-type]
+        self.clocks = Clocks(self, self.leader_calls, self.peers, self.features, lambda: int(self.clock * 1e9))  # type: ignore[arg-type]
         self.alarms = Alarms(self, self.versions)  # type: ignore[arg-type]
         self.quota = Quota(self, self.alarms)  # type: ignore[arg-type]
         self.defragmenter = Defragmenter(self)  # type: ignore[arg-type]
-        self.history = HistoryKeeper(self, self.versions)  # type: ignore[arg-type]
+        self.history = HistoryKeeper(self, self.features)  # type: ignore[arg-type]
         self.leases.role_changed(True, self.raft_term)
         self.auth = Auth(self, auth)  # type: ignore[arg-type]
         self._applier = Applier(

@@ -189,7 +189,7 @@ async def test_nothing_is_forgotten_until_all_members_know_how(peer: Peer, monke
     peer.server.peers.name_of = lambda _: "m2"
     assert peer.server.history.full_seconds() > 0  # the store was not founded with a budget
     request = HistoryBudgetRequest(budget=HistoryBudget(bytes=0))
-    for reason in ("m2 does not answer", "m2 is of a version without a budget for it: upgrade it"):
+    for reason in ("m2 is unreachable", "a retention policy yet: member m2 runs an older release; upgrade it"):
         assert reason in (await refused(peer.history.Budget(request))).message
     answer = await peer.history.Budget(request)
     assert (answer.budget, answer.is_default, answer.first_revision) == (request.budget, False, 1)
@@ -217,7 +217,7 @@ async def test_a_prefix_is_forgotten_by_its_own_age(peer: Peer, monkeypatch: pyt
     peer.server.peers.table = lambda: [Member(id=7, peer_urls=(), name="m2")]
     peer.server.peers.name_of = lambda _: "m2"
     for request, reason in (
-        (ages(b"a"), "m2 is of a version without such ages"),
+        (ages(b"a"), "retention by prefix yet: member m2 runs an older release"),
         (ages(b"a", b"a"), "given twice"),
         (ages(b""), "1 to 1024 bytes"),
         (ages(*[b"%d" % one for one in range(65)]), "not 65"),

@@ -131,7 +131,7 @@ async def test_all_members_have_to_know_subscriptions(member: RunningMember, mon
         with pytest.raises(Unavailable):
             await client.set_subscription("mail", topic="orders")
     async with Client(member.url) as client:
-        with pytest.raises(PreconditionFailed, match="m2 is of a version without them: upgrade it"):
+        with pytest.raises(PreconditionFailed, match="consumer groups yet: member m2 runs an older release"):
             await client.set_subscription("mail", topic="orders")
         await client.set_subscription("mail", topic="orders")
 
@@ -141,11 +141,11 @@ async def test_acknowledgements_take_the_short_way_only_if_all_know_it(
     member: RunningMember, monkeypatch: pytest.MonkeyPatch, knows: bool
 ) -> None:
     async def ask(*_: object) -> bytes:
-        return MemberView(has_acks=knows).SerializeToString()
+        return MemberView(has_tasks=True, has_subscriptions=True, has_acks=knows).SerializeToString()
 
+    monkeypatch.setattr(member.server.leader_calls, "ask", ask)
+    member.server.peers.table = lambda: [Member(id=7, peer_urls=(), name="m2")]
     async with Client(member.url) as client, client.consume("mail", topic="orders") as messages:
-        monkeypatch.setattr(member.server.leader_calls, "ask", ask)
-        member.server.peers.table = lambda: [Member(id=7, peer_urls=(), name="m2")]
         reader = aiter(messages)
         for _ in range(3):  # the first one makes the member ask
             await client.publish("orders", "x")

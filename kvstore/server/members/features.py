@@ -1,0 +1,259 @@
+"""The feature gate: whether all members can apply a kind of request, so that it is safe to propose.
+
+A member exits on a log entry that it does not understand. The replicated feature level (state/features.py) records what
+all members understand, and the newest level implies every feature in the table below. No member is queried then.
+
+A new cluster has the newest level from its first log entry. Until a request has been applied, a leader queries the
+other members and, unless one runs an older release, puts the level in front of its entry. The decision follows from the
+log alone, so if that entry is lost with its leader, the next leader decides again.
+
+A cluster that an older release created stays at level 0, and can be rolled back, until a request needs the level. At
+level 0, a feature is enabled if the store format shows that it has been used, or if all members report support for it.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Final, final
+
+import structlog
+from google.protobuf.message import DecodeError
+
+from kvstore.errors import NO_LEADER, Code, KvError
+from kvstore.mvcc import schema
+from kvstore.pb.command_pb2 import FeatureLevel
+from kvstore.pb.peer_pb2 import MembersRequest, MemberView
+from kvstore.server.background import Background
+from kvstore.server.members.leader_calls import MEMBERS, LeaderCalls
+from kvstore.server.members.peers import Peers
+from kvstore.server.replica import Replica
+from kvstore.state.command import Op
+
+log = structlog.get_logger(__name__)
+
+QUERY_SECONDS: Final = 1.0  # timeout for one member's response
+RETRY_SECONDS: Final = 5.0  # between attempts that no request waits for
+CHECK_SECONDS: Final = 1.0  # how often a leader at level 0 checks whether there are tasks
+BOOTSTRAP_RETRY_SECONDS: Final = 0.05
+BOOTSTRAP_SECONDS: Final = 3.0  # how long the first entry waits for a member that is connected but does not respond
+
+_NEWEST: Final = FeatureLevel(level=schema.LEVEL_NEWEST).SerializeToString()
+
+
+@dataclass(frozen=True, slots=True)
+class Feature:
+    name: str  # for error messages
+    is_reported: Callable[[MemberView], bool]  # whether a member's response says that it supports the feature
+    store_format: int = schema.FORMAT_FEATURE_LEVEL  # no member without the feature can open a store of this format
+    prefers_level: bool = False  # it is safer at the newest level, so using it raises the level if possible
+    skips_unreachable: bool = False  # members without the feature ignore it instead of exiting
+
+
+TASKS: Final = Feature("tasks", lambda view: view.has_tasks, schema.FORMAT_TASKS, prefers_level=True)
+RETENTION: Final = Feature("a retention policy", lambda view: view.has_history, schema.FORMAT_RETENTION)
+CONSUMER_GROUPS: Final = Feature(
+    "consumer groups", lambda view: view.has_subscriptions, schema.FORMAT_SUBSCRIPTIONS, prefers_level=True
+)
+PREFIX_RETENTION: Final = Feature(
+    "retention by prefix", lambda view: view.has_prefix_ages, schema.FORMAT_PREFIX_RETENTION
+)
+BATCHED_ACKS: Final = Feature("batched acknowledgements", lambda view: view.has_acks)
+# Members that are gone for good are the usual reason to lower the number of voters, so they must not prevent it.
+VOTER_TARGET: Final = Feature(
+    "a target number of voters", lambda view: view.HasField("learner_forwards"), skips_unreachable=True
+)
+
+
+def supports_level(view: MemberView) -> bool:
+    return view.feature_level >= schema.LEVEL_NEWEST
+
+
+@final
+class FeatureGate:
+    def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers, published: asyncio.Event) -> None:
+        """published: set once this member has applied an entry that was proposed after it started."""
+        self._replica = replica
+        self._calls = calls
+        self._peers = peers
+        self._published = published
+        self._background = Background()
+        self._confirmed: set[Feature] = set()  # all members have reported these
+        self._poll_at = 0.0  # when `poll` may query the members again
+        self._first_attempt: asyncio.Future[None] | None = None  # to raise the level
+        self._attempt_at = 0.0  # when `prefer_level` may try again
+        self._not_raised = ""  # why the last attempt failed
+        self._bootstrap_term = 0  # the term in which this member last queried the others about the first entry
+        self._bootstrap_level: bytes | None = None  # the result of that query, as `first_request` returns it
+
+    @property
+    def has_level(self) -> bool:
+        return self._replica.store.feature_level >= schema.LEVEL_NEWEST
+
+    # Checking a feature
+
+    def _is_enabled(self, feature: Feature) -> bool:
+        return self.has_level or self._replica.store.format >= feature.store_format or feature in self._confirmed
+
+    async def require(self, feature: Feature) -> None:
+        """Return if a request that uses `feature` may be proposed. Raises KvError otherwise."""
+        if feature.prefers_level:
+            await self.prefer_level()
+        if not self._is_enabled(feature):
+            await self._check_members(feature)
+
+    def when_enabled(self, feature: Feature, proceed: Callable[[], None], refuse: Callable[[KvError], None]) -> None:
+        """`require` with callbacks. At the newest level, `proceed` is called before this method returns."""
+        if self._replica.store.feature_level >= schema.LEVEL_NEWEST:
+            proceed()
+            return
+
+        async def check() -> None:
+            try:
+                await self.require(feature)
+            except KvError as error:
+                refuse(error)
+            else:
+                proceed()
+
+        self._background.start(check())
+
+    def poll(self, feature: Feature) -> bool:
+        """`require` without waiting, for callers that have a fallback. The members are queried in the background."""
+        if self._is_enabled(feature):
+            return True
+        if self._replica.now() >= self._poll_at:
+            self._poll_at = self._replica.now() + RETRY_SECONDS
+            self.when_enabled(feature, lambda: None, lambda _: None)
+        return False
+
+    async def _check_members(self, feature: Feature) -> None:
+        """Raises KvError unless all members support the feature."""
+        await self._catch_up()
+        if self.has_level:
+            return
+        for member, view in (await query_started(self._replica, self._calls, self._peers)).items():
+            name = self._peers.name_of(member)
+            if view is None and not feature.skips_unreachable:  # it may still be starting, so clients retry
+                raise _refusal(Code.UNAVAILABLE, feature, f"{name} is unreachable and may run an older release")
+            if view is not None and not feature.is_reported(view):
+                raise _refusal(Code.FAILED_PRECONDITION, feature, f"{name} runs an older release; upgrade it")
+        if not feature.skips_unreachable:
+            self._confirmed.add(feature)
+
+    async def _catch_up(self) -> None:
+        """A member that has just started may not have applied the entry with the level yet. Raises KvError."""
+        try:
+            async with asyncio.timeout(self._replica.config.request_timeout):
+                await self._published.wait()
+        except TimeoutError:
+            raise NO_LEADER.fresh() from None
+
+    # Raising the level of an existing cluster
+
+    async def require_level(self, name: str) -> None:
+        """Raise the level for a feature that does not work without it. Raises KvError."""
+        if self.has_level:
+            return
+        feature = Feature(name, supports_level)
+        await self._check_members(feature)
+        self._confirmed.discard(feature)  # if the proposal fails, a member may be rolled back before the next one
+        if self.has_level:
+            return
+        for member in self._peers.table():
+            if not member.name:
+                raise _refusal(Code.UNAVAILABLE, feature, f"{member.id:x} has not started yet")
+        await self._replica.propose_one(Op.FEATURE_LEVEL, _NEWEST)
+        log.info("raised the feature level", level=schema.LEVEL_NEWEST)
+
+    async def prefer_level(self) -> None:
+        """Try to raise the level for a request that works at any level but is safer at the newest.
+
+        Only the first attempt is awaited, so a member that is old or down does not slow such requests down.
+        """
+        if self.has_level:
+            return
+        if self._first_attempt is None:
+            self._first_attempt = asyncio.get_running_loop().create_future()
+        if self._replica.now() >= self._attempt_at:
+            self._attempt_at = self._replica.now() + RETRY_SECONDS
+            self._background.start(self._try_level(self._first_attempt))
+        await asyncio.shield(self._first_attempt)
+
+    async def _try_level(self, attempt: "asyncio.Future[None]") -> None:
+        try:
+            await self.require_level(f"feature level {schema.LEVEL_NEWEST}")
+        except KvError as error:
+            if error.message != self._not_raised:
+                log.info("cannot raise the feature level yet", reason=error.message)
+            self._not_raised = error.message
+        finally:
+            if not attempt.done():
+                attempt.set_result(None)
+
+    async def run(self) -> None:
+        """Raise the level of a cluster that has tasks, since timers and subscriptions run without client requests."""
+        while not self.has_level:
+            if self._replica.leads and self._replica.store.task_bytes:
+                await self.prefer_level()
+            await asyncio.sleep(CHECK_SECONDS)
+
+    async def stop(self) -> None:
+        await self._background.stop()
+
+    # The first entry of a new cluster
+
+    def first_request(self) -> bytes | None:
+        """Return the encoded FeatureLevel that this leader puts in front of its next entry (Batcher.first_request).
+
+        Returns b"" if there is none, and None if the entry has to wait for the decision.
+        """
+        store, term = self._replica.store, self._replica.node.term
+        if store.seen:
+            return b""
+        if store.applied_term != term:
+            return None  # the log may hold requests of an earlier leader that are not applied yet
+        if self._bootstrap_term != term:
+            self._bootstrap_term, self._bootstrap_level = term, None
+            self._background.start(self._decide_first_level(term))
+        return self._bootstrap_level
+
+    async def _decide_first_level(self, term: int) -> None:
+        """Members that support the level must be a quorum, because an older member that was missed will exit."""
+        replica, peers = self._replica, self._peers
+        deadline = replica.now() + BOOTSTRAP_SECONDS
+        while replica.leads and replica.node.term == term:
+            others = [member.id for member in peers.table() if member.id != replica.member_id]
+            views = await _query(self._calls, peers, others)
+            older = [peers.name_of(one) for one, view in views.items() if view is not None and not supports_level(view)]
+            missing = [one for one, view in views.items() if view is None]
+            voters = {voter.id for voter in peers.voters()}
+            has_quorum = len(voters.difference(missing)) > len(voters) // 2
+            expects_more = any(map(peers.answers, missing)) and replica.now() < deadline
+            if self._bootstrap_term == term and (older or (has_quorum and not expects_more)):
+                if older:
+                    log.warning("bootstrapping at feature level 0 because members run an older release", members=older)
+                self._bootstrap_level = b"" if older else _NEWEST
+                replica.node.wake()
+                return
+            await asyncio.sleep(BOOTSTRAP_RETRY_SECONDS)
+
+
+def _refusal(code: Code, feature: Feature, reason: str) -> KvError:
+    return KvError(code, f"kvstore: cannot use {feature.name} yet: member {reason}")
+
+
+async def query_started(replica: Replica, calls: LeaderCalls, peers: Peers) -> dict[int, MemberView | None]:
+    """Return what each other member that has ever started reports about itself, or None if it does not respond."""
+    return await _query(calls, peers, [one.id for one in peers.table() if one.name and one.id != replica.member_id])
+
+
+async def _query(calls: LeaderCalls, peers: Peers, members: Iterable[int]) -> dict[int, MemberView | None]:
+    async def query(member: int) -> tuple[int, MemberView | None]:
+        request = MembersRequest().SerializeToString()
+        try:
+            return member, MemberView.FromString(await calls.ask(member, MEMBERS, request, QUERY_SECONDS))
+        except (KvError, DecodeError) as error:
+            log.debug("could not query a member's version", peer=peers.name_of(member), reason=str(error))
+            return member, None
+
+    return dict(await asyncio.gather(*map(query, members)))

@@ -1,0 +1,208 @@
+"""A new cluster has the feature level from its first entry. A cluster of an older release gets it only when needed."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from datetime import timedelta
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from kvstore.client import Client
+from kvstore.mvcc import schema
+from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.peer_pb2 import SetVotersRequest
+from kvstore.pb.peer_pb2_grpc import PeersStub
+from kvstore.pb.tasks_pb2 import Task, TaskSubmitRequest
+from kvstore.pb.tasks_pb2_grpc import TasksStub
+from kvstore.server.data.directory import FEATURES_FILE, open_member
+from kvstore.server.data.restore import restore
+from kvstore.server.members import auto_join
+from kvstore.server.members.leader_calls import MEMBERS
+from kvstore.server.server import KvServer
+from tests.kvstore.server.live import Live, LiveMember, refused
+from tests.kvstore.server.test_founding import configs
+from tests.kvstore.server.test_joining import joining, peer_url, why_not
+from tests.kvstore.server.test_restore import close, file  # noqa: F401 -- a fixture
+from tests.support.waiting import until
+
+OLDER_SCHEMA = SimpleNamespace(LEVEL_NEWEST=0)
+
+
+@pytest.fixture
+async def live(tmp_path: Path) -> AsyncIterator[Live]:
+    """Three members that have not been started."""
+    cluster = Live(tmp_path, 3)
+    cluster.create()
+    yield cluster
+    await cluster.__aexit__()
+
+
+async def start(*members: LiveMember) -> None:
+    await asyncio.gather(*[member.start() for member in members])
+    await asyncio.gather(*[member.server.published.wait() for member in members])
+
+
+def levels(live: Live) -> set[int]:
+    return {member.server.store.feature_level for member in live.running}
+
+
+async def submit(member: LiveMember) -> None:
+    """Without the client, which would retry a refusal."""
+    await TasksStub(member._channel).Submit(TaskSubmitRequest(tasks=[Task()]))
+
+
+def report_without(member: LiveMember, *fields: str) -> None:
+    """Make the member describe itself as an older release does."""
+
+    def prepare(server: KvServer) -> None:
+        async def answer(_: bytes) -> bytes:
+            view = server.peers.view()
+            for field in fields:
+                view.ClearField(field)
+            return view.SerializeToString()
+
+        server.leader_calls.methods[MEMBERS] = answer
+
+    member.prepare = prepare
+
+
+async def create_as_older_release(live: Live) -> None:
+    for member in live.members.values():
+        close(await open_member(member.config))
+        (member.config.data_dir / FEATURES_FILE).unlink()
+
+
+async def test_first_task_with_a_member_that_never_started(live: Live) -> None:
+    first, second, late = live.members.values()
+    await start(first, second)
+    assert levels(live) == {schema.LEVEL_NEWEST}
+    await submit(first)
+    await start(late)
+    assert levels(live) == {schema.LEVEL_NEWEST}
+
+
+async def test_first_use_of_each_feature_with_a_member_down(live: Live) -> None:
+    await start(*live.members.values())
+    await (await live.follower()).stop()
+    member = await live.leader(healthy=False)
+    await submit(member)
+    async with Client(member.url) as client:
+        await client.set_subscription("mail", topic="orders")
+        await client.set_history_budget(prefixes={"locks/": timedelta(hours=1)})
+
+
+async def test_a_task_that_arrives_before_the_first_entry_waits_for_it(live: Live) -> None:
+    first, second, _ = live.members.values()
+    await first.start()
+    submitted = asyncio.create_task(submit(first))
+    await until(lambda: first.server.features._first_attempt is not None, "the request at the gate")
+    await second.start()
+    await submitted
+
+
+async def test_a_single_member_has_the_level_at_revision_1(tmp_path: Path) -> None:
+    async with Live(tmp_path, 1) as live:
+        [member] = live.running
+        await member.server.published.wait()
+        store = member.server.store
+        assert (store.feature_level, store.format, store.current_revision) == (1, schema.FORMAT_FEATURE_LEVEL, 1)
+
+
+@pytest.mark.parametrize("all_restart", [False, True])
+async def test_the_level_survives_the_loss_of_the_first_leader(live: Live, all_restart: bool) -> None:
+    def hold_first_entry(server: KvServer) -> None:
+        server._batcher.first_request = lambda: None
+
+    for member in live.members.values():
+        member.prepare = hold_first_entry
+    await asyncio.gather(*[member.start() for member in live.members.values()])
+    leader = await live.leader()
+    await until(lambda: leader.server.store.applied_index > 0, "the leader's empty entry")
+    await leader.stop()
+    others = live.running
+    for member in others:
+        if all_restart:
+            await member.stop()
+            member.prepare = lambda _: None
+        else:
+            member.server._batcher.first_request = member.server.features.first_request
+    if all_restart:
+        await start(*others)
+    await until(lambda: levels(live) == {schema.LEVEL_NEWEST}, "the level")
+
+
+async def test_a_bootstrap_with_an_older_member_stays_at_level_0(live: Live) -> None:
+    first, second, _ = live.members.values()
+    report_without(first, "feature_level")
+    report_without(second, "feature_level")  # whichever leads sees an older member
+    await start(first, second)
+    assert levels(live) == {0}
+    for member in (first, second):  # upgrading it changes nothing
+        await member.stop()
+        member.prepare = lambda _: None
+    await start(*live.members.values())
+    await first.kv.Put(pb.PutRequest(key=b"key"))
+    assert levels(live) == {0}
+
+
+async def test_a_cluster_of_an_older_release_is_raised_by_its_first_task(live: Live) -> None:
+    await create_as_older_release(live)
+    await start(*live.members.values())
+    leader, down = await live.leader(), await live.follower()
+    await leader.kv.Put(pb.PutRequest(key=b"key"))
+    assert levels(live) == {0}
+    await down.stop()
+    error = await refused(submit(leader))
+    assert f"cannot use tasks yet: member {down.config.name} is unreachable" in error.message
+    await start(down)
+    async with Client(leader.url, timeout=30) as client:
+        await client.tasks.submit([Task()])
+    await until(lambda: levels(live) == {schema.LEVEL_NEWEST}, "the level")
+
+
+async def test_tasks_work_at_level_0_among_older_members_that_have_them(live: Live) -> None:
+    for member in live.members.values():
+        report_without(member, "feature_level")
+    await start(*live.members.values())
+    await submit(await live.follower())
+    assert levels(live) == {0}
+
+
+async def test_a_target_number_of_voters_needs_all_reachable_members(live: Live) -> None:
+    await create_as_older_release(live)
+    for member in live.members.values():
+        report_without(member, "feature_level", "learner_forwards")
+    await start(*live.members.values())
+    error = await refused(PeersStub((await live.leader())._channel).SetVoters(SetVotersRequest(voters=1)))
+    assert "a target number of voters yet: member m" in error.message
+    assert "runs an older release" in error.message
+
+
+async def test_a_restored_cluster_is_a_new_one(live: Live, file: Path) -> None:  # noqa: F811
+    first, second, _ = live.members.values()
+    for member in (first, second):
+        await asyncio.to_thread(restore, member.config, file)
+    await start(first, second)
+    assert levels(live) == {schema.LEVEL_NEWEST}
+    assert first.server.store.current_revision == 301
+
+
+@pytest.mark.parametrize("has_older_member", [False, True])
+async def test_bootstrap_expect(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_older_member: bool) -> None:
+    """An older member counts even if it is only seen while the initial members agree on their list."""
+    if has_older_member:
+        monkeypatch.setattr(auto_join, "schema", OLDER_SCHEMA)
+    async with Live(tmp_path, 0) as live:
+        live.members = {config.name: LiveMember(config) for config in configs(live, "m1", "m2", "m3")}
+        await start(*live.members.values())
+        assert levels(live) == {0 if has_older_member else schema.LEVEL_NEWEST}
+
+
+async def test_an_older_release_cannot_join(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Live(tmp_path, 1) as live:
+        [member] = live.running
+        await member.server.published.wait()
+        monkeypatch.setattr(auto_join, "schema", OLDER_SCHEMA)
+        assert "the cluster is at feature level 1" in await why_not(joining(live, "m2", peer_url(member)))
+        assert len(member.server.cluster.members()) == 1
