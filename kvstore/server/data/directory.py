@@ -39,13 +39,13 @@ from kvstore.common.failpoints import fail
 from kvstore.common.histogram import FSYNCS, WRITES
 from kvstore.mvcc.store import MvccStore, StoreDamaged, StoreError, StoreOptions
 from kvstore.rpc import make_peer_channel, make_peer_server
-from kvstore.server.data.folders import CURRENT_FILE, OLD_STATE, FolderError, StateFolders, sync_directory
+from kvstore.server.data.folders import CURRENT_FILE, OLD_STATE, FolderError, StateFolders
 from kvstore.server.data.repair import Repair, is_damaged, mark
-from kvstore.server.data.snapshots import configuration_of
+from kvstore.server.fsync import sync_directory
 from kvstore.server.members.auto_join import ServerFactory, check_cluster, join
 from kvstore.server.members.bootstrap import agree_on_members
 from kvstore.server.members.leader_calls import ChannelFactory
-from kvstore.server.members.peers import Told
+from kvstore.server.members.peers import Told, configuration_of
 from kvstore.server.members.srv_records import discovered
 from kvstore.server.members.static_join import Joining, JoinRefused, ask_to_join, hear
 from kvstore.settings.config import ServerConfig

@@ -30,6 +30,7 @@ from typing import Final, final
 import structlog
 
 from kvstore.common.failpoints import fail
+from kvstore.server.fsync import sync_directory
 from raft.types import Index
 
 log = structlog.get_logger(__name__)
@@ -47,23 +48,6 @@ _OURS: Final = re.compile(r"(state|snapshot)-[0-9]+(\.part|\.tmp)?|snapshot-file
 
 class FolderError(Exception):
     """The data directory is damaged or of a newer version. The text says what to do."""
-
-
-def sync_directory(path: Path) -> None:
-    """Make durable what was created, renamed or removed in a directory."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
-def sync_file(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 @final

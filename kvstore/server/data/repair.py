@@ -26,8 +26,9 @@ from kvstore.mvcc.slices import in_thread
 from kvstore.mvcc.store import StoreOptions
 from kvstore.pb.rpc_pb2 import HashKVRequest, HashKVResponse
 from kvstore.server.data.fetching import Ask, fetch, into
-from kvstore.server.data.folders import StateFolders, sync_directory, sync_file
+from kvstore.server.data.folders import StateFolders
 from kvstore.server.data.snapshots import FolderWriter
+from kvstore.server.fsync import sync_directory, sync_file
 from kvstore.server.members.leader_calls import HASH_KV, ChannelFactory, MemberChannels
 from kvstore.server.members.static_join import hear
 from kvstore.settings.config import ServerConfig

@@ -32,7 +32,8 @@ from kvstore.server.data.directory import (
     take_lock,
     write_identity,
 )
-from kvstore.server.data.folders import StateFolders, sync_directory
+from kvstore.server.data.folders import StateFolders
+from kvstore.server.fsync import sync_directory
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster import ClusterTable, Member, cluster_id
 from raft.errors import RaftError

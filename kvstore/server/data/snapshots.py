@@ -33,12 +33,12 @@ from typing import Final, TypeAlias, final
 import structlog
 
 from kvstore.common.failpoints import fail_async
-from kvstore.mvcc import schema
 from kvstore.mvcc.slices import in_thread
 from kvstore.mvcc.store import MvccStore, StoreError, StoreOptions
-from kvstore.server.data.folders import StateFolders, sync_directory, sync_file
+from kvstore.server.data.folders import StateFolders
+from kvstore.server.fsync import sync_directory, sync_file
+from kvstore.server.members.peers import configuration_of
 from kvstore.state.cluster import ClusterTable
-from raft.core.membership import decode_configuration
 from raft.snapshot import (
     ReceivedSnapshot,
     SnapshotFailed,
@@ -60,18 +60,6 @@ _SYNC_BYTES: Final = 256 << 10  # a whole file at once would hold up every other
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 FileKey: TypeAlias = tuple[str, int, int, int]  # name, inode, time of the last change, size
 PART: Final = ".part"  # ends the name of a file that is not whole
-
-
-def configuration_of(store: MvccStore) -> tuple[Configuration, bytes]:
-    """The raft configuration at the applied index, and its context."""
-    row = store.get(schema.META_CONFIGURATION)
-    if row is not None:
-        return decode_configuration(row)
-    members = ClusterTable(store).members()  # the configuration was never changed
-    return Configuration(
-        tuple(member.id for member in members if not member.is_learner),
-        tuple(member.id for member in members if member.is_learner),
-    ), b""
 
 
 def is_fixed(name: str) -> bool:

@@ -22,7 +22,7 @@ from typing import Final
 import structlog
 
 from kvstore.pb.peer_pb2 import Founder, MemberView
-from kvstore.server.data.folders import sync_directory
+from kvstore.server.fsync import sync_directory
 from kvstore.server.members.auto_join import LOOK_SECONDS, ServerFactory, at_home, look
 from kvstore.server.members.features import supports_level
 from kvstore.server.members.leader_calls import ChannelFactory

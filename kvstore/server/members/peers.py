@@ -26,14 +26,15 @@ from google.protobuf.message import DecodeError
 from kvstore.common.urls import url_problem
 from kvstore.errors import MALFORMED, NO_LEADER, KvError
 from kvstore.mvcc import schema
+from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import MemberChange, MemberPublish
 from kvstore.pb.peer_pb2 import MemberRow, MembersRequest, MemberView
-from kvstore.server.data.snapshots import configuration_of
 from kvstore.server.members.leader_calls import MEMBERS, LeaderCalls
 from kvstore.server.members.traffic import PeerTraffic
 from kvstore.server.replica import Replica
-from kvstore.state.cluster import Member
+from kvstore.state.cluster import ClusterTable, Member
 from kvstore.version import ETCD_VERSION
+from raft.core.membership import decode_configuration
 from raft.errors import PeerRefused
 from raft.transport.grpc import GrpcTransport, PeerIdentity
 from raft.transport.identity import SOMEBODY_ELSE
@@ -76,6 +77,18 @@ def lost_data(
 
 
 LOST_DATA: Final = lost_data()
+
+
+def configuration_of(store: MvccStore) -> tuple[Configuration, bytes]:
+    """The raft configuration at the applied index, and its context."""
+    row = store.get(schema.META_CONFIGURATION)
+    if row is not None:
+        return decode_configuration(row)
+    members = ClusterTable(store).members()  # the configuration was never changed
+    return Configuration(
+        tuple(member.id for member in members if not member.is_learner),
+        tuple(member.id for member in members if member.is_learner),
+    ), b""
 
 
 def _with_vote(member: Member, configuration: Configuration) -> Member:

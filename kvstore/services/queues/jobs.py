@@ -32,7 +32,7 @@ from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.rpc_pb2 import HashKVRequest, HashKVResponse, LeaseGrantRequest
 from kvstore.server.background import Background
-from kvstore.server.data.folders import sync_directory
+from kvstore.server.fsync import sync_directory
 from kvstore.server.requests.proposal import Answer
 from kvstore.server.server import KvServer
 from kvstore.state.command import Op
