@@ -130,11 +130,11 @@ jepsen-availability: $(DEV_READY) ## how long writes stop when the leader is los
 jepsen-mutants: $(DEV_READY) ## known bugs in real members, one by one: make jepsen must see each (root; resumes; ARGS=--table)
 	$(BIN)/python -m tests.jepsen.mutants $(ARGS)
 
-bench: $(DEV_READY) ## every row of docs/reference/benchmarks.md beside etcd's (ETCD=PROGRAM; ROW=put-50 or a list; ARGS="--quick", "--readme")
+bench: $(DEV_READY) ## every row of docs/reference/benchmarks.md beside etcd's (ETCD=PROGRAM; ROW=put-50 or a list; ARGS="--quick", "--publish")
 	ETCD="$(ETCD)" $(BIN)/python -m bench --row "$(ROW)" $(ARGS)
 
 .PHONY: bench-compiled
-bench-compiled: build ## the same with the compiled modules; results are in build/compiled until the next build
+bench-compiled: build ## the same with the compiled modules; results are in build/bench
 	cd build/compiled && ETCD="$(ETCD)" ../../$(BIN)/python -m bench --row "$(ROW)" $(ARGS)
 
 bench-growth: $(DEV_READY) ## puts/s and p99 by keys, members and connections, plotted beside etcd's (ARGS="--quick")
