@@ -148,7 +148,8 @@ async def check(folder: Path, world: World) -> str:
         names = sorted(path.name for path in (folder / "data").iterdir())
         if store.applied_index != NEW and f"state-{NEW}.part" in names:
             names.remove(f"state-{NEW}.part")  # the next transfer goes on with it
-        assert names == ["CURRENT", "LOCK", "log", "member.json", member.folders.current.name]
+        files = ["CURRENT", "LOCK", "bootstrap-with-features", "log", "member.json"]
+        assert names == [*files, member.folders.current.name]
         assert member.loaded.hard_state.term == TERM
         if store.applied_index == NEW:
             assert state_hash(store) == world.new

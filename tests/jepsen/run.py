@@ -26,6 +26,7 @@ from tests.jepsen.checkers.resources import Use, check_resources, most, uses
 from tests.jepsen.checkers.votes import Voter, check_votes
 from tests.jepsen.disk import Disk
 from tests.jepsen.faults import FAULTS, NEMESES, Fault, System, Told
+from tests.jepsen.faults.versions import OLDER, bootstrapped_by_older
 from tests.jepsen.guard import ROOT
 from tests.jepsen.network import Network
 from tests.jepsen.observer import Observer, Span
@@ -192,7 +193,7 @@ class Run:
         with BACKENDS[self.options.backend](names) as network:
             system = make_system(network, self.options.members, self.path, disks=needs_disks(able), ours=ours)
             change(system, self.options)
-            with system:
+            with bootstrapped_by_older(system) if OLDER and "upgrade" in able else system:
                 system.cluster.wait_leader()
                 before = self._prepare(system) if ours else {}
                 started = time.monotonic_ns()

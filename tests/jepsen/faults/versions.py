@@ -5,9 +5,11 @@ and back, one after the other, each on its data.
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
-from tests.jepsen.faults.base import Fault
+from tests.jepsen.faults.base import Fault, System
 from tests.support.builds import build_of, commit_of, git
 from tests.support.cluster import Member
 
@@ -58,6 +60,23 @@ class Rolled(Fault):
 
     def _code(self, member: Member) -> Path | None:
         return self.system.network.code_of(member)
+
+
+@contextmanager
+def bootstrapped_by_older(system: System) -> Iterator[None]:
+    """Start the cluster with the build JEPSEN_OLDER, then upgrade it.
+
+    A cluster that this build bootstraps has a feature level, so releases without one could not run it.
+    """
+    for member in system.cluster.members:
+        system.network.use_code(member, build_of(older_commit()))
+    with system:
+        for member in system.cluster.members:
+            member.stop()
+            system.network.use_code(member, None)
+            member.start()
+            member.wait_ready()
+        yield
 
 
 VERSIONS: dict[str, type[Fault]] = {"upgrade": Rolled}

@@ -301,7 +301,7 @@ async def test_the_first_task_waits_until_all_members_know_tasks(
     monkeypatch.setattr(member.server.leader_calls, "ask", ask)
     member.server.peers.table = lambda: [Member(id=7, peer_urls=(), name="m2")]
     member.server.peers.name_of = lambda _: "m2"
-    with pytest.raises(PreconditionFailed, match="m2 is of a version without tasks"):
+    with pytest.raises(PreconditionFailed, match="tasks yet: member m2 runs an older release"):
         await app.submit(add, 1)
     await app.submit(add, 1)
     assert not views

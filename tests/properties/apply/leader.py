@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
+from dataclasses import replace
 from itertools import count
 from pathlib import Path
 
@@ -48,6 +49,8 @@ class Leader:
         env, process = self._env, self._env.loop.root
         rng = env.options.stream("leader")
         self._member = await open_member(self._config, None, store_options(8), lambda: 1)
+        # As in a cluster that an older release created, the first request that needs the feature level raises it.
+        self._member = replace(self._member, bootstraps_with_features=False)
         identity = self._member.identity
         transport = SimTransport(env.network, process, PeerIdentity(identity.cluster_id, identity.member_id, 1))
         server = self.server = KvServer(

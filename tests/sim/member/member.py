@@ -139,6 +139,8 @@ class Member:
                 ),
                 lambda: self.rng.below(2**62) | 1,
             )
+            if env.options.stream("older release").chance(0.3):  # such a cluster starts at feature level 0
+                self._open = replace(self._open, bootstraps_with_features=False)
             identity = self._open.identity
             self.id = identity.member_id
             transport = SimTransport(
