@@ -48,10 +48,10 @@ _NEVER_SEEN: Final = (-1, -1)
 class WriteGroup(Reader):
     """Use one at a time. A group that is not committed changes nothing visible."""
 
-    def __init__(self, store: MvccStore, *, tells: bool = True) -> None:
-        """tells: whether to collect `events`, for watchers."""
+    def __init__(self, store: MvccStore, *, emit_events: bool = True) -> None:
+        """emit_events: whether to collect `events`, for watchers."""
         self._store = store
-        self._tells = tells
+        self._emit_events = emit_events
         self._engine_get_latest = store.engine.get_latest
         self._ahead: dict[bytes, bytes | None] = {}  # as they are in the database
         self._rows = store.engine.batch()
@@ -186,7 +186,7 @@ class WriteGroup(Reader):
     def _count_event_bytes(self, size: int) -> None:
         self._events_bytes += size
         if self._events_bytes > EVENTS_BYTES_MAX:
-            self._tells = False
+            self._emit_events = False
             self.events, self._changes, self._before = [], [], {}
 
     def put(self, key: bytes, value: bytes, lease: int, prev: bytes | None) -> None:
@@ -212,7 +212,7 @@ class WriteGroup(Reader):
         if len(kv) >= self._large_bytes:
             self._large[key] = row
         self._set(key, kv)
-        if self._tells:
+        if self._emit_events:
             self._add_event(key, event, False, prev)
         self._sub = sub + 1
 
@@ -243,7 +243,7 @@ class WriteGroup(Reader):
             overlay[key] = kv
         else:
             self._set(key, kv)
-        if self._tells:
+        if self._emit_events:
             self.events.append(RevisionEvents(revision, [AppliedEvent(key, event, False, prev)]))
             if prev is not None and len(prev) >= self._large_bytes:
                 self._count_event_bytes(len(prev))
@@ -271,7 +271,7 @@ class WriteGroup(Reader):
         lease = lease_of(prev)
         if lease:
             self.leases.bind(lease, key, False)
-        if self._tells:
+        if self._emit_events:
             self._add_event(key, event, True, prev)
 
     async def delete_range(self, low: bytes, high: bytes | None, found: Callable[[list[bytes]], None] | None) -> int:
@@ -411,7 +411,7 @@ class WriteGroup(Reader):
         if not self._sub:
             return False
         self.current_revision += 1
-        if self._tells:
+        if self._emit_events:
             changes = [] if self._stored else self._changes
             self.events.append(RevisionEvents(self.current_revision, changes, self._stored))
             self._changes, self._before = [], {}

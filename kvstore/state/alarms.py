@@ -22,7 +22,7 @@ from kvstore.state.txn import AppliedResult
 Raised = frozenset[int]  # the types of all active alarms
 
 # In etcd, such a request crashes all members.
-UNKNOWN_ALARM: Final = KvError(Code.INVALID_ARGUMENT, "etcdserver: unknown type of alarm, or of what to do with it")
+UNKNOWN_ALARM: Final = KvError(Code.INVALID_ARGUMENT, "etcdserver: unknown alarm type or action")
 
 _ROWS: Final = schema.CLUSTER + b"alarm/"
 _ROWS_END: Final = schema.CLUSTER + b"alarm0"
@@ -34,7 +34,7 @@ _WRITES: Final = frozenset(
 
 
 class Rows(Protocol):
-    """A store, or the group of entries being applied."""
+    """A store, or the write group that is being applied."""
 
     def cluster_rows(self, low: bytes, high: bytes) -> list[tuple[bytes, bytes]]: ...
 
@@ -65,7 +65,7 @@ def check_alarm(request: AlarmRequest) -> None:
 
 
 def apply_alarm(group: WriteGroup, request: AlarmRequest) -> AppliedResult:
-    """The body is an AlarmResponse without its header. It names the alarm in question, if there is one."""
+    """Apply an alarm request. The result's body is an AlarmResponse without its header."""
     check_alarm(request)
     row = alarm_row(AlarmMember(memberID=request.memberID, alarm=request.alarm))
     if request.action == AlarmRequest.GET:

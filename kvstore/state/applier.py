@@ -7,7 +7,11 @@ are no more entries.
 An error that is the same on every member is a result like any other. Everything else (an unknown type of request, a
 missing row) is raised and must stop the member, because skipping the entry would make its state differ.
 
-Results are built only for requests that this member has received since its start: nobody else waits for them here.
+Results are built only for requests that this member has received since its start, because no other caller waits on this
+member.
+
+There are three paths, from the fastest to the most general: `_apply_plain_puts_fast` for an entry that has only plain
+puts, `_try_fast_path` for a single common request, and `_apply_request` for any request.
 """
 
 from collections.abc import Callable
@@ -32,7 +36,7 @@ from kvstore.state.leases import apply_checkpoint, apply_grant, leases_to_revoke
 from kvstore.state.plain_puts import Run, runs_of, time_of
 from kvstore.state.queues import attempts
 from kvstore.state.queues.tasks import Tasks
-from kvstore.state.txn import AppliedResult, delete_range, is_plain, put, refuse_put, txn, txn_small
+from kvstore.state.txn import AppliedResult, delete_range, is_plain, put, refuse_put, try_compare_and_set, txn
 from raft.varint import varint
 
 __all__ = ["Applier", "ApplySinks", "AppliedResult", "LogEntry", "Result"]
@@ -40,13 +44,13 @@ __all__ = ["Applier", "ApplySinks", "AppliedResult", "LogEntry", "Result"]
 Result: TypeAlias = AppliedResult | KvError
 
 COMMAND: Final = 0  # the kind of entry that carries a RequestBatch
-CONFIGURATION: Final = 2  # ... a configuration of raft, with a MemberChange as its context
+CONFIGURATION: Final = 2  # the kind of entry that carries a Raft configuration, with a MemberChange as its context
 GROUP_BYTES: Final = 256 << 10  # a group ends after the entry that brings it to this size; writing it takes 2 to 3 ms
 
-_NOBODY: Final = -1  # no member has this id
-_UNTOLD: Final = AppliedResult(0, b"")  # the result of a request that another member answers
+_NO_MEMBER: Final = -1  # no member has this id
+_NO_RESULT: Final = AppliedResult(0, b"")  # stands in for the result of a request that another member responds to
 
-_PAUSE_MASK: Final = 15  # among small requests, checks the time only every 16
+_PAUSE_MASK: Final = 15  # on the fast path, check the time slice only every 16 requests
 
 _FIXED64: Final = Struct("<Q")
 _SFIXED64: Final = Struct("<q")
@@ -63,20 +67,20 @@ class LogEntry(Protocol):
     def kind(self) -> int: ...
 
 
-# From a configuration entry's data: whether it is a joint one, and its context. Passed in, as this layer knows no raft.
+# Returns whether a configuration entry is joint, and its context. It is passed in, as this layer does not know Raft.
 ReadConfiguration = Callable[[bytes], tuple[bool, bytes]]
 
 
 def _no_configurations(data: bytes) -> tuple[bool, bytes]:
-    raise UnknownRequest("a configuration entry, and nobody to read it")
+    raise UnknownRequest("cannot apply a configuration entry: no configuration reader is set")
 
 
 class ApplySinks(Protocol):
-    """Called after each batch has become visible, in this order, but for `results`. The methods must not raise."""
+    """Callbacks after each batch has become visible, in this order except for `results`. They must not raise."""
 
     @property
     def watched(self) -> bool:
-        """Whether events are wanted. Asked before they are built."""
+        """Whether anyone is watching. If not, no events are built."""
 
     def members(self) -> None:
         """Rows of the cluster have changed: members, alarms or versions."""
@@ -105,9 +109,9 @@ class Applier:
         lease_sink: Callable[[list[LeaseChange]], None] | None = None,
         token_sink: Callable[[list[TokenChange]], None] | None = None,
     ) -> None:
-        """lease_sink, token_sink: get the changes of leases and of tokens, before the sinks are called.
+        """`lease_sink` and `token_sink` receive the changes of leases and tokens before `sinks` is called.
 
-        token_sink is also called when only users or roles have changed.
+        `token_sink` is also called when only users or roles have changed.
         """
         self._store = store
         self._member_id = member_id
@@ -117,7 +121,7 @@ class Applier:
         self._lease_sink = lease_sink
         self._token_sink = token_sink
         self.tasks = Tasks(store)
-        self.current_index = 0  # of the entry that is being applied, or was last
+        self.current_index = 0  # the entry that is being applied, or was applied last
         self._read_alarms()
         store.on_swap.append(self._read_alarms)
 
@@ -130,7 +134,7 @@ class Applier:
 
     async def apply(self, entries: list[LogEntry]) -> None:
         """Apply entries in order, each of them once: none may be at or below `applied_index`."""
-        group, results = WriteGroup(self._store, tells=self._sinks.watched), []
+        group, results = WriteGroup(self._store, emit_events=self._sinks.watched), []
         for entry in entries:
             assert entry.index > self._store.applied_index, f"entry {entry.index} is applied already"
             self.current_index = entry.index
@@ -138,7 +142,7 @@ class Applier:
                 await fail_async("applyBeforeBatch")
                 runs = [] if self._alarms or group.auth.table.enabled else runs_of(entry.data)
                 if runs and _are_new(group, runs):
-                    results += await self._apply_puts(group, entry, runs)
+                    results += await self._apply_plain_puts_fast(group, entry, runs)
                 else:
                     results += await self._apply_batch(group, entry)
             elif entry.kind == CONFIGURATION:
@@ -147,7 +151,7 @@ class Applier:
                 cluster.apply_configuration(group, entry.data, context, joint)
             if group.size_bytes + self.tasks.changed_bytes >= GROUP_BYTES or self.tasks.mark:
                 await self._commit(group, entry, results)
-                group, results = WriteGroup(self._store, tells=self._sinks.watched), []
+                group, results = WriteGroup(self._store, emit_events=self._sinks.watched), []
         if entries and entries[-1].index > self._store.applied_index:
             await self._commit(group, entries[-1], results)
 
@@ -158,8 +162,8 @@ class Applier:
         await fail_async("applyBeforeCommit")
         await group.settle()
         if results and group.has_keys_only:
-            # The entry is durable on a quorum, and nobody can read here before the next lines are done. So clients are
-            # answered first: writing takes as long as everything before it.
+            # The entry is durable on a quorum, and no read can run on this member before the commit below. So the
+            # responses are sent first, since the write takes as long as all the work before it.
             self._sinks.results(results)
             results = []
         group.commit(entry.index, entry.term)
@@ -178,8 +182,10 @@ class Applier:
             sinks.results(results)
         sinks.applied(entry.index, entry.term)
 
-    async def _apply_puts(self, group: WriteGroup, entry: LogEntry, runs: list[Run]) -> list[tuple[int, Result]]:
-        """What `_apply_batch` does with an entry of plain puts, none of which can be refused."""
+    async def _apply_plain_puts_fast(
+        self, group: WriteGroup, entry: LogEntry, runs: list[Run]
+    ) -> list[tuple[int, Result]]:
+        """The fast path for an entry of plain puts, none of which can be refused. It equals `_apply_batch`."""
         group.begin_entry(time_of(entry.data))
         results: list[tuple[int, Result]] = []
         origins: list[bytes] = []
@@ -206,8 +212,12 @@ class Applier:
         results: list[tuple[int, Result]] = []
         origins: list[bytes] = []
         budget = group.budget()
-        source, seen, author = _NOBODY, (0, 0), b""  # the member of the last request, and its newest request
-        calm = not (self._alarms or group.auth.table.enabled)
+        source, seen, author = (
+            _NO_MEMBER,
+            (0, 0),
+            b"",
+        )  # the previous request's member, and that member's newest request
+        fast_path_ok = not (self._alarms or group.auth.table.enabled)
         requests = batch.requests[:]
         for position, request in enumerate(requests):
             if not position % READ_AHEAD and len(requests) > 1 and request.HasField("put"):
@@ -215,21 +225,21 @@ class Applier:
             member, sequence = request.member, request.sequence
             identity = (request.boot, sequence)
             if member != source:
-                if source != _NOBODY:
+                if source != _NO_MEMBER:
                     group.see(source, seen)
                 source, seen, author = member, group.seen(member), _author(member)
             ours = member == self._member_id and identity[0] == self._boot
             if identity <= seen:
-                # It was forwarded twice, or a later one has overtaken it: the outcome is unknown to its caller.
+                # The request was forwarded twice, or a later one overtook it. Its caller cannot know the outcome.
                 if ours:
                     results.append((sequence, errors.TIMEOUT))
                 continue
             seen = identity
             revision = group.current_revision
-            result = _apply_small(group, self.tasks, request, ours) if calm else None
+            result = _try_fast_path(group, self.tasks, request, ours) if fast_path_ok else None
             if result is None:
                 result = await self._apply_request(group, request, entry.term, position, ours, origins)
-                calm = not (self._alarms or group.auth.table.enabled)
+                fast_path_ok = not (self._alarms or group.auth.table.enabled)
                 await budget.pause_if_spent()
             elif group.current_revision > revision:
                 origins.append(_origin(group.revision_varint, position, author, request))
@@ -237,7 +247,7 @@ class Applier:
                 results.append((sequence, result))
             if position & _PAUSE_MASK == _PAUSE_MASK and budget.spent():
                 await budget.pause()
-        if source != _NOBODY:
+        if source != _NO_MEMBER:
             group.see(source, seen)
         if origins:
             group.put_record(_record(entry, group.entry_time, origins))
@@ -246,7 +256,7 @@ class Applier:
     async def _apply_request(
         self, group: WriteGroup, request: Request, term: int, position: int, answer: bool, origins: list[bytes]
     ) -> Result:
-        """Apply any request, with all checks, and end its revision."""
+        """The general path: apply any request with all checks, and close its revision."""
         if group.auth.table.enabled:
             denied = await auth.refuse(group, request, request.WhichOneof("op"), self.tasks.ledger)
             if denied is not None:
@@ -269,13 +279,13 @@ class Applier:
         if request.HasField("alarm"):
             self._alarms = alarms.raised(group)
         elif request.HasField("feature_level"):
-            self.tasks.ledger.forget_unused()
+            self.tasks.ledger.remove_unused()
         return result
 
     async def _revoke(
         self, group: WriteGroup, request: Request, term: int, position: int, origins: list[bytes]
     ) -> Result:
-        """The only request that may make several revisions: one for the keys of each lease."""
+        """Revoke leases. This is the only request that may create several revisions: one for each lease's keys."""
         leases = leases_to_revoke(group, request, term)
         if isinstance(leases, KvError):
             return leases
@@ -288,7 +298,7 @@ class Applier:
 
 
 def _are_new(group: WriteGroup, runs: list[Run]) -> bool:
-    """Whether none of them has been applied, or overtaken by a later one."""
+    """Whether none of these puts has already been applied, or overtaken by a later request."""
     seen: dict[int, tuple[int, int]] = {}
     for run in runs:
         if (run.boot, run.sequences[0]) <= (seen.get(run.member) or group.seen(run.member)):
@@ -301,7 +311,7 @@ async def _apply_op(group: WriteGroup, request: Request, term: int, answer: bool
     op = request.WhichOneof("op")
     try:
         if op == "put":
-            return _apply_put(group, request.put, answer)
+            return _apply_put_with_options(group, request.put, answer)
         if op == "txn":
             check_txn(request.txn, None)
             return (await txn(group, request.txn, answer)).result
@@ -313,32 +323,31 @@ async def _apply_op(group: WriteGroup, request: Request, term: int, answer: bool
             return _SHORT_OPS[op](group, request, term)
     except KvError as error:
         return error.with_traceback(None)
-    raise UnknownRequest(f"a request of type {op}: upgrade this member")
+    raise UnknownRequest(f"unknown request type {op}: upgrade this member")
 
 
-def _apply_small(group: WriteGroup, tasks: Tasks, request: Request, answer: bool) -> Result | None:
-    """Apply a plain put, a compare-and-set or the end of a task, as nearly all requests are, in one step and with its
-    revision.
+def _try_fast_path(group: WriteGroup, tasks: Tasks, request: Request, answer: bool) -> Result | None:
+    """The fast path for the most common requests: a plain put, a compare-and-set, or the completion of a task.
 
-    Returns None for any other request, and then nothing has been changed.
+    It also closes the request's revision. Returns None, and changes nothing, for any other request.
     """
     if request.HasField("put"):
         plain = request.put
         if not is_plain(plain):
             return None
         revision = group.put_plain(plain.key, plain.value)
-        return AppliedResult(revision, b"") if answer else _UNTOLD
+        return AppliedResult(revision, b"") if answer else _NO_RESULT
     if request.HasField("task"):
         return attempts.try_complete(tasks.lifecycle, group, request.task)
     if not request.HasField("txn"):
         return None
     try:
-        return txn_small(group, request.txn, answer)
+        return try_compare_and_set(group, request.txn, answer)
     except KvError as error:
         return error.with_traceback(None)
 
 
-def _apply_put(group: WriteGroup, request: PutRequest, answer: bool) -> Result:
+def _apply_put_with_options(group: WriteGroup, request: PutRequest, answer: bool) -> Result:
     check_put(request)
     refused = refuse_put(group, request)
     if refused is not None:
@@ -395,6 +404,6 @@ def _origin_of(revision: bytes, position: int, author: bytes) -> bytes:
 
 
 def _record(entry: LogEntry, time_ns: int, origins: list[bytes]) -> bytes:
-    """An encoded EntryRecord: when an entry's revisions were made, and by whom."""
+    """Encode an EntryRecord, which says when an entry's revisions were created, and by whom."""
     head = b"\x08%b\x10%b\x19%b" % (varint(entry.index), varint(entry.term), _SFIXED64.pack(time_ns))
     return head + b"".join(origins)

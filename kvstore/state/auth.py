@@ -1,7 +1,7 @@
-"""Authorisation in apply: each request is checked against the state that it is applied to, alike on every member.
+"""Authorisation in apply: each request is checked against the state that it is applied to, identically on every member.
 
-A request carries its user and the auth revision at which the user was identified. The front has checked it before, but
-on an older state: only here it is certain that no user, role or permission has changed in between.
+A request carries its user and the auth revision at which the user was identified. The service has already checked it,
+but on an older state: only here is it certain that no user, role or permission has changed in between.
 
 `_RULES` says what each type of request requires. A type that is missing there is refused.
 """
@@ -39,7 +39,7 @@ def _members(_: AuthTable, __: Identity, ___: Request) -> None:
 
 
 def _history(table: AuthTable, who: Identity, request: Request) -> KvError | None:
-    return table.refuse_root(who) if request.history.HasField("budget") else None  # the leader forgets by itself
+    return table.refuse_root(who) if request.history.HasField("budget") else None  # the leader prunes by itself
 
 
 def _time(table: AuthTable, who: Identity, request: Request) -> KvError | None:
@@ -51,7 +51,7 @@ def _lease_revoke(table: AuthTable, who: Identity, request: Request) -> KvError 
 
 
 def _task(table: AuthTable, who: Identity, request: Request) -> KvError | None:
-    """What it does to keys; which queues somebody may use, the tasks tell (state/queues/tasks.py)."""
+    """Check the command's txn. Permissions on queues are checked by state/queues/permissions.py."""
     wanted = _txn_of_task(request)
     return None if wanted is None else requests.refuse_txn(table, who, wanted)
 
@@ -90,7 +90,7 @@ _RULES: Final[dict[str, Rule]] = {
     "auth_role_grant_permission": _root,
     "auth_role_revoke_permission": _root,
     "task": _task,
-    "ack": _user,  # the tasks check the queues
+    "ack": _user,  # state/queues/attempts.py checks the queues
     "history": _history,
     "time": _time,
     "authenticate": _members,  # a member has checked the password; the user has no identity yet
@@ -101,7 +101,7 @@ async def refuse(group: WriteGroup, request: Request, op: str | None, ledger: Le
     """Why the request may not be carried out, or None. Call it only while authentication is on. Works in slices."""
     table, who = group.auth.table, Identity(request.user, request.auth_revision)
     if op is None:
-        return None  # a type of a newer version, which makes apply stop this member
+        return None  # a request type of a newer version; apply then stops this member
     rule = _RULES.get(op)
     if rule is None:
         return errors.PERMISSION_DENIED
@@ -111,7 +111,7 @@ async def refuse(group: WriteGroup, request: Request, op: str | None, ledger: Le
     is_guarded = group.feature_level >= schema.LEVEL_GUARDED
     leases = list(_leases(request, op))
     if is_guarded and request.task.HasField("work"):
-        leases.append(request.task.work.worker)  # it becomes the user's, so it must not hold the keys of others
+        leases.append(request.task.work.worker)  # the user will own the lease, so it must not hold others' keys
     for lease in leases:
         refused = refuse_worker(table, who, lease, ledger) if is_guarded else None
         if refused is None and not table.may_write_everything(who.user):
@@ -122,7 +122,7 @@ async def refuse(group: WriteGroup, request: Request, op: str | None, ledger: Le
 
 
 def _leases(request: Request, op: str | None) -> Iterator[int]:
-    """The leases that the request ends or attaches keys to: the user must be allowed to write all of their keys."""
+    """Yield the leases that the request revokes or attaches keys to. The user must be able to write all their keys."""
     if op == "put" and request.put.lease:
         yield request.put.lease
     elif op == "txn":
@@ -135,7 +135,7 @@ def _leases(request: Request, op: str | None) -> Iterator[int]:
 
 
 async def _refuse_lease(group: WriteGroup, table: AuthTable, who: Identity, lease: int) -> KvError | None:
-    """It looks at one key in each range that the user may write, so a lease with many keys costs no more."""
+    """Check that the user may write all keys of a lease. One key per permitted range is read, which bounds the cost."""
     budget = group.budget()
     keys = group.leases.keys(lease) if group.has_lease(lease) else iter(())
     while (key := next(keys, None)) is not None:

@@ -27,13 +27,13 @@ ALL_OPS_MAX: Final = 20_000  # in one request, unless --max-txn-ops allows more 
 PEER_URLS_MAX: Final = 64  # of one member
 URL_LENGTH_MAX: Final = 1024
 
-_MANY_READS: Final = 8  # of stored values, each of which may be as large as a request
+_MANY_READS: Final = 8  # reads of stored values, each of which may be as large as a request
 _SORT_ORDERS: Final = frozenset(RangeRequest.SortOrder.values())
 _SORT_TARGETS: Final = frozenset(RangeRequest.SortTarget.values())
 
 
 def good_peer_urls(urls: Iterable[str]) -> list[str]:
-    """The URLs, sorted. As in etcd there must be at least one, each of the form http://host:port. Raises KvError."""
+    """Validate and sort peer URLs. As in etcd, there must be at least one, each like http://host:port."""
     found = sorted([url.strip() for url in urls])
     if not 0 < len(found) <= PEER_URLS_MAX or any(
         len(url) > URL_LENGTH_MAX or url_problem(url) or url.endswith("/") for url in found
@@ -123,7 +123,7 @@ def _check_txn(request: TxnRequest, success: list[RequestOp], failure: list[Requ
 
 
 def check_op(op: RequestOp, left: int | None) -> int:
-    """Check one operation of a txn. Returns how many stored values it reads; _MANY_READS if there is no telling.
+    """Check one operation of a txn. Returns how many stored values it reads; _MANY_READS if that is unknown.
 
     left: how many operations a nested txn may have; None for no limit.
     """

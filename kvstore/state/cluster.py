@@ -9,12 +9,12 @@ that is added later comes from its URLs and the time, so that no id is used twic
     MemberUpdateRequest           changes the peer URLs: an ordinary request
     MemberPublish                 sets the name, client URLs and instance of a started member
 
-A publication may also carry an invitation, which is the hash of a token with which one new member may join, or how many
-voters are wanted.
+A publication may also carry an invitation, which is the hash of a token with which one new member may join, or the
+target number of voters.
 
-The instance shows whether a member still has its disk. One that comes back with an empty directory has forgotten votes
-and entries that it acknowledged, so its MemberPublish is refused. The ids of removed members are kept for ever, and
-whoever comes with one is refused.
+The instance shows whether a member still has its disk. A member that restarts with an empty directory has lost votes
+and entries that it acknowledged, so its MemberPublish is refused. The ids of removed members are kept for ever, and a
+member that presents one is refused.
 
 A member that joins later must begin with the same rows as the others, or the same log would give it another state. So
 the first change saves the rows as they were before it, and `first` returns them for new members.
@@ -40,8 +40,8 @@ _MEMBERS: Final = schema.CLUSTER + b"member/"  # + id, 8 bytes: instance, 8 byte
 _MEMBERS_END: Final = schema.CLUSTER + b"member0"
 _REMOVED: Final = schema.CLUSTER + b"removed/"  # + id, 8 bytes: empty
 _REMOVED_END: Final = schema.CLUSTER + b"removed0"
-_VOTERS: Final = schema.CLUSTER + b"voters"  # how many are wanted, 8 bytes; missing: nobody has said it
-_INVITATIONS: Final = schema.CLUSTER + b"invited/"  # + the SHA-256 of a token: until when it is good, 8 bytes
+_VOTERS: Final = schema.CLUSTER + b"voters"  # the target number of voters, 8 bytes; missing if it was never set
+_INVITATIONS: Final = schema.CLUSTER + b"invited/"  # + the SHA-256 of a token: its expiry time, 8 bytes
 _INVITATIONS_END: Final = schema.CLUSTER + b"invited0"
 
 OTHER_INSTANCE: Final = KvError(
@@ -113,7 +113,7 @@ def _decode(row: bytes) -> Member:
 
 
 def _first_of(members: list[Member]) -> list[Member]:
-    """The members without what came through the log: as `bootstrap` has written them."""
+    """Return the members as `bootstrap` wrote them, without what the log added later."""
     return [Member(id=one.id, name=one.name, peer_urls=one.peer_urls) for one in members]
 
 
@@ -125,7 +125,7 @@ class ClusterTable:
 
     @property
     def cluster_id(self) -> int:
-        """0 before `bootstrap`."""
+        """The cluster's id, or 0 before `bootstrap`."""
         row = self._store.get(_ID_ROW)
         return 0 if row is None else schema.unpack_u64(row)
 
@@ -143,12 +143,12 @@ class ClusterTable:
         return [schema.unpack_u64(row[len(_REMOVED) :]) for row, _ in rows]
 
     def invitations(self) -> dict[bytes, int]:
-        """By the hash of their tokens: until when they are good, in seconds since 1970."""
+        """Return the expiry time of each invitation, in seconds since 1970, by the hash of its token."""
         rows = self._store.scan(_INVITATIONS, _INVITATIONS_END).rest()
         return {row[len(_INVITATIONS) :]: schema.unpack_u64(until) for row, until in rows}
 
     def voters_wanted(self) -> int:
-        """How many voters the autopilot keeps; 0: nobody has said it."""
+        """Return the number of voters that the autopilot maintains, or 0 if it was never set."""
         row = self._store.get(_VOTERS)
         return 0 if row is None else schema.unpack_u64(row)
 
@@ -166,9 +166,9 @@ class ClusterTable:
     def bootstrap(self, members: list[Member], *, has_history: bool = True) -> None:
         """Write the first rows of a new cluster, the same on every member.
 
-        has_history: there is a HistoryState. Only clusters that were founded by an earlier version lack it.
+        has_history: write a HistoryState. Only clusters that an earlier version bootstrapped lack one.
 
-        They cannot come through the log, because they say who takes part in it. They become durable with the next
+        These rows cannot come through the log, because they say who takes part in it. They become durable with the next
         flush. After a crash before that, the store is empty and the member bootstraps again.
         """
         assert self._store.applied_index == 0, "only an empty store is bootstrapped"
@@ -219,7 +219,7 @@ def apply_update(group: WriteGroup, request: rpc_pb2.MemberUpdateRequest) -> App
 
 
 def apply_configuration(group: WriteGroup, data: bytes, context: bytes, joint: bool) -> None:
-    """Nothing is refused here, because the leader has checked the change. data: of the entry, kept for snapshots."""
+    """Apply a membership change, which the leader has already validated. The entry's `data` is kept for snapshots."""
     group.put_cluster_row(schema.META_CONFIGURATION, data)
     if joint or not context:
         return
@@ -232,13 +232,13 @@ def apply_configuration(group: WriteGroup, data: bytes, context: bytes, joint: b
     elif change.op == MemberChange.PROMOTE:
         group.put_cluster_row(row, _encode(replace(members[change.member.ID], is_learner=False)))
         if change.replaces in members:
-            silent = replace(members[change.replaces], is_learner=True)
-            group.put_cluster_row(_row(silent.id), _encode(silent))
+            unreachable = replace(members[change.replaces], is_learner=True)
+            group.put_cluster_row(_row(unreachable.id), _encode(unreachable))
     elif change.op == MemberChange.REMOVE:
         group.delete_cluster_row(row)
         group.put_cluster_row(_REMOVED + schema.pack_u64(change.member.ID), b"")
     else:
-        raise UnknownRequest(f"a change of members of type {change.op}: upgrade this member")
+        raise UnknownRequest(f"unknown membership change {change.op}: upgrade this member")
 
 
 def _members(group: WriteGroup) -> dict[int, Member]:

@@ -105,7 +105,7 @@ def encode_request(
 def encode_tail(
     head: bytes, op: Op, raw: bytes, sequence: int, user: str, auth_revision: int, request_id: str
 ) -> bytes:
-    """Encode a Request whose head was made before by `encode_head`."""
+    """Encode a Request whose head comes from `encode_head`."""
     if not (user or auth_revision or request_id):
         return b"".join((head, varint(sequence), _OP_TAGS[op], varint(len(raw)), raw))
     parts = [head, varint(sequence)]
@@ -130,7 +130,7 @@ def encode_batch(time_ns: int, requests: list[bytes]) -> bytes:
 
 
 def decode_batch(data: bytes) -> RequestBatch:
-    """Raises UnknownFormat, UnknownRequest or MalformedBatch."""
+    """Decode an entry's data. Raises UnknownFormat, UnknownRequest or MalformedBatch."""
     batch = parse_batch(data)
     for request in batch.requests:
         if request.WhichOneof("op") is None:

@@ -1,9 +1,8 @@
-"""What history keeps: the row `c history`, which the log changes.
+"""Applies changes to the history's retention policy and to how much is pruned: the row `c history`.
 
-    an operator:  budget  --> the row
-    the leader:   forget F, when what is kept exceeds the budget (server/maintenance/history_retention.py) --> the row
-
-Forgetting only hides. Each member then removes the changes by itself (mvcc/history/pruning.py).
+An operator sets the policy (`budget` in the command). When the history exceeds it, the leader proposes to prune up to a
+revision (`forget`; server/maintenance/history_retention.py). Applying that only hides the changes. Each member then
+deletes them in the background (mvcc/history/pruning.py).
 """
 
 from kvstore.mvcc import schema
@@ -19,7 +18,7 @@ def apply_history(group: WriteGroup, command: HistoryCommand) -> AppliedResult:
     if command.HasField("budget"):
         state.budget.CopyFrom(command.budget)
     else:
-        # What clients can read by its revision stays, whatever the leader had thought.
+        # Never prune revisions that clients can still read, whatever the leader proposed.
         wanted = Horizon.decode(command.forget_by_key, command.forget).capped(group.compact_revision)
         horizon = Horizon.decode(state.horizon, state.first_revision).raised(wanted)
         state.first_revision = min(horizon.revisions)

@@ -1,8 +1,8 @@
 """Applies the grants, revocations and checkpoints of leases.
 
 Apply does not know the time: a lease exists from its grant to its revocation. What the leader's lessor proposes carries
-the term in which it looked at its clock, and takes effect only in an entry of that term. Otherwise a leader that was
-stalled and deposed could revoke, through its successor, leases that the successor has kept alive (etcd#15247).
+the term in which it read its clock, and takes effect only in an entry of that term. Otherwise a leader that was stalled
+and deposed could revoke, through its successor, leases that the successor has kept alive (etcd#15247).
 """
 
 from hashlib import blake2b
@@ -43,7 +43,7 @@ def _draw(group: WriteGroup, request: Request) -> int:
 
 
 def leases_to_revoke(group: WriteGroup, request: Request, entry_term: int) -> list[int] | errors.KvError:
-    """The leases that the request ends. Each one that has keys makes a revision of its own."""
+    """Return the leases that the request revokes. Each lease that has keys creates a revision of its own."""
     revoke = request.lease_revoke
     granted = [lease for lease in dict.fromkeys(revoke.ids) if group.has_lease(lease)]
     if revoke.term:

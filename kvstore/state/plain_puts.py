@@ -1,7 +1,8 @@
-"""Puts of a key and a value and nothing else, read from their bytes: protobuf's objects cost a fifth of such a put.
+"""Parses puts that have only a key and a value directly from their bytes, for the fast path of apply.
 
-Only the usual encoding is known here, with keys and values below 16 KiB. All else is left to protobuf, so what is read
-here must mean the same there.
+Protobuf's objects would take a fifth of the time of such a put. Only the usual encoding is recognised, with keys and
+values below 16 KiB. Everything else is left to protobuf, so whatever this parser accepts must mean the same to
+protobuf.
 """
 
 from struct import Struct
@@ -21,19 +22,19 @@ _VALUE: Final = 0x12
 
 @final
 class Run:
-    """Puts of one member that follow each other, with rising sequences."""
+    """Consecutive puts from one member, with increasing sequence numbers."""
 
     def __init__(self, member: int, boot: int, head: bytes) -> None:
         self.member = member
         self.boot = boot
-        self.head = head  # how each of its requests begins
+        self.head = head  # the bytes that each request of the run begins with
         self.sequences: list[int] = []
         self.keys: list[bytes] = []
         self.values: list[bytes] = []
 
 
 def is_plain_put(raw: bytes) -> bool:
-    """Of an encoded PutRequest, which is valid then."""
+    """True if `raw` is a PutRequest with only a key and a value. Such a request needs no further validation."""
     try:
         return _key_end(raw, 0, len(raw)) != _NO
     except IndexError:
@@ -41,12 +42,12 @@ def is_plain_put(raw: bytes) -> bool:
 
 
 def time_of(batch: bytes) -> int:
-    """Of a batch that has runs."""
+    """Return the time of a batch that `runs_of` has accepted."""
     return int(_TIME.unpack_from(batch)[0])
 
 
 def runs_of(batch: bytes) -> list[Run]:
-    """All requests of an encoded RequestBatch; none if one is no plain put, or has a user or an id."""
+    """Parse an encoded RequestBatch. Returns [] if any request is not a plain put, or has a user or a request id."""
     runs: list[Run] = []
     at = _REQUESTS_AT if batch.startswith(_BATCH) else _NO
     try:
@@ -58,7 +59,7 @@ def runs_of(batch: bytes) -> list[Run]:
 
 
 def _read_request(data: bytes, at: int, runs: list[Run]) -> int:
-    """Returns where it ends, or _NO."""
+    """Add the request at `at` to `runs`. Returns the position where it ends, or _NO."""
     at, end = _content(data, at, _REQUEST)
     if end == _NO:
         return _NO
@@ -82,13 +83,13 @@ def _read_request(data: bytes, at: int, runs: list[Run]) -> int:
 
 
 def _key_end(data: bytes, at: int, end: int) -> int:
-    """Of a PutRequest between these places; _NO if it is not a plain one."""
+    """Return where the key of the PutRequest in data[at:end] ends, or _NO if it is not a plain put."""
     start, key_end = _content(data, at, _KEY)
     return key_end if key_end > start and _content(data, key_end, _VALUE)[1] == end else _NO
 
 
 def _content(data: bytes, at: int, tag: int) -> tuple[int, int]:
-    """Where that of a field begins and ends. The end is _NO if it is another field, or a long one."""
+    """Return where a field's content begins and ends. The end is _NO if the field has another tag or is too long."""
     if data[at] == tag:
         low = data[at + 1]
         if low < 128:
@@ -100,7 +101,7 @@ def _content(data: bytes, at: int, tag: int) -> tuple[int, int]:
 
 
 def _number(data: bytes, at: int) -> tuple[int, int]:
-    """A varint, or _NO if it is huge, and where it ends."""
+    """Return the varint at `at` (_NO if it is too large) and the position where it ends."""
     value, factor = 0, 1
     while factor < 1 << 56:
         byte = data[at]

@@ -14,7 +14,7 @@ def put_cost(request: PutRequest) -> int:
 
 
 def task_cost(request: TaskCommand) -> int:
-    """Of new tasks, and of what is written with them. To end a task frees space, so that is let through."""
+    """Return the cost of new tasks and of the command's txn. Completing a task frees space, so that costs nothing."""
     wanted = request.submit
     tasks = sum([PUT_OVERHEAD + task.ByteSize() for task in wanted.tasks])
     return tasks + max(txn_cost(wanted.txn), txn_cost(request.complete.txn))

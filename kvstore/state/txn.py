@@ -1,11 +1,11 @@
-"""Carries out Put, DeleteRange and Txn: changes the state and encodes the response body.
+"""Executes Put, DeleteRange and Txn: changes the state and encodes the response body.
 
 A response body is the encoded response without its header, which the service puts before it. The headers of nested
 responses hold only the revision, and that of a nested TxnResponse is empty (etcd apply.go, newTxnResp).
 
 A txn runs as in etcd (server/etcdserver/txn/txn.go). First the compares of all levels are evaluated on the state before
-the txn; they choose the path. Then every operation on the path is validated. Only after that is the first one carried
-out, so a refused txn changes nothing. A range in the txn sees the changes of the operations before it.
+the txn; they choose the path. Then every operation on the path is validated. Only after that is the first one executed,
+so a refused txn changes nothing. A range in the txn sees the changes of the operations before it.
 
 What a request may cost is limited by mvcc/entry_cost.py. If only its response is too costly, the request is applied as
 on every other member, and its caller gets an error that says so.
@@ -57,7 +57,7 @@ _RESPONSE_TXN: Final = b"\x22"
 
 @final
 class AppliedResult:
-    """The result of a request. `body` is b"" if no response was asked for."""
+    """The result of a request. `body` is b"" if no response is needed."""
 
     __slots__ = ("body", "revision")
 
@@ -273,7 +273,7 @@ class TxnOutcome(NamedTuple):
     """A txn that has been carried out."""
 
     succeeded: bool  # its compares held; the same on every member
-    result: AppliedResult | KvError  # an error if this member cannot send the response; that must decide nothing
+    result: AppliedResult | KvError  # an error if this member cannot send the response; must not affect the state
 
 
 async def _plan(reader: Reader, request: TxnRequest, cost: EntryCost | None) -> list[bool]:
@@ -324,8 +324,8 @@ async def measure_txn(reader: Reader, request: TxnRequest, cost: EntryCost, mete
             await budget.pause_if_spent()
 
 
-def txn_small(group: WriteGroup, request: TxnRequest, answer: bool) -> AppliedResult | None:
-    """Check and carry out a typical compare-and-set in one step: compares of single keys, then one put without options.
+def try_compare_and_set(group: WriteGroup, request: TxnRequest, answer: bool) -> AppliedResult | None:
+    """The fast path for a typical compare-and-set: compares of single keys, then one put without options.
 
     Returns None for any other txn, and raises KvError for an invalid one. In both cases nothing has been changed.
     """
@@ -343,7 +343,7 @@ def txn_small(group: WriteGroup, request: TxnRequest, answer: bool) -> AppliedRe
         if succeeded:
             succeeded = _holds_for_none(compare) if kv is None else _compares(compare, KeyValue.FromString(kv))
     taken, other = (success, failure) if succeeded else (failure, success)
-    wants = taken[0].request_put if taken else None  # an empty one if it is another operation
+    wants = taken[0].request_put if taken else None  # an empty PutRequest if it is another operation
     if wants is not None and not is_plain(wants):
         return None
     if other:

@@ -78,7 +78,7 @@ def downgrade_body(versions: Versions) -> bytes:
 
 
 def apply_downgrade(group: WriteGroup, request: DowngradeRequest) -> AppliedResult:
-    """Raises KvError before it changes anything."""
+    """Apply a downgrade request. Raises KvError before it changes anything."""
     versions = read_versions(group.get_cluster_row)
     target = check_downgrade(versions, request)
     if request.action == DowngradeRequest.CANCEL:

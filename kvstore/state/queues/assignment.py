@@ -1,28 +1,28 @@
-"""The delivery ledger: who has been handed what, and what waits for whom.
+"""Assigning tasks to workers. The ledger records which tasks wait and which worker holds which task.
 
-    offer --> waits for a free worker --> is held, under a token --> settled: it is gone
+    offer --> waiting for a worker --> held under a fencing token --> settled: removed
                  ^                             |
                  +---- delayed until a time <--+ offered again
 
-An *item* waits in a queue until a *worker* that listens to the queue has room. Each hand-out draws a new *token*, and
-only the newest one settles: a worker that was given up can do no harm, however late it comes back. Whenever a request
-has been applied, nothing waits that could be handed out (`match`), so nobody has to ask for work. Only where `limit`
-has stopped that, `opened` names the queues that need another request.
+An *item* (a task id) waits in a queue until a worker of that queue has spare capacity. Each assignment draws a new
+fencing token, and only the newest token can settle the item, so a worker that was presumed dead does no harm when it
+returns. After every request, `match` assigns all items that can be assigned, so workers never poll. If `limit` has
+stopped that early, `opened` names the queues that need another request.
 
-Items of a queue may have an *order*: those with the same one are held one after the other, as they came. Each knows the
-next one, whose turn comes when it is gone for good.
+Items may have an ordering key (`order`). Items with the same key are held one at a time, in order of arrival. Each item
+links to the next one, which is offered when its predecessor has finished.
 
-It is a function of its calls: the time comes in as `now`, in nanoseconds, and rows go to whatever has `get`, `put` and
-`scan`. It knows nothing of what the items are. What is small stands in memory as well: queues, workers and what they
-hold. Of what waits, memory has the first few of each queue, so a million of them cost no more than ten. Every member
-must decide alike, also one that has just read its rows: nothing that memory has by chance may decide anything.
+The ledger is deterministic: the caller passes the time as `now`, in nanoseconds, and provides the rows. Queues, workers
+and held items are also kept in memory. Only the first few waiting items of each queue are, so a backlog of millions
+costs no extra memory. Every member must make the same decisions, including one that has just restarted, so no decision
+may depend on what happens to be cached.
 
     d ITEM                        -> Delivery
-    w QUEUE ~PRIORITY NUMBER      -> item             waits; the highest priority first, then the first that came
-    t TIME NUMBER                 -> KIND and item    comes back at a time (`DELIVERY`), or is of the ledger's user
-    h ITEM                                            is held
-    l ORDER                       -> item             the last one of an order
-    o HOLDER                      -> LedgerHolder
+    w QUEUE ~PRIORITY NUMBER      -> item             a waiting item: highest priority first, then oldest first
+    t TIME NUMBER                 -> KIND and item    a timer (timer_rows.py)
+    h ITEM                                            a worker holds the item
+    l ORDER                       -> item             the last item with this ordering key
+    o WORKER                      -> LedgerHolder
     q QUEUE                       -> LedgerQueue
     n                             -> LedgerTotals
 """
@@ -37,10 +37,10 @@ from kvstore.pb.tasks_pb2 import Delivery, LedgerHolder, LedgerQueue, LedgerTota
 from kvstore.state.queues.queue_state import Queue, Worker
 from kvstore.state.queues.timer_rows import DELIVERY, MILLISECOND, timer_row
 
-DELIVERIES: Final = b"d"  # how rows begin
+DELIVERIES: Final = b"d"  # row prefixes
 HELD: Final = b"h"
-WINDOW: Final = 256  # of a queue's waiting items, in memory
-SHARE: Final = 10  # items of a queue that may be held however many of other queues are
+WINDOW: Final = 256  # how many of a queue's waiting items are read into memory at once
+SHARE: Final = 10  # how many items of a queue may be held even when the global limit is reached
 
 _TOTALS: Final = b"n"
 _LAST: Final = b"l"
@@ -48,19 +48,19 @@ _ID: Final = Struct(">q")
 _RANK: Final = Struct(">BQ")
 _PRIORITY_MAX: Final = 255
 _NO_LIMIT: Final = 2**60
-_OPENED_MAX: Final = 1000  # queues that are named at once
+_OPENED_MAX: Final = 1000  # the most queues that `opened` returns
 
 
 class Rows(Protocol):
     def get(self, row: bytes) -> bytes | None: ...
     def put(self, row: bytes, value: bytes | None) -> None:
-        """None: it is gone."""
+        """Write a row, or delete it if `value` is None."""
 
     def drop(self, row: bytes) -> None:
-        """The same for a row that was put once only."""
+        """Delete a row that was written only once."""
 
     def scan(self, low: bytes, high: bytes, count: int) -> list[tuple[bytes, bytes]]:
-        """The first rows of [low, high)."""
+        """Return the first `count` rows of [low, high)."""
 
 
 def _delivery_row(item: str) -> bytes:
@@ -79,7 +79,7 @@ class Ledger:
         self.load()
 
     def limit(self, starts: int, held: int) -> None:
-        """From now on hand out at most `starts` items. While `held` or more are held, a queue gets only its share."""
+        """From now on assign at most `starts` items. While `held` or more are held, each queue gets only SHARE."""
         self._starts_left, self._held_max = starts, held
 
     def _has_share(self, queue: Queue) -> bool:
@@ -94,25 +94,25 @@ class Ledger:
         return False
 
     def load(self) -> None:
-        """From the rows, as at the start."""
+        """Rebuild the state in memory from the rows."""
         totals = self._rows.get(_TOTALS)
         self.totals = LedgerTotals() if totals is None else LedgerTotals.FromString(totals)
         self.queues: dict[str, Queue] = {}
         self.workers: dict[int, Worker] = {}
         self.held: dict[int, Delivery] = {}
-        self.assigned: list[Delivery] = []  # since somebody took the list
+        self.assigned: list[Delivery] = []  # the assignments since the caller last reset this list
         self._touched: dict[str, Queue] = {}  # queues that the request has changed
-        self._freed: dict[int, Worker] = {}  # workers that it may have given room
+        self._freed: dict[int, Worker] = {}  # workers that may have gained capacity in this request
         self._dirty_queues: set[str] = set()  # rows to be written by `flush`
         self._dirty_workers: set[int] = set()
-        self._is_behind = True  # `limit` may have kept something from being handed out; only for `opened`
+        self._is_behind = True  # whether `limit` may have prevented an assignment; used only by `opened`
         self.sources: dict[str, Subscription] = {}  # by queue
         for row, value in _all(self._rows, b"q"):
             name = row[1:].decode()
             self.queues[name] = Queue(name, LedgerQueue.FromString(value))
             if self.queues[name].row.HasField("source"):
                 self.sources[name] = self.queues[name].row.source
-        # Queues whose source has come, gone or changed since somebody took the set.
+        # The queues whose source was added, removed or changed since the caller last reset this set.
         self.changed_sources = set(self.sources)
         self._limited = {name: queue for name, queue in self.queues.items() if queue.row.rate}
         for row, value in _all(self._rows, b"o"):
@@ -120,7 +120,7 @@ class Ledger:
             self.workers[id_] = Worker(id_, LedgerHolder.FromString(value))
         for row, _ in _all(self._rows, HELD):
             found = self.read(self._rows, row[1:].decode())
-            assert found is not None, f"what is held has no delivery: {row!r}"
+            assert found is not None, f"a held item has no delivery: {row!r}"
             self.held[found.number] = self.workers[found.holder].held[found.number] = found
             self._queue(found.queue).running += 1
         for worker in self.workers.values():
@@ -129,7 +129,7 @@ class Ledger:
             self._list(worker)
 
     def _queue(self, name: str) -> Queue:
-        """Private, since a queue that is made without being touched would stay in the memory of some members only."""
+        """Return or create a queue. Private, since an untouched queue would exist on some members only."""
         found = self.queues.get(name)
         if found is None:
             found = self.queues[name] = Queue(name, LedgerQueue())
@@ -141,23 +141,23 @@ class Ledger:
 
     @staticmethod
     def read(rows: Rows, item: str) -> Delivery | None:
-        """As the rows have it."""
+        """Read an item's delivery from the rows, bypassing the state in memory."""
         value = rows.get(_delivery_row(item))
         return None if value is None else Delivery.FromString(value)
 
     def find(self, item: str) -> Delivery | None:
-        """What is known of an item that has not been settled."""
+        """Return the delivery of an item, or None if the item is settled or unknown."""
         found = self.read(self._rows, item)
         return found if found is None or not found.holder else self.held[found.number]
 
     def write(self, delivery: Delivery) -> None:
-        """After its fields have been changed by hand."""
+        """Store a delivery whose fields have changed."""
         self._rows.put(_delivery_row(delivery.item), delivery.SerializeToString())
 
-    # -- what waits ----------------------------------------------------------------------------------
+    # -- waiting items -------------------------------------------------------------------------------
 
     def offer(self, delivery: Delivery, now: int) -> None:
-        """Hand it out as soon as a worker has room; not before `delivery.at`."""
+        """Assign the item as soon as a worker has capacity, but not before `delivery.at`."""
         queue = self._touch(delivery.queue)
         if delivery.is_behind:
             queue.row.behind -= 1
@@ -186,14 +186,14 @@ class Ledger:
                 del queue.window[WINDOW:]
 
     def line_up(self, delivery: Delivery, now: int) -> None:
-        """Offer it when all that came before it with the same order are gone."""
+        """Offer the item once all earlier items with the same ordering key have finished."""
         last = self._rows.get(_LAST + delivery.order)
         self._rows.put(_LAST + delivery.order, delivery.item.encode())
         if last is None:
             self.offer(delivery, now)
             return
         before = self.find(last.decode())
-        assert before is not None, f"the last one of an order has no delivery: {last!r}"
+        assert before is not None, f"the last item of an ordering key has no delivery: {last!r}"
         before.next = delivery.item
         self.write(before)
         self._touch(delivery.queue).row.behind += 1
@@ -201,16 +201,16 @@ class Ledger:
         self.write(delivery)
 
     def next_turn(self, gone: Delivery) -> Delivery | None:
-        """Whose turn comes after one that will not be offered again. The caller offers or withdraws it."""
+        """Return the successor of a finished item with an ordering key. The caller offers or withdraws it."""
         if not gone.next:
             self._rows.put(_LAST + gone.order, None)
             return None
         found = self.read(self._rows, gone.next)
-        assert found is not None, f"what comes next has no delivery: {gone.next}"
+        assert found is not None, f"the next item has no delivery: {gone.next}"
         return found
 
     def withdraw(self, delivery: Delivery) -> None:
-        """It waits, or is delayed, and is no longer wanted. One that is behind another has to wait for its turn."""
+        """Remove a waiting or delayed item. An item that is behind another may be withdrawn only on its turn."""
         queue = self._touch(delivery.queue)
         if delivery.is_behind:
             queue.row.behind -= 1
@@ -227,7 +227,7 @@ class Ledger:
         self._rows.put(_delivery_row(delivery.item), None)
 
     def due(self, timer: bytes, item: str, now: int) -> None:
-        """A timer of kind DELIVERY has been dropped, for its time has come."""
+        """Offer a delayed item whose DELIVERY timer has fired. The caller has dropped the timer."""
         delivery = self.read(self._rows, item)
         if delivery is None or delivery.holder or timer != timer_row(delivery.at, delivery.number):
             return
@@ -235,24 +235,24 @@ class Ledger:
         self.offer(delivery, now)
 
     def next_since(self, queue: Queue) -> int:
-        """Since when what is handed out next has waited; 0: nothing waits."""
+        """Return the time since which the queue's next item has waited, or 0 if no item waits."""
         found = self.read(self._rows, self._first(queue)[1].decode()) if queue.row.waiting else None
         return 0 if found is None else found.since
 
     def _first(self, queue: Queue) -> tuple[bytes, bytes]:
-        """The row of what is to be handed out next, and its item."""
+        """Return the row and the item that will be assigned next."""
         if not queue.window:
-            assert queue.bound is not None, f"queue {queue.name} has lost what waits in it"
+            assert queue.bound is not None, f"queue {queue.name} has lost its waiting items"
             rows = queue.window = self._rows.scan(queue.bound, queue.low + b"\xff" * 10, WINDOW)
             queue.bound = rows[-1][0] + b"\0" if len(rows) == WINDOW else None
         return queue.window[0]
 
-    # -- who holds it --------------------------------------------------------------------------------
+    # -- workers -------------------------------------------------------------------------------------
 
     def join(self, id_: int, queues: Iterable[str], capacity: int, stream: int = 0, user: str = "") -> None:
-        """A worker is there, or has changed what it can take.
+        """Register a worker, or update its queues and capacity.
 
-        stream: over which connection it said so. user: becomes its owner, unless it has one.
+        `stream` identifies the worker's connection. `user` becomes the worker's owner, unless it already has one.
         """
         worker = self.workers.get(id_)
         if worker is None:
@@ -269,7 +269,7 @@ class Ledger:
         self._free(worker)
 
     def leave(self, id_: int) -> list[Delivery]:
-        """A worker is gone. Returns what it held, settled."""
+        """Remove a worker. Settles and returns the items that it held."""
         worker = self.workers[id_]
         held = [self.settle(token) for token in sorted(worker.held)]
         for name in worker.queues:
@@ -280,7 +280,7 @@ class Ledger:
         return held
 
     def settle(self, token: int) -> Delivery:
-        """It is no longer held, and gone from the ledger unless it is offered again."""
+        """Take an item back from its worker. The item leaves the ledger unless it is offered again."""
         delivery = self.held.pop(token)
         worker = self.workers[delivery.holder]
         del worker.held[token]
@@ -297,11 +297,11 @@ class Ledger:
         self._list(worker)
 
     def overdue(self, now: int) -> list[int]:
-        """Tokens of what has been held for too long."""
+        """Return the tokens of the attempts whose run timeout has expired."""
         return [token for token, delivery in self.held.items() if 0 < delivery.at <= now]
 
     def opened(self, now: int) -> list[str]:
-        """Queues that can hand something out though no request has touched them, by their rate or after a `limit`."""
+        """Return the queues that a rate limit or `limit` held back, and that can now assign an item."""
         queues = self.queues if self._is_behind else self._limited
         waiting = [queue for queue in queues.values() if queue.row.waiting and queue.is_open(now)]
         ready = [queue for queue in waiting if self._next_worker(queue) is not None]
@@ -324,14 +324,14 @@ class Ledger:
             queue.row.next = max(queue.row.next, now) + queue.interval
         self.assigned.append(delivery)
 
-    # -- who gets what -------------------------------------------------------------------------------
+    # -- assignment ----------------------------------------------------------------------------------
 
     def touch(self, name: str) -> LedgerQueue:
-        """The row of a queue that is to be changed, or that time has opened."""
+        """Mark a queue as changed, so that `match` examines it, and return its row."""
         return self._touch(name).row
 
     def set_source(self, name: str, source: Subscription | None) -> None:
-        """What fills the queue. The ledger only keeps it."""
+        """Set or remove the subscription that fills a queue. The ledger only stores it."""
         row = self._touch(name).row
         self.changed_sources.add(name)
         if source is None:
@@ -342,7 +342,7 @@ class Ledger:
             self.sources[name] = row.source
 
     def match(self, now: int) -> None:
-        """At the end of each request: whoever has got room is served, and whatever may go on."""
+        """Assign waiting items to workers with spare capacity. Call this at the end of each request."""
         for worker in self._freed.values():
             while worker.has_room:
                 queue = self._next_queue(worker, now)
@@ -359,14 +359,14 @@ class Ledger:
                 self._limited[name] = queue
             elif self._limited:
                 self._limited.pop(name, None)
-            if queue.is_forgettable:
+            if queue.is_unused:
                 del self.queues[name]
         self._dirty_queues.update(self._touched)
         self._touched, self._freed = {}, {}
 
-    def forget_unused(self) -> None:
-        """Remove the rows of queues that have nothing. Earlier versions left such rows, and not on every member."""
-        for name in [name for name, queue in self.queues.items() if queue.is_forgettable]:
+    def remove_unused(self) -> None:
+        """Remove the rows of unused queues. Earlier versions left such rows behind, on some members only."""
+        for name in [name for name, queue in self.queues.items() if queue.is_unused]:
             del self.queues[name]
             self._dirty_queues.add(name)
 
@@ -374,13 +374,13 @@ class Ledger:
         row, item = self._first(queue)
         del queue.window[0]
         delivery = self.read(self._rows, item.decode())
-        assert delivery is not None, f"what waits has no delivery: {row!r}"
+        assert delivery is not None, f"a waiting item has no delivery: {row!r}"
         self._rows.drop(row)
         self._touch(queue.name).row.waiting -= 1
         self._assign(delivery, queue, worker, now)
 
     def _next_queue(self, worker: Worker, now: int) -> Queue | None:
-        """Of those that a worker listens to, the one that has been served longest ago."""
+        """Return the least recently served of the worker's queues that can start an item."""
         found: Queue | None = None
         for name in worker.queues:
             queue = self.queues[name]
@@ -390,7 +390,7 @@ class Ledger:
         return found
 
     def _list(self, worker: Worker) -> None:
-        """Each queue knows who might have room. An entry stays until it is met and is wrong."""
+        """List a worker with spare capacity in its queues. `_next_worker` removes stale entries lazily."""
         if worker.has_room:
             for name in worker.queues:
                 queue = self.queues[name]
@@ -399,7 +399,7 @@ class Ledger:
                     heappush(queue.free, (worker.row.last, worker.id))
 
     def _next_worker(self, queue: Queue) -> Worker | None:
-        """Of those who have room, the one that has been served longest ago."""
+        """Return the least recently served of the queue's workers that have spare capacity."""
         free = queue.free
         while free:
             last, id_ = free[0]
@@ -421,11 +421,11 @@ class Ledger:
 
     @property
     def is_changed(self) -> bool:
-        """There is something to flush, though maybe no row has been written yet."""
+        """Whether there is anything to flush, even if no row has been written yet."""
         return bool(self._dirty_queues or self._dirty_workers)
 
     def flush(self) -> None:
-        """Write what was only changed in memory. Before the rows are made durable."""
+        """Write the changes that exist only in memory. Call this before the rows are committed."""
         for name in sorted(self._dirty_queues):
             queue = self.queues.get(name)
             self._rows.put(b"q" + name.encode(), None if queue is None else queue.row.SerializeToString())
@@ -437,7 +437,7 @@ class Ledger:
 
 
 def _all(rows: Rows, kind: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """All rows of a kind."""
+    """Yield all rows with the prefix `kind`."""
     low = kind
     while found := rows.scan(low, kind + b"\xff" * 9, WINDOW):
         yield from found

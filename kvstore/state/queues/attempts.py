@@ -35,7 +35,7 @@ from kvstore.state.txn import AppliedResult
 ERROR_LENGTH_MAX: Final = 4_000  # characters
 
 STALE_ATTEMPT: Final = KvError(
-    Code.FAILED_PRECONDITION, "kvstore: this attempt is over: the task has ended, or was handed out again"
+    Code.FAILED_PRECONDITION, "kvstore: this attempt is over: the task has finished or was reassigned"
 )
 
 _COMPLETED: Final = TaskCompleteResponse(completed=True).SerializeToString()
@@ -47,12 +47,12 @@ async def work(tasks: Lifecycle, group: WriteGroup, wanted: TaskWorkRequest, who
         return
     known = tasks.ledger.workers.get(wanted.worker)
     if wanted.is_closed:
-        # It may be connected to another member already, which then knows better.
+        # The worker may have reconnected to another member, whose registration is newer.
         if known is None or known.row.stream != wanted.stream:
             return
         if wanted.is_gone:
             await worker_gone(tasks, group, wanted.worker)
-            if known.row.user:  # the lease stays its user's for as long as it lives
+            if known.row.user:  # the lease keeps its owner until it expires
                 tasks.ledger.join(wanted.worker, (), 0, wanted.stream, known.row.user)
         else:
             tasks.ledger.join(wanted.worker, known.queues, 0, wanted.stream)
@@ -72,7 +72,7 @@ def _progress(tasks: Lifecycle, beats: Sequence[TaskBeat]) -> None:
 
 
 async def worker_gone(tasks: Lifecycle, group: WriteGroup, lease: int) -> None:
-    """A lease has ended. Works in slices."""
+    """Fail the attempts of a worker whose lease has expired or was revoked. Works in time slices."""
     if lease in tasks.ledger.workers:
         budget = group.budget()
         for delivery in tasks.ledger.leave(lease):
@@ -121,7 +121,7 @@ def _done(tasks: Lifecycle, wanted: TaskCompleteRequest, now: int) -> None:
 def acknowledge(
     tasks: Lifecycle, group: WriteGroup, attempts: Sequence[TaskCompleteRequest], who: Identity
 ) -> AppliedResult:
-    """End attempts of which nobody will ask again. Nothing stays of the messages of a subscription."""
+    """Complete attempts without a result. Acknowledged messages of a subscription are deleted at once."""
     now, ledger = group.entry_time, tasks.ledger
     held = {one.token: found for one in attempts if (found := _held(tasks, one.id, one.token))}
     if group.auth.table.enabled:

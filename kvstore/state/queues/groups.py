@@ -1,10 +1,10 @@
-"""Groups of tasks: one task starts when all the others are done.
+"""Task groups: the last task of a group starts when all the others have completed.
 
-    g ID                  -> how many it still waits for
-    b ID                  -> the queue of the last task of its group; from LEVEL_GUARDED on
+    g ID                  -> the number of tasks that this last task still waits for
+    b ID                  -> the queue of the last task of this task's group; from LEVEL_GUARDED on
 
-The last task of a group is made first, so that the others can name it. When one of them dies, the last one fails as
-well; it begins by itself when that one has been retried and is done.
+The last task is created first, so that the others can name it in `then`. If one of the others is dead-lettered or
+cancelled, the last task fails too. It starts automatically once that task has been retried and has completed.
 """
 
 from collections.abc import Sequence
@@ -16,9 +16,9 @@ from kvstore.pb.tasks_pb2 import Task
 from kvstore.state.queues.rows import TaskRows
 
 NO_GROUP: Final = KvError(
-    Code.FAILED_PRECONDITION, "kvstore: `then` names no task that waits for others, or it has started already"
+    Code.FAILED_PRECONDITION, "kvstore: `then` must name a task that is still waiting for its group"
 )
-GROUPS: Final = b"g"  # how their rows begin
+GROUPS: Final = b"g"  # the row prefix
 _BOUND: Final = b"b"
 _COUNT: Final = Struct(">I")
 
@@ -29,7 +29,7 @@ class Groups:
         self._rows = rows
 
     def check(self, tasks: Sequence[Task]) -> None:
-        """Raises KvError where new tasks name a last one that does not wait."""
+        """Raise KvError if `then` of a new task does not name a task that is waiting for its group."""
         new = {task.id for task in tasks if task.waits_for}
         for then in {task.then for task in tasks if task.then}:
             if then not in new and self.left(then) is None:
@@ -39,12 +39,12 @@ class Groups:
         self._rows.put(GROUPS + task.id.encode(), _COUNT.pack(task.waits_for))
 
     def left(self, id_: str) -> int | None:
-        """How many tasks it waits for; None: it does not wait."""
+        """Return how many tasks this last task still waits for, or None if it is not waiting."""
         found = self._rows.get(GROUPS + id_.encode())
         return None if found is None else int(_COUNT.unpack(found)[0])
 
     def one_done(self, id_: str) -> bool:
-        """Of those that it waits for. True: it was the last of them."""
+        """Count one completed task of the group. Returns True if no more are outstanding."""
         left = self.left(id_)
         if left is None:
             return False
@@ -63,6 +63,6 @@ class Groups:
         if self.bound_queue(id_) is not None:
             self._rows.put(_BOUND + id_.encode(), None)
 
-    def forget(self, id_: str) -> None:
+    def remove(self, id_: str) -> None:
         if self.left(id_) is not None:
             self._rows.put(GROUPS + id_.encode(), None)

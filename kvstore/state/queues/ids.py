@@ -1,6 +1,6 @@
 """Task ids are one namespace, but permissions are by queue. So an id must not give one queue power over another.
 
-A task whose id is taken by a task of another queue is made under a qualified id, which no client may choose.
+A task whose id is taken by a task of another queue is created under a qualified id, which no client may choose.
 """
 
 from collections.abc import Sequence
@@ -12,7 +12,7 @@ from kvstore.state.queues.rows import TaskRows
 
 
 def id_in_queue(rows: TaskRows, queue: str, id_: str) -> str:
-    """The id under which this queue has the task, or will have it."""
+    """Return the id under which this queue has the task, or will create it."""
     other = qualified(queue, id_)
     if queue_of(rows, other) == queue:  # the task that had taken the id may be gone by now
         return other

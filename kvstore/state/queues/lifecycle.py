@@ -32,12 +32,12 @@ from kvstore.state.queues.reads import DEAD, ENDS, TASKS, queue_of, read_end, re
 from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.schedules import Schedules
 from kvstore.state.queues.subscriptions import (
-    FORGET_MS,
+    KEEP_MESSAGE_MS,
     is_subscription,
 )
-from kvstore.state.queues.timer_rows import FORGET, GROUP_FAILED, LATE, MILLISECOND, timer_row
+from kvstore.state.queues.timer_rows import DELETE, GROUP_FAILED, LATE, MILLISECOND, timer_row
 
-TASK_BYTES: Final = 300  # of a task's rows beside what its client has written
+TASK_BYTES: Final = 300  # the size of a task's rows, apart from what the client provided
 
 _UNIQUE: Final = b"u"
 
@@ -62,7 +62,7 @@ class Lifecycle:
         return self.is_guarded and group.auth.table.enabled
 
     def match(self, now: int) -> None:
-        for delivery in self.gone:  # which grows where the next one was cancelled meanwhile
+        for delivery in self.gone:  # the list grows if a successor was cancelled in the meantime
             following = self.ledger.next_turn(delivery)
             if following is not None and following.task.is_cancelled:
                 self.ledger.withdraw(following)
@@ -76,7 +76,7 @@ class Lifecycle:
         return self.rows.get(TASKS + id_.encode()) is not None
 
     def unique_key_owner(self, task: Task) -> bytes | None:
-        """The id of the task that has its unique key."""
+        """Return the id of the task that currently owns this task's unique key, if any."""
         return self.rows.get(unique_row(task.queue, task.unique_key)) if task.unique_key else None
 
     def create_all(self, tasks: Sequence[Task], now: int) -> list[str]:
@@ -87,7 +87,7 @@ class Lifecycle:
         return ids
 
     def _create(self, task: Task, now: int) -> str:
-        """Returns its id, or that of the task that has its unique key."""
+        """Create a task. Returns its id, or the id of the existing task that owns its unique key."""
         if task.unique_key:
             other = self.unique_key_owner(task)
             if other is not None:
@@ -130,7 +130,7 @@ class Lifecycle:
     def attempt_failed(
         self, delivery: Delivery, error: str, now: int, *, is_final: bool = False
     ) -> "TaskState.ValueType":
-        """It has been settled."""
+        """Schedule a retry of a failed attempt, or finish the task. The delivery must already be settled."""
         task = read_options(self.rows, delivery.item)
         if delivery.task.is_cancelled:
             return self.end(delivery, CANCELLED, now, error=error)
@@ -146,7 +146,7 @@ class Lifecycle:
         self, delivery: Delivery, state: "TaskState.ValueType", now: int, *, result: bytes = b"", error: str = ""
     ) -> "TaskState.ValueType":
         note = delivery.task
-        keep = FORGET_MS if state != FAILED and is_subscription(delivery.queue) else keep_ms(note, state)
+        keep = KEEP_MESSAGE_MS if state != FAILED and is_subscription(delivery.queue) else keep_ms(note, state)
         if delivery.order:
             self.gone.append(delivery)
         if note.unique_key:
@@ -159,7 +159,7 @@ class Lifecycle:
             result=result,
             error=error,
             time=now,
-            timer=self.set_timer(now + keep * MILLISECOND, FORGET, delivery.item),
+            timer=self.set_timer(now + keep * MILLISECOND, DELETE, delivery.item),
         )
         self.rows.put_large(ENDS + delivery.item.encode(), end.SerializeToString())
         self.ledger.totals.bytes += len(result)
@@ -178,9 +178,9 @@ class Lifecycle:
         return bound is None or bound == queue_of(self.rows, then)
 
     def _one_ended(self, id_: str, then: str, state: "TaskState.ValueType", now: int) -> None:
-        """Of the tasks that the last one of a group waits for."""
+        """Update a group after one of the tasks that its last task waits for has finished."""
         if state != DONE:
-            # By a timer, for the last one may be one of another group, and so on: that would have no end here.
+            # Use a timer: the last task may belong to another group in turn, and that recursion has no bound.
             self.set_timer(now, GROUP_FAILED, f"{then}\0{id_}")
         elif self.groups.one_done(then):
             task, end = read_options(self.rows, then), read_end(self.rows, then)
@@ -203,7 +203,7 @@ class Lifecycle:
             self.end(new_delivery(last), FAILED, now, error=error)
 
     def _cancel_if_no_room(self, last: Task, now: int) -> bool:
-        """Cancel the last task of a group if its queue would be one too many. Returns whether it was cancelled."""
+        """Cancel the last task of a group if its queue would exceed the limit. Returns whether it was cancelled."""
         if not self.is_guarded or has_room_later(self.ledger, last.queue):
             return False
         self.end(new_delivery(last), CANCELLED, now, error="there are too many queues; retry it when there are fewer")
@@ -220,7 +220,7 @@ class Lifecycle:
     def remove(self, task: Task, end: TaskEnd) -> None:
         self.delete_end(task, end)
         if task.waits_for:
-            self.groups.forget(task.id)
+            self.groups.remove(task.id)
         if task.then:
             self.groups.unbind(task.id)
         size = self.rows.delete_large(TASKS + task.id.encode(), task.ByteSize())

@@ -1,6 +1,6 @@
-"""How many queues, workers and schedules there may be. Every member keeps queues and workers in memory.
+"""The limits on the number of queues, workers and schedules. Every member keeps queues and workers in memory.
 
-The member that receives a request checks them, and apply checks them again, since many requests may be under way.
+The member that receives a request checks the limits, and apply checks them again, since many requests may be in flight.
 """
 
 from typing import Final
@@ -23,7 +23,7 @@ def check_room(command: TaskCommand, rows: TaskRows, ledger: Ledger) -> None:
     """Raises KvError if the command would add a queue, a worker or a schedule beyond its limit."""
     kind = command.WhichOneof("command")
     queues: list[str] = []
-    counts: list[tuple[int, int, str]] = []  # how many there would be, how many there may be, and of what
+    counts: list[tuple[int, int, str]] = []  # (resulting count, limit, what is counted)
     if kind in ("submit", "complete"):
         queues = [task.queue for task in getattr(command, kind).tasks]
     elif kind == "work":
@@ -44,11 +44,11 @@ def check_room(command: TaskCommand, rows: TaskRows, ledger: Ledger) -> None:
     if new := {name for name in queues if name not in ledger.queues}:
         counts.append((len(ledger.queues) + len(new), QUEUES_ALL_MAX, "queues"))
     for count, limit, what in counts:
-        # Backups must go on when users have taken everything.
+        # Backups must still run when users have exhausted the limits.
         if count > limit and not (count <= 3 * limit and all(map(is_job_queue, queues))):
-            raise KvError(Code.INVALID_ARGUMENT, f"kvstore: there may be {limit} {what}, and no more are allowed")
+            raise KvError(Code.INVALID_ARGUMENT, f"kvstore: the limit of {limit} {what} has been reached")
 
 
 def has_room_later(ledger: Ledger, queue: str) -> bool:
-    """Whether a task that was accepted earlier may still bring its queue into being. That has a higher limit."""
+    """Whether a task that was accepted earlier may still create its queue. A higher limit applies to that."""
     return queue in ledger.queues or len(ledger.queues) < 2 * QUEUES_ALL_MAX

@@ -1,4 +1,4 @@
-"""What the options of a task come to, also where it leaves them out."""
+"""The effective options of a task, including the defaults."""
 
 from typing import Final
 from zlib import crc32
@@ -17,12 +17,12 @@ def retries(task: Task) -> int:
 
 
 def backoff_ms(task: Task, attempt: int) -> int:
-    """Twice as long each time, less up to a half that follows from the task: those that failed together spread."""
+    """Return the exponential backoff. A deterministic jitter of up to half spreads out tasks that failed together."""
     longest = task.backoff_max_ms or BACKOFF_MAX_MS
     full = min((task.backoff_ms or BACKOFF_MS) << min(attempt - 1, 40), longest)
     return full - (full // 2) * (crc32(b"%b%d" % (task.id.encode(), attempt)) & 0xFFFF) // 0xFFFF
 
 
 def keep_ms(task: TaskDelivery, state: "TaskState.ValueType") -> int:
-    """How long its end is kept."""
+    """Return how long a finished task is kept."""
     return task.keep_ms or (KEEP_DEAD_MS if state == FAILED else KEEP_MS)

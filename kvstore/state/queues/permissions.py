@@ -1,4 +1,4 @@
-"""Who may do what with the tasks of a queue: the permissions of a key say it.
+"""Permission checks for task queues. Each queue has a key, and the permissions on that key apply to the queue.
 
 `refuse` has the rules of every feature level, and `refuse_guarded` those that were added with LEVEL_GUARDED. What a
 request does to keys is checked as for any other request (state/auth.py).
@@ -17,8 +17,6 @@ from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.schedules import read_schedule
 from kvstore.state.queues.subscriptions import is_subscription, message_key
 
-# Members run the tasks of these queues with the permissions of root (services/queues/jobs.py).
-
 
 def permission_key(queue: str) -> bytes:
     if is_subscription(queue):
@@ -27,6 +25,7 @@ def permission_key(queue: str) -> bytes:
 
 
 def is_job_queue(queue: str) -> bool:
+    """Whether members run the queue's tasks with the permissions of root (services/queues/jobs.py)."""
     return queue == BACKUP_QUEUE or queue.startswith(MEMBER_QUEUE)
 
 
@@ -43,7 +42,7 @@ def refuse_queue(table: AuthTable, who: Identity, queue: str) -> KvError | None:
 
 
 def refuse_task(table: AuthTable, who: Identity, task: Task, store: EngineReader) -> KvError | None:
-    """Why the user may not see the task, or None. A subscription may have had other keys when it got the message."""
+    """Why the user may not see the task, or None. The message may predate a change of the subscription's keys."""
     refused = refuse_queue(table, who, task.queue)
     if refused is None and table.enabled and is_subscription(task.queue):
         return table.refuse_read(who, message_key(store, task))
@@ -54,7 +53,7 @@ def refuse_task(table: AuthTable, who: Identity, task: Task, store: EngineReader
 
 
 def refuse(table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows, ledger: Ledger) -> KvError | None:
-    """To put tasks into a queue or take them back, a user must be allowed to write its key; to work, to read it."""
+    """Submitting, cancelling and retrying need write permission on the queue's key; working needs read permission."""
     if command.HasField("set_queue"):
         return table.refuse_root(who)
     refused = table.refuse_stale(who)
@@ -71,7 +70,7 @@ def refuse_work(table: AuthTable, queues: Iterable[str], who: Identity, ledger: 
     for queue in dict.fromkeys(queues):
         refused = refused or table.refuse_read(who, permission_key(queue))
         source = ledger.sources.get(queue)
-        if source is not None:  # who reads changes must be allowed to read the keys
+        if source is not None:  # a consumer must be allowed to read the subscribed keys
             refused = refused or table.refuse_read(who, source.key, source.range_end)
     return refused
 
@@ -79,7 +78,7 @@ def refuse_work(table: AuthTable, queues: Iterable[str], who: Identity, ledger: 
 def refuse_guarded(
     table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows, ledger: Ledger
 ) -> KvError | None:
-    """All of `refuse`, and what keeps the users of one queue from affecting another."""
+    """Apply the rules of `refuse`, and those that keep the users of one queue from affecting another."""
     refused = refuse(table, command, who, rows, ledger)
     worker = ledger.workers.get(command.work.worker)
     is_registration = not (command.work.is_beat or command.work.is_closed)
@@ -97,7 +96,7 @@ def refuse_guarded(
 
 
 def refuse_work_guarded(table: AuthTable, queues: Iterable[str], who: Identity, ledger: Ledger) -> KvError | None:
-    """All of `refuse_work`. A consumer also needs write permission, since it takes messages away from the others."""
+    """Apply `refuse_work`. A consumer also needs write permission, since it takes messages away from the others."""
     distinct = list(dict.fromkeys(queues))
     refused = refuse_work(table, distinct, who, ledger)
     for queue in distinct:
@@ -131,7 +130,7 @@ def _written(command: TaskCommand, rows: TaskRows) -> list[str]:
 
 
 def _awaiting(command: TaskCommand, rows: TaskRows) -> list[str]:
-    """Queues of the groups that a request adds tasks to, if it does not make these groups itself."""
+    """Return the queues of the existing groups that a request adds tasks to."""
     tasks = _made(command)
     named = {task.then for task in tasks if task.then} - {task.id for task in tasks if task.waits_for}
     return [queue for id_ in sorted(named) if (queue := queue_of(rows, id_)) is not None]
@@ -142,6 +141,6 @@ def _made(command: TaskCommand) -> list[Task]:
 
 
 def _worked(command: TaskCommand, ledger: Ledger) -> list[str]:
-    """Queues that it takes work from, or ends attempts of."""
+    """Return the queues that a request takes tasks from, or reports attempts of."""
     tokens = [command.complete.token, command.fail.token, *[beat.token for beat in command.work.beats]]
     return [*command.work.queues, *[ledger.held[token].queue for token in tokens if token in ledger.held]]

@@ -15,7 +15,7 @@ def _waiting_rows(queue: str) -> bytes:
 
 @final
 class Queue:
-    """Its row, and what memory has of what waits in it."""
+    """A queue's row, the first of its waiting items, and its available workers."""
 
     __slots__ = (
         *("bound", "free", "listed", "listeners", "low", "name", "row", "running", "window"),
@@ -26,18 +26,18 @@ class Queue:
         self.name = name
         self.row = row
         self.running = 0
-        self.listeners = 0  # workers that take from it
-        self.submitted = self.completed = self.failed = 0  # for the metrics of this member; the ledger's user counts
+        self.listeners = 0  # the number of workers that are registered for this queue
+        self.submitted = self.completed = self.failed = 0  # for this member's metrics; not replicated
         self.low = _waiting_rows(name)
-        self.window: list[tuple[bytes, bytes]] = []  # the first rows of what waits, with their items, in order ...
-        self.bound: bytes | None = self.low if row.waiting else None  # ... up to here; None: all of them
-        # A heap of (newest token, worker): of all who have room, and maybe others. Tokens only grow, so an entry that
-        # is out of date comes too early, and is seen to be.
+        self.window: list[tuple[bytes, bytes]] = []  # the first waiting rows with their items, in order
+        self.bound: bytes | None = self.low if row.waiting else None  # where the window ends; None if it has all rows
+        # A heap of (newest token, worker) with every worker that has spare capacity, and possibly others. Tokens only
+        # grow, so a stale entry surfaces too early and is recognised then.
         self.free: list[tuple[int, int]] = []
-        self.listed: set[int] = set()  # the workers in it
+        self.listed: set[int] = set()  # the workers in `free`
 
     def is_open(self, now: int) -> bool:
-        """Its limits allow another start."""
+        """Whether the queue is not paused, and its concurrency and rate limits allow another attempt to start."""
         row = self.row
         if row.paused or (row.concurrency and self.running >= row.concurrency):
             return False
@@ -45,13 +45,13 @@ class Queue:
 
     @property
     def interval(self) -> int:
-        """Nanoseconds between two starts, if it has a rate."""
+        """The nanoseconds between two starts under the queue's rate limit."""
         rate = self.row.rate
-        return int(SECOND / (rate if rate > _RATE_MIN else _RATE_MIN))  # NaN counts as the least
+        return int(SECOND / (rate if rate > _RATE_MIN else _RATE_MIN))  # NaN counts as the minimum
 
     @property
-    def is_forgettable(self) -> bool:
-        """Nothing would be lost with it."""
+    def is_unused(self) -> bool:
+        """Whether the queue has no tasks, workers or settings, so that it can be removed."""
         row = self.row
         counted = row.waiting or row.delayed or row.dead or self.running or self.listeners
         return not (counted or row.paused or row.concurrency or row.rate or row.HasField("source"))
@@ -73,5 +73,5 @@ class Worker:
 
     @property
     def all_queues(self) -> list[str]:
-        """Those that it listens to, and those of what it holds."""
+        """The queues that the worker is registered for, and the queues of the items that it holds."""
         return [*self.queues, *[delivery.queue for delivery in self.held.values()]]

@@ -1,4 +1,4 @@
-"""Tasks as the store has them, for whoever asks: the rows of tasks.py and of the ledger, put together."""
+"""Reading tasks and their status from the rows of lifecycle.py and assignment.py."""
 
 from typing import Final
 
@@ -11,15 +11,15 @@ from kvstore.state.queues.rows import PIECE_BYTES, TaskRows
 from kvstore.state.queues.timer_rows import MILLISECOND
 from raft.varint import varint_at
 
-TASKS: Final = b"i"  # how the rows of each kind begin; the id follows
+TASKS: Final = b"i"  # row prefixes; the task id follows
 ENDS: Final = b"e"
 DEAD: Final = b"x"
-PAGE_BYTES: Final = 1 << 20  # a list of tasks or schedules ends with the one that brings it to this size
+PAGE_BYTES: Final = 1 << 20  # a page of tasks or schedules ends with the item that brings it to this size
 
 _ID, _QUEUE, _NAME, _PAYLOAD = 0x0A, 0x12, 0x1A, 0x22  # the tags of the first fields of a Task
 _FIELD_HEAD_BYTES: Final = 6  # a tag and a length
 
-# Rows that have all the tasks in a state, and few others; where none is named, all tasks are looked at.
+# For each state, the rows that cover all tasks in that state and few others. Other states need a scan of all tasks.
 _LISTED: Final = {
     TaskState.WAITING: DELIVERIES,
     TaskState.DELAYED: DELIVERIES,
@@ -31,12 +31,12 @@ _LISTED: Final = {
 
 
 def read_task(rows: TaskRows, id_: str) -> Task:
-    """One that is there."""
+    """Read a task that is known to exist."""
     return Task.FromString(_definition(rows, id_))
 
 
 def read_options(rows: TaskRows, id_: str) -> Task:
-    """A task that is there, without its name and payload if these are large. So the cost does not depend on them."""
+    """Read an existing task, without its name and payload if these are large, so that the cost is bounded."""
     row = TASKS + id_.encode()
     first = rows.get(row)
     assert first is not None, f"task {id_} has no definition"
@@ -52,18 +52,18 @@ def read_options(rows: TaskRows, id_: str) -> Task:
 
 
 def queue_of(rows: TaskRows, id_: str) -> str | None:
-    """None if there is no such task."""
+    """Return the queue of a task, or None if there is no such task."""
     return None if rows.get(TASKS + id_.encode()) is None else read_options(rows, id_).queue
 
 
 def read_end(rows: TaskRows, id_: str) -> TaskEnd | None:
-    """How it ended, if it has."""
+    """Return the outcome of a task, or None if the task has not finished."""
     found = rows.get_large(ENDS + id_.encode())
     return None if found is None else TaskEnd.FromString(found)
 
 
 def read_raw_task(store: EngineReader, id_: str) -> bytes:
-    """An encoded Task, which is there."""
+    """Return the encoded Task of a task that is known to exist."""
     return _definition(TaskRows(store), id_)
 
 
@@ -81,9 +81,9 @@ def read_status(store: EngineReader, id_: str) -> TaskStatus | None:
 def list_tasks(
     store: EngineReader, after: str, count: int, prefix: str = "", state: "TaskState.ValueType" = TaskState.UNKNOWN
 ) -> list[TaskStatus]:
-    """The next tasks in the order of their ids, at most `count` and about PAGE_BYTES. There are none only at the end.
+    """Return the next tasks in id order: at most `count`, and about PAGE_BYTES. The list is empty only at the end.
 
-    state: all that are in it are among them, but maybe others as well.
+    `state` is a hint: the result skips no task in that state, but may include others.
     """
     rows, kind = TaskRows(store), _LISTED.get(state, TASKS)
     low = max(after.encode() + b"\0", prefix.encode())

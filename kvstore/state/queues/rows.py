@@ -1,4 +1,4 @@
-"""Rows of tasks in the store: read through what the group under way has changed, and written with it."""
+"""The rows of tasks. Reads see the changes of the current write group, and writes are committed with it."""
 
 from struct import Struct
 from typing import Final, final
@@ -6,7 +6,7 @@ from typing import Final, final
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import EngineReader
 
-# RocksDB moves larger values to blob files and never collects these, since for keys there is nothing to collect.
+# Larger values are split, because RocksDB would move them to blob files, which this store never garbage-collects.
 PIECE_BYTES: Final = schema.LARGE_BYTES - 96
 _PIECE: Final = b"p"
 _INDEX: Final = Struct(">H")
@@ -16,25 +16,25 @@ _INDEX: Final = Struct(">H")
 class TaskRows:
     def __init__(self, store: EngineReader) -> None:
         self._store = store
-        self.changes: dict[bytes, bytes | None] = {}  # of the group under way; None: deleted
-        self.size_bytes = 0  # of these, about
-        self.large_bytes = 0  # of all values in pieces that were read or written
+        self.changes: dict[bytes, bytes | None] = {}  # the changes of the current write group; None is a deletion
+        self.size_bytes = 0  # the approximate size of `changes`
+        self.large_bytes = 0  # the total size of the split values that were read or written
 
     def get(self, row: bytes) -> bytes | None:
         return self.changes[row] if row in self.changes else self._store.get(schema.TASK + row)
 
     def put(self, row: bytes, value: bytes | None) -> None:
-        """None: it is gone."""
+        """Write a row, or delete it if `value` is None."""
         self.changes[row] = value
         self.size_bytes += len(row) + len(value or b"")
 
     def drop(self, row: bytes) -> None:
-        """The same for a row that was put once only: nobody needs to hear of one that came and went in this group."""
+        """Delete a row that was written only once. If this write group wrote it, no tombstone is needed."""
         if self.changes.pop(row, None) is None:
             self.changes[row] = None
 
     def scan(self, low: bytes, high: bytes, count: int) -> list[tuple[bytes, bytes]]:
-        """The first rows of [low, high)."""
+        """Return the first `count` rows of [low, high)."""
         changed = {row: value for row, value in self.changes.items() if low <= row < high}
         wanted = count + sum([value is None for value in changed.values()])
         scan = self._store.scan(schema.TASK + low, schema.TASK + high)
@@ -46,7 +46,7 @@ class TaskRows:
         merged = sorted((found | changed).items())
         return [(row, value) for row, value in merged if value is not None][:count]
 
-    # What may be large stands in pieces
+    # Values that may be large are stored in pieces.
 
     def put_large(self, row: bytes, value: bytes) -> None:
         if len(value) < PIECE_BYTES:
@@ -66,7 +66,7 @@ class TaskRows:
         return value
 
     def get_part(self, row: bytes, start: int, size: int | None = None) -> bytes:
-        """Part of a large value that exists: `size` bytes from `start` on, or all the rest."""
+        """Return part of an existing large value: `size` bytes from `start` on, or all the rest."""
         index, skipped = divmod(start, PIECE_BYTES)
         end = None if size is None else skipped + size
         pieces: list[bytes] = []
@@ -78,7 +78,7 @@ class TaskRows:
         return b"".join(pieces)[skipped:end]
 
     def delete_large(self, row: bytes, size: int | None = None) -> int:
-        """size: how large it is, if that is known. Returns it."""
+        """Delete a large value and return its size. Passing `size` saves a read."""
         if size is None:
             size = len(self.get_large(row) or b"")
         for index in range(1, size // PIECE_BYTES + 1):

@@ -1,9 +1,9 @@
-"""Schedules: tasks that are made again and again.
+"""Schedules: recurring tasks.
 
     s NAME                -> TaskSchedule
 
-The calendar is not looked at here, for members may have different time zone data: whoever proposes a schedule, or that
-one is due, says when its next time is (server/queues/cron.py).
+Apply does not evaluate cron expressions, because members may have different time zone data. The member that proposes a
+schedule, or proposes that it is due, includes the next run time (server/queues/cron.py).
 """
 
 from datetime import UTC, datetime
@@ -18,7 +18,7 @@ from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.timer_rows import MILLISECOND, timer_row, timer_time
 
 NO_SCHEDULE: Final = KvError(Code.NOT_FOUND, "kvstore: there is no such schedule")
-TIMER: Final = b"s"  # the kind of its timers
+TIMER: Final = b"s"  # the timer kind of schedules
 _SCHEDULE: Final = b"s"
 _COUNT_MAX: Final = 2**64 - 1  # earlier versions let a client choose where `skipped` begins
 
@@ -37,7 +37,7 @@ def has_schedule(rows: TaskRows, name: str) -> bool:
 
 
 def list_schedules(store: EngineReader, after: str, count: int) -> list[TaskSchedule]:
-    """The next ones in the order of their names, at most `count` and about PAGE_BYTES."""
+    """Return the next schedules in name order: at most `count`, and about PAGE_BYTES."""
     rows = TaskRows(store)
     found: list[TaskSchedule] = []
     for row, _ in rows.scan(_row(after) + b"\0", _SCHEDULE + b"\xff", count):
@@ -56,7 +56,7 @@ class Schedules:
         return read_schedule(self._rows, name)
 
     def set(self, wanted: TaskSchedule, totals: LedgerTotals, number: int) -> None:
-        """number: for its timer."""
+        """Create or replace a schedule. `number` identifies its timer."""
         before = self.get(wanted.name)
         if before is not None:
             self._remove(before, totals)
@@ -71,7 +71,7 @@ class Schedules:
         self._remove(before, totals)
 
     def due(self, timer: bytes, name: str, next_ms: int) -> tuple[TaskSchedule, Task] | None:
-        """Its time has come, and the timer has been dropped. Returns the task that is to be made; then comes `made`."""
+        """Handle a fired timer. Returns the schedule and the task to create; the caller then calls `made`."""
         schedule = self.get(name)
         if schedule is None or timer != timer_row(schedule.next_ms * MILLISECOND, schedule.timer):
             return None
@@ -85,7 +85,7 @@ class Schedules:
         return schedule, task
 
     def made(self, schedule: TaskSchedule, id_: str, task: Task, totals: LedgerTotals, number: int) -> None:
-        """id_: of the task that there is; number: for the next timer."""
+        """Record a run. `id_` is the id of the new task, or of the one it would overlap. `number` is for the timer."""
         if id_ == task.id:
             schedule.last_id = id_
         else:

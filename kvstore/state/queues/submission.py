@@ -22,13 +22,13 @@ from kvstore.state.queues.ids import id_in_queue, isolate
 from kvstore.state.queues.lifecycle import TASK_BYTES, Lifecycle, new_delivery, unique_row
 from kvstore.state.queues.reads import TASKS, read_end, read_options, read_task
 from kvstore.state.queues.subscriptions import (
+    advance_offset,
     is_subscription,
-    take_feed,
 )
 from kvstore.state.queues.txns import run_txn, with_txn
 
 NO_TASK: Final = KvError(Code.NOT_FOUND, "kvstore: there is no such task")
-NOT_DEAD: Final = KvError(
+NOT_RETRYABLE: Final = KvError(
     Code.FAILED_PRECONDITION, "kvstore: only a task that has failed or was cancelled can be retried"
 )
 
@@ -40,7 +40,7 @@ async def submit(tasks: Lifecycle, group: WriteGroup, wanted: TaskSubmitRequest,
         ids = [task.id for task in wanted.tasks]
         return TaskSubmitResponse(ids=ids, repeated=True).SerializeToString()
     if wanted.HasField("txn") and any(map(tasks.unique_key_owner, wanted.tasks)):
-        # The task would not be made, so nothing would tell a repetition of this request, which writes keys again.
+        # The task would not be created, so a retry of this request would go unrecognised and write the keys again.
         return TaskSubmitResponse(txn=TxnResponse()).SerializeToString()
     tasks.groups.check(wanted.tasks)
     succeeded, done = await run_txn(group, wanted, answer)
@@ -49,13 +49,13 @@ async def submit(tasks: Lifecycle, group: WriteGroup, wanted: TaskSubmitRequest,
 
 
 def dispatch(tasks: Lifecycle, found: TasksFeed, now: int) -> None:
-    """As `_create_all`, but faster: these tasks have few options, and all the same ones."""
-    task = take_feed(tasks.ledger, found)
+    """Turn a subscription's changes into tasks. This is faster than `create_all`, since they share their options."""
+    task = advance_offset(tasks.ledger, found)
     prefix, common = task.id, new_delivery(task).SerializeToString()
     count = size = 0
     for change in found.changes:
-        place, order = change.place, change.order
-        id_ = f"{prefix}{place.revision}.{place.sub}"
+        offset, order = change.place, change.order
+        id_ = f"{prefix}{offset.revision}.{offset.sub}"
         if tasks.is_known(id_):
             id_ = id_in_queue(tasks.rows, found.queue, id_) if tasks.is_guarded else id_
             if tasks.is_known(id_):
@@ -101,16 +101,16 @@ def retry(tasks: Lifecycle, wanted: TaskRetryRequest, now: int) -> None:
     end = read_end(tasks.rows, id_)
     if end is None:
         if tasks.is_known(id_):
-            return  # it has begun again already
+            return  # the task has already been retried
         raise NO_TASK.fresh()
     if end.state == DONE:
-        raise NOT_DEAD.fresh()
+        raise NOT_RETRYABLE.fresh()
     task = read_options(tasks.rows, id_)
     tasks.delete_end(task, end)
     if task.unique_key:
         if tasks.unique_key_owner(task) is None:
             tasks.rows.put(unique_row(task.queue, task.unique_key), id_.encode())
         else:
-            task.unique_key = ""  # another one has taken its place, and keeps it
+            task.unique_key = ""  # another task owns the key now, and keeps it
     if tasks.groups.left(id_) is None:
         tasks.offer(task, now, now)

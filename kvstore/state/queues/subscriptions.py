@@ -1,10 +1,11 @@
-"""Subscriptions that many readers share: queues of tasks that the cluster fills itself.
+"""Consumer groups: task queues that the cluster fills with the changes of subscribed keys.
 
-    a key changes --> the leader finds it (queues/dispatch.py) --> feed --> a task: whose turn it is, who reads it
+    a key changes --> the leader finds it (services/queues/dispatch.py) --> TasksFeed --> a task --> a consumer
 
-Its queue has a `source`: which keys, and the place up to which their changes are in the queue. A feed adds tasks and
-moves the place in one step, and does nothing unless the subscription is at the place where the feed begins: so each
-change becomes one task, whoever leads. The change itself stays in the history, and its task names the place.
+The queue's `source` has the subscribed keys and the offset (a Place) up to which their changes are enqueued. A dispatch
+adds tasks and advances the offset atomically, and is refused unless it starts at the current offset. So each change
+becomes exactly one task, even if the leader changes. The change itself stays in the history, and the task's id contains
+its offset.
 """
 
 import re
@@ -21,15 +22,16 @@ from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import Subscription, Task, TaskSetSubscriptionRequest, TasksFeed
 from kvstore.state.queues.assignment import Ledger
 
-END_OF_REVISION: Final = 2**32 - 1  # no change of a revision has a later place
-_PLACE: Final = re.compile(r"/(\d{1,18})\.(\d{1,9})$", re.ASCII)
-FORGET_MS: Final = 60_000  # after the end of a change that was read: until then, whoever says so again is told the same
+END_OF_REVISION: Final = 2**32 - 1  # higher than the `sub` of any change in a revision
+_OFFSET: Final = re.compile(r"/(\d{1,18})\.(\d{1,9})$", re.ASCII)
+KEEP_MESSAGE_MS: Final = 60_000  # how long a completed message is kept, so that repeating the completion is idempotent
 
 NO_SUBSCRIPTION: Final = KvError(Code.NOT_FOUND, "kvstore: there is no such subscription")
 OTHER_KEYS: Final = KvError(
-    Code.FAILED_PRECONDITION, "kvstore: the subscription of this name reads other keys; delete it or take another name"
+    Code.FAILED_PRECONDITION,
+    "kvstore: a subscription with this name reads other keys; delete it or choose another name",
 )
-ELSEWHERE: Final = KvError(Code.FAILED_PRECONDITION, "kvstore: the subscription is at another place by now")
+OFFSET_ADVANCED: Final = KvError(Code.FAILED_PRECONDITION, "kvstore: subscription offset has already advanced")
 
 
 def is_subscription(queue: str) -> bool:
@@ -37,7 +39,7 @@ def is_subscription(queue: str) -> bool:
 
 
 def set_subscription(ledger: Ledger, request: TaskSetSubscriptionRequest, revision: int) -> None:
-    """revision: the newest one. Raises KvError."""
+    """Create or update a subscription. `revision` is the current revision. Raises KvError."""
     wanted, known = request.subscription, ledger.sources.get(SUBSCRIPTION_QUEUE + request.subscription.name)
     if known is not None and request.keep:
         if _keys(wanted) != _keys(known):
@@ -56,23 +58,23 @@ def _keys(source: Subscription) -> tuple[bytes, bytes, str, int]:
     return source.key, source.range_end, source.pattern, source.kind
 
 
-def next_revision(place: Place) -> int:
-    """Of the first change behind a place."""
-    return place.revision + (place.sub == END_OF_REVISION)
+def next_revision(offset: Place) -> int:
+    """Return the revision of the first change after an offset."""
+    return offset.revision + (offset.sub == END_OF_REVISION)
 
 
 def delete_subscription(ledger: Ledger, name: str) -> None:
-    """What is in its queue stays. Raises KvError."""
+    """Delete a subscription. The messages in its queue remain. Raises KvError."""
     if SUBSCRIPTION_QUEUE + name not in ledger.sources:
         raise NO_SUBSCRIPTION.fresh()
     ledger.set_source(SUBSCRIPTION_QUEUE + name, None)
 
 
-def take_feed(ledger: Ledger, found: TasksFeed) -> Task:
-    """Moves the place. Returns what the tasks have in common; its id is how theirs begin. Raises KvError."""
+def advance_offset(ledger: Ledger, found: TasksFeed) -> Task:
+    """Advance the offset. Returns a template for the new tasks, whose id is the prefix of theirs. Raises KvError."""
     source = ledger.sources.get(found.queue)
     if source is None or source.id != found.id or source.place != found.after:
-        raise ELSEWHERE.fresh()
+        raise OFFSET_ADVANCED.fresh()
     ledger.touch(found.queue)
     source.place.CopyFrom(found.place)
     source.missed_revision = found.missed_revision or source.missed_revision
@@ -87,21 +89,21 @@ def take_feed(ledger: Ledger, found: TasksFeed) -> Task:
 
 
 def read_change(store: EngineReader, records: Records, id_: str) -> bytes | None:
-    """The encoded Change of a task. None: the history has forgotten it, or the task is another one."""
-    place = _place_of(id_)
-    if place is None:
+    """Return the encoded Change of a message, or None if it was pruned or the task is not a message."""
+    offset = _offset_of(id_)
+    if offset is None:
         return None
-    event = store.get(schema.event_row(*place))
-    return None if event is None else field(b"\x0a", event) + about(records, *place).SerializeToString()
+    event = store.get(schema.event_row(*offset))
+    return None if event is None else field(b"\x0a", event) + about(records, *offset).SerializeToString()
 
 
 def message_key(store: EngineReader, task: Task) -> bytes:
-    """The key whose change a subscription's task is. The task itself has only the beginning of a long key."""
-    place = _place_of(task.id)
-    event = None if place is None else store.get(schema.event_row(*place))
+    """Return the key that a message is about. The task itself has only the beginning of a long key."""
+    offset = _offset_of(task.id)
+    event = None if offset is None else store.get(schema.event_row(*offset))
     return task.payload if event is None else event_key(event)
 
 
-def _place_of(id_: str) -> tuple[int, int] | None:
-    found = _PLACE.search(id_)
+def _offset_of(id_: str) -> tuple[int, int] | None:
+    found = _OFFSET.search(id_)
     return None if found is None else (int(found[1]), int(found[2]))

@@ -1,10 +1,13 @@
 """Tasks: the entry point of apply for task queues. It checks each command, routes it, and reports the outcome.
 
-submission.py   submit, cancel and retry tasks
-attempts.py     the commands of workers
-timers.py       delays, timeouts and schedules that are due
-lifecycle.py    the transitions of a task, which these three share
-assignment.py   which worker gets which task
+    submission.py   submit, cancel and retry tasks
+    attempts.py     the commands of workers
+    timers.py       delays, timeouts and schedules that are due
+    lifecycle.py    the transitions of a task, which these three share
+    assignment.py   which worker gets which task
+
+The error texts that these modules store with a task are replicated state. They cannot be reworded, because members of
+different versions must compute the same hashes.
 """
 
 from collections.abc import Callable
@@ -37,13 +40,13 @@ from kvstore.state.queues.subscriptions import (
 from kvstore.state.queues.timer_rows import TIMERS
 from kvstore.state.txn import AppliedResult
 
-# From LEVEL_GUARDED on. What exceeds them waits, and the leader's clock proposes it again (server/queues/timers.py).
+# From LEVEL_GUARDED on. Tasks beyond these limits wait until the leader proposes again (server/queues/timers.py).
 STARTS_MAX: Final = 10_000  # attempts that one entry starts
 RUNNING_MAX: Final = 100_000  # attempts at a time; every member has them in memory
 
 
 class TaskEvents(NamedTuple):
-    """What a group of entries has done, for whoever talks to workers and to those who wait."""
+    """What a write group did to tasks, for the services that notify workers and waiting clients."""
 
     assigned: list[Delivery]
     cancelled: list[tuple[int, int]]  # (worker, token) of attempts that are no longer wanted
@@ -52,16 +55,16 @@ class TaskEvents(NamedTuple):
 
 @final
 class Tasks:
-    """Used by apply only, except for `news` and what the ledger counts."""
+    """Only apply changes the tasks. Other code may subscribe to the events and read the ledger."""
 
     def __init__(self, store: MvccStore) -> None:
         self._rows = TaskRows(store)
         self.lifecycle = Lifecycle(self._rows)
         self.ledger = self.lifecycle.ledger
-        self.on_events: list[Callable[[TaskEvents], None]] = []  # called when a group is in the store; must not raise
-        self.mark = 0  # that the entry under way has; then its group ends with it
-        self.on_mark: list[Callable[[int], None]] = []  # called when just that entry is in the store; must not raise
-        # No stored timer lies before this row. The task clock raises it, so that its scans skip the deleted timers.
+        self.on_events: list[Callable[[TaskEvents], None]] = []  # called after each commit; must not raise
+        self.mark = 0  # the current entry's mark, which ends the write group; 0 if it has none
+        self.on_mark: list[Callable[[int], None]] = []  # called right after a marked entry's commit; must not raise
+        # No stored timer lies before this row. The leader advances it, so that its scans skip deleted timers.
         self.timers_from = TIMERS
         self._store = store
         self._count()
@@ -85,14 +88,14 @@ class Tasks:
         return self._rows.size_bytes
 
     def flush(self) -> dict[bytes, bytes | None]:
-        """The rows that the group has changed."""
+        """Return the rows that the write group has changed."""
         if not (self._rows.changes or self.ledger.is_changed):
             return {}
         self.ledger.flush()
         return {schema.TASK + row: value for row, value in self._rows.changes.items()}
 
     def committed(self) -> None:
-        """The group is in the store."""
+        """Notify the listeners. Call this once the write group is in the store."""
         if self.mark:
             mark, self.mark = self.mark, 0
             for marked in self.on_mark:
@@ -103,7 +106,7 @@ class Tasks:
         self.timers_from = min(earlier, default=self.timers_from)
         self._rows.changes, self._rows.size_bytes = {}, 0
         self._count()
-        # What has ended in the same group may be forgotten by now.
+        # A task that finished in the same write group may have been deleted already.
         assigned = [one for one in self.ledger.assigned if one.number in self.ledger.held]
         events = TaskEvents(assigned, self.lifecycle.cancelled, self.lifecycle.ended)
         self.ledger.assigned, self.lifecycle.cancelled, self.lifecycle.ended = [], [], []
@@ -111,7 +114,7 @@ class Tasks:
             notify(events)
 
     async def apply(self, group: WriteGroup, request: Request, answer: bool) -> AppliedResult | KvError:
-        """answer: whether a caller waits here. Raises KvError if it is refused, and then has changed nothing."""
+        """Apply a request. `answer`: a caller waits on this member. A refusal raises KvError and changes nothing."""
         tasks, command, now = self.lifecycle, request.task, group.entry_time
         who = Identity(request.user, request.auth_revision)
         if request.HasField("ack"):
@@ -135,7 +138,7 @@ class Tasks:
         elif kind in _STEPS:
             body = _STEPS[kind](tasks, getattr(command, kind), now)
         else:
-            raise UnknownRequest("a request about tasks that this member does not know: upgrade this member")
+            raise UnknownRequest("unknown task command: upgrade this member")
         tasks.match(now)
         return body if isinstance(body, KvError) else AppliedResult(group.latest_revision, body or b"")
 

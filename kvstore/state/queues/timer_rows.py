@@ -10,7 +10,7 @@ TIMERS: Final = b"t"  # the prefix of these rows
 
 # Kinds of timers. schedules.py has one more.
 DELIVERY: Final = b"d"  # a delayed task becomes ready
-FORGET: Final = b"f"  # a finished task is deleted
+DELETE: Final = b"f"  # a finished task is deleted
 LATE: Final = b"l"  # the start timeout of a task expires
 GROUP_FAILED: Final = b"v"  # a task that the last task of a group waits for was dead-lettered or cancelled
 
@@ -36,5 +36,5 @@ def timer_number(row: bytes) -> int:
 
 
 def timers_until(time: int) -> bytes:
-    """All timers that are due lie before it."""
+    """Return the row before which all timers that are due at `time` lie."""
     return timer_row(time + 1, 0)

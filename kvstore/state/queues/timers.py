@@ -18,8 +18,8 @@ from kvstore.state.queues.ids import id_in_queue
 from kvstore.state.queues.lifecycle import Lifecycle
 from kvstore.state.queues.reads import ENDS, read_end, read_task
 from kvstore.state.queues.timer_rows import (
+    DELETE,
     DELIVERY,
-    FORGET,
     GROUP_FAILED,
     LATE,
     MILLISECOND,
@@ -29,7 +29,7 @@ from kvstore.state.queues.timer_rows import (
 )
 from kvstore.state.txn import AppliedResult
 
-KEEP_LONGER_MS: Final = 3_600_000  # at a time, while the rest of its group is not done
+KEEP_LONGER_MS: Final = 3_600_000  # how long the deletion of a task is postponed while its group is unfinished
 # From LEVEL_GUARDED on. Timers beyond this limit wait until the leader proposes them again.
 DUE_BYTES_MAX: Final = 16 << 20  # of payloads and results that the timers of one request read and write
 
@@ -58,10 +58,10 @@ def fire(tasks: Lifecycle, found: TasksDue, now: int) -> None:
         kind, id_ = value[:1], value[1:].decode()
         if kind == DELIVERY:
             tasks.ledger.due(timer, id_, now)
-        elif kind == FORGET:
-            _forget(tasks, id_, timer, now)
+        elif kind == DELETE:
+            _delete_finished(tasks, id_, timer, now)
         elif kind == LATE:
-            _too_late(tasks, id_, timer_number(timer), now)
+            _start_timed_out(tasks, id_, timer_number(timer), now)
         elif kind == GROUP_FAILED:
             then, _, dead = id_.partition("\0")
             tasks.fail_group(then, dead, now)
@@ -83,31 +83,31 @@ def _scheduled(tasks: Lifecycle, timer: bytes, name: str, next_ms: int, now: int
         schedule, task = found
         if tasks.is_guarded:
             task.id = id_in_queue(tasks.rows, task.queue, task.id)
-        # A member that lags may set a schedule back to the run just made, whose task may be forgotten by now.
+        # A lagging member may reset a schedule to the run that just happened, whose task may be deleted by now.
         is_repeated = tasks.is_guarded and task.id == schedule.last_id
         id_ = task.id if is_repeated else tasks.create_all([task], now)[0]
         tasks.schedules.made(schedule, id_, task, tasks.ledger.totals, tasks.ledger.next_number())
 
 
 def _is_needed(tasks: Lifecycle, then: str) -> bool:
-    """The last task of a group still has to ask for the results of the others."""
+    """Whether the last task of a group may still read the results of the others."""
     end = read_end(tasks.rows, then)
     return tasks.is_known(then) and (end is None or end.state != DONE)
 
 
-def _forget(tasks: Lifecycle, id_: str, timer: bytes, now: int) -> None:
+def _delete_finished(tasks: Lifecycle, id_: str, timer: bytes, now: int) -> None:
     end = read_end(tasks.rows, id_)
     if end is None or timer != timer_row(timer_time(timer), end.timer):
-        return  # it was retried since
+        return  # the task was retried in the meantime
     task = read_task(tasks.rows, id_)
     if task.then and _is_needed(tasks, task.then):
-        end.timer = tasks.set_timer(now + KEEP_LONGER_MS * MILLISECOND, FORGET, id_)
+        end.timer = tasks.set_timer(now + KEEP_LONGER_MS * MILLISECOND, DELETE, id_)
         tasks.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
         return
     tasks.remove(task, end)
 
 
-def _too_late(tasks: Lifecycle, id_: str, number: int, now: int) -> None:
+def _start_timed_out(tasks: Lifecycle, id_: str, number: int, now: int) -> None:
     delivery = tasks.ledger.find(id_)
     if delivery is not None and not (delivery.holder or delivery.attempt) and delivery.task.late == number:
         tasks.ledger.withdraw(delivery)

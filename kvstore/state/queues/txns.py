@@ -20,7 +20,7 @@ _TXN_TAG: Final = b"\x22"  # in TaskSubmitResponse and TaskCompleteResponse
 async def run_txn(
     group: WriteGroup, wanted: TaskSubmitRequest | TaskCompleteRequest, answer: bool
 ) -> tuple[bool, AppliedResult | KvError | None]:
-    """Carry out the txn of a request. Returns whether its compares held, and its result if there is a txn."""
+    """Run the txn of a request. Returns whether its compares succeeded, and its result if there is a txn."""
     if not wanted.HasField("txn"):
         return True, None
     check_txn(wanted.txn, None)
@@ -30,7 +30,7 @@ async def run_txn(
 def with_txn(
     response: TaskSubmitResponse | TaskCompleteResponse, done: AppliedResult | KvError | None
 ) -> bytes | KvError:
-    """Encode a response. That of its txn may be large, so it is appended without being parsed."""
+    """Encode a response. The txn's response may be large, so it is appended without being parsed."""
     if isinstance(done, KvError):
         return done
     return response.SerializeToString() + (b"" if done is None else field(_TXN_TAG, done.body))
