@@ -29,7 +29,7 @@ KEEP_MESSAGE_MS: Final = 60_000  # how long a completed message is kept, so that
 NO_SUBSCRIPTION: Final = KvError(Code.NOT_FOUND, "kvstore: there is no such subscription")
 OTHER_KEYS: Final = KvError(
     Code.FAILED_PRECONDITION,
-    "kvstore: a subscription with this name reads other keys; delete it or choose another name",
+    "kvstore: a subscription with this name reads other keys; delete it or use another name",
 )
 OFFSET_ADVANCED: Final = KvError(Code.FAILED_PRECONDITION, "kvstore: subscription offset has already advanced")
 

@@ -34,7 +34,7 @@ class Member:
 
     restarts: bool
     rows: Rows = field(default_factory=Rows)
-    handed: list[tuple[int, str, int]] = field(default_factory=list)
+    assigned: list[tuple[int, str, int]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self.ledger = Ledger(self.rows)
@@ -47,7 +47,7 @@ class Member:
     def end(self, now: int) -> None:
         self.ledger.match(now)
         self.ledger.flush()
-        self.handed += [(one.number, one.item, one.holder) for one in self.ledger.assigned]
+        self.assigned += [(one.number, one.item, one.holder) for one in self.ledger.assigned]
         self.ledger.assigned = []
 
 
@@ -124,7 +124,7 @@ def pass_time(member: Member, now: int) -> None:
 
 
 def check(member: Member, now: int) -> None:
-    """Nothing waits that could be handed out; limits hold; what the rows count is there."""
+    """Nothing waits that could be assigned out; limits hold; what the rows count is there."""
     ledger = member.ledger
     deliveries = [Delivery.FromString(value) for row, value in member.rows.items() if row[:1] == b"d"]
     for name, queue in ledger.queues.items():

@@ -68,8 +68,8 @@ async def test_what_an_entry_may_not_start_is_started_by_the_next_ones(guarded, 
         running.append(len(ledger.held))
         await guarded.ask(due=TasksDue(queues=queues))
     assert [*running, len(ledger.held)] == [4, 8, 9]
-    await guarded.complete(guarded.handed[0])
-    assert [one.item for one in guarded.handed] == [str(number) for number in range(10)]
+    await guarded.complete(guarded.assigned[0])
+    assert [one.item for one in guarded.assigned] == [str(number) for number in range(10)]
     await guarded.submit(*[Task(id=f"other {number}", queue="other") for number in range(3)])
     await guarded.work(100, worker=6, queues=("other",))
     assert ledger.queues["other"].running == 2
@@ -124,7 +124,7 @@ async def test_apply_limits_the_number_of_queues(guarded, monkeypatch) -> None:
     for id_ in ("backup", "hash"):
         await guarded.ask(cancel={"id": id_})
     await guarded.work(5)
-    for attempt in guarded.handed[:5]:
+    for attempt in guarded.assigned[:5]:
         await guarded.complete(attempt)
     assert sorted(guarded.state.applier.tasks.ledger.queues) == [*"abcq"]
     assert guarded.status("d").state == CANCELLED
@@ -135,7 +135,7 @@ async def test_a_rate_that_an_earlier_version_has_logged_is_applied(cluster, rat
     await cluster.ask(set_queue={"name": "q", "rate": rate})
     await cluster.submit(Task(id="a", queue="q"), Task(id="b", queue="q"))
     assert isinstance(await cluster.work(2), AppliedResult)
-    assert cluster.handed[0].item == "a"
+    assert cluster.assigned[0].item == "a"
 
 
 async def test_a_count_that_an_earlier_version_has_logged_does_not_overflow(cluster) -> None:  # noqa: F811

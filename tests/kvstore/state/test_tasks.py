@@ -60,8 +60,8 @@ class Cluster:
     def __init__(self, path: Path) -> None:
         self.state = State(path)
         self.state.time = 100 * SECOND
-        self.handed: list[Delivery] = []
-        self.state.applier.tasks.on_events.append(lambda news: self.handed.extend(news.assigned))
+        self.assigned: list[Delivery] = []
+        self.state.applier.tasks.on_events.append(lambda news: self.assigned.extend(news.assigned))
 
     async def ask(self, **command: object) -> Result:
         (result,) = await self.state.apply(TaskCommand(**command))
