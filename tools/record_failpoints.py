@@ -1,4 +1,4 @@
-"""Writes the table of docs/internals/failpoints.md from the code: `python -m tools.record_failpoints`. A test compares both."""
+"""Generates the table of docs/internals/failpoints.md from the code: `python -m tools.record_failpoints`."""
 
 import ast
 from dataclasses import dataclass
@@ -20,7 +20,7 @@ class Place:
 
     name: str
     path: str
-    kind: str  # call or task, whichever a sleep there holds up
+    kind: str  # what a sleep there blocks: "call" (the thread) or "task"
 
 
 def places() -> list[Place]:
@@ -40,7 +40,7 @@ def places() -> list[Place]:
 
 def table() -> str:
     where = {place.name: place for place in places()}
-    lines = ["| name | passed when | in | sleep holds |", "|---|---|---|---|"]
+    lines = ["| name | reached when | file | sleep blocks |", "|---|---|---|---|"]
     for name, when in POINTS.items():
         place = where.get(name, Place(name, "nowhere", "-"))
         lines.append(f"| `{name}` | {when} | {place.path} | {'the task' if place.kind == 'task' else 'the thread'} |")

@@ -1,6 +1,7 @@
-"""python -m tests.jepsen: one run under faults, checked. One line per verdict; history and report below --out.
+"""python -m tests.jepsen: runs a workload under faults and checks the history.
 
-Exit code 0: all verdicts pass. 1: some do not. 2: the harness failed, nothing is known. 3: this machine cannot.
+It prints one line per verdict, and writes the history and a report below --out. Exit codes: 0 if all verdicts pass, 1
+if one does not, 2 if the harness failed, and 3 if this machine cannot run the test.
 """
 
 import argparse
@@ -20,13 +21,15 @@ from tests.jepsen.run import SERVERS, HarnessError, Options, Run
 from tests.jepsen.workloads import WORKLOADS
 
 HARNESS_FAILED, CANNOT = 2, 3
+ALIASES = {"upkeep": "maintenance"}  # former names of faults
 
 
 def nemeses(text: str) -> tuple[str, ...]:
     names = tuple(FAULTS) if text == "all" else tuple(name for name in text.split(",") if name not in {"", "none"})
+    names = tuple(ALIASES.get(name, name) for name in names)
     for name in names:
         if name not in NEMESES:
-            raise argparse.ArgumentTypeError(f"no {name}: all, none, or some of {', '.join(NEMESES)}")
+            raise argparse.ArgumentTypeError(f"unknown nemesis {name}; use all, none, or some of {', '.join(NEMESES)}")
     return names
 
 
@@ -39,18 +42,18 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m tests.jepsen", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--backend", choices=[AUTO, *BACKENDS], default=AUTO, help="auto: the first that can run")
+    parser.add_argument("--backend", choices=[AUTO, *BACKENDS], default=AUTO, help="auto: the first available")
     parser.add_argument("--workload", choices=list(WORKLOADS), default="register")
     parser.add_argument("--nemesis", type=nemeses, default="all", help=f"all, none, or some of {','.join(NEMESES)}")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--time", type=float, default=60.0, help="seconds under faults")
     parser.add_argument("--members", type=int, default=5)
     parser.add_argument("--clients", type=int, default=15)
-    parser.add_argument("--rate", type=float, default=300.0, help="operations a second, of all clients together")
+    parser.add_argument("--rate", type=float, default=300.0, help="total operations per second")
     parser.add_argument("--out", type=Path, default=ROOT / "build" / "jepsen")
-    parser.add_argument("--fault-seconds", type=bounds, default=FAULT_SECONDS, help="of a fault: LEAST,MOST")
+    parser.add_argument("--fault-seconds", type=bounds, default=FAULT_SECONDS, help="duration of a fault: MIN,MAX")
     parser.add_argument("--server", choices=SERVERS, default=SERVERS[0])
-    parser.add_argument("--probe", action="store_true", help="only say what this machine can do")
+    parser.add_argument("--probe", action="store_true", help="only list this machine's capabilities")
     return parser.parse_args(arguments)
 
 

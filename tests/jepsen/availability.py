@@ -1,8 +1,8 @@
-"""python -m tests.jepsen.availability: how long no write is acknowledged when the leader is lost, beside a real etcd.
+"""python -m tests.jepsen.availability: measures the write outage after losing the leader, for kvstore and for etcd.
 
-Each round is a run of `make jepsen` for each fault and either server, one behind the other, so that a slow minute of
-the machine hits both. The faults last long enough that another leader must be elected. Results accumulate in
-tests/jepsen/recorded/availability.json, by server, commit and fault; docs/internals/fault-injection.md has the table.
+Each round runs `make jepsen` for each fault on both servers in turn, so that a slow minute of the machine affects both.
+The faults last long enough to force an election. Results accumulate in tests/jepsen/recorded/availability.json by
+server, commit and fault, and are written to docs/internals/fault-injection.md.
 """
 
 from __future__ import annotations
@@ -42,13 +42,15 @@ def save(gaps: Gaps) -> None:
 
 
 def table(gaps: Gaps) -> str:
+    """Compare the most recently recorded commit of kvstore with etcd."""
+    servers = [*[server for server in gaps if server != "etcd"][-1:], "etcd"]
     rows = [
-        row(["lost", "server", "times", "p50", "p90", "p99", "max"]),
+        row(["fault", "server", "count", "p50", "p90", "p99", "max"]),
         row(["---", "---", *["---:"] * 5]),
     ]
     for fault in FAULTS:
-        for server, by_fault in gaps.items():
-            if found := sorted(by_fault.get(fault, [])):
+        for server in servers:
+            if found := sorted(gaps.get(server, {}).get(fault, [])):
                 took = quantiles(found)
                 took["p90"] = found[min(len(found) - 1, len(found) * 9 // 10)]
                 numbers = [f"{took['count']}", *(f"{took[which]:.2f}" for which in ("p50", "p90", "p99", "max"))]
@@ -62,8 +64,8 @@ def main(arguments: list[str]) -> int:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--rounds", type=int, default=3, help="some eight faults of each kind, and eight minutes, each")
-    parser.add_argument("--time", type=float, default=60.0, help="seconds of a run")
+    parser.add_argument("--rounds", type=int, default=3, help="a round takes about eight minutes")
+    parser.add_argument("--time", type=float, default=60.0, help="seconds per run")
     parser.add_argument("--backend", choices=[AUTO, *BACKENDS], default=AUTO)
     given = parser.parse_args(arguments)
     names = {server: server if server == "etcd" else f"{server} {commit()}" for server in SERVERS}

@@ -1,16 +1,16 @@
-"""python -m tests.jepsen.matrix: runs that nobody has done yet at this commit, until all are done.
+"""python -m tests.jepsen.matrix: runs the combinations of fault and workload that this commit has no result for.
 
-Each nemesis with at least two workloads, each workload with at least three nemeses; then everything at random, from
-one seed after the other. Results accumulate in tests/jepsen/recorded/matrix.json by the last commit that touched the
-server's code. Stopped at any time (Ctrl-C, SIGTERM), it goes on where it was: a run that is not over is not counted.
-A violation is recorded, its run is kept below build/jepsen/matrix, and the matrix goes on.
+Each fault runs with at least two workloads and each workload with at least three faults, followed by runs with all
+faults at random. Results accumulate in tests/jepsen/recorded/matrix.json under the last commit that changed the server.
+After Ctrl-C or SIGTERM, the same command resumes; an unfinished run does not count. A violation is recorded, its files
+are kept in build/jepsen/matrix, and the matrix continues.
 
-    --minutes M    stop after the cell in which M minutes are over
-    --list         only say what is left to run
-    --table        only write what is recorded to docs/internals/fault-injection.md
+    --minutes M    start no new run after M minutes
+    --list         only list the remaining runs
+    --table        only write the recorded results to docs/internals/fault-injection.md
 
-Exit code 0: all that is recorded of this commit has passed. 1: some has not. 2: some run of the harness itself failed,
-and is lacking. 3: not on this machine. 130: stopped.
+Exit codes: 0 if all recorded runs of this commit passed, 1 if one did not, 2 if a run is missing because the harness
+failed, 3 if this machine cannot run the test, and 130 if it was interrupted.
 """
 
 from __future__ import annotations
@@ -198,7 +198,7 @@ def _violations(cells: list[Cell]) -> str:
 def fault_table(cells: list[Cell]) -> list[str]:
     """By kind of fault, whatever else its run had."""
     rows = [
-        row(["fault", "workloads", "times", "p50", "p99", "max"]),
+        row(["fault", "workloads", "count", "p50", "p99", "max"]),
         row(["---", "---", *["---:"] * 4]),
     ]
     for name in [*NEMESES, TOGETHER]:
@@ -221,7 +221,7 @@ def workload_table(cells: list[Cell]) -> list[str]:
             rows.append(row([f"`{workload}`", str(len({cell.nemesis for cell in its})), *_sums(its)]))
     for cell in cells:
         if cell.nemesis == EVERYTHING:
-            rows.append(row([f"`{cell.workload}`, everything at random, seed {cell.seed}", "all", *_sums([cell])]))
+            rows.append(row([f"`{cell.workload}`, all faults, seed {cell.seed}", "all", *_sums([cell])]))
     rows.append(row(["all", "", *_sums(cells)]))
     return rows
 
@@ -238,40 +238,38 @@ def resumed(cells: list[Cell]) -> list[str]:
     left = [name for name, fault in NEMESES.items() if fault.leaves_majority]
     gaps = [gap for cell in cells for name in left for gap in cell.gaps.get(name, [])]
     soon = sum(gap <= RESUMED_SECONDS for gap in gaps)
-    told = f"{len(gaps):,} of these faults left a majority: writes went on within {RESUMED_SECONDS} s after {soon:,}"
-    return [f"{told}, {max(gaps):.1f} s at the most.", ""] if gaps else []
+    text = f"{len(gaps):,} of these faults left a majority. Writes resumed within {RESUMED_SECONDS} s after {soon:,}"
+    return [f"{text} of them; the longest outage was {max(gaps):.1f} s.", ""] if gaps else []
 
 
 def document(kept: dict[str, list[Cell]]) -> str:
-    lines: list[str] = []
-    for at, cells in reversed(kept.items()):
-        backends = ", ".join(sorted({cell.backend for cell in cells}))
-        seeds = ", ".join(map(str, sorted({cell.seed for cell in cells if cell.nemesis != EVERYTHING})))
-        where = f"five members, backend {backends}, seed {seeds} where no other is told"
-        lines += [f"Commit {at}, {where}:", "", *workload_table(cells), ""]
-        failed = [
-            f"- {cell.workload}, {cell.nemesis}, seed {cell.seed}: {', '.join(cell.failed)}"
-            for cell in cells
-            if cell.failed
-        ]
-        lines += [*failed, ""] if failed else []
-        lines += resumed(cells)
-    everything = [cell for cells in kept.values() for cell in cells]
-    lines += ["Seconds without an acknowledged write, by kind of fault, all commits together:", ""]
-    return "\n".join([*lines, *fault_table(everything)])
+    """Return the tables of the most recently recorded commit. Older results only decide the order of runs."""
+    at, cells = list(kept.items())[-1]
+    backends = ", ".join(sorted({cell.backend for cell in cells}))
+    seeds = ", ".join(map(str, sorted({cell.seed for cell in cells if cell.nemesis != EVERYTHING})))
+    lines = [f"Commit {at}, five members, backend {backends}, seed {seeds} unless stated otherwise:", ""]
+    lines += [*workload_table(cells), ""]
+    failed = [
+        f"- {cell.workload}, {cell.nemesis}, seed {cell.seed}: {', '.join(cell.failed)}"
+        for cell in cells
+        if cell.failed
+    ]
+    lines += [*failed, ""] if failed else []
+    lines += [*resumed(cells), "Seconds without an acknowledged write, by fault:", ""]
+    return "\n".join([*lines, *fault_table(cells)])
 
 
 def parse(arguments: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m tests.jepsen.matrix", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--time", type=float, default=90.0, help="seconds of a cell")
-    parser.add_argument("--random-time", type=float, default=600.0, help="seconds of a run of everything at random")
-    parser.add_argument("--random-minutes", type=float, default=90.0, help="of all such runs together")
-    parser.add_argument("--seed", type=int, default=1, help="of the cells of one nemesis")
+    parser.add_argument("--time", type=float, default=90.0, help="seconds per run with one fault")
+    parser.add_argument("--random-time", type=float, default=600.0, help="seconds per run with all faults")
+    parser.add_argument("--random-minutes", type=float, default=90.0, help="total minutes of runs with all faults")
+    parser.add_argument("--seed", type=int, default=1, help="the seed of the runs with one fault")
     parser.add_argument("--minutes", type=float, default=10_000.0)
     parser.add_argument("--backend", choices=[AUTO, *BACKENDS], default=AUTO)
-    parser.add_argument("--scenarios", action="store_true", help="also the scenarios that are no fault of another name")
+    parser.add_argument("--scenarios", action="store_true", help="also run the combined scenarios")
     parser.add_argument("--list", action="store_true")
     parser.add_argument("--table", action="store_true")
     return parser.parse_args(arguments)
@@ -304,7 +302,7 @@ class Matrix:
         cells = [job for job in left if job.nemesis != EVERYTHING]
         print(
             f"commit {self.at}: {len(self.cells)} runs recorded; left: {len(cells)} cells and {len(left) - len(cells)} "
-            f"runs of everything at random, about {self.until(left)}",
+            f"runs with all faults, about {self.until(left)}",
             flush=True,
         )
 
@@ -377,7 +375,7 @@ def main(arguments: list[str]) -> int:
     try:
         matrix.run(time.monotonic() + given.minutes * 60)
     except KeyboardInterrupt:
-        print("stopped: what is not over is not counted; the same command goes on", flush=True)
+        print("interrupted; the unfinished run does not count, and the same command resumes", flush=True)
         return STOPPED
     for job in matrix.lacking:
         print(f"lacking   {job.workload} {job.nemesis} seed {job.seed}: the harness failed; to be run again")

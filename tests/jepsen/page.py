@@ -73,7 +73,7 @@ def _head(report: dict[str, Any], found: list[Call]) -> str:
     name = escape(f"{options['workload']}, seed {options['seed']}")
     return (
         f"<div class='banner {result}'><h1>{escape(says)}</h1>{name}</div>"
-        f"<p class=note>{escape(text)}</p><p class=note>The same again:</p><pre>{escape(report['command'])}</pre>"
+        f"<p class=note>{escape(text)}</p><p class=note>To repeat this run:</p><pre>{escape(report['command'])}</pre>"
     )
 
 
@@ -85,7 +85,7 @@ def _verdicts(report: dict[str, Any]) -> str:
         complaints += f"<p class=note>and {more} more in report.json</p>" if more > 0 else ""
         tag = f"<span class='tag {one['result']}'>{one['result']}</span>"
         rows.append([tag, escape(one["name"]), escape(one["about"]) + complaints])
-    return "<h2>Verdicts</h2>" + _table(["", "verdict", "what was looked at"], rows)
+    return "<h2>Verdicts</h2>" + _table(["", "verdict", "what is checked"], rows)
 
 
 def _table(heads: list[str], rows: Iterable[list[str]], numbers: int = 0) -> str:
@@ -146,7 +146,7 @@ def _timeline(report: dict[str, Any], found: list[Call]) -> str:
     started = report["started_ns"]
     key = "".join(
         f"<span><i style='background:{colour}'></i>{text}</span>"
-        for colour, text in ((OK, "ok"), (FAILED, "certainly not done"), (INFO, "nobody can know"), (QUIET, "silent"))
+        for colour, text in ((OK, "ok"), (FAILED, "failed"), (INFO, "outcome unknown"), (QUIET, "idle"))
     )
     plots = [
         (
@@ -154,13 +154,13 @@ def _timeline(report: dict[str, Any], found: list[Call]) -> str:
             "The number is the longest time without an acknowledged write, in seconds.",
             _fault_lanes(report, axis),
         ),
-        ("Leaders", "A colour for each term; grey: the member does not answer.", _leaders(report, axis)),
+        ("Leaders", "A colour for each term; grey: the member is unreachable.", _leaders(report, axis)),
         (
-            "Clients, by the member that they ask",
-            "Each mark is what the operations that ended then became; lines are operations without an answer.",
+            "Client operations by member",
+            "Each mark shows the outcome of the operations at that time; lines are operations without a response.",
             _members(report, found, axis, started),
         ),
-        ("Operations a second", "", _throughput(report, found, axis, started)),
+        ("Operations per second", "", _throughput(report, found, axis, started)),
         (
             "Latency",
             "Of acknowledged operations, in ms: the median, and the slowest.",
@@ -168,7 +168,7 @@ def _timeline(report: dict[str, Any], found: list[Call]) -> str:
         ),
         (
             "Availability",
-            f"Acknowledged writes a second; red: none for more than {GAP_SECONDS:.0f} s.",
+            f"Acknowledged writes per second; red: none for more than {GAP_SECONDS:.0f} s.",
             _availability(report, found, axis, started),
         ),
     ]
@@ -236,7 +236,7 @@ def _members(report: dict[str, Any], found: list[Call], axis: Axis, started: int
         for at, ended in binned[name].items():
             counts = Counter(call.type for call in ended)
             colour = OK if counts["ok"] else FAILED
-            title = f"{name} {at * width:.1f} s: {counts['ok']} ok, {counts['fail']} certainly not done"
+            title = f"{name} {at * width:.1f} s: {counts['ok']} ok, {counts['fail']} failed"
             parts.append(axis.bar(at * width, (at + 1) * width, y + 2, 12, colour, title))
         for order, call in enumerate(call for call in unknown[::step] if call.member == name):
             began = (call.invoked - started) / 1e9
@@ -319,7 +319,7 @@ def _faults(report: dict[str, Any]) -> str:
         "<h2>Seconds without an acknowledged write</h2>"
         + _table(["fault", "times", "p50", "p99", "max"], rows, 4)
         + "<details><summary>Each fault</summary>"
-        + _table(["at", "for", "fault", "to whom", "at the same time", "without writes"], every, 1)
+        + _table(["at", "for", "fault", "target", "at the same time", "without writes"], every, 1)
         + "</details>"
     )
 
@@ -331,7 +331,7 @@ def _operations(found: list[Call]) -> str:
     listed = [[escape(error[:200]), str(count)] for error, count in errors]
     return (
         "<h2>Operations</h2>"
-        + _table(["f", "ok", "certainly not done", "nobody can know"], rows, 3)
+        + _table(["f", "ok", "failed", "outcome unknown"], rows, 3)
         + "<h2>Errors</h2>"
         + _table(["error", "times"], listed, 1)
     )
@@ -344,5 +344,5 @@ def _about(report: dict[str, Any]) -> str:
         ("<h2>Skipped faults</h2>" + _table(["fault", "why"], skipped) if skipped else "")
         + "<details><summary>What this machine can do</summary>"
         + _table(["capability", ""], able)
-        + "</details><p class=note>history.jsonl and report.json beside this page have all of it.</p>"
+        + "</details><p class=note>history.jsonl and report.json in this folder have the full data.</p>"
     )

@@ -98,10 +98,12 @@ def test_a_violation_is_told() -> None:
     bad = Cell("set", "all", 7, 300.0, "netns", 5, {"ok": 5, "info": 2}, {"kill-one": [4.0]}, ["set: FAIL"])
     text = document({"abc": [good, bad]})
     assert "| `register` | 1 | 1 | 2 | 2 | 10 | 0 |" in text
-    assert "| `set`, everything at random, seed 7 | all | 1 | 5 | 1 | 7 | 1 |" in text
+    assert "| `set`, all faults, seed 7 | all | 1 | 5 | 1 | 7 | 1 |" in text
     assert "\n\n- set, all, seed 7: set: FAIL\n\n" in text
     assert "| `kill-one` | register set | 3 | 1.5 | 4.0 | 4.0 |" in text
-    assert "3 of these faults left a majority: writes went on within 3.5 s after 2, 4.0 s at the most." in text
+    assert "3 of these faults left a majority. Writes resumed within 3.5 s after 2 of them" in text
+    assert "the longest outage was 4.0 s." in text
+    assert document({"older": [bad], "abc": [good, bad]}) == text
 
 
 def test_a_harness_that_ends_without_a_report_has_failed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

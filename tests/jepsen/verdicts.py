@@ -29,7 +29,7 @@ from tests.support.consistency.history import CALL_SECONDS, History
 
 PASS, FAIL, UNDECIDED = "pass", "FAIL", "UNDECIDED"
 SHOWN = 5
-COMPACTING = ("compact", "upkeep", "s-")  # how the names of nemeses begin that may compact
+COMPACTING = ("compact", "maintenance", "s-")  # how the names of nemeses begin that may compact
 ELECTION_SECONDS = ServerConfig().election_timeout / 1000  # no member has a flag of it
 # Writes resume after any fault that leaves a majority: a follower waits for one to two election timeouts, and who has
 # asked a member that is gone asks again when its call is over.

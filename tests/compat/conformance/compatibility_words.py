@@ -1,84 +1,104 @@
-"""How what we have differs from etcd's, and why what we lack is not there: the words of docs/reference/etcd-compatibility.md.
+"""The explanations in docs/reference/etcd-compatibility.md: how kvstore differs from etcd, and why it lacks something.
 
-What is there is named whole; of what is not, a pattern names many, and the first that fits says why.
+Things that kvstore has are listed by their full name. Missing things are matched by pattern, and the first match wins.
 """
 
 INTRODUCTIONS = {
-    "RPCs": "Beside each its path in the JSON gateway, if it has one. Errors there have the fields of 3.5 and of 3.6.",
-    "Settings": "Flags, which are variables (`ETCD_*`) and keys of the YAML file too, and feature gates. A value out "
-    "of range ends the start, also where etcd goes on; so does a flag about certificates without an https:// URL.",
-    "HTTP endpoints": "Asked with GET.",
-    "Metrics": "With etcd's labels and buckets.",
+    "RPCs": (
+        "Each RPC is listed with its path in the JSON gateway, if it has one. Gateway errors have the fields of "
+        "both etcd 3.5 and 3.6."
+    ),
+    "Settings": (
+        "These are the flags and feature gates. Each flag is also an environment variable (`ETCD_*`) and a key of "
+        "the YAML file. A member refuses to start if a value is out of range, even where etcd would continue, or "
+        "if a certificate flag is given without an https:// URL."
+    ),
+    "HTTP endpoints": "Each endpoint is probed with GET.",
+    "Metrics": "Metrics have etcd's labels and buckets.",
 }
-
-HISTORY_STAYS = "`kvctl history` still knows them, up to its budget"
-CHECKPOINT = "a checkpoint survives a restart too"
 
 DIFFERENT_RPCS = {
-    "etcdserverpb.KV/RangeStream": "a sort target without an order sorts by it; etcd 3.7 sends keys twice then",
-    "etcdserverpb.KV/Compact": f"clients and the quota lose the old revisions; {HISTORY_STAYS}",
-    "etcdserverpb.Maintenance/Defragment": f"online: nothing waits for it; {HISTORY_STAYS}",
-    "etcdserverpb.Maintenance/Downgrade": "of the version that clients are told; there is one of our files so far",
-    "etcdserverpb.Maintenance/Hash": "hashes the keys; etcd hashes its file, so two of its members seldom agree",
+    "etcdserverpb.KV/RangeStream": (
+        "A sort target without a sort order sorts by that target; etcd 3.7 sends keys twice in that case"
+    ),
+    "etcdserverpb.KV/Compact": (
+        "Old revisions are removed from reads and from the quota, but `kvctl history` keeps them according to its "
+        "retention policy"
+    ),
+    "etcdserverpb.Maintenance/Defragment": (
+        "Runs online and blocks no request; old revisions stay in `kvctl history` according to its retention policy"
+    ),
+    "etcdserverpb.Maintenance/Downgrade": (
+        "Lowers the cluster version that is reported to clients, and does not convert the data directory"
+    ),
+    "etcdserverpb.Maintenance/Hash": "Hashes the keys; etcd hashes its database file, so its members rarely agree",
 }
 
-OF_THE_DATA = "data of another member are not started on, unless the state is `existing`; etcd overlooks it"
+CHECKPOINT = "Lease checkpoints also survive a restart."
+OTHER_DATA = "A member refuses another member's data directory unless the cluster state is `existing`. etcd does not."
 
 DIFFERENT_SETTINGS = {
     "LeaseCheckpoint": CHECKPOINT,
-    "config-file": "flags and variables count before it; with `kvstore-etcd` it counts alone, as at etcd",
-    "cors": "off unless it is given (etcd: `*`), and what it does not name can do nothing under /v3/",
-    "data-dir": "`<name>.kvstore` by default; `kvstore-etcd` has etcd's default",
-    "discovery-srv": "all members agree on what they have found before they begin; records with TLS count alone",
+    "config-file": (
+        "Flags and environment variables override the file. `kvstore-etcd` uses only the file, as etcd does."
+    ),
+    "cors": "Off by default (etcd: `*`). An origin that is not listed can do nothing under /v3/.",
+    "data-dir": "The default is `<name>.kvstore`. `kvstore-etcd` uses etcd's default.",
+    "discovery-srv": (
+        "All members agree on the discovered records before they bootstrap. If there are TLS records, only those "
+        "are used."
+    ),
     "experimental-enable-lease-checkpoint": CHECKPOINT,
-    "initial-advertise-peer-urls": "no unix://",
-    "initial-cluster": OF_THE_DATA,
-    "initial-cluster-token": OF_THE_DATA,
-    "listen-peer-urls": "no unix://",
-    "log-format": "`auto` by default; `kvstore-etcd` has etcd's default",
-    "metrics": "`extensive` measures unary calls only",
-    "name": "a member whose data have another name does not start; etcd takes the new one",
-    "quota-backend-bytes": "of what clients can read, which a compaction lessens at once; etcd counts its file",
-    "version": "of `kvstore-etcd`",
+    "initial-advertise-peer-urls": "unix:// is not supported.",
+    "initial-cluster": OTHER_DATA,
+    "initial-cluster-token": OTHER_DATA,
+    "listen-peer-urls": "unix:// is not supported.",
+    "log-format": "The default is `auto`. `kvstore-etcd` uses etcd's default.",
+    "metrics": "`extensive` measures unary calls only.",
+    "name": "A member refuses to start if its data directory has another name. etcd adopts the new name.",
+    "quota-backend-bytes": (
+        "Limits the data that clients can read, which a compaction reduces immediately. etcd limits its file size."
+    ),
+    "version": "A flag of `kvstore-etcd`.",
 }
 
 UNSERVED_SETTINGS = {
     # Refused.
-    "config": "whoever gives it means --config-file; etcd ignores it",
-    "discovery|discovery-(endpoints|proxy|token)": "members are named by --initial-cluster, --join or SRV records",
-    "force-new-cluster": "`kvstore restore` begins a new cluster from a snapshot",
-    "proxy": "etcd's own v2 proxy; `etcd grpc-proxy` works in front of us",
-    r"test\..*": "of etcd's own tests",
-    "wal-dir": "log and state lie in one directory",
-    # Taken.
-    "(backend|.*bootstrap-defrag|.*txn-mode)-.*|.*memory-mlock|TxnMode.*": "bbolt's; the store is RocksDB",
-    "discovery-.*": "of another service that names members",
-    "proxy-.*": "of the v2 proxy",
-    ".*enable-v2.*|v2-deprecation": "there is no v2 API",
-    ".*log-.*|logger": "logs go to stderr; whoever starts a member knows where to put them",
-    "grpc-keepalive-.*|.*downgrade-check-time": "it is always etcd's default",
-    "raft-.*-timeout": "a peer that does not answer pings is dropped after 4 s",
-    ".*warning-.*": "what is slow is counted, not logged: `etcd_server_slow_apply_total` and the histograms",
-    ".*compaction-(batch-limit|sleep-interval)": "a compaction gives way to requests by itself",
-    ".*-lease-checkpoint-persist|LeaseCheckpointPersist": "checkpoints always survive",
-    ".*stop-grpc-service-on-defrag|StopGRPCServiceOnDefrag": "nothing waits for a defragmentation",
-    "enable-pprof": "Go's profiler",
-    "max-snapshots": "snapshots are sent, not kept",
-    "max-wals": "the log goes by bytes: --log-segment-bytes",
-    "socket-reuse-address": "always on",
-    "socket-reuse-port": "two members on one port must fail, not share it",
-    "unsafe-no-fsync": "an acknowledged write is on the disk",
-    "client-(cert|key)-file": "of etcd's gateway, a client of its own port; ours calls in the process",
-    ".*skip-client-san-verification": "a client's certificate is not tied to its address",
-    "grpc-additional-server-options": "for programs that have an etcd inside",
-    "All(Alpha|Beta)": "each gate is opened by its name",
-    "FastLeaseKeepAlive": "a leader that renews a lease asks a quorum first",
-    "PriorityRequest": "all kinds of requests have the same bound",
-    "SetMemberLocalAddr": "the system chooses the address that peers are dialled from",
-    "cluster-.*|force|max-re.*|peer-(election|heartbeat)-.*|retry-interval|snapshot|vv?": "etcd ignores it too",
+    "config": "Use --config-file. etcd ignores this flag.",
+    "discovery|discovery-(endpoints|proxy|token)": "Use --initial-cluster, --join or DNS SRV records.",
+    "force-new-cluster": "Use `kvstore restore` to bootstrap a new cluster from a snapshot.",
+    "proxy": "This is etcd's v2 proxy. `etcd grpc-proxy` works in front of kvstore.",
+    r"test\..*": "These belong to etcd's own tests.",
+    "wal-dir": "The log and the state are in one directory.",
+    # Accepted without effect.
+    "(backend|.*bootstrap-defrag|.*txn-mode)-.*|.*memory-mlock|TxnMode.*": "These tune bbolt; kvstore uses RocksDB.",
+    "discovery-.*": "These configure a discovery service, which kvstore does not use.",
+    "proxy-.*": "These configure the v2 proxy.",
+    ".*enable-v2.*|v2-deprecation": "There is no v2 API.",
+    ".*log-.*|logger": "Logs go to stderr. Use the process supervisor to redirect or rotate them.",
+    "grpc-keepalive-.*|.*downgrade-check-time": "kvstore always uses etcd's default.",
+    "raft-.*-timeout": "A peer that does not answer pings is disconnected after 4 s.",
+    ".*warning-.*": "Slow requests are counted, not logged: see `etcd_server_slow_apply_total` and the histograms.",
+    ".*compaction-(batch-limit|sleep-interval)": "Compaction yields to requests automatically.",
+    ".*-lease-checkpoint-persist|LeaseCheckpointPersist": "Lease checkpoints are always persistent.",
+    ".*stop-grpc-service-on-defrag|StopGRPCServiceOnDefrag": "Defragmentation blocks no request.",
+    "enable-pprof": "This is Go's profiler.",
+    "max-snapshots": "Snapshots are sent to other members but not kept.",
+    "max-wals": "The log is limited in bytes: see --log-segment-bytes.",
+    "socket-reuse-address": "Always on.",
+    "socket-reuse-port": "Two members on one port must fail instead of sharing it.",
+    "unsafe-no-fsync": "An acknowledged write is always on disk.",
+    "client-(cert|key)-file": "etcd's gateway needs these to call its own port; kvstore's gateway calls in-process.",
+    ".*skip-client-san-verification": "A client's certificate is not tied to its address.",
+    "grpc-additional-server-options": "This is for Go programs that embed etcd.",
+    "All(Alpha|Beta)": "Enable each feature gate by its name.",
+    "FastLeaseKeepAlive": "The leader always confirms a lease renewal with a quorum.",
+    "PriorityRequest": "All kinds of requests have the same limit.",
+    "SetMemberLocalAddr": "The operating system chooses the source address of peer connections.",
+    "cluster-.*|force|max-re.*|peer-(election|heartbeat)-.*|retry-interval|snapshot|vv?": "etcd ignores these too.",
 }
 
-# What GET answers, and how it differs.
+# How the response to GET differs from etcd's.
 ENDPOINTS = {
     "/health": "",
     "/health?serializable=true": "",
@@ -89,60 +109,78 @@ ENDPOINTS = {
     "/readyz/linearizable_read": "",
     "/readyz/non_learner": "",
     "/readyz/serializable_read": "",
-    "/metrics": "as text only",
-    "/version": "3.6.0: clients choose features by it",
-    "/v3/kv/range": "405, as at etcd 3.5 (501 since 3.6): POST is wanted",
-    "/v3beta/kv/range": "as /v3/",
-    "/debug/vars": "`kvstore` instead of Go's `memstats`",
-    "/debug/pprof/": "Go's profiler, off by default at etcd too",
-    "/members": "of etcd's port for peers",
+    "/metrics": "Text format only.",
+    "/version": "Reports 3.6.0; clients select features by this version.",
+    "/v3/kv/range": "Returns 405 because it needs POST, like etcd 3.5 (501 since 3.6).",
+    "/v3beta/kv/range": "The same as /v3/.",
+    "/debug/vars": "Has `kvstore` instead of Go's `memstats`.",
+    "/debug/pprof/": "This is Go's profiler, which is off by default in etcd too.",
+    "/members": "etcd serves this on its peer port.",
 }
 
-OF_ANSWERS = "of the requests that this member answered; those in transactions and of health checks are not in it"
-LIVE_SIZE = "what clients can read, as the quota counts it; the files are `kvstore_store_disk_bytes`"
-WITH_HEADERS = "of whole connections, so headers too"
+SERVED_RANGES = "Covers the Range requests that this member served, without those in transactions and health checks."
+LIVE_SIZE = "The data that clients can read, as the quota counts it. For the files, see `kvstore_store_disk_bytes`."
+WITH_HEADERS = "Counts all bytes of the connections, including headers."
 
 DIFFERENT_METRICS = {
-    "etcd_debugging_mvcc_range_total": OF_ANSWERS,
-    "etcd_mvcc_range_total": OF_ANSWERS,
-    "etcd_server_range_duration_seconds": OF_ANSWERS,
-    "etcd_mvcc_txn_total": "of Txn requests that went through the log; at etcd whatever takes two steps or more",
+    "etcd_debugging_mvcc_range_total": SERVED_RANGES,
+    "etcd_mvcc_range_total": SERVED_RANGES,
+    "etcd_server_range_duration_seconds": SERVED_RANGES,
+    "etcd_mvcc_txn_total": (
+        "Counts Txn requests that went through the log. etcd counts everything that takes two or more steps."
+    ),
     "etcd_mvcc_db_total_size_in_bytes": LIVE_SIZE,
     "etcd_mvcc_db_total_size_in_use_in_bytes": LIVE_SIZE,
-    "etcd_debugging_mvcc_total_put_size_in_bytes": "of the rows that puts and deletions wrote: about 80 bytes more",
-    "etcd_disk_backend_commit_duration_seconds": "a batch of changes into RocksDB, which needs no fsync",
-    "etcd_disk_backend_defrag_duration_seconds": "nothing waits for it here",
-    "etcd_disk_backend_snapshot_duration_seconds": "of making a snapshot file, before it is sent",
-    "etcd_mvcc_hash_duration_seconds": "of the keys, as the call",
+    "etcd_debugging_mvcc_total_put_size_in_bytes": (
+        "Counts the rows that puts and deletes write, which are about 80 bytes larger."
+    ),
+    "etcd_disk_backend_commit_duration_seconds": "Measures writing a batch to RocksDB, which needs no fsync.",
+    "etcd_disk_backend_defrag_duration_seconds": "Defragmentation blocks no request.",
+    "etcd_disk_backend_snapshot_duration_seconds": "Measures creating a snapshot file, without sending it.",
+    "etcd_mvcc_hash_duration_seconds": "Measures hashing the keys, as the Hash RPC does.",
     "etcd_network_client_grpc_received_bytes_total": WITH_HEADERS,
     "etcd_network_client_grpc_sent_bytes_total": WITH_HEADERS,
-    "etcd_network_peer_round_trip_time_seconds": "a leader's heartbeat and its answer; followers measure none",
-    "etcd_network_peer_sent_failures_total": "messages that found no connection or a full queue, heartbeats included",
-    "etcd_server_apply_duration_seconds": "of batches, `op` is Batch",
-    "etcd_server_client_requests_total": "of a connection, all calls count to the version that the last one told",
-    "etcd_server_feature_enabled": "of the gates that change something here",
-    "etcd_server_heartbeat_send_failures_total": "counted once for all peers",
-    "etcd_server_proposals_pending": "requests, not entries: an entry holds many",
-    "etcd_server_read_indexes_failed_total": "reads that waited in vain; etcd has them in the slow ones",
-    "etcd_server_request_duration_seconds": "requests that went into the log together are measured together",
-    "etcd_server_slow_apply_total": "batches that took more than 102 ms",
-    "etcd_server_slow_read_indexes_total": "rounds that took more than half a second, each for all reads that wait",
-    "grpc_server_msg_sent_total": "of unary calls the good ones, as at etcd 3.5",
-    "grpc_server_handling_seconds": "of unary calls only; with --metrics=extensive, as at etcd",
+    "etcd_network_peer_round_trip_time_seconds": "Measures the leader's heartbeats. Followers measure nothing.",
+    "etcd_network_peer_sent_failures_total": (
+        "Counts messages, including heartbeats, that found no connection or a full queue."
+    ),
+    "etcd_server_apply_duration_seconds": "Measures batches; `op` is Batch.",
+    "etcd_server_client_requests_total": (
+        "All calls on a connection count toward the client version that its last call reported."
+    ),
+    "etcd_server_feature_enabled": "Lists only the feature gates that have an effect in kvstore.",
+    "etcd_server_heartbeat_send_failures_total": "Counted once for all peers.",
+    "etcd_server_proposals_pending": "Counts requests, not entries. One entry holds many requests.",
+    "etcd_server_read_indexes_failed_total": "Counts reads whose wait failed. etcd counts these as slow read indexes.",
+    "etcd_server_request_duration_seconds": "Requests that share a log entry are measured together.",
+    "etcd_server_slow_apply_total": "Counts batches that took more than 102 ms.",
+    "etcd_server_slow_read_indexes_total": (
+        "Counts read rounds that took more than half a second. One round serves all waiting reads."
+    ),
+    "grpc_server_msg_sent_total": "Among unary calls, counts only the successful ones, like etcd 3.5.",
+    "grpc_server_handling_seconds": "Covers unary calls only. It needs --metrics=extensive, as in etcd.",
 }
 
 ABSENT_METRICS = {
-    "go_.*|etcd_server_go_version": "Go's runtime",
-    "etcd_debugging_disk_backend_.*|etcd_mvcc_db_open_read_transactions": "bbolt's; the store is RocksDB",
-    "etcd_debugging_store_.*|etcd_http_.*": "of the v2 API",
-    "etcd_grpc_proxy_.*|etcd_proxy_.*|grpc_client_.*": "of etcd's proxies",
-    "etcd_debugging_snap_.*|etcd_snap_.*": "of etcd's snapshot files; ours are checkpoints of hard links",
-    "etcd_debugging_mvcc_db_compaction_pause_.*": "it pauses within each slice, for the loop and not for the disk",
-    "etcd_debugging_mvcc_index_compaction_.*": "there is no index in memory",
-    "etcd_debugging_mvcc_pending_events_total": "what waits for a watcher is counted in bytes, to bound it",
-    "etcd_debugging_server_watch_send_loop_.*": "of etcd's loop for each stream; here one list of events goes to all",
-    "etcd_network_server_stream_failures_total": "grpc_server_handled_total tells them by code",
-    "process_network_.*": "of the whole machine, not of the process",
-    "etcd_network_peer_received_failures_total": "a stream that breaks is in etcd_network_disconnected_peers_total",
-    "etcd_server_learner_promote_failures": "grpc_server_handled_total tells them by code",
+    "go_.*|etcd_server_go_version": "These describe Go's runtime.",
+    "etcd_debugging_disk_backend_.*|etcd_mvcc_db_open_read_transactions": "These describe bbolt; kvstore uses RocksDB.",
+    "etcd_debugging_store_.*|etcd_http_.*": "There is no v2 API.",
+    "etcd_grpc_proxy_.*|etcd_proxy_.*|grpc_client_.*": "These describe etcd's proxies.",
+    "etcd_debugging_snap_.*|etcd_snap_.*": (
+        "These describe etcd's snapshot files. kvstore's snapshots are checkpoints made of hard links."
+    ),
+    "etcd_debugging_mvcc_db_compaction_pause_.*": (
+        "Compaction pauses within each slice to yield to the event loop, not to the disk."
+    ),
+    "etcd_debugging_mvcc_index_compaction_.*": "There is no in-memory index.",
+    "etcd_debugging_mvcc_pending_events_total": "A watcher's backlog is counted in bytes, in order to bound it.",
+    "etcd_debugging_server_watch_send_loop_.*": (
+        "etcd has a send loop per stream; kvstore sends one list of events to all streams."
+    ),
+    "etcd_network_server_stream_failures_total": "See `grpc_server_handled_total`, by status code.",
+    "process_network_.*": "These describe the whole machine, not the process.",
+    "etcd_network_peer_received_failures_total": (
+        "Broken streams are counted in `etcd_network_disconnected_peers_total`."
+    ),
+    "etcd_server_learner_promote_failures": "See `grpc_server_handled_total`, by status code.",
 }

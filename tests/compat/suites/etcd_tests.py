@@ -106,7 +106,7 @@ def report(release: str, verdicts: dict[tuple[str, str], tuple[str, str]]) -> in
     for suite in SUITES:
         measured = [ours for (place, _), (theirs, ours) in verdicts.items() if (place, theirs) == (suite, "PASS")]
         print(f"| tests/{suite} | {len(measured)} | {measured.count('PASS')} |")
-    print("\n| kvstore does not pass | which |\n|---|---|")
+    print("\n| kvstore does not pass | reason |\n|---|---|")
     failed = [test for (_, test), (theirs, ours) in verdicts.items() if theirs == "PASS" and ours != "PASS"]
     for line in (HERE / "differences.tsv").read_text().splitlines():
         tests, reason = line.split("\t")

@@ -143,7 +143,7 @@ class Trial:
         self._counts = itertools.count(1)
 
     def define(self) -> str:
-        """a kind of object is defined"""
+        """define a custom resource"""
         status, answer = self._api("POST", DEFINITIONS, DEFINITION)
         assert status == 201, answer
         wait_for(lambda: self._api("GET", NOTES)[0] == 200, "the kind is served")
@@ -157,7 +157,7 @@ class Trial:
         return f"{statuses.count(201)} created"
 
     def pages(self) -> str:
-        """all are listed in pages of 500"""
+        """list all objects in pages of 500"""
         pages = list(self._api.pages())
         self._begun = pages[0]["metadata"]["continue"]
         names = [item["metadata"]["name"] for page in pages for item in page["items"]]
@@ -165,7 +165,7 @@ class Trial:
         return f"{len(pages)} pages, {len({page['metadata']['resourceVersion'] for page in pages})} revision"
 
     def whole(self) -> str:
-        """all are listed at once, 10 times, each after a change"""
+        """list all objects at once, 10 times, each after an update"""
         for count in itertools.islice(self._counts, 10):
             self._change(self._names[0], count)
             status, answer = self._api("GET", NOTES)
@@ -174,7 +174,7 @@ class Trial:
         return f"{len(answer['items'])} objects, the change among them"
 
     def count_up(self) -> str:
-        """20 clients add to one number, each to the version that it read"""
+        """20 clients increment one number with optimistic concurrency"""
         path = f"{NOTES}/{self._names[1]}"
         start = self._api("GET", path)[1]["count"]
 
@@ -189,15 +189,15 @@ class Trial:
         return f"{statuses.count(200)} additions, the number grew by {self._api('GET', path)[1]['count'] - start}"
 
     def watch(self) -> str:
-        """a watch follows 3 changes of each object"""
+        """watch 3 updates of each object"""
         return self._followed(lambda: None)
 
     def failover(self) -> str:
-        """the same, and the store's leader is killed in the middle"""
+        """the same, while the store's leader is killed"""
         return self._followed(self._servers.kill_leader)
 
     def compaction(self) -> str:
-        """the server compacts the store: a list in pages that began before it ends"""
+        """continue a paged list after the API server has compacted the store"""
 
         def answer() -> str | None:
             self._change(self._names[0], next(self._counts))
@@ -210,7 +210,7 @@ class Trial:
         return wait_for(answer, "the store is compacted", timeout=3000)
 
     def delete(self) -> str:
-        """all are deleted, asked again where a request does not get through in the server's minute"""
+        """delete all objects, retrying requests that exceed the API server's one-minute timeout"""
         wait_for(lambda: self._api("DELETE", NOTES)[0] == 200, "the objects are deleted", timeout=600)
         return f"{len(self._api('GET', NOTES)[1]['items'])} left"
 
@@ -225,7 +225,7 @@ class Trial:
         wait_for(lambda: sum(map(len, watch.seen.values())) >= 3 * len(self._names), "the watch catches up")
         watch.ended = True
         assert watch.seen == expected, "a watch tells each change once and in order"
-        return f"{3 * len(self._names)} events, listed anew {watch.lost} times"
+        return f"{3 * len(self._names)} events, relisted {watch.lost} times"
 
     def _change(self, name: str, count: int) -> None:
         """Until it is done: whoever writes while a leader is elected tries again."""

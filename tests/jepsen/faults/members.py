@@ -1,4 +1,4 @@
-"""Members that are removed, added, promoted and lose their data; leaders that hand over; the upkeep of an operator."""
+"""Members that are removed, added, promoted and lose their data; leaders that hand over; the maintenance of an operator."""
 
 from __future__ import annotations
 
@@ -154,7 +154,7 @@ class Wiped(Removed):
 class LeaderTransfer(Repeated):
     """Leadership is handed to another member, over and over."""
 
-    layer = "upkeep"
+    layer = "maintenance"
     leaves_majority = True
 
     def prepare(self) -> str:
@@ -181,10 +181,10 @@ class LeaderTransfer(Repeated):
         return ""
 
 
-class Upkeep(Repeated):
+class Maintenance(Repeated):
     """Compaction at the newest revision, defragmentation, snapshots for a backup: of members at random."""
 
-    layer = "upkeep"
+    layer = "maintenance"
     leaves_majority = True
     what: tuple[str, ...] = ("compact", "defrag", "snapshot")
 
@@ -260,8 +260,8 @@ def _segments(member: Member) -> list[str]:
     return [path.name for path in (member.data_dir / "log").glob("*.log")]
 
 
-def upkeep(*what: str) -> type[Upkeep]:
-    return type("Upkeep", (Upkeep,), {"what": what})
+def maintenance(*what: str) -> type[Maintenance]:
+    return type("Maintenance", (Maintenance,), {"what": what})
 
 
 def removed(who: str, *, learner: bool) -> type[Removed]:
@@ -274,7 +274,7 @@ MEMBERS: dict[str, type[Fault]] = {
     "leader-remove": removed("leader", learner=True),
     "member-wipe": Wiped,
     "leader-transfer": LeaderTransfer,
-    "compact": upkeep("compact"),
-    "upkeep": Upkeep,
+    "compact": maintenance("compact"),
+    "maintenance": Maintenance,
     "needs-snapshot": Lagging,
 }

@@ -17,7 +17,7 @@ from tests.jepsen.faults.base import Fault, Repeated
 from tests.jepsen.faults.disks import DISKS
 from tests.jepsen.faults.failpoints import FAILPOINTS, Armed, armed
 from tests.jepsen.faults.links import ARRIVAL_SECONDS, COUNT, SIZE, Slow
-from tests.jepsen.faults.members import MEMBERS, Lagging, Upkeep, removed
+from tests.jepsen.faults.members import MEMBERS, Lagging, Maintenance, removed
 from tests.jepsen.faults.partitions import PARTITIONS, Partition, isolate, partial
 from tests.jepsen.faults.processes import PROCESSES
 from tests.jepsen.packets import Link, Links, flights
@@ -214,7 +214,7 @@ def together(*parts: type[Fault]) -> type[Together]:
     return type("Together", (Together,), {"parts": parts, "needs": needs})
 
 
-class Compactions(Upkeep):
+class Compactions(Maintenance):
     what: ClassVar[tuple[str, ...]] = ("compact",)
 
 
@@ -224,7 +224,7 @@ SCENARIOS: dict[str, type[Fault]] = {
     "s-08": FAILPOINTS["fp-stall-leader"],
     "s-18": FAILPOINTS["fp-crash"],
     "s-21": S21,
-    "s-24": together(MEMBERS["upkeep"], MEMBERS["needs-snapshot"]),
+    "s-24": together(MEMBERS["maintenance"], MEMBERS["needs-snapshot"]),
     "s-32": S32,
     "s-39": PROCESSES["pause-leader"],
     "s-45": together(armed("minority", compactBeforeBatch="50%sleep(50)"), Compactions),

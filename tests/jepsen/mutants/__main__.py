@@ -1,10 +1,11 @@
-"""python -m tests.jepsen.mutants [NAME...]: puts known bugs back into real members, one by one. Each must be seen
-within five minutes, and the same run of the server as it is must pass.
+"""python -m tests.jepsen.mutants [NAME...]: injects known bugs into real members, one at a time.
 
-    --fresh      forget what an earlier run has found; without it, only what this commit has not run is run
-    --table      run nothing; write what is known of this commit to docs/internals/fault-injection.md
+Each bug must be detected within five minutes, and the same run without the bug must pass.
 
-Results are kept in build/jepsen/mutants.json, by commit; those of a tree with changes are not believed later.
+    --fresh      discard earlier results; by default, only mutants without a result for this commit are run
+    --table      run nothing, and write this commit's results to docs/internals/fault-injection.md
+
+Results are kept by commit in build/jepsen/mutants.json. Results of a tree with uncommitted changes are not reused.
 """
 
 import argparse
@@ -27,8 +28,8 @@ LACKING, CANNOT = 2, 3
 
 def table(known: dict[str, Found]) -> str:
     rows = [
-        f"Server of commit {commit()}, three members.\n",
-        "| mutant | run | seen | by |",
+        f"Commit {commit()}, three members.\n",
+        "| mutant | run | detected after | failed verdicts |",
         "| --- | --- | --- | --- |",
     ]
     for name, found in sorted(known.items()):
@@ -47,7 +48,7 @@ def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.jepsen.mutants", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("names", nargs="*", help="only mutants whose names begin so")
+    parser.add_argument("names", nargs="*", help="only mutants whose names have these prefixes")
     parser.add_argument("--fresh", action="store_true")
     parser.add_argument("--table", action="store_true")
     options = parser.parse_args(arguments)

@@ -1,7 +1,7 @@
-"""Compare us with a real etcd for as long as you like: `python -m tests.compat.conformance.differential --seconds 600`.
+"""Send random requests to kvstore and to a real etcd, and compare the responses.
 
-Every seed is a case (generator.py). A case that differs is shrunk and printed, and the search goes on; the exit
-code is 1 when there was one. `--reference` says which etcd, `--members 3` asks a follower of three of our members.
+Each seed generates one case (generator.py). A case that differs is shrunk and printed, and the search continues. The
+exit code is 1 if any case differed. With `--members 3`, the requests go to a follower of three kvstore members.
 """
 
 import argparse
@@ -24,9 +24,9 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1, help="the first seed")
     parser.add_argument("--cases", type=int, default=1_000_000_000)
     parser.add_argument("--seconds", type=float, default=60.0)
-    parser.add_argument("--theme", choices=list(HOW_OFTEN), help="cases of this kind only")
+    parser.add_argument("--theme", choices=list(HOW_OFTEN), help="generate only cases of this kind")
     parser.add_argument("--members", type=int, choices=(1, 3), default=1)
-    parser.add_argument("--jwt", action="store_true", help="tokens are JWTs, which know their auth revision")
+    parser.add_argument("--jwt", action="store_true", help="use JWTs, which carry the auth revision")
     parser.add_argument(
         "--record", action="store_true", help="add the result to docs/internals/differential-testing.md"
     )
@@ -46,7 +46,7 @@ def main() -> int:
             try:
                 found = report(pair, Generator(seed, pair.served, options.members, options.theme).case())
             except grpc.RpcError as error:
-                print(f"=== seed {seed}: the search ends, as a side does not answer: {error}", flush=True)
+                print(f"=== seed {seed}: stopping because a server does not respond: {error}", flush=True)
                 break
             if found:
                 differences += 1

@@ -59,8 +59,8 @@ ERRORS: Final = {
     "permission denied": "",
     "invalid auth token": "",
     "corrupt cluster": "",
-    "watch canceled": "the caller has cancelled and hears nothing",
-    "request canceled": "the caller has cancelled and hears nothing",
+    "watch canceled": "a caller that has cancelled receives no error",
+    "request canceled": "a caller that has cancelled receives no error",
     "context deadline exceeded": "",
     "no leader": "",
     "leader changed": "",
@@ -85,7 +85,7 @@ NOT_SAID: Final[dict[str, tuple[str, ...]]] = {
     ),
 }
 # Why one reference server is not asked, or does not say it.
-NOT_IN_PROGRAM: Final = "not in its program"
+NOT_IN_PROGRAM: Final = "not in that etcd's binary"
 NO_RPC: Final = "etcd 3.4 has no such RPC"
 LACKS: Final[dict[str, dict[str, str]]] = {
     reference: dict.fromkeys(texts, NOT_IN_PROGRAM) for reference, texts in NOT_SAID.items()

@@ -1,4 +1,4 @@
-"""Tell every story to an etcd and to us: `python -m tests.compat.conformance.rare --reference 3.4.23 --record`."""
+"""Run the failure scenarios on etcd and on kvstore, and compare the responses."""
 
 import argparse
 import sys
@@ -15,29 +15,37 @@ from tests.compat.conformance.rare.scenarios import SCENARIOS
 def main() -> int:
     parser = argparse.ArgumentParser(prog="tests.compat.conformance.rare", description=__doc__.splitlines()[0])
     parser.add_argument("--reference", "--judge", choices=list(REFERENCES), default="3.5.1", help="the etcd version")
-    parser.add_argument("--only", default="", help="stories whose name has this")
+    parser.add_argument("--only", default="", help="run only scenarios whose name contains this text")
     parser.add_argument(
         "--record", action="store_true", help="add the result to docs/internals/differential-testing.md"
     )
     options = parser.parse_args()
     commit = record.commit() if options.record else ""
     begin = time.monotonic()
-    whole, differences, told, missed = Coverage(), 0, 0, 0
+    whole, differences, played, missed = Coverage(), 0, 0, 0
     for scenario in SCENARIOS:
         if options.only not in scenario.name:
             continue
-        told += 1
+        played += 1
         with tempfile.TemporaryDirectory() as folder:
             coverage, different = scenario.compare(Path(folder), options.reference)
         lacking = scenario.lacking(coverage, options.reference)
         print(f"{scenario.name}: {dict(coverage.errors)}, allowed: {dict(coverage.excused)}", flush=True)
-        print(*[f"  differs: {one}" for one in different], *[f"  not said: {one}" for one in lacking], sep="\n")
+        print(*[f"  differs: {one}" for one in different], *[f"  not returned: {one}" for one in lacking], sep="\n")
         whole.add(coverage.as_json())
         differences += bool(different)
         missed += bool(lacking)
-    print(f"{told} stories, {whole.operations} answers compared with etcd {options.reference}, {differences} differ")
+    print(
+        f"{played} scenarios, {whole.operations} responses compared with etcd {options.reference}, {differences} differ"
+    )
     if options.record:
-        run = {"commit": commit, "reference": options.reference, "kind": record.STORIES, "members": 3, "cases": told}
+        run = {
+            "commit": commit,
+            "reference": options.reference,
+            "kind": record.SCENARIOS,
+            "members": 3,
+            "cases": played,
+        }
         run |= {"operations": whole.operations, "differences": differences}
         record.add({**run, "seconds": round(time.monotonic() - begin)}, whole)
     return 1 if differences or missed else 0
