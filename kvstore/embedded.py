@@ -1,10 +1,10 @@
-"""A member inside of a program's own process, for tools and tests that should need no server.
+"""Runs a single-member store inside the calling process, for tools and tests that should not need a server.
 
     with Member("./data") as member:
         client = SyncClient(member.address)
 
-It runs in a thread and listens on a port, so that `kvctl` and any client of etcd can use it. It is a member like any
-other: what it has acknowledged is on the disk. It stops with the program.
+The member runs in a thread and listens on a port, so `kvctl` and any etcd client can use it. As on any other member,
+acknowledged writes are on disk. It stops when the program exits.
 """
 
 import asyncio
@@ -24,26 +24,27 @@ from kvstore.member import app, logs
 from kvstore.settings.config import ServerConfig, resolve
 
 HOST: Final = "127.0.0.1"
-PEER_URL: Final = "http://127.0.0.1:2380"  # nobody calls a member that is alone, but its id is made from this
+PEER_URL: Final = "http://127.0.0.1:2380"  # never dialed, but the member id is derived from it
 PORT_TRIES: Final = 5
 
 
 class MemberFailed(SystemExit):
-    """The member cannot go on. As a SystemExit it ends the member's event loop before that can answer anybody."""
+    """The member hit a fatal error. As a `SystemExit`, it stops the member's event loop before any further response."""
 
 
 @final
 class Member:
-    """Use it in a `with` block, or call `start` and `stop`.
+    """An embedded member. Use it in a `with` block, or call `start` and `stop`.
 
-    data_dir: where its data stay for the next time; None: in a temporary folder, which `stop` removes.
-    port: where it listens for clients, on 127.0.0.1; 0: on a free port.
-    settings: those of `kvstore serve`, with _ for -, such as `auto_compaction_retention="1h"`. Variables are not read.
+    data_dir: the data directory. With None, a temporary directory is used, which `stop` removes.
+    port: the client port on 127.0.0.1, or 0 for any free port.
+    settings: the settings of `kvstore serve` as strings, with underscores for hyphens, such as
+        `auto_compaction_retention="1h"`. Environment variables are not read.
     """
 
     def __init__(self, data_dir: str | Path | None = None, port: int = 0, **settings: str) -> None:
-        self.address = ""  # "127.0.0.1:PORT", once it has started
-        self.error: BaseException | None = None  # why it has ended, if nobody has stopped it
+        self.address = ""  # "127.0.0.1:PORT", set by `start`
+        self.error: BaseException | None = None  # the error that stopped the member, if any
         self._data_dir = data_dir
         self._port = port
         self._settings = {name.replace("_", "-"): value for name, value in settings.items()}
@@ -60,8 +61,8 @@ class Member:
         self.stop()
 
     def start(self) -> None:
-        """Return when it serves clients. Raises SettingsError, OSError, or what else keeps it from that."""
-        assert self._thread is None, "it runs already"
+        """Start the member and wait until it serves clients. Raises the startup error, such as `OSError`."""
+        assert self._thread is None, "the member is already running"
         logs.leave_to_program()
         for tries in reversed(range(1 if self._port else PORT_TRIES)):
             self.address = f"{HOST}:{self._port or _free_port()}"
@@ -75,18 +76,18 @@ class Member:
         _running.add(self)
 
     def _start(self) -> None:
-        """Return when it serves clients or has ended."""
+        """Start the thread and wait until the member is ready or has exited."""
         self.error = None
         self._process = os.getpid()
         self._runner = asyncio.Runner(loop_factory=loop_factory())
         self._stopping = asyncio.Event()
-        self._changed = threading.Event()  # it serves clients, or has ended
+        self._changed = threading.Event()  # set when the member is ready or has exited
         self._thread = threading.Thread(target=self._run, name="kvstore member", daemon=True)
         self._thread.start()
         self._changed.wait()
 
     def stop(self) -> None:
-        """Return when it has stopped, with everything on the disk. Does nothing if it does not run."""
+        """Stop the member and wait until its data is on disk. Does nothing if it is not running."""
         if self._thread is None or self._process != os.getpid():
             return
         if self._thread.is_alive():
@@ -114,9 +115,9 @@ class Member:
             config = self._config(self._data_dir or Path(temporary, "data"))
             self._runner.run(app.serve(config, self._stopping, self._changed.set, _fail))
             self._runner.close()
-        except BaseException as error:  # whoever has started it is told
+        except BaseException as error:  # reported through `error`
             self.error = error
-            # The loop is not closed, which would run it again. So nobody need hear of what it leaves undone.
+            # Closing the loop would run it again, so leave it open and silence warnings about its pending tasks.
             self._runner.get_loop().set_exception_handler(lambda *_: None)
         finally:
             if temporary:
@@ -129,7 +130,7 @@ _running: Final[set[Member]] = set()
 
 @functools.cache
 def _stop_at_exit() -> None:
-    """Before the interpreter ends its thread pools, which a member needs to stop. `atexit` would be too late."""
+    """Stop members before the interpreter shuts down the thread pools that they need. `atexit` runs too late."""
     threading._register_atexit(_stop_all)  # type: ignore[attr-defined]
 
 
@@ -143,7 +144,7 @@ def _fail(error: BaseException) -> NoReturn:
 
 
 def _is_taken(error: BaseException) -> bool:
-    """Whether another program listens at the address, which was free a moment ago."""
+    """Return whether another program has taken the port since it was probed."""
     return any(isinstance(one, OSError) and one.errno == errno.EADDRINUSE for one in (error, error.__cause__))
 
 

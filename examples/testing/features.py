@@ -1,4 +1,4 @@
-"""Which features are on: a small program that keeps them in a store."""
+"""Feature flags: a small program that keeps them in a store."""
 
 from kvstore.client import SyncClient
 

@@ -1,4 +1,4 @@
-"""`pytest` runs these with stores and clusters of their own: nothing has to be started before."""
+"""Run these tests with `pytest`. The fixtures start the stores, so no server has to be running."""
 
 import base64
 import json

@@ -28,6 +28,8 @@ _NAMES: Final[dict[int, Kind]] = {value: name for name, value in _KINDS.items()}
 
 @dataclass(frozen=True, slots=True)
 class AuthStatus:
+    """Whether authentication is enabled, and the revision of the users and roles."""
+
     header: Header
     enabled: bool
     revision: int
@@ -43,9 +45,11 @@ class Names:
 
 @dataclass(frozen=True, slots=True)
 class Permission:
+    """A permission to read or write a key or a range of keys."""
+
     kind: Kind
     key: bytes
-    range_end: bytes  # b"": only the key; b"\\0": all keys from it on
+    range_end: bytes  # empty for a single key; a NUL byte for all keys from `key` on
 
     @staticmethod
     def of(message: PermissionMessage) -> "Permission":
@@ -54,6 +58,8 @@ class Permission:
 
 @dataclass(frozen=True, slots=True)
 class Role:
+    """A role and its permissions."""
+
     header: Header
     name: str
     permissions: tuple[Permission, ...]
@@ -61,7 +67,7 @@ class Role:
 
 @final
 class AuthCalls:
-    """`timeout` is in seconds and covers all attempts of a call."""
+    """The calls for role-based access control (RBAC), available as `client.auth`."""
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
@@ -74,72 +80,72 @@ class AuthCalls:
         return Header.of(answer.header)
 
     async def enable(self, *, timeout: float | None = None) -> Header:
-        """Require every client to log in. The user root with the role root must exist."""
+        """Enable authentication. The user `root` must exist and have the role `root`."""
         return await self._change("AuthEnable", pb.AuthEnableRequest(), timeout)
 
     async def disable(self, *, timeout: float | None = None) -> Header:
-        """Let every client do everything again, without a login."""
+        """Disable authentication, which gives every client full access."""
         return await self._change("AuthDisable", pb.AuthDisableRequest(), timeout)
 
     async def status(self, *, timeout: float | None = None) -> AuthStatus:
-        """Whether authentication is on, and the revision of users and roles."""
+        """Return whether authentication is enabled, and the revision of the users and roles."""
         answer = await self._read("AuthStatus", pb.AuthStatusRequest(), timeout)
         return AuthStatus(Header.of(answer.header), answer.enabled, answer.authRevision)
 
     # Users
 
     async def user_add(self, name: str, password: str | None, *, timeout: float | None = None) -> Header:
-        """password None: the user can log in only with a certificate that has this common name."""
+        """Create a user. If `password` is None, the user needs a client certificate with `name` as its common name."""
         request = pb.AuthUserAddRequest(name=name, password=password or "")
         if password is None:
             request.options.CopyFrom(UserAddOptions(no_password=True))
         return await self._change("UserAdd", request, timeout)
 
     async def user_get(self, name: str, *, timeout: float | None = None) -> Names:
-        """The user's roles."""
+        """Return a user's roles."""
         answer = await self._read("UserGet", pb.AuthUserGetRequest(name=name), timeout)
         return Names(Header.of(answer.header), tuple(answer.roles))
 
     async def user_list(self, *, timeout: float | None = None) -> Names:
-        """The names of all users."""
+        """Return the names of all users."""
         answer = await self._read("UserList", pb.AuthUserListRequest(), timeout)
         return Names(Header.of(answer.header), tuple(answer.users))
 
     async def user_delete(self, name: str, *, timeout: float | None = None) -> Header:
-        """Raises PreconditionFailed if there is no such user."""
+        """Delete a user. Raises `PreconditionFailed` if there is no such user."""
         return await self._change("UserDelete", pb.AuthUserDeleteRequest(name=name), timeout)
 
     async def user_change_password(self, name: str, password: str, *, timeout: float | None = None) -> Header:
-        """The user must log in again; this client's users do so by themselves."""
+        """Change a user's password. The user must then log in again."""
         request = pb.AuthUserChangePasswordRequest(name=name, password=password)
         return await self._change("UserChangePassword", request, timeout)
 
     async def user_grant_role(self, name: str, role: str, *, timeout: float | None = None) -> Header:
-        """Give a user all that a role may do."""
+        """Grant a role to a user."""
         return await self._change("UserGrantRole", pb.AuthUserGrantRoleRequest(user=name, role=role), timeout)
 
     async def user_revoke_role(self, name: str, role: str, *, timeout: float | None = None) -> Header:
-        """Take a role from a user."""
+        """Revoke a role from a user."""
         return await self._change("UserRevokeRole", pb.AuthUserRevokeRoleRequest(name=name, role=role), timeout)
 
     # Roles
 
     async def role_add(self, name: str, *, timeout: float | None = None) -> Header:
-        """Make a role, which may do nothing yet."""
+        """Create a role without permissions."""
         return await self._change("RoleAdd", pb.AuthRoleAddRequest(name=name), timeout)
 
     async def role_get(self, name: str, *, timeout: float | None = None) -> Role:
-        """What a role may do."""
+        """Return a role's permissions."""
         answer = await self._read("RoleGet", pb.AuthRoleGetRequest(role=name), timeout)
         return Role(Header.of(answer.header), name, tuple(map(Permission.of, answer.perm)))
 
     async def role_list(self, *, timeout: float | None = None) -> Names:
-        """The names of all roles."""
+        """Return the names of all roles."""
         answer = await self._read("RoleList", pb.AuthRoleListRequest(), timeout)
         return Names(Header.of(answer.header), tuple(answer.roles))
 
     async def role_delete(self, name: str, *, timeout: float | None = None) -> Header:
-        """Delete a role, and take it from all its users."""
+        """Delete a role and revoke it from all users."""
         return await self._change("RoleDelete", pb.AuthRoleDeleteRequest(role=name), timeout)
 
     async def role_grant_permission(
@@ -153,7 +159,7 @@ class AuthCalls:
         from_key: bool = False,
         timeout: float | None = None,
     ) -> Header:
-        """Let a role read or write a key, or many keys: `key` and the next three are as for `Client.get`."""
+        """Grant a role "read", "write" or "readwrite" permission on keys, which are selected as for `Client.get`."""
         first, end = key_range(key, range_end, prefix, from_key)
         perm = PermissionMessage(permType=_KINDS[kind], key=first, range_end=end)
         request = pb.AuthRoleGrantPermissionRequest(name=role, perm=perm)
@@ -169,7 +175,7 @@ class AuthCalls:
         from_key: bool = False,
         timeout: float | None = None,
     ) -> Header:
-        """The range must be exactly one that was granted."""
+        """Revoke a permission from a role. The range must exactly match a granted range."""
         first, end = key_range(key, range_end, prefix, from_key)
         request = pb.AuthRoleRevokePermissionRequest(role=role, key=first, range_end=end)
         return await self._change("RoleRevokePermission", request, timeout)

@@ -1,10 +1,10 @@
-"""Lets ordinary code use what is asynchronous: an event loop in a thread of its own, one for the whole process.
+"""Blocking wrappers for asynchronous objects, which run on one background event loop per process.
 
-`blocking` and `iterating` make an ordinary method of an asynchronous one, with the same arguments, types and help. So
-there is one implementation of each call, and the ordinary classes only list their methods.
+`blocking` and `iterating` turn an asynchronous method into a blocking one with the same signature and docstring. Each
+call therefore has one implementation, and the blocking classes only list their methods.
 
-A forked process has no copy of the thread, and shares the sockets with its parent. So it gets a thread of its own, and
-objects that know how make themselves anew. What was left behind is kept: closing it would disturb the parent.
+A forked child inherits its parent's sockets but not the loop's thread. It starts its own thread, and objects that have
+a factory are recreated. The inherited objects are kept alive, because closing them would disturb the parent.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ S = TypeVar("S")
 F = TypeVar("F", bound=Callable[..., Any])
 
 INTERRUPTED_SECONDS: Final = 1.0  # for a call to clean up, after Ctrl-C
-AHEAD_MAX: Final = 100
+READ_AHEAD_MAX: Final = 100
 
 
 @final
@@ -37,20 +37,20 @@ class LoopThread:
         threading.Thread(target=self.loop.run_forever, name="kvstore client", daemon=True).start()
 
     def run(self, call: Coroutine[Any, Any, R]) -> R:
-        """The result of the call, which is cancelled if this thread is interrupted."""
+        """Run a coroutine on the loop and return its result. Cancels it if the calling thread is interrupted."""
         ended = threading.Event()
 
-        async def telling() -> R:
+        async def tracked() -> R:
             try:
                 return await call
             finally:
                 ended.set()
 
-        future = asyncio.run_coroutine_threadsafe(telling(), self.loop)
+        future = asyncio.run_coroutine_threadsafe(tracked(), self.loop)
         try:
             return future.result()
         except BaseException:
-            if future.cancel():  # it was not the call that raised this
+            if future.cancel():  # this thread was interrupted; the call itself did not raise
                 ended.wait(INTERRUPTED_SECONDS)
             raise
 
@@ -64,15 +64,15 @@ class LoopThread:
 
 
 class _Process:
-    """What a forked process has to begin anew."""
+    """Per-process state, which is reset after a fork."""
 
     lock = threading.RLock()
     thread: LoopThread | None = None
-    left_behind: Final[list[object]] = []
+    inherited: Final[list[object]] = []
 
     @classmethod
     def forked(cls) -> None:
-        cls.left_behind.append(cls.thread)
+        cls.inherited.append(cls.thread)
         cls.lock, cls.thread = threading.RLock(), None
 
 
@@ -87,32 +87,34 @@ def loop_thread() -> LoopThread:
 
 
 class Blocking(Generic[A_co]):
-    """Ordinary methods for an object that lives on the loop."""
+    """Base class of blocking wrappers around an object that lives on the background loop."""
 
-    # make: makes the object anew in a forked process. Without it, the object stays with the parent.
+    # make: recreates the target in a forked child. Without it, only the parent can use the object.
     def __init__(self, target: A_co, make: Callable[[], A_co] | None = None) -> None:
         self._thread = loop_thread()
         self._target = target
         self._make = make
 
     @property
-    def _is_elsewhere(self) -> bool:
+    def _is_inherited(self) -> bool:
         return self._thread is not _Process.thread
 
     def _reach(self) -> tuple[LoopThread, A_co]:
-        if self._is_elsewhere:
+        if self._is_inherited:
             if self._make is None:
-                raise RuntimeError(f"this {type(self).__name__} belongs to the process that was forked: make one here")
+                raise RuntimeError(
+                    f"cannot use the parent's {type(self).__name__} in a forked process; create a new one"
+                )
             thread = loop_thread()
             with _Process.lock:
                 if self._thread is not thread:
-                    _Process.left_behind.append(self._target)
+                    _Process.inherited.append(self._target)
                     self._target, self._thread = self._make(), thread
         return self._thread, self._target
 
 
 class BlockingContext(Blocking[C_co]):
-    """Use it in a `with` block."""
+    """A blocking wrapper around an async context manager."""
 
     def __enter__(self) -> Self:
         thread, target = self._reach()
@@ -122,17 +124,17 @@ class BlockingContext(Blocking[C_co]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if not self._is_elsewhere:  # else it is the parent's to leave
+        if not self._is_inherited:  # otherwise the parent exits the block
             self._thread.run(self._target.__aexit__(kind, error, traceback))
 
 
-# What makes an ordinary method of one that belongs to the loop
+# Decorators that wrap an asynchronous method
 
 
 def blocking(method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]) -> Callable[Concatenate[Blocking[A], P], R]:
-    """It returns when the call is done."""
+    """Wrap a coroutine method so that it blocks until the result is available."""
 
-    @_like(method)
+    @_wraps(method)
     def call(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
         thread, target = self._reach()
         return thread.run(method(target, *args, **kwargs))
@@ -143,7 +145,9 @@ def blocking(method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]) -> Cal
 def iterating(
     method: Callable[Concatenate[A, P], AsyncIterator[R]],
 ) -> Callable[Concatenate[Blocking[A], P], Iterator[R]]:
-    @_like(method)
+    """Wrap a method that returns an async iterator so that it returns a blocking iterator."""
+
+    @_wraps(method)
     def call(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[R]:
         thread, target = self._reach()
         return iterate(thread, method(target, *args, **kwargs))
@@ -152,9 +156,9 @@ def iterating(
 
 
 def making(method: Callable[Concatenate[A, P], R], kind: Callable[[R], S]) -> Callable[Concatenate[Blocking[A], P], S]:
-    """It returns an object of another class with ordinary methods."""
+    """Wrap a plain method so that its result is passed to the blocking wrapper `kind`."""
 
-    @_like(method, kind)
+    @_wraps(method, kind)
     def call(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> S:
         return kind(method(self._reach()[1], *args, **kwargs))
 
@@ -164,9 +168,9 @@ def making(method: Callable[Concatenate[A, P], R], kind: Callable[[R], S]) -> Ca
 def finding(
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]], kind: Callable[[R], S]
 ) -> Callable[Concatenate[Blocking[A], P], S]:
-    """Both: it returns such an object when the call is done."""
+    """Wrap a coroutine method so that it blocks, and its result is passed to the blocking wrapper `kind`."""
 
-    @_like(method, kind)
+    @_wraps(method, kind)
     def call(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> S:
         thread, target = self._reach()
         return kind(thread.run(method(target, *args, **kwargs)))
@@ -174,8 +178,8 @@ def finding(
     return call
 
 
-def _like(method: Callable[..., Any], returned: Any = None) -> Callable[[F], F]:
-    """Gives a function the name, the arguments and the help of the method."""
+def _wraps(method: Callable[..., Any], returned: Any = None) -> Callable[[F], F]:
+    """Copy the name, signature and docstring of `method` to the decorated function."""
 
     def named(function: F) -> F:
         wraps(method)(function)
@@ -188,8 +192,8 @@ def _like(method: Callable[..., Any], returned: Any = None) -> Callable[[F], F]:
 
 
 def iterate(thread: LoopThread, items: AsyncIterator[R]) -> Iterator[R]:
-    """Some items are read ahead, since it takes long to wake this thread for each of them."""
-    queue: asyncio.Queue[object] = asyncio.Queue(AHEAD_MAX)
+    """Iterate over `items` from another thread. Reads ahead, because waking that thread for each item is slow."""
+    queue: asyncio.Queue[object] = asyncio.Queue(READ_AHEAD_MAX)
 
     async def taken() -> list[object]:
         found = [await queue.get()]
@@ -207,7 +211,7 @@ def iterate(thread: LoopThread, items: AsyncIterator[R]) -> Iterator[R]:
                     return
                 yield cast(R, item)
     finally:
-        reading.cancel()  # not waited for: this may be the end of the program
+        reading.cancel()  # do not wait, because the program may be exiting
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,7 +224,7 @@ async def _read(items: AsyncIterator[Any], queue: "asyncio.Queue[object]") -> No
     try:
         async for item in items:
             await queue.put(item)
-    except Exception as failure:  # whoever iterates is told
+    except Exception as failure:  # re-raised in the iterating thread
         error = failure
     finally:
         if isinstance(items, AsyncGenerator):

@@ -1,11 +1,10 @@
-"""How a request reaches the cluster, and when it is tried again.
+"""Sends requests to the cluster and decides when to retry them.
 
-- A call has one deadline, over all its attempts.
-- A read is tried on another member when one answers Unavailable, or does not answer.
-- A mutation is handed to a connection only once. While there is no connection to hand it to, it may go to another
-  member. After that, Unavailable and DeadlineExceeded are raised with `outcome_unknown`: the mutation may have been
-  applied, and only the caller can say whether to send it again.
-- A mutation that the cluster knows when it comes again, such as a task with its id, is tried like a read.
+- A call has one deadline for all its attempts.
+- A read is retried on another member if a member returns Unavailable or does not respond.
+- A mutation is sent at most once. It moves to another member only while no connection has accepted it. After that,
+  Unavailable and DeadlineExceeded are raised with `outcome_unknown`, and the caller decides whether to resend it.
+- An idempotent mutation, such as submitting a task with an id, is retried like a read.
 """
 
 import asyncio
@@ -40,10 +39,10 @@ def with_header(method: Method[Q, R], header: tuple[str, str]) -> Method[Q, R]:
 
 
 class Calls:
-    """Requests to the members of a cluster. `method` says which RPC: `lambda endpoint: endpoint.kv.Put`."""
+    """Sends requests to a cluster. `method` selects the RPC, as in `lambda endpoint: endpoint.kv.Put`."""
 
     def __init__(self, pool: EndpointPool, timeout: float, dial_timeout: float) -> None:
-        self.timeout = timeout  # of a call that names none
+        self.timeout = timeout  # the default for calls without their own timeout
         self._pool = pool
         self._dial_timeout = dial_timeout
 
@@ -54,15 +53,14 @@ class Calls:
         timeout: float | None,
         endpoint: str | None = None,
     ) -> R:
-        """Ask this endpoint, or without one any member."""
+        """Send a read to `endpoint`, or to any member if it is None."""
         return await self._retrying(self._members(endpoint), method, request, timeout, mutation=False)
 
     async def mutate(self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None) -> R:
         return await self._retrying(self._pool, method, request, timeout, mutation=True)
 
     async def repeat(self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None) -> R:
-        """A mutation that does no harm when it is sent again. An error says whether one of the attempts may have been
-        applied."""
+        """Send an idempotent mutation with retries. An error's `outcome_unknown` covers all attempts."""
         sent = 0
 
         def counted(endpoint: Endpoint) -> Method[Q, R]:
@@ -83,7 +81,7 @@ class Calls:
     async def open(
         self, method: Callable[[Endpoint], Any], request: Any, timeout: float, endpoint: str | None = None
     ) -> "Stream":
-        """A read whose answer is a stream, from the first member that sends a first message."""
+        """Open a server-streaming read on the first member that sends a message."""
         pool = self._members(endpoint)
 
         def opener(endpoint: Endpoint) -> Method[Any, Stream]:
@@ -132,7 +130,7 @@ class Calls:
         mutation: bool,
     ) -> R:
         endpoint = pool.pick()
-        # A member that is cut off from the others answers nobody: leave time to ask another one.
+        # A partitioned member may never respond, so leave time to try another one.
         share = 2 if len(pool.endpoints) > 1 else 1
         try:
             if not endpoint.is_ready:
@@ -140,11 +138,13 @@ class Calls:
                 await endpoint.connect(min(self._dial_timeout, left) / share, left / share)
             remaining = deadline - _now()
             if remaining <= 0:
-                raise DeadlineExceeded("no time was left to send the request")
-            # Rounded up, so that calls have equal headers, which cost both ends much less.
+                raise DeadlineExceeded("the deadline expired before the request could be sent")
+            # Round up so that calls have identical headers, which are much cheaper for both sides.
             seconds = ceil(1000 * (remaining if mutation else remaining / share)) / 1000
             headers = _trace()
-            response = await endpoint.ask(lambda: method(endpoint)(request, timeout=seconds, metadata=headers), seconds)
+            response = await endpoint.call_with_login(
+                lambda: method(endpoint)(request, timeout=seconds, metadata=headers), seconds
+            )
         except grpc.aio.AioRpcError as failure:
             error = to_client_error(failure, endpoint, mutation=mutation)
             if isinstance(error, Unavailable):
@@ -158,13 +158,13 @@ class Calls:
 
 
 class Stream:
-    """An answer of many messages. One is read ahead, so that whoever opens the stream knows that it works."""
+    """A streamed response. One message is read ahead, so that opening the stream proves that it works."""
 
     def __init__(self, call: Any, endpoint: Endpoint, pool: EndpointPool) -> None:
         self._call = call
         self._endpoint = endpoint
         self._pool = pool
-        self.message: Any = None  # the one read ahead; EOF at the end
+        self.message: Any = None  # the message read ahead, or EOF at the end
 
     async def fetch(self, timeout: float) -> None:
         try:
@@ -173,10 +173,10 @@ class Stream:
         except TimeoutError:
             self._call.cancel()
             self._pool.failed(self._endpoint)
-            raise DeadlineExceeded(f"{self._endpoint.url} sent nothing for {timeout:.1f} s") from None
+            raise DeadlineExceeded(f"{self._endpoint.url} did not respond for {timeout:.1f} s") from None
 
     async def messages(self, timeout: float) -> AsyncGenerator[Any, None]:
-        """timeout: for each message."""
+        """Yield the messages, waiting up to `timeout` seconds for each."""
         try:
             while self.message is not EOF:
                 yield self.message
@@ -189,7 +189,7 @@ class Stream:
 
 
 def _trace() -> Headers:
-    """What lets a member continue the caller's trace, in a program that uses OpenTelemetry."""
+    """Return the headers that propagate the caller's trace, if the program uses OpenTelemetry."""
     if "opentelemetry.trace" not in sys.modules:
         return None
     from opentelemetry import propagate

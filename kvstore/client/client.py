@@ -1,4 +1,4 @@
-"""The asyncio client of a cluster.
+"""The asyncio client.
 
     async with Client(["127.0.0.1:2379", "127.0.0.1:2479"]) as client:
         await client.put("config/color", "green")
@@ -6,8 +6,8 @@
         async with client.watch("config/", prefix=True) as watch:
             async for response in watch: ...
 
-When a member fails, reads are tried on another one, and mutations only while it is certain that they were not sent
-(calls.py). A watch continues after the last revision that it delivered (watch.py).
+When a member fails, reads are retried on another member. Writes are retried only if they were certainly never sent
+(calls.py). A watch resumes after the last revision that it delivered (watch.py).
 """
 
 import hashlib
@@ -50,32 +50,34 @@ from kvstore.common.topics import topic_key
 from kvstore.pb import peer_pb2, rpc_pb2
 
 DEFRAGMENT_TIMEOUT_SECONDS: Final = 600.0
-SNAPSHOT_TIMEOUT_SECONDS: Final = 600.0  # a member makes the whole file before it sends the first byte
+SNAPSHOT_TIMEOUT_SECONDS: Final = 600.0  # a member builds the whole file before it sends the first byte
 
 
 class Client(TopicClient):
-    """Use it as an async context manager, on one event loop.
+    """An asyncio client for kvstore or etcd. Use it as an async context manager, on one event loop.
 
-    Calls raise a ClientError: Unavailable if no member answers in time, others if the request is refused. The kinds are
-    in kvstore.client.errors.
+    A failed call raises a `ClientError`: `Unavailable` if no member responds in time, or another subclass from
+    `kvstore.client.errors` if the request is rejected.
 
-    endpoints: "host:port", "http://host:port", "https://host:port" or "unix://PATH" of each member, as a list or as one
-    str with commas. A malformed one raises ValueError on first use.
-    timeout: how many seconds a call may take, over all its attempts. Each method also takes a `timeout` of its own.
-    dial_timeout: after how many seconds a call gives up if it cannot connect to any member.
-    tls: which certificates to trust and to show, at https:// endpoints and at those without a scheme.
-    user, password: needed if the cluster has authentication enabled.
-    make_channel: makes the channel to an endpoint, with the methods of grpc.aio's; `tls` does not apply to it.
+    endpoints: the members' addresses ("host:port", "http://host:port", "https://host:port" or "unix://PATH"), as a list
+        or a comma-separated string. A malformed address raises `ValueError` on first use.
+    timeout: the deadline of a call in seconds, including all retries. A method's own `timeout` overrides it.
+    dial_timeout: the seconds after which a call fails if it cannot connect to any member.
+    tls: the CA to trust and the client certificate to present. It applies to https:// endpoints and to endpoints
+        without a scheme.
+    user, password: the credentials, if the cluster has authentication enabled.
+    make_channel: a function that returns a channel with the `grpc.aio` interface for an endpoint. `tls` does not apply
+        to such channels.
     """
 
     @cached_property
     def auth(self) -> AuthCalls:
-        """Users, roles and permissions."""
+        """The calls that manage users, roles and permissions."""
         return AuthCalls(self._calls)
 
     @cached_property
     def tasks(self) -> TaskCalls:
-        """Tasks as the wire has them; programs use kvstore.tasks."""
+        """The low-level calls for tasks, queues, schedules and consumer groups. See also `kvstore.tasks`."""
         return TaskCalls(self._calls, self._pool)
 
     def subscribe(
@@ -91,15 +93,16 @@ class Client(TopicClient):
         only_new: bool = False,
         ttl: int = LOCK_TTL,
     ) -> Subscription:
-        """Read all changes of some keys in order, and go on where the last reader of this name was. Needs kvstore.
+        """Read changes in revision order, resuming at an offset that the cluster stores. Requires kvstore.
 
-        `async with` waits for the turn, since one reads at a time. Then iterate, and call `done` for each change.
+        One subscriber per name is active at a time, and `async with` waits until it is this one. Iterate over the
+        subscription, and call `done` or `ack` for each change. To share messages among consumers, use `consume`.
 
-        name: of the subscription, whose place the cluster keeps.
-        key, range_end, prefix: which keys, as for `get`; "" means all.
-        topic: or this topic; `Message.of` shows a change as a message.
-        from_revision, from_time, only_new: where the first reader ever begins; none of them: with the first change.
-        ttl: after how many seconds the next one has the turn when the cluster no longer hears from the reader.
+        name: the name under which the offset is stored.
+        key, range_end, prefix: the keys to read, as for `get`. An empty key selects all keys.
+        topic: a topic to read instead of keys; patterns are not supported. `Message.of` converts a change to a message.
+        from_revision, from_time, only_new: where to start if no offset is stored yet. The default is the first change.
+        ttl: the seconds after which a standby subscriber takes over from an unreachable one.
         """
         if topic:
             key, prefix = topic_key(topic), True
@@ -127,24 +130,27 @@ class Client(TopicClient):
         at_once: int | None = None,
         **options: Unpack[SubscriptionOptions],
     ) -> Consumer:
-        """Read messages that many readers share: each goes to one of them. Needs kvstore.
+        """Join a consumer group, in which each message is assigned to one consumer at a time. Requires kvstore.
 
-        `async with` makes the subscription if there is none with this name. Then iterate, and call `done` for each
-        message, or `failed`. Those with the same key come one after the other, each when the one before is done.
+        `async with` creates the group's subscription if it does not exist. Iterate over the consumer, and call `done`,
+        `ack` or `failed` for each message. Delivery is at-least-once. Messages with the same key are delivered one at a
+        time, in order.
 
-        name: of the subscription; whoever gives the same shares the messages.
+        name: the name of the consumer group.
         prefetch: the maximum number of unacknowledged messages that this consumer holds.
         at_once: the former name of `prefetch`.
-        ttl: after how many seconds others get what it has when the cluster no longer hears from it.
+        ttl: the seconds after which the messages of an unreachable consumer are reassigned.
 
-        The others are for a new subscription; one that is there has to read the same.
+        The other arguments configure a new subscription. An existing one must read the same topic or keys.
 
-        topic: a topic, or a pattern of names, in which * is any text and ? any character.
-        key, range_end, prefix: or all changes of these keys, as for `get`. With neither, it has to be there.
-        from_revision, from_time, only_new: where it begins; none of them: with the first message.
-        retries: how often a message that has failed is tried again, before it is parked; 3 without it.
-        backoff: seconds before the first of these, then twice as many each time; 1 without it.
-        run_timeout: for how many seconds a reader may have a message that it has not ended; without it, no limit.
+        topic: a topic name, or a pattern in which `*` matches any text and `?` any character.
+        key, range_end, prefix: the keys whose changes to read instead, as for `get`. Without a topic or keys, the
+            subscription must already exist.
+        from_revision, from_time, only_new: where to start. The default is the first message.
+        retries: how many times a failed message is retried before it is dead-lettered. The default is 3.
+        backoff: the seconds before the first retry, doubled for each further retry. The default is 1.
+        run_timeout: the seconds that a consumer may hold a message, counted from its assignment, so including the time
+            that it spends prefetched. The default is no limit.
         """
         request = subscription_request(name, key, keep=True, **options)
         return Consumer(self, self.tasks, request, prefetch if at_once is None else at_once, ttl, self._calls.timeout)
@@ -152,19 +158,19 @@ class Client(TopicClient):
     async def set_subscription(
         self, name: str, key: Bytes = b"", *, timeout: float | None = None, **options: Unpack[SubscriptionOptions]
     ) -> None:
-        """Make a subscription with many readers, or change one. It goes on where it was, unless a beginning is given.
+        """Create or replace a consumer group's subscription. It keeps its offset unless a start is given.
 
-        name: of the subscription.
-        key, range_end, prefix, topic: what it reads, as for `consume`.
-        from_revision, from_time, only_new: where it begins.
-        retries, backoff, run_timeout: as for `consume`.
+        name: the name of the consumer group.
+        key, range_end, prefix, topic: what to read, as for `consume`.
+        from_revision, from_time, only_new: the new start.
+        retries, backoff, run_timeout: as for `consume`. Omitted options are reset to their defaults.
         """
         await self.tasks.set_subscription(subscription_request(name, key, keep=False, **options), timeout=timeout)
 
     def dead_letters(self, name: str) -> AsyncGenerator[DeadLetter, None]:
-        """Messages of a subscription that have failed too often, to look at. Iterate over it.
+        """Iterate over the dead-lettered messages of a consumer group.
 
-        name: of the subscription, as for `consume`.
+        name: the name of the consumer group.
         """
         return dead_letters(self, self.tasks, name)
 
@@ -173,52 +179,52 @@ class Client(TopicClient):
     # ---- locks and elections ----
 
     def session(self, ttl: int = SESSION_TTL) -> Session:
-        """A lease that is kept alive for as long as an `async with` block runs, and then ended together with its keys.
+        """Return a session: a lease that is kept alive during an `async with` block, and then revoked with its keys.
 
-        ttl: after how many seconds the cluster ends it when it no longer hears from this process.
+        ttl: the seconds after which the lease expires if this process becomes unreachable.
 
-        Several locks and elections can share one.
+        Several locks and elections can share one session.
         """
         return Session(self, ttl)
 
     def lock(self, name: Bytes, ttl: int = LOCK_TTL, *, session: Session | None = None) -> Lock:
-        """A lock that one client holds at a time, the others in the order in which they came.
+        """Return a distributed lock, which is granted to one client at a time in order of arrival.
 
-        `async with` waits for it, however long that takes, and gives it back at the end. Raises SessionExpired if the
-        cluster loses sight of this process meanwhile.
+        `async with` waits for the lock without a timeout, and releases it at the end of the block. It raises
+        `SessionExpired` if the lease is lost while waiting.
 
-        name: whoever names the same waits for the same; `etcdctl lock` and other clients of etcd too.
-        ttl: after how many seconds the lock goes to the next one when the cluster no longer hears from its holder.
-        session: use the lease of this session, instead of one with `ttl`.
+        name: the name of the lock. `etcdctl lock` and other etcd clients contend for the same lock.
+        ttl: the seconds after which the lock is released if its holder becomes unreachable.
+        session: an existing session whose lease to use instead of a new lease with `ttl`.
         """
         return Lock(self, name, ttl, session)
 
     def election(self, name: Bytes, ttl: int = SESSION_TTL, *, session: Session | None = None) -> Election:
-        """An election: of all who campaign for a name, one leads at a time.
+        """Return a leader election, in which one candidate leads at a time.
 
-        Inside of `async with`, `campaign` returns when we lead. Without it, `leader` and `observe` tell who does.
+        Call `campaign` inside `async with` to become the leader. `leader` and `observe` also work outside the block.
 
-        name: whoever names the same stands in the same election; `etcdctl elect` and other clients of etcd too.
-        ttl: after how many seconds the next one leads when the cluster no longer hears from the leader.
-        session: use the lease of this session, instead of one with `ttl`.
+        name: the name of the election. `etcdctl elect` and other etcd clients take part in the same election.
+        ttl: the seconds after which the next candidate takes over from an unreachable leader.
+        session: an existing session whose lease to use instead of a new lease with `ttl`.
         """
         return Election(self, name, ttl, session)
 
     # ---- the cluster ----
 
     async def member_list(self, *, linearizable: bool = True, timeout: float | None = None) -> MemberList:
-        """The members of the cluster, with their addresses.
+        """Return the members of the cluster and their addresses.
 
-        linearizable: False takes what the asked member knows, also when there is no majority.
+        linearizable: if False, return the serving member's local view, which is available without a quorum.
         """
         request = rpc_pb2.MemberListRequest(linearizable=linearizable)
         return MemberList.of(await self._calls.read(lambda e: e.cluster.MemberList, request, timeout))
 
     async def refresh_endpoints(self, *, timeout: float | None = None) -> None:
-        """Learn the addresses of all members from any one, and use them from now on when the given ones fail.
+        """Fetch the addresses of all voting members and add them to this client's endpoints for failover.
 
-        Call it again when members may have come or gone. It takes what members say of themselves
-        (--advertise-client-urls), so that has to be right from where this program runs.
+        Call it again after membership changes. The addresses are the members' `--advertise-client-urls`, which must be
+        reachable from this program.
         """
         found = (await self.member_list(linearizable=False, timeout=timeout)).members
         self._pool.learn([url for one in found if one.name and not one.is_learner for url in one.client_urls])
@@ -226,40 +232,40 @@ class Client(TopicClient):
     sync = refresh_endpoints  # the former name
 
     async def peers(self, *, timeout: float | None = None) -> PeerList:
-        """How the members see each other: who reaches whom, who lags, and what the leader will do next about whom.
+        """Return each member's reachability and replication lag, and the autopilot's next action for it.
 
-        It needs neither a leader nor a majority.
+        This call needs neither a leader nor a quorum.
         """
         request = peer_pb2.ListPeersRequest()
         try:
             return PeerList.of(await self._calls.read(lambda e: e.peers.List, request, timeout))
-        except Unimplemented:  # by a member of an older version; while a cluster is upgraded, others may know it
+        except Unimplemented:  # an older member; during an upgrade, other members may support the call
             for endpoint in self._pool.endpoints:
                 with suppress(Unimplemented, Unavailable):
                     return PeerList.of(await self._calls.read(lambda e: e.peers.List, request, timeout, endpoint.url))
             raise
 
     async def set_voters(self, voters: int | None, *, timeout: float | None = None) -> None:
-        """Say how many members shall vote. The cluster gives votes to learners, or makes learners of voters.
+        """Set the target number of voters. The cluster promotes learners or demotes voters to reach it.
 
-        voters: an odd number makes the most of them; None: as many as come, up to --voters-max of the leader.
+        voters: preferably an odd number. With None, every member votes, up to the leader's `--voters-max`.
         """
         request = peer_pb2.SetVotersRequest(voters=voters or 0)
         await self._calls.mutate(lambda e: e.peers.SetVoters, request, timeout)
 
     async def cluster_time(self, *, timeout: float | None = None) -> ClusterTime:
-        """Return the cluster's time, which dates changes and starts tasks, and the skew of each member's clock."""
+        """Return the cluster time, which timestamps changes and starts tasks, and each member's clock skew."""
         return ClusterTime.of(await self._calls.read(lambda e: e.peers.Time, peer_pb2.TimeRequest(), timeout))
 
     async def correct_time(self, *, timeout: float | None = None) -> float:
-        """Set a cluster time that has run ahead back to the time of the voters' clocks. Returns by how many seconds."""
+        """Reset a cluster time that has run ahead of the voters' clocks. Returns the correction in seconds."""
         request = peer_pb2.CorrectTimeRequest()
         return (await self._calls.mutate(lambda e: e.peers.CorrectTime, request, timeout)).corrected / 1e9
 
     async def member_invite(self, ttl: int = 3600, *, timeout: float | None = None) -> str:
-        """A token with which one new member may join: `kvstore serve --join ADDRESS --join-token TOKEN`.
+        """Return a token that lets one new member join with `kvstore serve --join ADDRESS --join-token TOKEN`.
 
-        ttl: for how many seconds it is good.
+        ttl: the seconds for which the token is valid.
         """
         request = peer_pb2.InviteRequest(seconds=ttl)
         return (await self._calls.mutate(lambda e: e.peers.Invite, request, timeout)).token
@@ -267,20 +273,20 @@ class Client(TopicClient):
     async def member_add(
         self, peer_urls: Sequence[str], *, learner: bool = False, timeout: float | None = None
     ) -> MemberAdded:
-        """Admit a new member. Start it afterwards, with --initial-cluster-state=existing.
+        """Add a member to the cluster. Start it afterwards with `--initial-cluster-state=existing`.
 
-        peer_urls: where the others will reach it.
-        learner: it gets all data, but no vote until `member_promote`.
+        peer_urls: the addresses at which the other members will reach the new member.
+        learner: add it as a learner, which receives all data but does not vote until `member_promote`.
 
-        Raises ClientError while too few members are connected for it to be safe.
+        Raises `ClientError` if too few members are connected to add one safely.
         """
         request = rpc_pb2.MemberAddRequest(peerURLs=peer_urls, isLearner=learner)
         return MemberAdded.of(await self._calls.mutate(lambda e: e.cluster.MemberAdd, request, timeout))
 
     async def member_remove(self, member_id: int, *, timeout: float | None = None) -> MemberList:
-        """Remove a member for good: its process ends, and its id is never used again. Returns the remaining ones.
+        """Remove a member permanently and return the remaining members. Its process exits, and its id is not reused.
 
-        member_id: its id, as `member_list` has it. Raises NotFound if there is no such member.
+        member_id: an id from `member_list`. Raises `NotFound` if there is no such member.
         """
         request = rpc_pb2.MemberRemoveRequest(ID=member_id)
         return MemberList.of(await self._calls.mutate(lambda e: e.cluster.MemberRemove, request, timeout))
@@ -288,43 +294,43 @@ class Client(TopicClient):
     async def member_update(
         self, member_id: int, peer_urls: Sequence[str], *, timeout: float | None = None
     ) -> MemberList:
-        """Change where the other members reach one.
+        """Replace a member's peer URLs.
 
-        member_id: its id, as `member_list` has it. Raises NotFound if there is no such member.
-        peer_urls: its new addresses; they replace the old ones.
+        member_id: an id from `member_list`. Raises `NotFound` if there is no such member.
+        peer_urls: the addresses at which the other members will reach the member.
         """
         request = rpc_pb2.MemberUpdateRequest(ID=member_id, peerURLs=peer_urls)
         return MemberList.of(await self._calls.mutate(lambda e: e.cluster.MemberUpdate, request, timeout))
 
     async def member_promote(self, member_id: int, *, timeout: float | None = None) -> MemberList:
-        """Give a learner a vote.
+        """Promote a learner to a voter.
 
-        member_id: its id, as `member_list` has it. Raises PreconditionFailed until it has caught up with the leader.
+        member_id: an id from `member_list`. Raises `PreconditionFailed` until the learner has caught up.
         """
         request = rpc_pb2.MemberPromoteRequest(ID=member_id)
         return MemberList.of(await self._calls.mutate(lambda e: e.cluster.MemberPromote, request, timeout))
 
     async def move_leader(self, member_id: int, *, timeout: float | None = None) -> None:
-        """Let another member lead. Only the leader can do it: it must be the one endpoint of this client.
+        """Transfer leadership to another member. The current leader must be this client's only endpoint.
 
-        member_id: the id of a member with a vote.
+        member_id: the id of a voter.
         """
         request = rpc_pb2.MoveLeaderRequest(targetID=member_id)
         await self._calls.mutate(lambda e: e.maintenance.MoveLeader, request, timeout)
 
     async def status(self, endpoint: str | None = None, *, timeout: float | None = None) -> Status:
-        """How a member is: its version, the size of its data, who leads, and what is wrong with it.
+        """Return a member's version, database size, Raft state and errors.
 
-        endpoint: the address of the member to ask; None: any.
+        endpoint: the address of the member, or None for any member.
         """
         request = rpc_pb2.StatusRequest()
         return Status.of(await self._calls.read(lambda e: e.maintenance.Status, request, timeout, endpoint))
 
     async def hash_kv(self, endpoint: str | None = None, *, revision: int = 0, timeout: float | None = None) -> HashKv:
-        """A hash of the data of a member. It is the same on all members, unless one is damaged.
+        """Return a hash of a member's keys. Different hashes at the same revisions indicate corruption.
 
-        endpoint: the address of the member to ask; None: any.
-        revision: hash what there was up to this revision; 0: up to the newest.
+        endpoint: the address of the member, or None for any member.
+        revision: the last revision to include, or 0 for the current revision.
         """
         request = rpc_pb2.HashKVRequest(revision=revision)
         return HashKv.of(await self._calls.read(lambda e: e.maintenance.HashKV, request, timeout, endpoint))
@@ -332,13 +338,13 @@ class Client(TopicClient):
     async def snapshot(
         self, endpoint: str | None = None, *, timeout: float = SNAPSHOT_TIMEOUT_SECONDS
     ) -> AsyncGenerator[SnapshotPart, None]:
-        """Save the whole state of a member: write the `blob` of each part one after the other into a file.
+        """Stream a snapshot of a member. Concatenate the `blob` of each part to obtain the snapshot file.
 
-        endpoint: the address of the member to ask; None: any.
-        timeout: seconds for each part. The first comes when the member has made the whole file.
+        endpoint: the address of the member, or None for any member.
+        timeout: the seconds to wait for each part. The member builds the whole file before it sends the first part.
 
-        Raises DataLoss if the file arrives damaged, and Unavailable if the connection breaks: begin anew then, since
-        another member's file would be a different one.
+        Raises `DataLoss` if the checksum does not match, and `Unavailable` if the connection breaks. A download cannot
+        be resumed, because another member would produce a different file.
         """
         stream = await self._calls.open(lambda e: e.maintenance.Snapshot, rpc_pb2.SnapshotRequest(), timeout, endpoint)
         digest = hashlib.sha256()
@@ -350,27 +356,28 @@ class Client(TopicClient):
                 last = part.blob
                 yield part
         if last != digest.digest():
-            raise DataLoss("the snapshot arrived damaged or incomplete")
+            raise DataLoss("the received snapshot is corrupt or incomplete")
 
     async def alarms(self, *, timeout: float | None = None) -> AlarmList:
-        """The alarms that are raised: NOSPACE when the quota is used up, CORRUPT when a member's data is damaged.
+        """Return the active alarms.
 
-        NOSPACE refuses whatever needs more space, CORRUPT every change.
+        NOSPACE means that the quota is exhausted, and rejects writes that need more space. CORRUPT means that a
+        member's data is corrupt, and rejects all writes.
         """
         request = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET)
         return AlarmList.of(await self._calls.read(lambda e: e.maintenance.Alarm, request, timeout))
 
     async def alarm_disarm(self, alarm: Alarm, *, timeout: float | None = None) -> AlarmList:
-        """Take an alarm back, once there is space again or the damaged member is replaced. Returns what was taken back.
+        """Clear an alarm after freeing space or replacing the corrupt member. Returns the cleared alarms.
 
-        alarm: one of those that `alarms` returns.
+        alarm: an alarm returned by `alarms`.
         """
         off, kind = rpc_pb2.AlarmRequest.DEACTIVATE, rpc_pb2.AlarmType.Value(alarm.type)
         request = rpc_pb2.AlarmRequest(action=off, memberID=alarm.member_id, alarm=kind)
         return AlarmList.of(await self._calls.mutate(lambda e: e.maintenance.Alarm, request, timeout))
 
     async def defragment(self, endpoint: str, *, timeout: float = DEFRAGMENT_TIMEOUT_SECONDS) -> None:
-        """Let a member return unused disk space to the system. It goes on serving meanwhile.
+        """Make a member return unused disk space to the operating system. It keeps serving requests meanwhile.
 
         endpoint: the address of the member.
         """
@@ -379,12 +386,12 @@ class Client(TopicClient):
     async def downgrade(
         self, action: Literal["validate", "enable", "cancel"], version: str = "", *, timeout: float | None = None
     ) -> Downgrade:
-        """Prepare the cluster for members of the minor version before this one.
+        """Prepare the cluster for members of the previous minor version.
 
-        action: "validate" asks whether it is possible, "enable" begins it, "cancel" takes that back.
-        version: the version to go to, such as "3.5"; not needed to cancel.
+        action: "validate" checks whether a downgrade is possible, "enable" starts it, and "cancel" cancels it.
+        version: the target version, such as "3.5". It is not needed to cancel.
 
-        Raises InvalidRequest or PreconditionFailed if it is not possible.
+        Raises `InvalidRequest` or `PreconditionFailed` if the downgrade is not possible.
         """
         wanted = rpc_pb2.DowngradeRequest.DowngradeAction.Value(action.upper())
         request = rpc_pb2.DowngradeRequest(action=wanted, version=version)

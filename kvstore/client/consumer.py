@@ -1,11 +1,11 @@
-"""A subscription that many readers share: each message goes to one of them, and to another one if it is not done.
+"""Consumer groups: each message is assigned to one consumer, and reassigned if that consumer does not acknowledge it.
 
     async with client.consume("mail", topic="orders") as messages:
         async for message in messages:
             await messages.done(message, [txn.put("sent/7", "")])
 
-A reader is a worker of the subscription's queue (tasks.py): a lease that is kept alive, and a stream of what it is
-handed. `done` ends a message in one change with what the reader has made of it.
+A consumer is a worker on the group's task queue (tasks.py): it keeps a lease alive and reads a stream of assignments.
+`done` acknowledges a message in the same transaction as the consumer's writes.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ PREFETCH: Final = 10
 RETRY_SECONDS: Final = 0.2
 REFUSED_SECONDS: Final = 1.0
 ACKS_MAX: Final = 500  # in one request
-PRUNED: Final = "the history has forgotten it"
+PRUNED: Final = "the message was pruned from the history"
 
 
 class SubscriptionOptions(TypedDict, total=False):
@@ -67,7 +67,7 @@ def subscription_request(
     backoff: float = 0,
     run_timeout: float = 0,
 ) -> pb.TaskSetSubscriptionRequest:
-    """keep: leave one that is there as it is."""
+    """Build a request that sets a subscription. With `keep`, an existing subscription is left unchanged."""
     first, end = key_range(key, range_end, prefix, False) if key or prefix else (b"", b"")
     subscription = pb.Subscription(
         name=name,
@@ -89,13 +89,13 @@ def subscription_request(
 
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
-    """A message that has failed too often: `client.tasks.retry(id)` has it read again, `cancel(id)` throws it away."""
+    """A dead-lettered message. `client.tasks.retry(id)` redelivers it, and `client.tasks.cancel(id)` discards it."""
 
     id: str
-    key: bytes  # of the change
+    key: bytes  # the full key of the change
     attempts: int
-    error: str  # of the last one
-    message: Message | None  # None: the history has forgotten it, or its key has over 1,024 bytes
+    error: str  # the error of the last attempt
+    message: Message | None  # None if the message was pruned or its key is longer than 1,024 bytes
 
 
 async def dead_letters(client: TopicClient, tasks: TaskCalls, name: str) -> AsyncGenerator[DeadLetter, None]:
@@ -119,7 +119,11 @@ parked = dead_letters  # the former name
 
 @final
 class Consumer:
-    """Client.consume makes it. Iterate over it once."""
+    """A consumer in a consumer group, returned by `Client.consume`. Iterate over it once to receive each `Message`.
+
+    Leaving the block releases all unacknowledged messages without counting an attempt, even if an exception ends the
+    block. Call `failed` to count a failure.
+    """
 
     def __init__(
         self,
@@ -135,10 +139,10 @@ class Consumer:
         self._request = request
         self._prefetch = prefetch
         self._ttl = ttl
-        self._timeout = timeout  # seconds, for the beginning
+        self._timeout = timeout  # seconds to wait when entering and exiting
         self._session = Session(client, ttl)
-        self._assigned: dict[int, str] = {}  # by token: what was handed to us and is not settled
-        self._acked: list[tuple[str, int]] = []  # id and token of what the cluster has yet to be told
+        self._assigned: dict[int, str] = {}  # task ids of unacknowledged messages, by fencing token
+        self._acked: list[tuple[str, int]] = []  # id and token of acknowledgements not yet sent
         self._flushing: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
@@ -150,7 +154,7 @@ class Consumer:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """What was not begun goes to others at once."""
+        """Send pending acknowledgements, and release the other messages to the group."""
         if self._flushing is not None:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._flushing, self._timeout)
@@ -167,13 +171,13 @@ class Consumer:
                 async with aclosing(self._read()) as messages:
                     async for message in messages:
                         yield message
-            except (SessionExpired, NotFound):  # the cluster has not heard from us in time: others have what we had
+            except (SessionExpired, NotFound):  # the lease expired, so our messages were reassigned
                 self._assigned = {}
                 await self._session.__aexit__(None, None, None)
                 await self._open_session(inf)
 
     async def _open_session(self, timeout: float) -> None:
-        """A session, as soon as a member answers. Raises Unavailable after so many seconds."""
+        """Open a session as soon as a member responds. Raises Unavailable after `timeout` seconds."""
         loop = asyncio.get_running_loop()
         end = loop.time() + timeout
         while True:
@@ -181,19 +185,19 @@ class Consumer:
             try:
                 await self._session.__aenter__()
                 return
-            except Unavailable:  # maybe there is a lease; it ends by itself
+            except Unavailable:  # if a lease was granted, it will expire
                 if loop.time() >= end:
                     raise
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _read(self) -> AsyncGenerator[Message, None]:
-        """In this session. Raises SessionExpired at its end."""
+        """Yield the messages assigned to the current session. Raises SessionExpired when the session is lost."""
         stream = aiter(self._tasks.work(self._session.lease, [QUEUE + self._request.subscription.name], self._prefetch))
         while True:
             response = await self._session.run(anext(stream))
             for attempt in response.attempts:
                 if attempt.token in self._assigned:
-                    continue  # after a new connection all that we hold comes again
+                    continue  # assignments are resent after a reconnect
                 self._assigned[attempt.token] = attempt.task.id
                 if attempt.HasField("change"):
                     yield Message.of(Change.of(attempt.change), attempt.number, attempt.task.id, attempt.token)
@@ -210,12 +214,12 @@ class Consumer:
         compares: Sequence[Compare] = (),
         tasks: Sequence[Task] = (),
     ) -> bool:
-        """End a message. The same transaction carries out the operations and makes the tasks, so that happens once.
+        """Acknowledge a message atomically with `operations` and `tasks`, which are committed exactly once.
 
-        compares: what else has to hold.
+        compares: additional conditions for the transaction.
 
-        Returns False, and has done nothing, if that does not hold, or if the message is with others by now, since this
-        reader took too long or was not heard of. `has` tells which.
+        Returns False and commits nothing if a condition is false, or if the message was reassigned because this
+        consumer was too slow or unreachable. Use `has` to tell the two cases apart.
         """
         request = txn.txn(compares, operations) if operations or compares else None
         while True:
@@ -225,16 +229,16 @@ class Consumer:
             except PreconditionFailed:
                 self._assigned.pop(message.token, None)
                 return False
-            except Unavailable:  # only an answer tells whether it has happened, and the cluster knows a repetition
+            except Unavailable:  # the outcome is unknown, and retrying is idempotent
                 await asyncio.sleep(RETRY_SECONDS)
         if ended.completed:
             self._assigned.pop(message.token, None)
         return ended.completed
 
     async def ack(self, message: Message) -> None:
-        """End a message that writes nothing, without waiting for the cluster: many go in one request.
+        """Acknowledge a message without writes and without waiting for the cluster. Acknowledgements are batched.
 
-        If this reader dies at that moment, another one gets the message again.
+        If this consumer crashes before the batch is sent, the message is redelivered.
         """
         self._acked.append((message.task, message.token))
         if self._flushing is None:
@@ -246,7 +250,7 @@ class Consumer:
                 try:
                     await self._tasks.complete_many(acked)
                 except ClientError as error:
-                    log.warning("messages cannot be acknowledged; trying again", reason=error.message)
+                    log.warning("could not acknowledge messages; retrying", reason=error.message)
                     await asyncio.sleep(REFUSED_SECONDS)
                     continue
                 del self._acked[: len(acked)]
@@ -256,18 +260,18 @@ class Consumer:
             self._flushing = None
 
     def has(self, message: Message) -> bool:
-        """Whether the message is still this reader's, as far as it knows."""
+        """Return whether the message is still assigned to this consumer, as far as the consumer knows."""
         return message.token in self._assigned
 
     async def failed(self, message: Message, error: str, *, final: bool = False) -> None:
-        """Have the message read again later, by any reader. After its last attempt it is parked.
+        """Report a failure. The message is retried after a backoff, or dead-lettered if this was its last attempt.
 
-        error: why, for whoever looks at what is parked.
-        final: park it now.
+        error: the reason, which is shown with the dead letter.
+        final: dead-letter the message now.
         """
         await self._fail(message.task, message.token, error, is_final=final)
 
     async def _fail(self, id_: str, token: int, error: str, *, is_final: bool = False) -> None:
         self._assigned.pop(token, None)
-        with suppress(PreconditionFailed, SessionExpired):  # others have it by now
+        with suppress(PreconditionFailed, SessionExpired):  # the message was already reassigned
             await self._session.retry(lambda: self._tasks.fail(id_, token, error, is_final=is_final))

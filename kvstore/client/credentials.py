@@ -45,7 +45,7 @@ class Credentials:
             self._is_done = True
 
     def refused(self, error: KvError) -> bool:
-        """Whether the server refused the token. If so, the next `log_in` gets another one."""
+        """Return whether the server rejected the token. If so, the next `log_in` fetches a new one."""
         if error not in LOG_IN_AGAIN:
             return False
         self._is_done = False

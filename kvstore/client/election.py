@@ -1,14 +1,14 @@
-"""Elections, shared with `etcdctl elect`, Go's concurrency.Election and the Election service.
+"""Leader elections, compatible with `etcdctl elect`, Go's concurrency.Election and the Election service.
 
     async with client.election("jobs/leader") as election:
-        await election.campaign("10.0.0.1")          # returns when we lead
+        await election.campaign("10.0.0.1")          # returns when this candidate is elected
         ...
-        await election.proclaim("10.0.0.2")          # the value that others see changes
+        await election.proclaim("10.0.0.2")          # updates the value that observers see
 
     async for kv in client.election("jobs/leader").observe():
         print(kv.value, "leads")
 
-As with locks, a leader that was cut off may not know yet that it no longer leads.
+As with locks, a partitioned leader may not know yet that it has been replaced.
 """
 
 from collections.abc import AsyncIterator
@@ -25,7 +25,7 @@ from kvstore.client.types import Bytes, KeyValue
 
 
 class Election(Claimant):
-    """Client.election makes it. Enter it to campaign; `leader` and `observe` work without."""
+    """A leader election, returned by `Client.election`. Enter it to campaign; observing does not require that."""
 
     def __init__(self, client: KvClient, name: Bytes, ttl: int = SESSION_TTL, session: Session | None = None) -> None:
         super().__init__(client, name, ttl, session)
@@ -39,13 +39,13 @@ class Election(Claimant):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        with suppress(ClientError):  # then the key goes with the session
+        with suppress(ClientError):  # the key is then deleted with the session
             await self.resign()
         if self._own_session:
             await self._session.__aexit__(kind, error, traceback)
 
     async def campaign(self, value: Bytes) -> None:
-        """Return when we lead, however long that takes. Raises SessionExpired."""
+        """Wait, without a timeout, until this candidate is elected. Raises `SessionExpired` if the lease is lost."""
         claim = self._claim = Claim(self._session, self._name)
         try:
             await claim.win(value)
@@ -55,23 +55,23 @@ class Election(Claimant):
             raise
 
     async def proclaim(self, value: Bytes) -> None:
-        """Show observers a new value. Raises NotLeader."""
+        """Update the leader's value. Raises `NotLeader` if this candidate is not the leader."""
         if self._claim is None or not await self._claim.put(value):
             raise self._not_held()
 
     async def resign(self) -> None:
-        """Stop leading, so that the next candidate does. Does nothing if we do not lead."""
+        """Give up leadership to the next candidate. Does nothing if this candidate is not the leader."""
         if self._claim is not None:
             claim, self._claim = self._claim, None
             await claim.delete()
 
     async def leader(self) -> KeyValue | None:
-        """Who leads: its `value` is what the leader has proclaimed. None if nobody does."""
+        """Return the leader's key and proclaimed value, or None if there is no leader."""
         found = await lock_queue.first(self._client, self._name)
         return found.kvs[0] if found.kvs else None
 
     async def observe(self) -> AsyncIterator[KeyValue]:
-        """The leader, each new value that it proclaims, then the next leader, and so on without end."""
+        """Yield the current leader, and then every new value and every new leader, indefinitely."""
         async for found in lock_queue.observe(self._client, self._name):
             yield found.kvs[0]
 

@@ -1,7 +1,7 @@
-"""Which member to ask: the last one that answered, then the others in turn, but not one that has just failed.
+"""Endpoint selection: prefer the member that last responded, then try the others in turn, with backoff after failures.
 
-A request is handed to a channel only once that is connected. This makes it safe to try a write on another member: if
-the channel never became READY, the request was never sent. After that, only an answer tells what became of it.
+A request is passed to a channel only after the channel has connected. This makes write failover safe: if the channel
+never became READY, the request was never sent. After that, only a response reveals the outcome.
 """
 
 import asyncio
@@ -104,17 +104,17 @@ class Endpoint:
                 raise error from None
 
     def wants_login(self, error: ClientError | grpc.aio.AioRpcError) -> bool:
-        """Whether the token was refused. If so, the next `connect` gets another one."""
+        """Return whether the token was rejected. If so, the next `connect` fetches a new one."""
         if self._credentials is None:
             return False
         if isinstance(error, grpc.aio.AioRpcError):
             return self._credentials.refused(error_of(error))
         return self._credentials.refused(KvError(error.code, error.message))
 
-    async def ask(self, call: Callable[[], Awaitable[T]], timeout: float) -> T:
-        """Make the call; if its token is refused, log in again and repeat it.
+    async def call_with_login(self, call: Callable[[], Awaitable[T]], timeout: float) -> T:
+        """Make a call, and if its token is rejected, log in again and retry.
 
-        Each change of any user or role makes all JWTs old, so for that reason it is repeated until the timeout.
+        Any change to a user or role invalidates all JWTs, so that error is retried until the timeout.
         """
         loop = asyncio.get_running_loop()
         end, is_repeated = loop.time() + timeout, False
@@ -164,9 +164,9 @@ class EndpointPool:
         self._preferred = 0
 
     def learn(self, urls: Sequence[str]) -> None:
-        """Ask these members too, besides those that were given. Those that were learnt before and are gone are dropped.
+        """Add discovered endpoints to the configured ones, replacing those that were discovered earlier.
 
-        If those that were given have certificates, only others with certificates are taken.
+        If a configured endpoint uses https, only https endpoints are added.
         """
         known = {url.removeprefix("http://") for url in self._given}
         is_secure = any(url.startswith("https://") for url in self._given)
@@ -179,19 +179,19 @@ class EndpointPool:
         for url in new:
             self._by_url.setdefault(url, Endpoint(url, self._make_channel, self.credentials))
         self.endpoints = [self._by_url[url] for url in (*self._given, *new)]
-        self._preferred = self._place(preferred)
+        self._preferred = self._index(preferred)
 
-    def _place(self, endpoint: Endpoint) -> int:
-        return self.endpoints.index(endpoint) if endpoint in self.endpoints else 0  # dropped during its call
+    def _index(self, endpoint: Endpoint) -> int:
+        return self.endpoints.index(endpoint) if endpoint in self.endpoints else 0  # removed during its call
 
     def only(self, url: str) -> "EndpointPool":
-        """A pool of only this member, with the same connection. It need not be a member of this pool."""
+        """Return a pool with only this endpoint, sharing its connection. The endpoint need not be in this pool."""
         pool = EndpointPool([url], self._make_channel, self.credentials)
         pool.endpoints = [self._by_url.setdefault(url, pool.endpoints[0])]
         return pool
 
     def pick(self) -> Endpoint:
-        """The first in turn that need not be left alone. If all must be, the one for which that ends first."""
+        """Return the next endpoint that is not backing off, or else the one whose backoff ends first."""
         now, preferred = _now(), self.endpoints[self._preferred]
         if preferred.retry_at <= now:
             return preferred
@@ -201,16 +201,16 @@ class EndpointPool:
     def succeeded(self, endpoint: Endpoint) -> None:
         endpoint.failures = 0
         endpoint.retry_at = 0.0
-        self._preferred = self._place(endpoint)
+        self._preferred = self._index(endpoint)
 
     def failed(self, endpoint: Endpoint) -> None:
         backoff = min(BACKOFF_SECONDS_MIN * 2.0**endpoint.failures, BACKOFF_SECONDS_MAX)
         endpoint.failures = min(endpoint.failures + 1, 16)
         endpoint.retry_at = _now() + backoff * random.uniform(0.5, 1.0)
-        self._preferred = (self._place(endpoint) + 1) % len(self.endpoints)
+        self._preferred = (self._index(endpoint) + 1) % len(self.endpoints)
 
     def wait_seconds(self) -> float:
-        """How long until some endpoint may be tried again."""
+        """Return the seconds until any endpoint may be tried again."""
         return max(0.0, min(e.retry_at for e in self.endpoints) - _now())
 
     async def close(self) -> None:
@@ -219,7 +219,7 @@ class EndpointPool:
 
 
 def to_client_error(error: grpc.aio.AioRpcError, endpoint: Endpoint, *, mutation: bool) -> ClientError:
-    """The ClientError for a failed call that had been handed to the endpoint's channel."""
+    """Convert the failure of a call that was passed to the endpoint's channel."""
     details = error.details() or ""
     code = Code(error.code().value[0])
     if code is Code.UNAVAILABLE and details.startswith(_NEVER_LEFT):

@@ -1,25 +1,19 @@
-"""What the client raises.
+"""The exceptions that the client raises.
 
-    ClientError                     code, message, outcome_unknown
-      +- InvalidRequest             the request is wrong: do not send it again
+    ClientError
+      +- InvalidRequest
       |    +- RequestTooLarge, KeyNotFound
       +- RevisionError
-      |    +- Compacted             compact_revision is the oldest revision that can still be read
-      |    +- FutureRevision
+      |    +- Compacted, FutureRevision
       +- NotFound, PreconditionFailed, PermissionDenied, Unauthenticated, Unimplemented
-      +- Overloaded                 refused before anything was done: try again later
+      +- Overloaded
       |    +- NoSpace
-      +- ResponseDropped            the request was carried out, but the member had no memory for its response
-      +- Unavailable                no answer: another member may give one, or the same one later
-      |    +- NotConnected          the request was never sent
-      |    +- DeadlineExceeded
-      +- DataLoss                   the answer is damaged, or the cluster says that its data is
-      +- WatchCanceled              the server ended a watch
-      +- SessionExpired             the lease of a lock or an election has ended
-      +- NotLeader
+      +- Unavailable
+      |    +- NotConnected, DeadlineExceeded
+      +- ResponseDropped, DataLoss, WatchCanceled, SessionExpired, NotLeader
 
-After a failed write, look at `outcome_unknown`: True means that the request was sent and may have been applied. It is
-never True for a read or for NotConnected.
+After a failed write, check `outcome_unknown`. If it is True, the request was sent and may have been applied. It is
+never True for a read or for `NotConnected`.
 """
 
 import re
@@ -30,7 +24,12 @@ from kvstore.errors import Code, KvError
 
 
 class ClientError(Exception):
-    """`code` is the gRPC status code, `message` the server's text, or the client's if no server answered."""
+    """The base class of all client errors.
+
+    code: the gRPC status code.
+    message: the server's error text, or the client's if no server responded.
+    outcome_unknown: True if a write was sent and may have been applied.
+    """
 
     code: Code = Code.UNKNOWN
 
@@ -43,11 +42,13 @@ class ClientError(Exception):
 
 
 class InvalidRequest(ClientError):
+    """The request is invalid. Retrying does not help."""
+
     code = Code.INVALID_ARGUMENT
 
 
 class RequestTooLarge(InvalidRequest):
-    """Larger than the server's --max-request-bytes (1.5 MiB by default)."""
+    """The request exceeds the server's `--max-request-bytes` (1.5 MiB by default)."""
 
 
 class KeyNotFound(InvalidRequest):
@@ -55,11 +56,13 @@ class KeyNotFound(InvalidRequest):
 
 
 class RevisionError(ClientError):
+    """The requested revision cannot be read."""
+
     code = Code.OUT_OF_RANGE
 
 
 class Compacted(RevisionError):
-    """The revision has been compacted. `compact_revision` is 0 if the server did not name it."""
+    """The revision was compacted. `compact_revision` is the oldest readable one, or 0 if the server did not say."""
 
     def __init__(self, message: str, code: Code | None = None, *, compact_revision: int = 0) -> None:
         super().__init__(message, code)
@@ -67,55 +70,68 @@ class Compacted(RevisionError):
 
 
 class FutureRevision(RevisionError):
-    """There is no such revision yet."""
+    """The revision does not exist yet."""
 
 
 class NotFound(ClientError):
+    """The lease, member, task, schedule or subscription does not exist."""
+
     code = Code.NOT_FOUND
 
 
 class PreconditionFailed(ClientError):
+    """The cluster's current state does not allow the request. Nothing was changed."""
+
     code = Code.FAILED_PRECONDITION
 
 
 class PermissionDenied(ClientError):
+    """The user lacks a required permission."""
+
     code = Code.PERMISSION_DENIED
 
 
 class Unauthenticated(ClientError):
+    """The authentication token is invalid."""
+
     code = Code.UNAUTHENTICATED
 
 
 class Unimplemented(ClientError):
+    """The server does not support the call, because it is etcd or an earlier version."""
+
     code = Code.UNIMPLEMENTED
 
 
 class Overloaded(ClientError):
-    """The server refused the request before doing anything: it is safe to send it again later."""
+    """The server rejected the request without applying it. It is safe to retry later."""
 
     code = Code.RESOURCE_EXHAUSTED
 
 
 class NoSpace(Overloaded):
-    """The space quota is used up: compact old revisions, or raise the quota."""
+    """The storage quota is exhausted. Compact old revisions or raise the quota."""
 
 
 class ResponseDropped(ClientError):
-    """The request was carried out, but the member could not afford its response. A read can be sent again.
+    """The request was executed, but its response exceeded the member's memory limits. A read can be retried.
 
-    A write was applied, at `revision` unless that is 0. Its `outcome_unknown` is True, so that code which only checks
-    that attribute does not take it for refused.
+    A write was applied. Its `outcome_unknown` is True, so that code which checks only that attribute does not treat the
+    write as rejected.
     """
 
     code = Code.RESOURCE_EXHAUSTED
 
     @property
     def revision(self) -> int:
+        """The revision at which the write was applied, or 0 if it is unknown."""
         found = re.match(r"\d+", self.message.removeprefix(table.APPLIED))
         return int(found[0]) if found else 0
 
 
 class Unavailable(ClientError):
+    """No member could serve the request. A later retry may succeed."""
+
     code = Code.UNAVAILABLE
 
 
@@ -124,23 +140,29 @@ class NotConnected(Unavailable):
 
 
 class DeadlineExceeded(Unavailable):
+    """The call's timeout expired."""
+
     code = Code.DEADLINE_EXCEEDED
 
 
 class DataLoss(ClientError):
+    """The response is corrupt, or the cluster reports that its data is corrupt."""
+
     code = Code.DATA_LOSS
 
 
 class WatchCanceled(ClientError):
+    """The server cancelled the watch. The message gives the reason."""
+
     code = Code.CANCELLED
 
 
 class SessionExpired(ClientError):
-    """The cluster did not hear from this process in time: the keys of the session are gone, or may be."""
+    """The session's lease was not renewed in time, so its keys and locks may be gone."""
 
 
 class NotLeader(ClientError):
-    """The caller does not lead, or no longer does."""
+    """The caller is not the leader of the election."""
 
 
 _BY_ERROR: Final[dict[KvError, type[ClientError]]] = {
@@ -181,7 +203,7 @@ _REFUSALS: Final = frozenset(
 
 
 def from_status(code: Code, message: str, *, mutation: bool) -> ClientError:
-    """The error for this gRPC status. mutation: whether the request was meant to change something."""
+    """Return the error for a gRPC status. `mutation` is True if the request was a write."""
     if code == Code.RESOURCE_EXHAUSTED and message.startswith(table.APPLIED):
         return ResponseDropped(message, outcome_unknown=True)
     if KvError(code, message) == table.RESPONSE_DROPPED:
@@ -189,6 +211,6 @@ def from_status(code: Code, message: str, *, mutation: bool) -> ClientError:
     cls = _BY_ERROR.get(KvError(code, message)) or _BY_CODE.get(code, ClientError)
     if issubclass(cls, Compacted):
         return cls(message, code)
-    # grpc also reports RESOURCE_EXHAUSTED for an answer that is too large to receive, and then the request was applied.
+    # gRPC also reports RESOURCE_EXHAUSTED for a response that is too large, after the request was applied.
     refused = code in _REFUSALS or issubclass(cls, Overloaded) or message.startswith(table.NOT_APPLIED)
     return cls(message, code, outcome_unknown=mutation and not refused)

@@ -1,11 +1,11 @@
-"""The past of the keys: what has changed, and what there was, also before the compact revision.
+"""Reading the history: past changes and past states, including those before the compact revision.
 
     yesterday = await client.state_at("config/", prefix=True, time=datetime.now(UTC) - timedelta(days=1))
     async for kv in yesterday: ...
     async for one in await client.diff("config/", prefix=True, from_revision=yesterday.revision): ...
 
-Only kvstore has this, etcd does not. A time is a datetime with a time zone, or nanoseconds since 1970. If a stream
-breaks, another member goes on behind the last item.
+etcd does not have these calls. A time is a timezone-aware datetime or Unix time in nanoseconds. If a stream breaks, it
+resumes on another member after the last item.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def nanoseconds(time: Time | None) -> int:
-    """As requests carry a time; 0 for None."""
+    """Convert a time to Unix nanoseconds, or None to 0."""
     if not isinstance(time, datetime):
         return time or 0
     if time.tzinfo is None:
@@ -43,13 +43,14 @@ def nanoseconds(time: Time | None) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """A key that has another value at two points, or exists only at one of them."""
+    """A key whose value differs between two revisions. `before` or `after` is None if the key did not exist."""
 
     before: KeyValue | None
     after: KeyValue | None
 
     @property
     def key(self) -> bytes:
+        """The key that differs."""
         kv = self.after or self.before
         assert kv is not None
         return kv.key
@@ -57,7 +58,7 @@ class Difference:
 
 @dataclass(frozen=True, slots=True)
 class CaughtUp:
-    """Everything that there was when `follow` began has been delivered, up to this revision."""
+    """Marks that `follow` has delivered all changes that existed when it started, up to this revision."""
 
     revision: int
 
@@ -65,18 +66,20 @@ class CaughtUp:
 @final
 @dataclass(frozen=True, slots=True)
 class HistoryRetention:
-    """How much of the history is kept, and what it takes."""
+    """The history's retention policy and current size."""
 
-    size: int | None  # bytes of changes that compactions have hidden; None: any number
-    age: timedelta | None  # None: any age
-    is_default: bool  # nobody has set it: it follows from the quota
-    bytes: int  # that it takes now
-    first_revision: int  # the oldest state that is known
-    first_time_ns: int  # when it was made; 0: nobody knows
-    disk_bytes: int  # of the whole store on the member that has answered
-    disk_full: timedelta | None  # how soon, if all goes on like this; None: not at all
-    prefixes: Ages  # keys with another age
-    whole_revision: int  # the oldest state that is known of all keys
+    size: int | None  # the limit in bytes for compacted changes, or None for no limit
+    age: timedelta | None  # the maximum age, or None for no limit
+    is_default: bool  # no policy was set, so the limit is derived from the quota
+    bytes: int  # the current size of the history
+    first_revision: int  # the oldest retained revision
+    first_time_ns: int  # Unix time of that revision, or 0 if it is unknown
+    disk_bytes: int  # the size of the whole store on the serving member
+    disk_full: (
+        timedelta | None
+    )  # the time until the disk is full at the current growth rate, or None if it will not fill
+    prefixes: Ages  # the maximum age by key prefix
+    whole_revision: int  # the oldest revision that is retained for all keys
 
 
 HistoryBudget = HistoryRetention  # the former name
@@ -84,7 +87,7 @@ HistoryBudget = HistoryRetention  # the former name
 
 @final
 class Past(Generic[T]):
-    """Keys or differences in key order. Can be iterated over once."""
+    """Keys or differences in key order. It can be iterated once."""
 
     def __init__(
         self,
@@ -101,10 +104,10 @@ class Past(Generic[T]):
         self._items = items
         self._stream: Stream | None = None
         self._left = request.limit
-        self.more = False  # after the iteration: the limit cut the answer short
+        self.more = False  # set after iteration if the limit truncated the result
 
     async def open(self) -> Any:
-        """Returns the first message, which says of which revisions the answer is."""
+        """Open the stream and return its first message, which names the revisions being read."""
         self._stream = await self._calls.open(self._method, self._request, self._timeout)
         return self._stream.message
 
@@ -128,7 +131,7 @@ class Past(Generic[T]):
                 if not self._request.range_end:
                     return
                 if self._request.limit and not self._left:
-                    self.more = True  # perhaps: nobody has said that it was all
+                    self.more = True  # the stream broke before it confirmed the end of the range
                     return
                 self._request.key, self._request.limit = last + b"\0", max(self._left, 0)
                 await self.open()
@@ -137,10 +140,10 @@ class Past(Generic[T]):
 @final
 @dataclass(frozen=True, slots=True)
 class PastKeys:
-    """The keys of a range as they were at a revision."""
+    """The keys of a range at a past revision. Iterate over it to receive each `KeyValue`."""
 
     revision: int
-    time_ns: int  # when it was made; 0: nobody knows
+    time_ns: int  # Unix time of that revision, or 0 if it is unknown
     kvs: Past[KeyValue]
 
     def __aiter__(self) -> AsyncIterator[KeyValue]:
@@ -150,7 +153,7 @@ class PastKeys:
 @final
 @dataclass(frozen=True, slots=True)
 class Differences:
-    """What is different at `to_revision` from `from_revision`."""
+    """The differences between two revisions. Iterate over it to receive each `Difference`."""
 
     from_revision: int
     to_revision: int
@@ -163,7 +166,7 @@ class Differences:
 
 
 class HistoryClient(KvClient):
-    """Users make a Client, which has all of this."""
+    """The history calls, which `Client` inherits."""
 
     def history(
         self,
@@ -184,19 +187,19 @@ class HistoryClient(KvClient):
         to_time: Time | None = None,
         after: Change | tuple[int, int] | None = None,
     ) -> AsyncIterator[Change]:
-        """Read every change, oldest first, including those before the compact revision. Needs kvstore.
+        """Iterate over past changes, oldest first, including compacted ones that are retained. Requires kvstore.
 
-        key, range_end, prefix, from_key: which keys, as for `get`; "" means all.
-        from_revision, to_revision, from_time, to_time: leave out what was before the one or after the other.
-        limit: return at most so many changes; 0: all.
-        serializable: take what the asked member has, which may be out of date.
-        timeout: seconds for each part of the answer.
-        backwards: begin with the newest change.
-        user: leave out the changes of other users.
-        only: "PUT" or "DELETE" leaves out the other changes.
-        after: begin behind this change, the last one of the page before, or behind this (revision, sub).
+        key, range_end, prefix, from_key: the keys to read, as for `get`. An empty key selects all keys.
+        from_revision, to_revision, from_time, to_time: return only changes within these inclusive bounds.
+        limit: the maximum number of changes, or 0 for no limit.
+        serializable: read the member's local state, which may be stale.
+        timeout: the seconds to wait for each part of the response.
+        backwards: start with the newest change.
+        user: return only changes made by this user.
+        only: "PUT" or "DELETE" to return only changes of that type.
+        after: start after this change or (revision, sub), for pagination.
 
-        If the connection breaks, it goes on at another member.
+        If the connection breaks, the stream resumes on another member.
         """
         first, end = key_range(key, range_end, prefix or not key, from_key)
         request = pb.ReadHistoryRequest(
@@ -213,13 +216,13 @@ class HistoryClient(KvClient):
             after=None if after is None else pb.Place(revision=after[0], sub=after[1]),
         )
         request.MergeFrom(filters)
-        return self._changes(request, limit, timeout or self._calls.timeout, needs_new=bool(filters.ByteSize()))
+        return self._changes(request, limit, timeout or self._calls.timeout, has_filters=bool(filters.ByteSize()))
 
     async def _changes(
-        self, request: pb.ReadHistoryRequest, limit: int, timeout: float, *, needs_new: bool
+        self, request: pb.ReadHistoryRequest, limit: int, timeout: float, *, has_filters: bool
     ) -> AsyncIterator[Change]:
-        """needs_new: members of earlier versions would not do what is asked."""
-        yielded = at_revision = revision = 0  # changes so far: all, and those of `revision`, the last one
+        """Yield the changes. `has_filters` means that the request has fields that older members would ignore."""
+        yielded = at_revision = revision = 0  # changes yielded in total, and in the latest `revision`
         while True:
             # The server begins with a whole revision, so what was already yielded of it comes again and is skipped.
             request.limit = limit - yielded + at_revision if limit else 0
@@ -228,8 +231,10 @@ class HistoryClient(KvClient):
             try:
                 async with aclosing(stream.messages(timeout)) as messages:
                     async for message in messages:
-                        if needs_new and not message.last_revision:
-                            raise Unimplemented("the member is of an earlier version, which only reads forwards")
+                        if has_filters and not message.last_revision:
+                            raise Unimplemented(
+                                "the member runs an earlier version that does not support history filters"
+                            )
                         for change in map(Change.of, message.changes):
                             if skip:
                                 skip -= 1
@@ -261,16 +266,16 @@ class HistoryClient(KvClient):
         serializable: bool = False,
         timeout: float | None = None,
     ) -> PastKeys:
-        """Read keys as they were at a revision or a time, also before the compact revision. Needs kvstore.
+        """Read keys as of a past revision or time, even before the compact revision. Requires kvstore.
 
-        key, range_end, prefix, from_key: which keys, as for `get`; "" means all.
-        revision, time: give one of them, or neither for now.
-        limit: return at most so many keys; 0: all. `kvs.more` of the result says then whether there are others.
-        keys_only: return no values.
-        serializable: take what the asked member has, which may be out of date.
-        timeout: seconds for each part of the answer.
+        key, range_end, prefix, from_key: the keys to read, as for `get`. An empty key selects all keys.
+        revision, time: the point to read at. Give one of them, or neither for the current state.
+        limit: the maximum number of keys, or 0 for no limit. The result's `kvs.more` is True if keys were omitted.
+        keys_only: omit the values.
+        serializable: read the member's local state, which may be stale.
+        timeout: the seconds to wait for each part of the response.
 
-        Iterate over the result with `async for`. Its `revision` says what it shows.
+        Iterate over the result with `async for`. Its `revision` is the revision that was read.
         """
         first, end = key_range(key, range_end, prefix or not key, from_key)
         request = pb.StateAtRequest(
@@ -303,16 +308,16 @@ class HistoryClient(KvClient):
         serializable: bool = False,
         timeout: float | None = None,
     ) -> Differences:
-        """Compare keys at two points in time: which have another value, are new or are gone? Needs kvstore.
+        """Return the keys that were changed, created or deleted between two points in time. Requires kvstore.
 
-        key, range_end, prefix, from_key: which keys, as for `get`; "" means all.
-        from_revision, from_time: the first point; give one of them.
-        to_revision, to_time: the second point, which may be the older one; neither: now.
-        limit: return at most so many keys; 0: all. `items.more` of the result says then whether there are others.
-        serializable: take what the asked member has, which may be out of date.
-        timeout: seconds for each part of the answer.
+        key, range_end, prefix, from_key: the keys to compare, as for `get`. An empty key selects all keys.
+        from_revision, from_time: the first point. Give one of them.
+        to_revision, to_time: the second point, which may be the earlier one. The default is the current state.
+        limit: the maximum number of keys, or 0 for no limit. The result's `items.more` is True if keys were omitted.
+        serializable: read the member's local state, which may be stale.
+        timeout: the seconds to wait for each part of the response.
 
-        Iterate over the result with `async for`. Its `from_revision` and `to_revision` say what was compared.
+        Iterate over the result with `async for`. Its `from_revision` and `to_revision` are the compared revisions.
         """
         first, end = key_range(key, range_end, prefix or not key, from_key)
         request = pb.DiffRequest(
@@ -333,7 +338,7 @@ class HistoryClient(KvClient):
         return Differences(head.from_revision, head.to_revision, head.from_time, head.to_time, items)
 
     async def history_retention(self, *, timeout: float | None = None) -> HistoryRetention:
-        """Ask how much of the history is kept, since when, and what it takes. Needs kvstore."""
+        """Return the history's retention policy, size and oldest revision. Requires kvstore."""
         return await self._retention(pb.HistoryBudgetRequest(), timeout)
 
     async def set_history_retention(
@@ -344,20 +349,20 @@ class HistoryClient(KvClient):
         prefixes: Mapping[str, timedelta] | Mapping[bytes, timedelta] | None = None,
         timeout: float | None = None,
     ) -> HistoryRetention:
-        """Change how much of the history is kept. What exceeds the budget is forgotten for ever, the oldest first.
+        """Replace the retention policy. Changes beyond its limits are pruned permanently, oldest first.
 
-        size: bytes of changes that compactions have hidden; 0: forget them at once.
-        age: forget what is older.
-        prefixes: keys that have another age, shorter or longer. The longest prefix of a key counts.
+        size: the limit in bytes for compacted changes. With 0, changes are pruned as soon as they are compacted.
+        age: the maximum age of a change.
+        prefixes: a shorter or longer maximum age by key prefix. The longest matching prefix applies.
 
-        With none of them, everything is kept. What can still be read by its revision is never forgotten.
+        Without arguments, everything is retained. Revisions that have not been compacted are never pruned.
         """
         seconds = None if age is None else round(age.total_seconds())
         budget = pb.HistoryBudget(bytes=size, age_seconds=seconds)
         if prefixes:
             known = await self._calls.read(lambda e: e.history.Budget, pb.HistoryBudgetRequest(), timeout)
             if not known.whole_revision:
-                raise Unimplemented("the member is of an earlier version, which gives all keys the same age")
+                raise Unimplemented("the member runs an earlier version that does not support retention by prefix")
             for prefix, own in prefixes.items():
                 budget.prefixes.add(prefix=to_bytes(prefix), age_seconds=round(own.total_seconds()))
         return await self._retention(pb.HistoryBudgetRequest(budget=budget), timeout)
@@ -368,9 +373,9 @@ class HistoryClient(KvClient):
     async def history_digest(
         self, endpoint: str, from_revision: int, to_revision: int, *, timeout: float | None = None
     ) -> bytes:
-        """SHA-256 over the changes from `from_revision` to `to_revision`, as one member has them. Needs kvstore.
+        """Return a member's SHA-256 digest of the changes from `from_revision` to `to_revision`. Requires kvstore.
 
-        endpoint: the member. All have the same, if their disks are in order.
+        endpoint: the address of the member. Different digests on two members indicate corruption.
         """
         request = pb.HistoryDigestRequest(from_revision=from_revision, to_revision=to_revision)
         return (await self._calls.read(lambda e: e.history.Digest, request, timeout, endpoint)).sha256
@@ -404,15 +409,15 @@ class HistoryClient(KvClient):
         only: ChangeKind | None = None,
         timeout: float | None = None,
     ) -> AsyncGenerator[Change | CaughtUp, None]:
-        """Read every change from a point on, then CaughtUp, and then each new change as it comes. Needs kvstore.
+        """Iterate over past changes, then `CaughtUp`, then new changes as they happen. Requires kvstore.
 
-        key, range_end, prefix, from_key: which keys, as for `get`; "" means all.
-        from_revision, from_time: where to begin; neither: with the first change.
-        user: leave out the changes of other users.
-        only: "PUT" or "DELETE" leaves out the other changes.
-        timeout: after how many seconds without any member Unavailable is raised.
+        key, range_end, prefix, from_key: the keys to read, as for `get`. An empty key selects all keys.
+        from_revision, from_time: where to start. The default is the first change.
+        user: return only changes made by this user.
+        only: "PUT" or "DELETE" to return only changes of that type.
+        timeout: the seconds without a reachable member after which `Unavailable` is raised.
 
-        When another member has to go on, nothing is left out and nothing comes twice.
+        After a failover, the stream resumes without gaps or duplicates.
         """
         first, end = key_range(key, range_end, prefix or not key, from_key)
         request = pb.FollowRequest(
@@ -432,21 +437,21 @@ class HistoryClient(KvClient):
 async def follow_lists(
     calls: Calls, request: pb.FollowRequest, timeout: float
 ) -> AsyncGenerator[list[Change | CaughtUp], None]:
-    """What `Client.follow` gives, in a list for each message of a member."""
+    """Yield the items of `Client.follow`, in one list per response message."""
     last, caught_up = (0, 0), False
     now = asyncio.get_running_loop().time
-    heard = -math.inf  # when a member has last answered
+    responded_at = -math.inf  # the time of the last response
     while True:
         try:
             stream = await calls.open(lambda e: e.history.Follow, request, timeout)
         except Unavailable:
-            if now() >= heard + timeout:
+            if now() >= responded_at + timeout:
                 raise
             continue
         try:
             async with aclosing(stream.messages(timeout)) as messages:
                 async for message in messages:
-                    heard = now()
+                    responded_at = now()
                     new = [one for one in map(Change.of, message.changes) if (one.revision, one.sub) > last]
                     if new:
                         last = new[-1].revision, new[-1].sub

@@ -1,4 +1,4 @@
-"""Keys, watches and leases: the part of Client that locks and elections are built on."""
+"""Keys, watches and leases: the base class of Client, on which locks and elections are built."""
 
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
@@ -38,7 +38,7 @@ STALENESS_SECONDS_MAX: Final = 1e9
 
 
 class KvClient:
-    """Users make a Client, which has all of this and says what the arguments are."""
+    """The calls for keys, watches and leases. `Client` inherits them and documents the constructor."""
 
     def __init__(
         self,
@@ -69,7 +69,7 @@ class KvClient:
         await self.close()
 
     async def close(self) -> None:
-        """End all watches and leases of this client and close its connections. `async with` does it by itself."""
+        """Close all watches and connections, and stop renewing leases. `async with` calls this on exit."""
         await self._watches.close()
         await self._leases.close()
         await self._pool.close()
@@ -85,28 +85,31 @@ class KvClient:
         timeout: float | None = None,
         **options: Unpack[GetOptions],
     ) -> GetResult:
-        """Read a key, or many keys at once. `value` of the result is the first key's value, None if there is no key.
+        """Read a key or a range of keys. The read is linearizable by default.
 
-        key: the key, or with one of the next three the first of many keys.
-        range_end: take all keys from `key` up to this one, which is not included.
-        prefix: take all keys that begin with `key`.
-        from_key: take all keys from `key` on.
-        revision: read the keys as they were at this revision; 0: as they are now. Raises Compacted, or FutureRevision.
-        limit: return at most so many keys; 0: all.
+        The result's `value` is the value of the first key, or None if no key matched.
+
+        key: the key, or the start of the range.
+        range_end: read the keys from `key` up to, but not including, this key.
+        prefix: read all keys that start with `key`.
+        from_key: read all keys from `key` on.
+        revision: the revision to read at, or 0 for the current one. Raises `Compacted` or `FutureRevision`.
+        limit: the maximum number of keys to return, or 0 for no limit.
         sort_by: "key", "version", "create", "mod" or "value".
         order: "ascend" or "descend".
-        keys_only, count_only: return no values, or only `count`.
-        max_staleness: how many seconds old the answer may be. The asked member, which may be a learner, then seldom has
-        to ask the leader. The answer has everything that was acknowledged so long before the request. etcd ignores it.
-        serializable: take what the asked member has, however old. It is there even without a majority.
-        min_mod_revision, max_mod_revision: leave out keys that were last written before or after.
-        min_create_revision, max_create_revision: leave out keys that were created before or after.
+        keys_only, count_only: omit the values, or return only `count`.
+        max_staleness: allow a result that is up to this many seconds old. It includes every write acknowledged that
+            long before the request. The member, which may be a learner, then rarely contacts the leader. etcd ignores
+            this argument.
+        serializable: read the member's local state, however stale. This works without a quorum.
+        min_mod_revision, max_mod_revision: return only keys last modified within these revisions.
+        min_create_revision, max_create_revision: return only keys created within these revisions.
         """
         request = ops.get(key, range_end, **options)
         if not max_staleness:
             return GetResult.of(await self._calls.read(lambda e: e.kv.Range, request, timeout))
         if request.serializable or not 0 < max_staleness < STALENESS_SECONDS_MAX:
-            raise ValueError("max_staleness is a positive number of seconds, and goes without serializable")
+            raise ValueError("max_staleness must be a positive number of seconds and cannot be used with serializable")
         bound = ("max-staleness-ms", str(int(max_staleness * 1000)))
         return GetResult.of(await self._calls.read(lambda e: with_header(e.kv.Range, bound), request, timeout))
 
@@ -115,12 +118,12 @@ class KvClient:
     ) -> PutResult:
         """Write a key.
 
-        key, value: a str is stored as UTF-8.
-        lease: the id of a lease; the key is deleted when that ends. Raises NotFound if there is no such lease.
-        prev_kv: return in `prev_kv` what the key was before.
-        ignore_value, ignore_lease: keep the key's value, or its lease. Raises KeyNotFound if there is no such key.
+        key, value: bytes, or a `str`, which is encoded as UTF-8.
+        lease: the id of a lease whose expiry deletes the key. Raises `NotFound` if there is no such lease.
+        prev_kv: return the key's previous state in `prev_kv`.
+        ignore_value, ignore_lease: keep the current value or lease. Raises `KeyNotFound` if the key does not exist.
 
-        If the error says `outcome_unknown`, the key may have been written.
+        After an error with `outcome_unknown`, the key may have been written.
         """
         request = ops.put(key, value, **options)
         return PutResult.of(await self._calls.mutate(lambda e: e.kv.Put, request, timeout))
@@ -133,15 +136,12 @@ class KvClient:
         timeout: float | None = None,
         **options: Unpack[DeleteOptions],
     ) -> DeleteResult:
-        """Delete a key, or many keys at once. `deleted` of the result says how many there were.
+        """Delete a key or a range of keys. The result's `deleted` is the number of deleted keys.
 
-        key: the key, or with one of the next three the first of many keys.
-        range_end: take all keys from `key` up to this one, which is not included.
-        prefix: take all keys that begin with `key`.
-        from_key: take all keys from `key` on.
-        prev_kv: return in `prev_kvs` what was deleted.
+        key, range_end, prefix, from_key: the keys to delete, as for `get`.
+        prev_kv: return the deleted keys in `prev_kvs`.
 
-        If the error says `outcome_unknown`, they may have been deleted.
+        After an error with `outcome_unknown`, the keys may have been deleted.
         """
         request = ops.delete(key, range_end, **options)
         return DeleteResult.of(await self._calls.mutate(lambda e: e.kv.DeleteRange, request, timeout))
@@ -154,24 +154,25 @@ class KvClient:
         *,
         timeout: float | None = None,
     ) -> TxnResult:
-        """Compare keys, then do one of two lists of operations; all of it in one step that nobody can come between.
+        """Evaluate comparisons and run one of two lists of operations, atomically.
 
-        when: comparisons, such as `txn.value("color").equals("green")`. All must be true; an empty list is.
-        then: what is done if so: any of `txn.put`, `txn.get`, `txn.delete` and `txn.txn`, of kvstore.client.txn.
-        otherwise: what is done if not.
+        when: comparisons such as `txn.value("color").equals("green")`. An empty list counts as true.
+        then: the operations to run if all comparisons are true. Build them with `kvstore.client.txn`.
+        otherwise: the operations to run if any comparison is false.
 
-        `succeeded` of the result says which list it was, and `responses` has the result of each operation. Raises
-        InvalidRequest if a key is written twice. If the error says `outcome_unknown`, the changes may have been made.
+        The result's `succeeded` is True if `then` ran, and `responses` holds the result of each operation. Raises
+        `InvalidRequest` if a key is written twice. After an error with `outcome_unknown`, the transaction may have been
+        applied.
         """
         request = ops.txn(when, then, otherwise)
         call = self._calls.read if ops.reads_only(request) else self._calls.mutate
         return TxnResult.of(await call(lambda e: e.kv.Txn, request, timeout))
 
     async def compact(self, revision: int, *, physical: bool = False, timeout: float | None = None) -> CompactResult:
-        """Discard old revisions to free space: `get` and `watch` can no longer use them, `history` still can.
+        """Compact old revisions. `get` and `watch` can no longer read them; `history` can, until they are pruned.
 
-        revision: the oldest one that stays readable. Raises Compacted or FutureRevision if there is no such one.
-        physical: return only when the asked member has removed what history no longer keeps.
+        revision: the oldest revision that stays readable. Raises `Compacted` or `FutureRevision` if it is out of range.
+        physical: wait until the serving member has removed the data that the history does not retain.
         """
         request = rpc_pb2.CompactionRequest(revision=revision, physical=physical)
         return CompactResult(Header.of((await self._calls.mutate(lambda e: e.kv.Compact, request, timeout)).header))
@@ -186,19 +187,17 @@ class KvClient:
         timeout: float | None = None,
         **options: Unpack[WatchOptions],
     ) -> Watch:
-        """Follow the changes of a key, or of many keys: use it in `async with`, and iterate over what that gives.
+        """Watch a key or a range of keys. Enter the watch with `async with`, and iterate over it.
 
-        key: the key, or with one of the next three the first of many keys.
-        range_end: take all keys from `key` up to this one, which is not included.
-        prefix: take all keys that begin with `key`.
-        from_key: take all keys from `key` on.
-        start_revision: begin with the changes of this revision; 0: with the next change.
-        prev_kv: give each event the key's state before it.
-        progress_notify: also report from time to time how far the watch has got, when nothing changes.
-        only: "PUT" or "DELETE" leaves out the other events.
-        timeout: seconds for the beginning of the watch, after which Unavailable is raised. The watch itself has no end.
+        key, range_end, prefix, from_key: the keys to watch, as for `get`.
+        start_revision: the first revision to deliver, or 0 to start with the next change.
+        prev_kv: include the key's previous state in each event.
+        progress_notify: also deliver periodic progress notifications while nothing changes.
+        only: "PUT" or "DELETE" to deliver only events of that type.
+        timeout: the seconds to wait for the watch to be created before raising `Unavailable`.
 
-        Iterating raises Compacted if the wanted revisions are gone, and WatchCanceled if the server ends the watch.
+        Iteration raises `Compacted` if a needed revision was compacted, and `WatchCanceled` if the server cancels the
+        watch.
         """
         return Watch(self._watches, watch_request(key, range_end, **options), timeout or self._calls.timeout)
 
@@ -215,16 +214,12 @@ class KvClient:
         serializable: bool = False,
         timeout: float | None = None,
     ) -> AsyncIterator[KeyValue]:
-        """Read a range of any size, key by key in their order, all as of one revision. Needs kvstore, or etcd 3.7.
+        """Stream a range of any size in key order, from a single revision. Requires kvstore or etcd 3.7.
 
-        key: the key, or with one of the next three the first of many keys.
-        range_end: take all keys from `key` up to this one, which is not included.
-        prefix: take all keys that begin with `key`.
-        from_key: take all keys from `key` on.
-        revision, limit, keys_only, serializable: as for `get`.
-        timeout: seconds for each part of the answer.
+        key, range_end, prefix, from_key, revision, limit, keys_only, serializable: as for `get`.
+        timeout: the seconds to wait for each part of the response.
 
-        If the connection breaks, it goes on at another member. Raises Unimplemented where the server has no such call.
+        If the connection breaks, the stream resumes on another member. Older servers raise `Unimplemented`.
         """
         timeout = timeout or self._calls.timeout
         if not revision:
@@ -252,55 +247,56 @@ class KvClient:
     # ---- leases ----
 
     async def lease_grant(self, ttl: int, lease: int = 0, *, timeout: float | None = None) -> LeaseGrant:
-        """Make a lease. `id` of the result is what `put` takes: the keys are deleted when the lease ends.
+        """Create a lease. Pass the result's `id` to `put` to have a key deleted when the lease expires.
 
-        ttl: how many seconds it lives unless it is renewed. The server may raise it: see `ttl` of the result.
-        lease: its id; 0: the server chooses one.
+        ttl: the seconds until the lease expires unless it is renewed. The server may grant more; see the result's
+            `ttl`.
+        lease: the id to use, or 0 to let the server choose one.
         """
         request = rpc_pb2.LeaseGrantRequest(TTL=ttl, ID=lease)
         return LeaseGrant.of(await self._calls.mutate(lambda e: e.lease.LeaseGrant, request, timeout))
 
     async def lease_revoke(self, lease: int, *, timeout: float | None = None) -> LeaseRevoked:
-        """End a lease now, and delete all its keys at once. Raises NotFound if there is no such lease.
+        """Revoke a lease and delete its keys atomically.
 
-        lease: its id.
+        lease: the lease id. Raises `NotFound` if there is no such lease.
         """
         request = rpc_pb2.LeaseRevokeRequest(ID=lease)
         response = await self._calls.mutate(lambda e: e.lease.LeaseRevoke, request, timeout)
         return LeaseRevoked(Header.of(response.header))
 
     async def lease_time_to_live(self, lease: int, *, keys: bool = False, timeout: float | None = None) -> LeaseTtl:
-        """How many seconds a lease has left: `ttl` of the result, which is -1 if there is no such lease.
+        """Return the seconds that a lease has left in the result's `ttl`, which is -1 if there is no such lease.
 
-        lease: its id.
-        keys: return its keys too.
+        lease: the lease id.
+        keys: also return the keys attached to the lease.
         """
         request = rpc_pb2.LeaseTimeToLiveRequest(ID=lease, keys=keys)
         return LeaseTtl.of(await self._calls.read(lambda e: e.lease.LeaseTimeToLive, request, timeout))
 
     async def leases(self, *, timeout: float | None = None) -> LeaseList:
-        """The ids of all leases."""
+        """Return the ids of all leases."""
         request = rpc_pb2.LeaseLeasesRequest()
         return LeaseList.of(await self._calls.read(lambda e: e.lease.LeaseLeases, request, timeout))
 
     async def lease_keep_alive_once(self, lease: int, *, timeout: float | None = None) -> LeaseKept:
-        """Renew a lease: it has its full time again. Raises NotFound if there is no such lease.
+        """Renew a lease once, for its full TTL.
 
-        lease: its id.
+        lease: the lease id. Raises `NotFound` if there is no such lease.
         """
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease)
-        # Renewing twice does no harm, so this is retried like a read.
+        # Renewal is idempotent, so it is retried like a read.
         kept = LeaseKept.of(await self._calls.read(keep_alive_once, request, timeout))
         if not kept.ttl:
             raise NotFound(LEASE_NOT_FOUND.message)
         return kept
 
     def lease_keep_alive(self, lease: int, *, timeout: float | None = None) -> KeepAlive:
-        """Renew a lease again and again in the background, for as long as an `async with` block runs.
+        """Renew a lease in the background during an `async with` block.
 
-        lease: its id. Raises NotFound if there is no such lease.
-        timeout: seconds for the first renewal, after which Unavailable is raised.
+        lease: the lease id. Raises `NotFound` if there is no such lease.
+        timeout: the seconds to wait for the first renewal before raising `Unavailable`.
 
-        It also goes on when the cluster's leader changes. `session` makes the lease as well, and ends it.
+        Renewal continues across leader changes. Use `session` to also grant and revoke the lease.
         """
         return KeepAlive(self._leases, lease, timeout or self._calls.timeout)

@@ -1,11 +1,11 @@
-"""Keeping leases alive. All of a client's share one stream.
+"""Lease keep-alives. All leases of a client share one stream.
 
-Each lease is renewed every third of its TTL. If the stream breaks, or the member does not answer or has no leader, the
-client renews all leases at once at the next member. Any member will do, since they pass renewals on to the leader. So a
-lease survives a leader change if some member answers within its TTL.
+Each lease is renewed every third of its TTL. If the stream breaks, or the member is unreachable or has no leader, the
+client immediately renews all leases on the next member, which forwards renewals to the leader. A lease therefore
+survives a leader change if any member responds within its TTL.
 
-A lease is lost when the server says so, and also when a whole TTL has passed since the last renewal that was answered:
-the server may have revoked it by then, and whoever holds a lock by it must stop.
+A lease is lost when the server reports that it has expired, or when a full TTL has passed since the last confirmed
+renewal. The server may have revoked it by then, so the holder of a lock must stop.
 """
 
 import asyncio
@@ -24,28 +24,28 @@ from kvstore.client.types import LeaseKept
 from kvstore.errors import LEASE_NOT_FOUND
 from kvstore.pb import rpc_pb2
 
-PARTS: Final = 3  # a lease is renewed so many times in its TTL
-PATIENCE_MAX: Final = 2.0  # seconds without any answer before another member is asked
-LOOK_SECONDS: Final = 0.25
+RENEWALS_PER_TTL: Final = 3
+RESPONSE_SECONDS_MAX: Final = 2.0  # without a response, before the client tries another member
+POLL_SECONDS: Final = 0.25
 _Once: TypeAlias = Callable[..., Awaitable[rpc_pb2.LeaseKeepAliveResponse]]
 
 
 class KeepAlive:
-    """Keeps a lease alive inside of `async with`. Entering renews it once, within `timeout`.
+    """Keeps a lease alive during an `async with` block. It is returned by `Client.lease_keep_alive`.
 
-    Entering raises NotFound if there is no such lease. After leaving, the lease lives for the rest of its TTL.
-    Iterating gives each renewal, until the lease is lost.
+    Entering renews the lease once, and raises `NotFound` if it does not exist. After the block, the lease lasts for the
+    rest of its TTL. Iteration yields each renewal until the lease is lost.
     """
 
     def __init__(self, hub: "LeaseHub", lease: int, timeout: float) -> None:
         self.lease = lease
-        self.ttl = 0  # seconds; 0 until the server names it
+        self.ttl = 0  # the granted TTL in seconds, or 0 before the first renewal
         self.renewals = 0
-        self.last: LeaseKept | None = None  # the newest renewal
+        self.last: LeaseKept | None = None  # the most recent renewal
         self._hub = hub
         self._timeout = timeout
-        self._asked_at: float | None = None  # when the renewal that is not answered yet was sent
-        self._answered = asyncio.Event()  # cleared by the iterator when it waits for the next renewal
+        self._sent_at: float | None = None  # when the pending renewal was sent
+        self._renewed = asyncio.Event()  # cleared by the iterator when it waits for the next renewal
         self._lost = asyncio.Event()
         self._error: ClientError | None = None
         self._next: asyncio.TimerHandle | None = None
@@ -55,7 +55,7 @@ class KeepAlive:
         self._hub.add(self)
         try:
             async with asyncio.timeout(self._timeout):
-                await self._answered.wait()
+                await self._renewed.wait()
         except TimeoutError:
             self.close()
             reason = self._hub.last_failure
@@ -76,26 +76,26 @@ class KeepAlive:
 
     @property
     def is_lost(self) -> bool:
-        """Whether the lease may have ended."""
+        """Whether the lease may have expired."""
         return self._lost.is_set()
 
     async def lost(self) -> None:
-        """Return when the lease is lost, never before."""
+        """Wait until `is_lost` is True."""
         await self._lost.wait()
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> LeaseKept:
-        self._answered.clear()
+        self._renewed.clear()
         if not self.is_lost:
-            await self._answered.wait()
+            await self._renewed.wait()
         if self.is_lost or self.last is None:
             raise StopAsyncIteration
         return self.last
 
     def close(self) -> None:
-        """Stop renewing the lease. It lives for the rest of its TTL."""
+        """Stop renewing the lease. It lasts for the rest of its TTL."""
         self._hub.remove(self)
         for timer in (self._next, self._expiry):
             if timer is not None:
@@ -104,7 +104,7 @@ class KeepAlive:
     # ---- for the hub ----
 
     def ask(self) -> None:
-        self._asked_at = _now()
+        self._sent_at = _now()
         self._hub.send(self.lease)
 
     def answered(self, message: rpc_pb2.LeaseKeepAliveResponse) -> None:
@@ -112,34 +112,34 @@ class KeepAlive:
         if not ttl:
             self.lose(NotFound(LEASE_NOT_FOUND.message))
             return
-        asked, self._asked_at = self._asked_at or _now(), None
+        asked, self._sent_at = self._sent_at or _now(), None
         loop = asyncio.get_running_loop()
         for timer in (self._next, self._expiry):
             if timer is not None:
                 timer.cancel()
-        self._next = loop.call_at(asked + ttl / PARTS, self.ask)
-        silence = Unavailable(f"no answer for {ttl} s: the lease may have ended")
+        self._next = loop.call_at(asked + ttl / RENEWALS_PER_TTL, self.ask)
+        silence = Unavailable(f"no keep-alive response for {ttl} s; the lease may have expired")
         self._expiry = loop.call_at(asked + ttl, self.lose, silence)
         self.ttl = ttl
         self.last = LeaseKept.of(message)
         self.renewals += 1
-        self._answered.set()
+        self._renewed.set()
 
     def lose(self, error: ClientError) -> None:
         self._error = error
         self.close()
         self._lost.set()
-        self._answered.set()
+        self._renewed.set()
 
     @property
     def waits(self) -> bool:
-        """Whether a renewal is not answered yet."""
-        return self._asked_at is not None
+        """Whether a renewal is pending."""
+        return self._sent_at is not None
 
     @property
     def patience(self) -> float:
-        """How many seconds the member may be silent if there is to be time left to ask another one."""
-        return min(PATIENCE_MAX, self.ttl / (2 * PARTS)) if self.ttl else PATIENCE_MAX
+        """The seconds to wait for a response that still leave time to try another member."""
+        return min(RESPONSE_SECONDS_MAX, self.ttl / (2 * RENEWALS_PER_TTL)) if self.ttl else RESPONSE_SECONDS_MAX
 
 
 class LeaseHub:
@@ -216,21 +216,21 @@ class LeaseHub:
             kept.ask()
         call = endpoint.lease.LeaseKeepAlive(_requests(outbox), metadata=(("hasleader", "true"),))
         read: asyncio.Future[Any] | None = None
-        silence = 0.0  # seconds without any answer while a renewal waits for one
+        silence = 0.0  # seconds without a response while a renewal is pending
         try:
             while True:
                 read = read or asyncio.ensure_future(call.read())
-                done, _ = await asyncio.wait([read], timeout=LOOK_SECONDS)
+                done, _ = await asyncio.wait([read], timeout=POLL_SECONDS)
                 if not done:
-                    # What counts is silence, not how late an answer is: a slow member that keeps answering is kept.
+                    # Measure the gap between responses, not their latency: a slow but responsive member is kept.
                     patience = [kept.patience for kept in self._all() if kept.waits]
-                    silence = silence + LOOK_SECONDS if patience else 0.0
+                    silence = silence + POLL_SECONDS if patience else 0.0
                     if patience and min(patience) <= silence:
-                        raise Unavailable(f"{endpoint.url} does not answer keep-alives")
+                        raise Unavailable(f"{endpoint.url} is not responding to keep-alives")
                     continue
                 message, read, silence = read.result(), None, 0.0
                 if message is EOF:
-                    raise Unavailable(f"{endpoint.url} ended the lease stream")
+                    raise Unavailable(f"{endpoint.url} closed the lease stream")
                 self._pool.succeeded(endpoint)
                 for kept in list(self._kept.get(message.ID, ())):
                     kept.answered(message)
@@ -250,7 +250,7 @@ async def _requests(outbox: "asyncio.Queue[int]") -> AsyncIterator[rpc_pb2.Lease
 
 
 def keep_alive_once(endpoint: Endpoint) -> _Once:
-    """LeaseKeepAlive as if it was a unary method: a stream for one request."""
+    """Return LeaseKeepAlive as a unary method, which opens a stream for a single request."""
     return functools.partial(_ask_once, endpoint)
 
 
@@ -268,7 +268,7 @@ async def _ask_once(
     finally:
         call.cancel()
     if response is EOF:
-        raise Unavailable(f"{endpoint.url} ended the lease stream")
+        raise Unavailable(f"{endpoint.url} closed the lease stream")
     kept: rpc_pb2.LeaseKeepAliveResponse = response
     return kept
 

@@ -1,11 +1,11 @@
-"""Locks. They exclude `etcdctl lock`, Go's concurrency.Mutex and users of the Lock service too: all share one queue.
+"""Distributed locks, compatible with `etcdctl lock`, Go's concurrency.Mutex and the Lock service.
 
     async with client.lock("jobs/nightly") as lock:
         await storage.write(report, fence=lock.revision)
 
-A lock ends with its session. So a holder that was cut off or paused for longer than the TTL has lost it, and may not
-know that yet. Two things help: `lost()` returns when it is time to stop, and each holder has a greater `revision` than
-the one before, so what the lock protects can refuse a lower one than it has seen.
+A lock is released when its session expires. A holder that was partitioned or paused for longer than the TTL has lost
+the lock and may not know it yet. `lost()` notifies the holder, and `revision` is a fencing token with which the
+protected resource can reject a stale holder.
 """
 
 import asyncio
@@ -19,14 +19,14 @@ from kvstore.client.lock_queue import Claim, Claimant
 from kvstore.client.session import Session
 from kvstore.client.types import Bytes, Header
 
-LOCK_TTL: Final = 10  # seconds, as etcdctl's
+LOCK_TTL: Final = 10  # seconds, as in etcdctl
 
 
 class Lock(Claimant):
-    """Client.lock makes it. Entering waits for the lock, however long that takes; leaving releases it.
+    """A distributed lock, returned by `Client.lock`. Entering acquires it, without a timeout, and leaving releases it.
 
-    Entering raises SessionExpired if the session is lost meanwhile. Locks with the same name and session do not exclude
-    each other: the session has the lock.
+    Entering raises `SessionExpired` if the session is lost while waiting. The session owns the lock, so two locks with
+    the same name and session do not exclude each other.
     """
 
     def __init__(self, client: KvClient, name: Bytes, ttl: int = LOCK_TTL, session: Session | None = None) -> None:
@@ -50,7 +50,7 @@ class Lock(Claimant):
 
     @property
     def header(self) -> Header:
-        """The header of the answer that showed that the lock is held."""
+        """The header of the response that confirmed the acquisition."""
         assert self._held.header is not None
         return self._held.header
 
@@ -59,10 +59,10 @@ class Lock(Claimant):
 
 
 async def _release(claim: Claim) -> None:
-    """Release it even if the caller is cancelled; then nobody is left to handle an error."""
+    """Release the lock even if the caller is cancelled. Errors are ignored, since no caller may be left."""
 
     async def delete() -> None:
-        with suppress(ClientError):  # then the key goes with the session
+        with suppress(ClientError):  # the key is then deleted with the session
             await claim.delete()
 
     await asyncio.shield(delete())

@@ -1,12 +1,11 @@
-"""The queue of those who want a lock or stand for election, on plain keys (etcd client/v3/concurrency).
+"""The queue behind locks and elections, built on plain keys as in etcd's client/v3/concurrency.
 
-    name/<lease in hexadecimal>     created once, bound to the claimant's lease; the oldest key holds the lock, or leads
+    name/<lease in hexadecimal>     created once, attached to the claimant's lease; the oldest key holds the lock
 
-A claimant waits until no key is older than its own. It watches only the youngest of those, so a key that goes wakes one
-claimant and not all.
+A claimant waits until no key is older than its own. It watches only its predecessor, so a deletion wakes one claimant.
 
-The members' Lock and Election services have the same queue (services/lock_queue.py). There a call that fails ends the
-claim; here every step is repeated until a member answers or the session is lost, since a key's name says whose it is.
+The server's Lock and Election services use the same queue (services/lock_queue.py). There, a failed call abandons the
+claim. Here, each step is retried until the session is lost, which is safe because a key's name identifies its owner.
 """
 
 from abc import ABC, abstractmethod
@@ -24,7 +23,7 @@ _FIRST: Any = {"prefix": True, "limit": 1, "sort_by": "create", "order": "ascend
 
 
 class Claim:
-    """One claimant's key. The revision that created it is its place in the queue."""
+    """One claimant's key. Its create revision is its position in the queue."""
 
     def __init__(self, session: Session, name: Bytes) -> None:
         self._session = session
@@ -32,7 +31,7 @@ class Claim:
         self._prefix = _prefix_of(name)
         self.key = b"%b%x" % (self._prefix, session.lease)
         self.revision = 0
-        self.header: Header | None = None  # of the answer that showed that the claim is first
+        self.header: Header | None = None  # from the response that showed the claim to be first
 
     async def win(self, value: Bytes = b"") -> None:
         """Return when the claim is first. Raises SessionExpired. Call `delete` when giving up."""
@@ -46,11 +45,11 @@ class Claim:
         await self._wait_first()
         found = await self._session.retry(partial(self._client.get, self.key))
         if not found.kvs or found.kvs[0].create_revision != self.revision:
-            raise SessionExpired("the session ended while waiting")
+            raise SessionExpired("the session expired while waiting")
         self.header = found.header
 
     async def _join(self, value: bytes) -> tuple[Header, KeyValue]:
-        """Create the key, or find it if the session has it already. Returns who is first, too."""
+        """Create the key unless the session already has it. Returns the response header and the queue's first key."""
         own, first = txn.get(self.key), txn.get(self._prefix, **_FIRST)
         absent = [txn.create_revision(self.key).equals(0)]
         put = txn.put(self.key, value, lease=self._session.lease)
@@ -77,15 +76,15 @@ class Claim:
         return (await self._session.retry(partial(self._client.txn, same, [put]))).succeeded
 
     async def delete(self) -> None:
-        """Leave the queue. If this raises ClientError, the key goes with the session."""
+        """Leave the queue. If this raises ClientError, the key is deleted with the session."""
         await self._session.retry(partial(self._client.delete, self.key))
 
 
 class Claimant(ABC):
-    """What Lock and Election have in common: a claim, and a session that is either their own or shared."""
+    """The base of Lock and Election: a claim, and a session that is either private or shared."""
 
     def __init__(self, client: KvClient, name: Bytes, ttl: int, session: Session | None) -> None:
-        """session: one that outlives this object; None: make one with this `ttl`."""
+        """Use `session`, which must outlive this object, or create a session with `ttl` if it is None."""
         self._own_session = session is None
         self._session = Session(client, ttl) if session is None else session
         self._name = name
@@ -93,21 +92,21 @@ class Claimant(ABC):
 
     @property
     def key(self) -> bytes:
-        """It exists for as long as the claim is held: transactions can check that."""
+        """The holder's key. It exists while the lock or leadership is held, which a transaction can check."""
         return self._held.key
 
     @property
     def revision(self) -> int:
-        """The revision that created the key. Every later holder has a greater one."""
+        """The fencing token: the revision that created the key. Every later holder has a higher one."""
         return self._held.revision
 
     @property
     def is_lost(self) -> bool:
-        """Whether somebody else may hold the claim although it was not given back."""
+        """Whether the lease may have expired, so that another client may have taken over."""
         return self._session.is_lost
 
     async def lost(self) -> None:
-        """Return when somebody else may hold the claim although it was not given back; never before."""
+        """Wait until `is_lost` is True."""
         await self._session.lost()
 
     @property
@@ -121,12 +120,12 @@ class Claimant(ABC):
 
 
 async def first(client: KvClient, name: Bytes) -> GetResult:
-    """The oldest key: whoever created it holds the lock, or leads."""
+    """Return the oldest key, whose owner holds the lock or is the leader."""
     return await client.get(_prefix_of(name), **_FIRST)
 
 
 async def wait_deleted(client: KvClient, key: bytes, revision: int) -> None:
-    """Return when this key, which existed at `revision`, is gone; or may be, because later revisions are compacted."""
+    """Wait until a key that existed at `revision` is deleted. Also returns if later revisions were compacted."""
     async with client.watch(key, start_revision=revision + 1, only="DELETE") as watch:
         try:
             await anext(watch)
@@ -135,7 +134,7 @@ async def wait_deleted(client: KvClient, key: bytes, revision: int) -> None:
 
 
 async def observe(client: KvClient, name: Bytes) -> AsyncIterator[GetResult]:
-    """Who is first, every new value of it, then who is first next, and so on. Compacted values are skipped."""
+    """Yield the current holder, and then every new value and every new holder. Compacted values are skipped."""
     while True:
         found = await first(client, name)
         options: Any = {"start_revision": found.header.revision + 1}
@@ -149,7 +148,7 @@ async def observe(client: KvClient, name: Bytes) -> AsyncIterator[GetResult]:
                 async for response in watch:
                     for event in response.events:
                         if not found.kvs or event.type == "DELETE":
-                            break  # see who is first now
+                            break  # look up the new holder
                         yield GetResult(response.header, (event.kv,), False, 1)
                     else:
                         continue

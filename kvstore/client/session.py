@@ -1,7 +1,6 @@
-"""A session: a lease that is kept alive for as long as this process lives, and the keys bound to it.
+"""Sessions: a lease that is kept alive in the background, as in etcd's Go client (client/v3/concurrency).
 
-Locks and elections bind their keys to one, so that the keys disappear with their owner. It is the session of etcd's Go
-client (client/v3/concurrency).
+Locks and elections attach their keys to a session, so that the keys are deleted when their owner disappears.
 """
 
 import asyncio
@@ -14,21 +13,21 @@ from kvstore.client.errors import ClientError, SessionExpired, Unavailable
 from kvstore.client.kv import KvClient
 from kvstore.client.lease import KeepAlive
 
-SESSION_TTL: Final = 60  # seconds, as at etcd
+SESSION_TTL: Final = 60  # seconds, as in etcd
 RETRY_SECONDS: Final = 0.1
 
 T = TypeVar("T")
 
 
 class Session:
-    """Use it as an async context manager: entering makes the lease, leaving revokes it and so deletes its keys.
+    """A lease that is kept alive. Entering grants the lease; leaving revokes it, which deletes its keys.
 
-    ttl: after how many seconds the cluster ends the session when it no longer hears from this process.
+    ttl: the seconds after which the lease expires if this process becomes unreachable.
     """
 
     def __init__(self, client: KvClient, ttl: int = SESSION_TTL) -> None:
         self.client = client
-        self.lease = 0
+        self.lease = 0  # the lease id, which `put` takes to attach a key to the session
         self._ttl = ttl
         self._kept: KeepAlive | None = None
         self._stack = AsyncExitStack()
@@ -47,39 +46,39 @@ class Session:
         await self._stack.aclose()
 
     async def _revoke(self) -> None:
-        with suppress(ClientError):  # the lease has ended already, or will at the end of its TTL
+        with suppress(ClientError):  # the lease has expired already, or will after its TTL
             await self.client.lease_revoke(self.lease)
 
     @property
     def is_lost(self) -> bool:
-        """Whether the session may have ended without being left."""
+        """Whether the lease may have expired."""
         return self._kept is None or self._kept.is_lost
 
     async def lost(self) -> None:
-        """Return when the session may have ended without being left: stop what relies on it."""
+        """Wait until `is_lost` is True. Work that relies on the session should then stop."""
         if self._kept is not None:
             await self._kept.lost()
 
     async def run(self, work: Awaitable[T]) -> T:
-        """Return the result of `work`, or raise SessionExpired as soon as the session is lost."""
+        """Return the result of `work`, or cancel it and raise `SessionExpired` as soon as the session is lost."""
         task, lost = asyncio.ensure_future(work), asyncio.ensure_future(self.lost())
         try:
             await asyncio.wait([task, lost], return_when=asyncio.FIRST_COMPLETED)
             if not task.done():
-                raise SessionExpired("the session ended while waiting")
+                raise SessionExpired("the session expired while waiting")
             return task.result()
         finally:
             task.cancel()
             lost.cancel()
 
     async def retry(self, call: Callable[[], Awaitable[T]]) -> T:
-        """Repeat a call until a member answers it or the session is lost. Only for calls that may be repeated."""
+        """Retry an idempotent call until a member responds. Raises `SessionExpired` if the session is lost first."""
         while True:
             try:
                 return await call()
             except Unavailable:
                 if self.is_lost:
-                    raise SessionExpired("the session ended while no member answered") from None
+                    raise SessionExpired("the session expired while the cluster was unreachable") from None
             await asyncio.sleep(RETRY_SECONDS)
 
     ask = retry  # the former name

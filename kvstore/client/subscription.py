@@ -1,15 +1,14 @@
-"""Subscriptions that outlive their subscriber: all changes of some keys in order, and a offset that the cluster keeps.
+"""Ordered subscriptions: all changes of a key range in revision order, with an offset that the cluster stores.
 
     async with client.subscribe("balances", "orders/", prefix=True) as orders:
         async for change in orders:
             await orders.done(change, [txn.put("balances/7", "12")])
 
-`done` stores the offset together with what the reader has made of the change: all of it or nothing. Each change takes
-effect once, however often readers die. One reads at a time, the others wait for their turn, and one that was given up
-can change nothing any more.
+`done` commits the offset and the subscriber's writes in one transaction, so those writes are applied exactly once even
+if subscribers crash. A lock keeps one subscriber active at a time, and fences a subscriber that has lost it.
 
-    kvstore/subscriptions/NAME          revision and number within it of the last change that is done
-    kvstore/subscriptions/NAME/...      the lock that says whose turn it is
+    kvstore/subscriptions/NAME          the offset: revision and position of the last processed change
+    kvstore/subscriptions/NAME/...      the lock
 """
 
 import asyncio
@@ -32,16 +31,20 @@ from kvstore.pb.tasks_pb2 import Task
 
 PREFIX: Final = SUBSCRIPTION_KEYS.decode()
 RETRY_SECONDS: Final = 0.2
-_OFFSET_KEYS: Final = PREFIX.encode()  # who reads all keys would read of each offset that it has reached
+_OFFSET_KEYS: Final = PREFIX.encode()  # skipped, or a subscriber to all keys would see its own commits
 
-Offset = tuple[int, int]  # revision, and which of its changes
+Offset = tuple[int, int]  # a revision, and the position of a change within it
 Place = Offset  # the former name
 _NO_OFFSET: Final[Offset] = (0, 0)
 
 
 @final
 class Subscription:
-    """Client.subscribe makes it. Entering waits for the turn; iterate over it once."""
+    """An ordered subscription, returned by `Client.subscribe`.
+
+    Entering it waits until this subscriber is the active one. Iterate over it once to receive each `Change`. Iteration
+    raises `SessionExpired` if another subscriber may have taken over.
+    """
 
     def __init__(
         self,
@@ -67,10 +70,10 @@ class Subscription:
         self._prefix = prefix
         self._start = (from_revision, from_time, only_new)
         self._offset = _NO_OFFSET
-        self._committing = asyncio.Lock()  # each move of the offset begins where the last one has ended
-        self._acked: Change | None = None  # the newest one whose offset is not being stored yet
+        self._committing = asyncio.Lock()  # each commit starts from the offset of the previous one
+        self._acked: Change | None = None  # the newest acknowledged change that is not being committed yet
         self._flushing: asyncio.Task[None] | None = None
-        self.is_caught_up = False  # all that was there when the iteration began has come
+        self.is_caught_up = False  # the changes that existed when iteration began have been delivered
 
     async def __aenter__(self) -> Self:
         await self._lock.__aenter__()
@@ -90,7 +93,7 @@ class Subscription:
     ) -> None:
         try:
             if self._flushing is not None:
-                with suppress(TimeoutError, ClientError):  # the next reader gets those changes again
+                with suppress(TimeoutError, ClientError):  # the next subscriber receives those changes again
                     await asyncio.wait_for(self._flushing, self._calls.timeout)
         finally:
             await self._lock.__aexit__(kind, error, traceback)
@@ -103,7 +106,7 @@ class Subscription:
         return int(revision), int(sub)
 
     async def __aiter__(self) -> AsyncIterator[Change]:
-        """Raises SessionExpired when another one may have the turn."""
+        """Yield the changes after the offset. Raises `SessionExpired` if another subscriber may have taken over."""
         revision, time, _ = self._start
         if self._offset[0]:
             revision, time = self._offset[0], None
@@ -122,14 +125,15 @@ class Subscription:
                             _OFFSET_KEYS
                         ):
                             yield change
-            raise SessionExpired("the cluster has not heard from this subscriber in time")
+            raise SessionExpired("the subscriber's lease has expired")
         finally:
             lost.cancel()
 
     async def ack(self, change: Change) -> None:
-        """Go on behind this change, without waiting for the cluster: the offset is stored once for many changes.
+        """Advance the offset past a change without waiting for the cluster. Commits are batched.
 
-        If this reader dies at that moment, the next one gets them again. Raises what storing an earlier offset has.
+        If this subscriber crashes before the commit, the next one receives the change again. If an earlier commit
+        failed, this call raises its error.
         """
         self._acked = change
         if self._flushing is None or self._flushing.done():
@@ -149,15 +153,17 @@ class Subscription:
         compares: Sequence[Compare] = (),
         tasks: Sequence[Task] = (),
     ) -> bool:
-        """Go on behind this change from now on. The same transaction carries out the operations and makes the tasks.
+        """Advance the offset past a change, atomically with `operations` and `tasks`.
 
-        compares: what else has to hold. Returns False, and has done nothing, if it does not. Raises SessionExpired if
-        another one has the turn. The last change is not done again; for one before it, ValueError is raised.
+        compares: additional conditions. If one is false, nothing is committed and the result is False.
+
+        Raises `SessionExpired` if another subscriber has taken over. Repeating the call for the latest change does
+        nothing. For an earlier change, passing operations or tasks raises `ValueError`.
         """
         offset = (change.revision, change.sub)
         async with self._committing:
             if offset < self._offset and (operations or tasks):
-                raise ValueError(f"changes end in order, and the subscription has passed that of revision {offset[0]}")
+                raise ValueError(f"subscription offset has already advanced past the change at revision {offset[0]}")
             while self._offset < offset:
                 try:
                     if not await self._commit(offset, operations, compares, tasks):
@@ -176,15 +182,15 @@ class Subscription:
         compares: Sequence[Compare],
         tasks: Sequence[Task] = (),
     ) -> bool:
-        """Move the offset, or find that an earlier request has. False: the caller's compares do not hold."""
+        """Store the offset, or find that an earlier request did. Returns False if the caller's comparisons fail."""
         before, key = self._offset, self._offset_key
-        # A request whose answer never came may still arrive, also after its repetition: then the offset is another one.
+        # A request that got no response may still arrive, even after its retry. It must then fail this comparison.
         unchanged = txn.version(key).equals(0) if before == _NO_OFFSET else txn.value(key).equals(_encode(before))
         when = [txn.create_revision(self._lock.key).greater(0), unchanged, *compares]
         then = [txn.put(key, _encode(offset)), *operations]
         if tasks:
             made = await self._tasks.submit(tasks, txn.txn(when, then))
-            if made.repeated:  # by this very request, or the tasks are older and the rest is left to do
+            if made.repeated:  # either this request was applied, or only its tasks existed already
                 await self._reload_offset()
                 return self._offset != before or await self._commit(offset, operations, compares)
             succeeded = made.txn is not None and made.txn.succeeded
@@ -197,24 +203,24 @@ class Subscription:
         return self._offset != before
 
     async def _reload_offset(self) -> None:
-        """Learn where the offset is. Raises SessionExpired if others may have moved it."""
+        """Read the stored offset. Raises SessionExpired if another subscriber may have changed it."""
         found = await self._read_offset()
         if not (await self._client.get(self._lock.key)).kvs:
-            raise SessionExpired("another subscriber has the turn")
+            raise SessionExpired("the subscriber has lost the subscription's lock")
         self._offset = found or _NO_OFFSET
 
 
 async def _next_unless(
     lists: AsyncIterator[list[Change | CaughtUp]], lost: asyncio.Task[None]
 ) -> list[Change | CaughtUp]:
-    """Nothing if the session is lost first."""
+    """Return the next batch of changes, or an empty list if the session is lost first."""
     coming = asyncio.ensure_future(anext(lists))
     try:
         await asyncio.wait([coming, lost], return_when=asyncio.FIRST_COMPLETED)
         return coming.result() if coming.done() else []
     finally:
         if coming.cancel():
-            await asyncio.wait([coming])  # the lists cannot be closed while they are read
+            await asyncio.wait([coming])  # the generator cannot be closed while it is running
 
 
 def _encode(offset: Offset) -> str:

@@ -1,4 +1,4 @@
-"""The client for programs without asyncio, such as Django, Flask and scripts: Client's methods, without `await`.
+"""The blocking client, for Django, Flask and scripts. It has the methods of Client, without `await`.
 
     with SyncClient("127.0.0.1:2379") as client:
         client.put("config/color", "green")
@@ -7,7 +7,7 @@
         with client.watch("config/", prefix=True) as watch:
             for event in watch.events(): ...
 
-All threads of a program can share one client, and so can the processes that it forks: each connects by itself.
+Threads and forked processes can share one client. Each process opens its own connections.
 """
 
 from asyncio import timeout as within
@@ -74,11 +74,11 @@ class SyncTaskCalls(Blocking[TaskCalls]):
 
 
 class SyncPast(Blocking[Past[T]], Generic[T]):
-    """Keys or differences in key order. Can be iterated over once."""
+    """Keys or differences in key order. It can be iterated once."""
 
     @property
     def more(self) -> bool:
-        """After the iteration: whether the limit cut the answer short."""
+        """Whether the limit truncated the result. It is set after iteration."""
         return self._target.more
 
     def __iter__(self) -> Iterator[T]:
@@ -86,7 +86,7 @@ class SyncPast(Blocking[Past[T]], Generic[T]):
 
 
 class SyncPastKeys(Blocking[PastKeys]):
-    """The keys of a range as they were at a revision."""
+    """The keys of a range at a past revision."""
 
     @property
     def revision(self) -> int:
@@ -94,7 +94,7 @@ class SyncPastKeys(Blocking[PastKeys]):
 
     @property
     def time_ns(self) -> int:
-        """When the revision was made; 0: nobody knows."""
+        """Unix time of the revision, or 0 if it is unknown."""
         return self._target.time_ns
 
     @property
@@ -106,7 +106,7 @@ class SyncPastKeys(Blocking[PastKeys]):
 
 
 class SyncDifferences(Blocking[Differences]):
-    """What is different at `to_revision` from `from_revision`."""
+    """The differences between two revisions."""
 
     @property
     def from_revision(self) -> int:
@@ -133,26 +133,26 @@ class SyncDifferences(Blocking[Differences]):
 
 
 class SyncWatch(BlockingContext[Watch]):
-    """Iterate over it, or over `events`. Both wait for the next change, and end when another thread calls `close`."""
+    """The blocking form of `Watch`. Iteration waits for the next change, and stops when any thread calls `close`."""
 
     def __iter__(self) -> Iterator[WatchResponse]:
         while (response := self._next(None)) is not None:
             yield response
 
     def events(self) -> Iterator[Event]:
-        """The events one by one."""
+        """Iterate over individual events instead of responses."""
         for response in self:
             yield from response.events
 
     def next(self, timeout: float | None = None) -> WatchResponse:
-        """Wait for the next response. Raises TimeoutError after so many seconds, and the watch goes on."""
+        """Wait for the next response. Raises `TimeoutError` after `timeout` seconds; the watch stays open."""
         response = self._next(timeout)
         if response is None:
             raise WatchCanceled("the watch was closed")
         return response
 
     def _next(self, timeout: float | None) -> WatchResponse | None:
-        """None: it is closed."""
+        """Return the next response, or None if the watch is closed."""
 
         async def arrived() -> WatchResponse | None:
             async with within(timeout):
@@ -177,15 +177,15 @@ L = TypeVar("L", bound=_CanBeLost)
 
 
 class _Leased(BlockingContext[L], Generic[L]):
-    """What ends when the cluster no longer hears from this process."""
+    """The base of wrappers whose target depends on a lease."""
 
     @property
     def is_lost(self) -> bool:
-        """Whether it may have ended although it was not left: stop what relies on it."""
+        """Whether the lease may have expired. Work that relies on it should then stop."""
         return self._target.is_lost
 
     def lost(self, timeout: float | None = None) -> bool:
-        """Wait until `is_lost`. Returns False if that is not so after `timeout` seconds."""
+        """Wait until `is_lost` is True and return True, or return False after `timeout` seconds."""
 
         async def lost() -> bool:
             try:
@@ -205,40 +205,42 @@ class SyncKeepAlive(_Leased[KeepAlive]):
 
     @property
     def ttl(self) -> int:
-        """Seconds that each renewal gives it."""
+        """The granted TTL in seconds."""
         return self._target.ttl
 
     def __iter__(self) -> Iterator[LeaseKept]:
-        """Each renewal, until the lease is lost."""
+        """Yield each renewal until the lease is lost."""
         return iterate(self._reach()[0], self._target)
 
 
 class SyncSession(_Leased[Session]):
     @property
     def lease(self) -> int:
-        """Its id: what `put` takes, to bind a key to the session."""
+        """The lease id, which `put` takes to attach a key to the session."""
         return self._target.lease
 
 
 class SyncLock(_Leased[Lock]):
+    """The blocking form of `Lock`."""
+
     @property
     def key(self) -> bytes:
-        """It exists for as long as the lock is held: transactions can check that."""
+        """The holder's key. It exists while the lock is held, which a transaction can check."""
         return self._target.key
 
     @property
     def revision(self) -> int:
-        """Every later holder has a greater one, so what the lock protects can refuse a lower one than it has seen."""
+        """The fencing token. Every later holder has a higher one."""
         return self._target.revision
 
     @property
     def header(self) -> Header:
-        """The header of the answer that showed that the lock is held."""
+        """The header of the response that confirmed the acquisition."""
         return self._target.header
 
 
 class SyncSubscription(BlockingContext[Subscription]):
-    """Iterate over it once. `done` stores how far the reader is, with what it has made of the change."""
+    """The blocking form of `Subscription`. It can be iterated once."""
 
     done = blocking(Subscription.done)
     ack = blocking(Subscription.ack)
@@ -248,12 +250,12 @@ class SyncSubscription(BlockingContext[Subscription]):
 
     @property
     def is_caught_up(self) -> bool:
-        """Whether all that was there when the iteration began has come."""
+        """Whether the changes that existed when iteration began have been read."""
         return self._target.is_caught_up
 
 
 class SyncConsumer(BlockingContext[Consumer]):
-    """Iterate over it once. `done` ends a message, with what the reader has made of it."""
+    """The blocking form of `Consumer`. It can be iterated once."""
 
     done = blocking(Consumer.done)
     ack = blocking(Consumer.ack)
@@ -263,12 +265,12 @@ class SyncConsumer(BlockingContext[Consumer]):
         return iterate(self._reach()[0], aiter(self._target))
 
     def has(self, message: Message) -> bool:
-        """Whether the message is still this reader's, as far as it knows."""
+        """Return whether the message is still assigned to this consumer, as far as the consumer knows."""
         return self._target.has(message)
 
 
 class SyncElection(_Leased[Election]):
-    """Enter it to campaign; `leader` and `observe` work without."""
+    """The blocking form of `Election`."""
 
     campaign = blocking(Election.campaign)
     proclaim = blocking(Election.proclaim)
@@ -278,20 +280,20 @@ class SyncElection(_Leased[Election]):
 
     @property
     def key(self) -> bytes:
-        """It exists for as long as we lead: transactions can check that."""
+        """The leader's key. It exists while this candidate leads, which a transaction can check."""
         return self._target.key
 
     @property
     def revision(self) -> int:
-        """Every later leader has a greater one."""
+        """The fencing token. Every later leader has a higher one."""
         return self._target.revision
 
 
 class SyncClient(Blocking[Client]):
-    """Client for programs without asyncio: the same calls, which return when they are done.
+    """The blocking form of `Client`, with the same arguments and methods.
 
-    The arguments are Client's. Threads may share a client. After a fork, each process goes on with connections of its
-    own. `close` or a `with` block ends it.
+    Use `with` and `for` where `Client` needs `async with` and `async for`. Threads can share a client, and a forked
+    process opens its own connections. Call `close`, or use the client in a `with` block.
     """
 
     def __init__(
@@ -327,12 +329,12 @@ class SyncClient(Blocking[Client]):
 
     @cached_property
     def auth(self) -> SyncAuthCalls:
-        """Users, roles and permissions."""
+        """The calls that manage users, roles and permissions."""
         return SyncAuthCalls(self._reach()[1].auth, lambda: self._reach()[1].auth)
 
     @cached_property
     def tasks(self) -> SyncTaskCalls:
-        """Tasks as the wire has them; programs use kvstore.tasks."""
+        """The low-level calls for tasks, queues, schedules and consumer groups. See also `kvstore.tasks`."""
         return SyncTaskCalls(self._reach()[1].tasks, lambda: self._reach()[1].tasks)
 
     get = blocking(Client.get)
@@ -393,11 +395,11 @@ class SyncClient(Blocking[Client]):
     sync = refresh_endpoints
 
     def lock(self, name: Bytes, ttl: int = LOCK_TTL, *, session: SyncSession | None = None) -> SyncLock:
-        """A lock for a `with` block, which begins when it is ours. The arguments are those of Client.lock."""
+        """Return a distributed lock, which a `with` block acquires. The arguments are those of `Client.lock`."""
         return SyncLock(self._reach()[1].lock(name, ttl, session=_shared(session)))
 
     def election(self, name: Bytes, ttl: int = SESSION_TTL, *, session: SyncSession | None = None) -> SyncElection:
-        """An election: of all who campaign for a name, one leads. The arguments are those of Client.election."""
+        """Return a leader election. The arguments are those of `Client.election`."""
         return SyncElection(self._reach()[1].election(name, ttl, session=_shared(session)))
 
 

@@ -1,6 +1,7 @@
-"""Tasks as the wire has them: `client.tasks`. Programs use kvstore.tasks, which is built on it.
+"""The low-level task API, `client.tasks`. `kvstore.tasks` is built on it.
 
-Every call may be sent again, and is, until a member has answered: a task is known by its id, an attempt by its token.
+Every call is idempotent and is retried until its deadline: the cluster deduplicates tasks by id and attempts by fencing
+token.
 """
 
 import asyncio
@@ -23,25 +24,31 @@ from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.pb.tasks_pb2 import Task, TaskState
 
 CONNECT_SECONDS: Final = 2.0
-COMPLETIONS_MAX: Final = 100  # of attempts, in one request
-COMPLETION_BYTES_MAX: Final = 8 << 10  # a larger one has a request of its own
+COMPLETIONS_MAX: Final = 100  # in one request
+COMPLETION_BYTES_MAX: Final = 8 << 10  # a larger completion is sent in its own request
 
 
 @dataclass(frozen=True, slots=True)
 class Submitted:
-    ids: tuple[str, ...]  # none where the compares of the txn did not hold
-    repeated: bool  # it had been done before
+    """The result of `TaskCalls.submit`."""
+
+    ids: tuple[str, ...]  # empty if the transaction's comparisons failed
+    repeated: bool  # the request was a duplicate
     txn: TxnResult | None
 
 
 @dataclass(frozen=True, slots=True)
 class Completed:
-    completed: bool  # False: the compares of the txn did not hold, and the attempt goes on
+    """The result of `TaskCalls.complete`."""
+
+    completed: bool  # False if the transaction's comparisons failed; the attempt is then still running
     txn: TxnResult | None
 
 
 @dataclass(frozen=True, slots=True)
 class TaskInfo:
+    """A task and its current state."""
+
     id: str
     queue: str
     name: str
@@ -53,8 +60,8 @@ class TaskInfo:
     progress: str
     error: str
     result: bytes
-    time_ms: int  # since 1970: until when it waits, or when it ended
-    then: str = ""  # the id of the last task of its group
+    time_ms: int  # Unix time at which the task is due, or at which it finished
+    then: str = ""  # the id of the final task of its group
 
     @staticmethod
     def of(message: pb.TaskStatus) -> "TaskInfo":
@@ -78,10 +85,12 @@ class TaskInfo:
 
 @dataclass(frozen=True, slots=True)
 class QueueInfo:
+    """A queue's limits and task counts. `dead` is the number of dead-lettered tasks."""
+
     name: str
     paused: bool
-    concurrency: int  # tasks at once; 0: no limit
-    rate: float  # starts in a second; 0: no limit
+    concurrency: int  # the maximum number of running tasks, or 0 for no limit
+    rate: float  # the maximum number of starts per second, or 0 for no limit
     waiting: int
     delayed: int
     running: int
@@ -91,20 +100,20 @@ class QueueInfo:
 
 @dataclass(frozen=True, slots=True)
 class ScheduleInfo:
-    """Tasks that are made again and again."""
+    """A schedule, which creates a recurring task."""
 
     name: str
-    cron: str  # "" where it has an interval
-    every: float  # seconds; 0 where it has a `cron`
+    cron: str  # empty if the schedule has an interval
+    every: float  # the interval in seconds, or 0 if the schedule has a cron expression
     time_zone: str
     queue: str
-    task: str  # its name
+    task: str  # the task's name
     payload: bytes
     paused: bool
     may_overlap: bool
-    next_ms: int  # since 1970: when the next task is made; 0: never, it is paused
-    last_id: str  # of the newest task
-    skipped: int  # how often none was made, for the one before had not ended
+    next_ms: int  # Unix time of the next run, or 0 while the schedule is paused
+    last_id: str  # the id of the most recent task
+    skipped: int  # runs skipped because the previous task had not finished
 
     @staticmethod
     def of(message: pb.TaskSchedule) -> "ScheduleInfo":
@@ -126,19 +135,19 @@ class ScheduleInfo:
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionInfo:
-    """One that many readers share."""
+    """A consumer group's subscription and backlog."""
 
     name: str
-    topic: str  # a name or a pattern; "" where it reads the keys from `key` up to `range_end`
+    topic: str  # a name or pattern; empty if the group reads the keys from `key` to `range_end`
     key: bytes
     range_end: bytes
-    waiting: int  # messages that no reader has got yet; counted up to 10,000 behind the first 1,000
-    running: int  # that readers have
-    delayed: int  # that have failed, and are read again later
+    waiting: int  # unassigned messages; at most 10,000 are counted beyond the 1,000 in the queue
+    running: int  # messages assigned to consumers
+    delayed: int  # failed messages that wait for a retry
     parked: int  # the former name of `dead_letters`
     readers: int  # the former name of `consumers`
-    revision: int  # up to here, all messages are read or wait in the first 1,000
-    missed_revision: int  # the history had forgotten messages before this revision when their turn came; 0: none
+    revision: int  # the offset: messages up to this revision are processed or in the group's queue
+    missed_revision: int  # unread messages before this revision were pruned; 0 if none were
 
     @property
     def dead_letters(self) -> int:
@@ -169,7 +178,7 @@ class SubscriptionInfo:
 
 
 def new_id() -> str:
-    """It begins with the time, so tasks that wait together lie together on the disk, however many there are."""
+    """Return a new task id. Ids start with the time, so that tasks that are queued together are adjacent on disk."""
     return f"{time.time_ns() >> 8:014x}{secrets.token_hex(9)}"
 
 
@@ -183,6 +192,8 @@ def _txn(message: Any) -> TxnResult | None:
 
 @final
 class TaskCalls:
+    """The low-level calls for tasks, queues, schedules and consumer groups, available as `client.tasks`."""
+
     def __init__(self, calls: Calls, pool: EndpointPool) -> None:
         self._read = calls.read
         self._write = calls.repeat
@@ -192,7 +203,7 @@ class TaskCalls:
     async def submit(
         self, tasks: Sequence[Task], txn: TxnRequest | None = None, *, timeout: float | None = None
     ) -> Submitted:
-        """Make tasks; with a txn, all of it or nothing. A task without an id is given one here."""
+        """Submit tasks, atomically with `txn` if one is given. Tasks without an id are given one."""
         for task in tasks:
             task.id = task.id or new_id()
         request = pb.TaskSubmitRequest(tasks=tasks, txn=txn)
@@ -209,8 +220,10 @@ class TaskCalls:
         *,
         timeout: float | None = None,
     ) -> Completed:
-        """End an attempt, in one change with what it writes and the tasks that follow. PreconditionFailed when the
-        attempt is over."""
+        """Complete an attempt, atomically with its writes (`txn`) and follow-up `tasks`.
+
+        Raises `PreconditionFailed` if `token` is no longer the task's current fencing token.
+        """
         for task in tasks:
             task.id = task.id or new_id()
         request = pb.TaskCompleteRequest(id=id_, token=token, result=result, txn=txn, tasks=tasks)
@@ -218,11 +231,11 @@ class TaskCalls:
         return Completed(response.completed, _txn(response))
 
     async def complete_many(self, attempts: Sequence[tuple[str, int]]) -> None:
-        """End up to 1,000 attempts that write nothing, by id and token. Those that are over already are skipped."""
+        """Complete up to 1,000 attempts without writes, given as (id, token). Stale attempts are skipped."""
         request = pb.TaskCompleteManyRequest(is_ack=True)
         for id_, token in attempts:
             request.attempts.add(id=id_, token=token)
-        with suppress(Unimplemented):  # the member is older than such requests
+        with suppress(Unimplemented):  # the member predates CompleteMany
             response = await self._write(lambda e: e.tasks.CompleteMany, request, None)
             attempts = [one for one, found in zip(attempts, response.attempts, strict=False) if found.code]
         for id_, token in attempts:
@@ -240,9 +253,11 @@ class TaskCalls:
         is_leaving: bool = False,
         timeout: float | None = None,
     ) -> str:
-        """Returns the task's state from then on.
+        """Report a failed attempt and return the task's new state.
 
-        is_final: no retry helps. is_released: it was not the task's fault. is_leaving: hand this worker nothing more.
+        is_final: dead-letter the task without further retries.
+        is_released: return the task to its queue without counting the attempt.
+        is_leaving: assign no more tasks to this worker.
         """
         request = pb.TaskFailRequest(
             id=id_, token=token, error=error, is_final=is_final, is_released=is_released, is_leaving=is_leaving
@@ -250,15 +265,15 @@ class TaskCalls:
         return state_name((await self._write(lambda e: e.tasks.Fail, request, timeout)).state)
 
     async def cancel(self, id_: str, *, timeout: float | None = None) -> str:
-        """Returns its state: "running" where its worker has been told, and will end it."""
+        """Cancel a task and return its state, which stays "running" until its worker has stopped it."""
         return state_name((await self._write(lambda e: e.tasks.Cancel, pb.TaskCancelRequest(id=id_), timeout)).state)
 
     async def retry(self, id_: str, *, timeout: float | None = None) -> None:
-        """Begin a task again that has failed or was cancelled."""
+        """Requeue a failed or cancelled task."""
         await self._write(lambda e: e.tasks.Retry, pb.TaskRetryRequest(id=id_), timeout)
 
     async def get(self, id_: str, *, wait: bool = False, timeout: float | None = None) -> TaskInfo:
-        """wait: answer when it has ended, or after ten seconds as it is then."""
+        """Return a task. With `wait`, first wait up to ten seconds for it to finish."""
         request = pb.TaskGetRequest(id=id_, wait=wait)
         return TaskInfo.of((await self._read(lambda e: e.tasks.Get, request, timeout)).status)
 
@@ -272,13 +287,18 @@ class TaskCalls:
         after: str = "",
         timeout: float | None = None,
     ) -> tuple[list[TaskInfo], str]:
-        """Tasks in the order of their ids, and `after` for the next page; "" on the last one. prefix: of the ids."""
+        """Return a page of tasks in id order, and the `after` of the next page, which is empty on the last page.
+
+        queue, state: return only tasks in this queue or state.
+        prefix: return only tasks whose id starts with this text.
+        """
         wanted = TaskState.Value(state.upper()) if state else TaskState.UNKNOWN
         request = pb.TaskListRequest(queue=queue, state=wanted, after=after, limit=limit, prefix=prefix)
         response = await self._read(lambda e: e.tasks.List, request, timeout)
         return [TaskInfo.of(one) for one in response.tasks], response.after if response.more else ""
 
     async def queues(self, *, timeout: float | None = None) -> list[QueueInfo]:
+        """Return all queues with their limits and task counts."""
         response = await self._read(lambda e: e.tasks.Queues, pb.TaskQueuesRequest(), timeout)
         return [
             QueueInfo(
@@ -304,11 +324,12 @@ class TaskCalls:
         rate: float | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Change limits of a queue: 0 lifts one, and those that are left out stay."""
+        """Pause a queue or change its limits. A limit of 0 means no limit, and omitted settings are unchanged."""
         request = pb.TaskSetQueueRequest(name=name, paused=paused, concurrency=concurrency, rate=rate)
         await self._write(lambda e: e.tasks.SetQueue, request, timeout)
 
     async def schedules(self, *, timeout: float | None = None) -> list[ScheduleInfo]:
+        """Return all schedules."""
         found: list[ScheduleInfo] = []
         more = True
         while more:
@@ -330,9 +351,12 @@ class TaskCalls:
         may_overlap: bool = False,
         timeout: float | None = None,
     ) -> None:
-        """Make such a task again and again: by a line of cron (minute hour day month weekday), or every so many
-        seconds. It takes the place of the schedule with this name. may_overlap: also while the task before has not
-        ended."""
+        """Create or replace a schedule that submits `task` repeatedly.
+
+        cron, time_zone: a cron expression (minute hour day month weekday) and its time zone, by default UTC.
+        every: an interval in seconds, instead of `cron`.
+        may_overlap: submit the task even if the previous run has not finished.
+        """
         schedule = pb.TaskSchedule(
             name=name,
             cron=cron,
@@ -342,15 +366,15 @@ class TaskCalls:
             paused=paused,
             may_overlap=may_overlap,
         )
-        schedule.task.id = ""  # each of its tasks has its own
+        schedule.task.id = ""  # each run gets its own id
         await self._write(lambda e: e.tasks.SetSchedule, pb.TaskSetScheduleRequest(schedule=schedule), timeout)
 
     async def delete_schedule(self, name: str, *, timeout: float | None = None) -> None:
-        """Its tasks stay. Raises NotFound."""
+        """Delete a schedule, but not the tasks that it has created. Raises `NotFound` if it does not exist."""
         await self._write(lambda e: e.tasks.DeleteSchedule, pb.TaskDeleteScheduleRequest(name=name), timeout)
 
     async def subscriptions(self, *, timeout: float | None = None) -> list[SubscriptionInfo]:
-        """Those that many readers share."""
+        """Return all consumer groups. Ordered subscriptions (`Client.subscribe`) are not included."""
         found: list[SubscriptionInfo] = []
         more = True
         while more:
@@ -361,21 +385,27 @@ class TaskCalls:
         return found
 
     async def set_subscription(self, request: pb.TaskSetSubscriptionRequest, *, timeout: float | None = None) -> None:
-        """Programs use `Client.consume`. Raises PreconditionFailed if it is to be kept and reads other keys."""
+        """Send the request behind `Client.consume` and `Client.set_subscription`.
+
+        Raises `PreconditionFailed` if the request has `keep` set and the existing subscription reads other keys.
+        """
         await self._write(lambda e: e.tasks.SetSubscription, request, timeout)
 
     async def delete_subscription(self, name: str, *, timeout: float | None = None) -> None:
-        """With all that waits or is parked in it. The messages stay in their topic. Raises NotFound."""
+        """Delete a consumer group with its backlog and dead letters. The messages stay in their topic.
+
+        Raises `NotFound` if the group does not exist.
+        """
         await self._write(lambda e: e.tasks.DeleteSubscription, pb.TaskDeleteSubscriptionRequest(name=name), timeout)
 
     def work(self, worker: int, queues: Sequence[str], capacity: int) -> "WorkStream":
-        """worker: the id of a lease that is kept alive."""
+        """Return a stream of attempts for a worker. `worker` is the id of a lease that the caller keeps alive."""
         return WorkStream(self._pool, worker, queues, capacity)
 
 
 @final
 class _CompletionBatcher:
-    """Attempts that a program ends at the same moment are told in one request."""
+    """Sends the completions of one event loop iteration in a single request."""
 
     def __init__(self, calls: Calls) -> None:
         self._write = calls.repeat
@@ -409,15 +439,15 @@ class _CompletionBatcher:
         except Unavailable as error:
             for one in batch:
                 one.fail(type(error)(error.message, error.code, outcome_unknown=error.outcome_unknown))
-        except Exception:  # one of them is malformed, or the member is older than such requests
+        except Exception:  # one request is malformed, or the member predates CompleteMany
             await asyncio.gather(*[self._send_one(one) for one in batch])
         else:
             refused = []
             for one, found in zip(batch, response.attempts, strict=True):
-                if found.error.startswith(APPLIED):  # to send it again would run its txn again
+                if found.error.startswith(APPLIED):  # resending would run its transaction again
                     one.fail(from_status(Code(found.code), found.error, mutation=True))
                 elif found.code:
-                    refused.append(one)  # it may only need another login, or patience
+                    refused.append(one)  # a retry or a new login may fix it
                 else:
                     one.succeed(found.response)
             await asyncio.gather(*[self._send_one(one) for one in refused])
@@ -425,7 +455,7 @@ class _CompletionBatcher:
     async def _send_one(self, one: "_Completion") -> None:
         try:
             one.succeed(await self._write(lambda e: e.tasks.Complete, one.request, None))
-        except Exception as error:  # whatever it is, it is for who waits
+        except Exception as error:  # re-raised in the caller
             one.fail(error)
 
 
@@ -435,7 +465,7 @@ class _Completion:
     future: "asyncio.Future[pb.TaskCompleteResponse]"
 
     def succeed(self, response: pb.TaskCompleteResponse) -> None:
-        if not self.future.done():  # its caller has not given up
+        if not self.future.done():  # the caller is still waiting
             self.future.set_result(response)
 
     def fail(self, error: Exception) -> None:
@@ -445,9 +475,9 @@ class _Completion:
 
 @final
 class WorkStream:
-    """What a worker is handed, by whichever member can be reached. Iterate over it once.
+    """The attempts assigned to a worker, from any reachable member. It can be iterated once.
 
-    After each new connection comes all that the worker holds, so an attempt may come more than once.
+    After a reconnect, the member resends all attempts that the worker holds, so an attempt may arrive more than once.
     """
 
     def __init__(self, pool: EndpointPool, worker: int, queues: Sequence[str], capacity: int) -> None:
@@ -456,17 +486,17 @@ class WorkStream:
         self._outbox: asyncio.Queue[pb.TaskWorkRequest] = asyncio.Queue()
 
     def set_capacity(self, capacity: int) -> None:
-        """0: nothing more, please."""
+        """Set how many attempts the worker may hold. With 0, it is assigned no more."""
         self._hello.capacity = capacity
         self._outbox.put_nowait(self._hello)
 
     def beat(self, progress: dict[int, str]) -> None:
-        """Attempts that are at work, by token, with what there is to tell of each."""
+        """Send a heartbeat for running attempts. `progress` maps each fencing token to a progress text."""
         beats = [pb.TaskBeat(token=token, progress=text) for token, text in progress.items()]
         self._outbox.put_nowait(pb.TaskWorkRequest(beats=beats, is_beat=True))
 
     async def __aiter__(self) -> AsyncIterator[pb.TaskWorkResponse]:
-        """Raises ClientError when the worker cannot go on: NotFound when its lease has ended."""
+        """Yield assignments. Raises `ClientError` if the worker cannot continue, or `NotFound` if its lease expired."""
         while True:
             endpoint = self._pool.pick()
             try:
@@ -489,7 +519,7 @@ class WorkStream:
             while (message := await call.read()) is not EOF:
                 self._pool.succeeded(endpoint)
                 yield message
-            raise Unavailable(f"{endpoint.url} ended the worker's stream")
+            raise Unavailable(f"{endpoint.url} closed the worker's stream")
         except grpc.aio.AioRpcError as failure:
             raise to_client_error(failure, endpoint, mutation=False) from None
         finally:

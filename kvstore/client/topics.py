@@ -1,4 +1,4 @@
-"""Publishing to topics, and streams of events. Both are ordinary keys (kvstore/common/topics.py)."""
+"""Publishing to topics and appending to event streams. Both are stored as ordinary keys (kvstore/common/topics.py)."""
 
 import asyncio
 from collections.abc import Mapping
@@ -13,20 +13,22 @@ from kvstore.common import topics
 from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.pb.rpc_pb2 import Compare, PutRequest
 
-ID_SECONDS: Final = 600  # how long the id of a message is remembered at least
+ID_SECONDS: Final = 600  # the minimum time for which a message id is deduplicated
 _EVENT_DIGITS: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    revision: int  # which the message has made
-    repeated: bool  # it had been published before, and was not again
+    """The result of `Client.publish`."""
+
+    revision: int  # the revision of the message
+    repeated: bool  # the id was a duplicate, so nothing was published
 
 
 class TopicClient(HistoryClient):
-    """Client, as far as topics and streams are concerned."""
+    """The calls for topics and event streams, which `Client` inherits."""
 
-    _ids: tuple[int, float] = (0, 0.0)  # the lease of the ids that are published now, and until when
+    _ids: tuple[int, float] = (0, 0.0)  # the lease for new message ids, and the loop time until which to use it
 
     async def publish(
         self,
@@ -39,15 +41,15 @@ class TopicClient(HistoryClient):
         expected: int | None = None,
         timeout: float | None = None,
     ) -> Published:
-        """Publish a message. In a transaction with other changes, use `txn.message`.
+        """Publish a message to a topic. To publish inside a transaction, use `txn.message`.
 
-        topic, value: where to, and what.
-        key: messages with the same one are read in the order in which they came.
-        headers: texts by name, which come with the message.
-        id: a message with this id is published once, however often this is called within ten minutes.
-        expected: how many messages of the key there have to be. Raises PreconditionFailed if there are others.
+        topic, value: the name of the topic and the body of the message.
+        key: the ordering key. Messages with the same key are delivered in the order in which they were published.
+        headers: string metadata that is delivered with the message.
+        id: an idempotency key. Further messages with this id are dropped for at least ten minutes.
+        expected: the number of messages that the key must already have. Raises `PreconditionFailed` otherwise.
 
-        If the error says `outcome_unknown`, the message may have been published: with an id, call it again.
+        After an error with `outcome_unknown`, the message may have been published. With an `id`, it is safe to retry.
         """
         put = txn.message(topic, value, key=key, headers=headers)
         if not id and expected is None:
@@ -61,13 +63,13 @@ class TopicClient(HistoryClient):
             if not done.succeeded and (known := done.responses[0].kvs):  # type: ignore[union-attr]
                 return Published(known[0].create_revision, repeated=True)
         if not done.succeeded:
-            raise PreconditionFailed(f"there are other messages of the key than the {expected} that were expected")
+            raise PreconditionFailed(f"the key does not have the expected number of messages ({expected})")
         return Published(done.header.revision, repeated=False)
 
     async def _publish_once(
         self, marker: bytes, when: list[Compare], put: PutRequest, timeout: float | None
     ) -> TxnResult:
-        """May be sent again, and is, until a member has answered."""
+        """Publish unless the id's marker key exists. The transaction is idempotent, so it is retried."""
         while True:
             lease = await self._id_lease()
             request = txn.txn(
@@ -75,18 +77,18 @@ class TopicClient(HistoryClient):
             )
             try:
                 return TxnResult.of(await self._calls.repeat(lambda e: e.kv.Txn, request, timeout))
-            except NotFound:  # the lease has ended, while this process was asleep
+            except NotFound:  # the lease expired while this process was suspended
                 self._ids = (0, 0.0)
 
     async def _id_lease(self) -> int:
-        """Ids are forgotten with it. Each lease takes those of ten minutes, and lives for ten more."""
+        """Return the lease for id markers. Each lease is used for ten minutes and expires ten minutes later."""
         now = asyncio.get_running_loop().time()
         if now >= self._ids[1]:
             self._ids = ((await self.lease_grant(2 * ID_SECONDS)).id, now + ID_SECONDS)
         return self._ids[0]
 
     async def topics(self, *, timeout: float | None = None) -> list[str]:
-        """The names of all topics that have messages."""
+        """Return the names of all topics that have messages."""
         found: list[str] = []
         first, end = TOPIC_KEYS, TOPIC_KEYS[:-1] + b"0"
         while kvs := (await self.get(first, end, limit=1, keys_only=True, timeout=timeout)).kvs:
@@ -99,13 +101,15 @@ class TopicClient(HistoryClient):
     async def append(
         self, stream: str, *events: Bytes, expected: int | None = None, timeout: float | None = None
     ) -> int:
-        """Add events to a stream, all or none. Returns the number of the last one.
+        """Append events to a stream atomically, and return the number of the last event.
 
-        stream: events are keys below it, "STREAM/0000000000000001" and so on, and stay until they are deleted.
-        events: what has happened, in order.
-        expected: the number of the last event that is known. Raises PreconditionFailed if there are others since.
+        stream: the key prefix. Events are stored as "STREAM/0000000000000001" and so on, until they are deleted. Keep
+            no other keys under this prefix.
+        events: the events, in order.
+        expected: the number of the stream's current last event. Raises `PreconditionFailed` if it is another.
 
-        If the error says `outcome_unknown`, they may have been added: with `expected`, they are not added twice.
+        After an error with `outcome_unknown`, the events may have been appended. With `expected`, a retry cannot append
+        them twice.
         """
         while True:
             last = await self._last_event(stream) if expected is None else expected
@@ -116,7 +120,7 @@ class TopicClient(HistoryClient):
             if (await self.txn(when, puts, timeout=timeout)).succeeded:
                 return last + len(events)
             if expected is not None:
-                raise PreconditionFailed(f"event {expected} is not the last one of {stream}")
+                raise PreconditionFailed(f"the last event of stream {stream} is not the expected event {expected}")
 
     async def _last_event(self, stream: str) -> int:
         found = await self.get(f"{stream}/", prefix=True, order="descend", limit=1, keys_only=True)

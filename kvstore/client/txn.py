@@ -1,13 +1,15 @@
-"""Transactions: comparisons, and two lists of operations of which one is carried out.
+"""Builders for the comparisons and operations of a transaction.
 
     result = await client.txn(
-        when=[value("lock").equals("me"), version("job").greater(0)],
-        then=[put("job", "done"), delete("lock")],
-        otherwise=[get("lock")],
+        when=[txn.value("lock").equals("me"), txn.version("job").greater(0)],
+        then=[txn.put("job", "done"), txn.delete("lock")],
+        otherwise=[txn.get("lock")],
     )
 
-An operation is a request message, as the calls of the client send it, so transactions can be nested. All changes of
-one have the same revision.
+`value`, `version`, `create_revision`, `mod_revision` and `lease` select what to compare. Call `equals`, `not_equals`,
+`greater` or `less` on the result to obtain the comparison. For a range, every key must satisfy it.
+
+Transactions can be nested. All changes of a transaction have the same revision.
 """
 
 from collections.abc import Mapping, Sequence
@@ -26,13 +28,13 @@ Order: TypeAlias = Literal["none", "ascend", "descend"]
 class GetOptions(TypedDict, total=False):
     prefix: bool
     from_key: bool
-    revision: int  # 0: the newest
+    revision: int  # 0: the current revision
     limit: int  # 0: no limit
     sort_by: SortBy
     order: Order
     keys_only: bool
     count_only: bool
-    serializable: bool  # from the member's own state, which may be out of date
+    serializable: bool  # read the member's local state, which may be stale
     min_mod_revision: int
     max_mod_revision: int
     min_create_revision: int
@@ -70,7 +72,7 @@ def get(
     min_create_revision: int = 0,
     max_create_revision: int = 0,
 ) -> rpc_pb2.RangeRequest:
-    """Read a key or a range. `revision` 0 is the newest one, `limit` 0 is no limit. Keys are in order by default."""
+    """Build an operation that reads a key or a range. The arguments are those of `Client.get`."""
     first, end = key_range(key, range_end, prefix, from_key)
     return rpc_pb2.RangeRequest(
         key=first,
@@ -98,7 +100,7 @@ def put(
     ignore_value: bool = False,
     ignore_lease: bool = False,
 ) -> rpc_pb2.PutRequest:
-    """Write a key. `ignore_value` and `ignore_lease` keep those of the key, which must exist."""
+    """Build an operation that writes a key. The arguments are those of `Client.put`."""
     return rpc_pb2.PutRequest(
         key=to_bytes(key),
         value=to_bytes(value),
@@ -112,7 +114,7 @@ def put(
 def message(
     topic: str, value: Bytes, *, key: Bytes = b"", headers: Mapping[str, str] | None = None
 ) -> rpc_pb2.PutRequest:
-    """Publish a message. A transaction can have one of each key."""
+    """Build an operation that publishes a message. A transaction can publish one message per topic and key."""
     return rpc_pb2.PutRequest(
         key=topics.topic_key(topic, to_bytes(key)), value=topics.encode(to_bytes(value), headers or {})
     )
@@ -126,6 +128,7 @@ def delete(
     from_key: bool = False,
     prev_kv: bool = False,
 ) -> rpc_pb2.DeleteRangeRequest:
+    """Build an operation that deletes a key or a range. The arguments are those of `Client.delete`."""
     first, end = key_range(key, range_end, prefix, from_key)
     return rpc_pb2.DeleteRangeRequest(key=first, range_end=end, prev_kv=prev_kv)
 
@@ -133,14 +136,14 @@ def delete(
 def txn(
     when: Sequence[rpc_pb2.Compare] = (), then: Sequence[Request] = (), otherwise: Sequence[Request] = ()
 ) -> rpc_pb2.TxnRequest:
-    """Do `then` if every comparison is true, otherwise `otherwise`. May itself be an operation of a transaction."""
+    """Build a nested transaction. The arguments are those of `Client.txn`."""
     return rpc_pb2.TxnRequest(
         compare=when, success=[_operation(op) for op in then], failure=[_operation(op) for op in otherwise]
     )
 
 
 def reads_only(request: rpc_pb2.TxnRequest) -> bool:
-    """Whether no branch, at any depth, changes anything."""
+    """Return whether a transaction is read-only in all its branches, including nested ones."""
     return all(
         op.HasField("request_range") or (op.HasField("request_txn") and reads_only(op.request_txn))
         for op in (*request.success, *request.failure)
@@ -222,20 +225,25 @@ class _Value:
 
 
 def value(key: Bytes, range_end: Bytes | None = None, *, prefix: bool = False) -> _Value:
+    """Compare a key's value. Every comparison is false if the key does not exist."""
     return _Value(*key_range(key, range_end, prefix, False))
 
 
 def version(key: Bytes, range_end: Bytes | None = None, *, prefix: bool = False) -> _Number:
+    """Compare a key's version: the number of writes since it was created, or 0 if it does not exist."""
     return _Number("version", *key_range(key, range_end, prefix, False))
 
 
 def create_revision(key: Bytes, range_end: Bytes | None = None, *, prefix: bool = False) -> _Number:
+    """Compare the revision that created a key, which is 0 if the key does not exist."""
     return _Number("create_revision", *key_range(key, range_end, prefix, False))
 
 
 def mod_revision(key: Bytes, range_end: Bytes | None = None, *, prefix: bool = False) -> _Number:
+    """Compare the revision that last modified a key, which is 0 if the key does not exist."""
     return _Number("mod_revision", *key_range(key, range_end, prefix, False))
 
 
 def lease(key: Bytes, range_end: Bytes | None = None, *, prefix: bool = False) -> _Number:
+    """Compare the id of a key's lease, which is 0 if it has none."""
     return _Number("lease", *key_range(key, range_end, prefix, False))

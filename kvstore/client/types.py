@@ -1,4 +1,4 @@
-"""What calls return: frozen dataclasses, each made from a protobuf message by `of`. Keys and values are bytes."""
+"""The results of calls: frozen dataclasses that `of` builds from protobuf messages. Keys and values are bytes."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ def to_bytes(data: Bytes) -> bytes:
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The first key after all keys that begin with `prefix`; "\\0", which means no end, if there is none."""
+    """Return the first key after all keys with this prefix, or a NUL byte (no upper bound) if there is none."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes((stem[-1] + 1,)) if stem else b"\0"
 
 
 def key_range(key: Bytes, range_end: Bytes | None, prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
-    """(key, range_end) as requests carry them. Give at most one of range_end, prefix and from_key."""
+    """Return (key, range_end) for a request. Give at most one of range_end, prefix and from_key."""
     if prefix + from_key + (range_end is not None) > 1:
         raise ValueError("give at most one of range_end, prefix and from_key")
     first = to_bytes(key)
@@ -39,9 +39,11 @@ def key_range(key: Bytes, range_end: Bytes | None, prefix: bool, from_key: bool)
 
 @dataclass(frozen=True, slots=True)
 class Header:
+    """The header of a response."""
+
     cluster_id: int
-    member_id: int  # of the member that answered
-    revision: int  # of its store at that moment
+    member_id: int  # the member that served the request
+    revision: int  # that member's revision at the time
     raft_term: int
 
     @classmethod
@@ -51,6 +53,8 @@ class Header:
 
 @dataclass(frozen=True, slots=True)
 class KeyValue:
+    """A key with its value and metadata."""
+
     key: bytes
     value: bytes
     create_revision: int
@@ -72,14 +76,16 @@ class KeyValue:
 
 @dataclass(frozen=True, slots=True)
 class GetResult:
+    """The result of `Client.get`."""
+
     header: Header
     kvs: tuple[KeyValue, ...]
-    more: bool  # the limit cut the answer short
-    count: int  # keys in the range, whatever the limit
+    more: bool  # the limit truncated the result
+    count: int  # the number of keys in the range, regardless of the limit
 
     @property
     def value(self) -> bytes | None:
-        """The value of the first key; None if there is no key."""
+        """The value of the first key, or None if no key matched."""
         return self.kvs[0].value if self.kvs else None
 
     @classmethod
@@ -89,6 +95,8 @@ class GetResult:
 
 @dataclass(frozen=True, slots=True)
 class PutResult:
+    """The result of `Client.put`."""
+
     header: Header
     prev_kv: KeyValue | None
 
@@ -99,6 +107,8 @@ class PutResult:
 
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
+    """The result of `Client.delete`."""
+
     header: Header
     deleted: int
     prev_kvs: tuple[KeyValue, ...]
@@ -110,9 +120,11 @@ class DeleteResult:
 
 @dataclass(frozen=True, slots=True)
 class TxnResult:
+    """The result of `Client.txn`."""
+
     header: Header
     succeeded: bool
-    responses: tuple[OpResult, ...]  # to the operations that were carried out, in order
+    responses: tuple[OpResult, ...]  # the results of the executed operations, in order
 
     @classmethod
     def of(cls, message: rpc_pb2.TxnResponse) -> TxnResult:
@@ -135,13 +147,17 @@ def _op_result(message: rpc_pb2.ResponseOp) -> OpResult:
 
 @dataclass(frozen=True, slots=True)
 class CompactResult:
+    """The result of `Client.compact`."""
+
     header: Header
 
 
 @dataclass(frozen=True, slots=True)
 class Event:
+    """A put or delete of one key."""
+
     type: Literal["PUT", "DELETE"]
-    kv: KeyValue  # of a DELETE: key and mod_revision only
+    kv: KeyValue  # for a DELETE, only `key` and `mod_revision` are set
     prev_kv: KeyValue | None
 
     @classmethod
@@ -155,31 +171,33 @@ class Event:
 
 @dataclass(frozen=True, slots=True)
 class WatchResponse:
-    """Events in the order of their revisions; all of one revision are in one response. No events: a progress report."""
+    """A batch of events in revision order. The events of one revision are never split across responses."""
 
     header: Header
     events: tuple[Event, ...] = ()
 
     @property
     def is_progress(self) -> bool:
+        """Whether this is a progress notification, which has no events."""
         return not self.events
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One change of a key, with who made it and when."""
+    """An event from the history, with its time and author."""
 
     event: Event
-    time_ns: int  # of the log entry, since 1970
-    index: int  # of the log entry
+    time_ns: int  # Unix time of the log entry
+    index: int  # the Raft index of the log entry
     term: int
-    member_id: int  # of the member that the request was sent to
+    member_id: int  # the member that received the request
     user: str
     request_id: str
-    sub: int = 0  # its place among the changes of its revision
+    sub: int = 0  # the position among the changes of the same revision
 
     @property
     def revision(self) -> int:
+        """The revision of the change."""
         return self.event.kv.mod_revision
 
     @classmethod
@@ -198,16 +216,16 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """A change as who reads topics sees it. Of an ordinary key it has no topic and no headers."""
+    """A message of a topic. `Message.of(change)` converts a change; an ordinary key has no topic or headers."""
 
     change: Change
     topic: str
     key: bytes
     value: bytes
     headers: dict[str, str]
-    attempt: int = 1  # how often it was handed to a reader
-    task: str = ""  # its name in the queue of the subscription
-    token: int = 0  # of this attempt
+    attempt: int = 1  # the number of the delivery attempt
+    task: str = ""  # the message's task id in the consumer group's queue
+    token: int = 0  # the fencing token of this attempt
 
     @classmethod
     def of(cls, change: Change, attempt: int = 1, task: str = "", token: int = 0) -> Message:
@@ -221,6 +239,8 @@ class Message:
 
 @dataclass(frozen=True, slots=True)
 class LeaseGrant:
+    """The result of `Client.lease_grant`."""
+
     header: Header
     id: int
     ttl: int  # seconds; the server may have raised it to its minimum
@@ -232,11 +252,13 @@ class LeaseGrant:
 
 @dataclass(frozen=True, slots=True)
 class LeaseTtl:
+    """The result of `Client.lease_time_to_live`."""
+
     header: Header
     id: int
-    ttl: int  # seconds left; -1: there is no such lease
+    ttl: int  # the remaining seconds, or -1 if there is no such lease
     granted_ttl: int
-    keys: tuple[bytes, ...]  # that are bound to it, if they were asked for
+    keys: tuple[bytes, ...]  # the attached keys, if they were requested
 
     @classmethod
     def of(cls, message: rpc_pb2.LeaseTimeToLiveResponse) -> LeaseTtl:
@@ -245,9 +267,11 @@ class LeaseTtl:
 
 @dataclass(frozen=True, slots=True)
 class LeaseKept:
+    """The result of a lease renewal."""
+
     header: Header
     id: int
-    ttl: int  # seconds from now on
+    ttl: int  # the seconds until the lease expires
 
     @classmethod
     def of(cls, message: rpc_pb2.LeaseKeepAliveResponse) -> LeaseKept:
@@ -256,13 +280,17 @@ class LeaseKept:
 
 @dataclass(frozen=True, slots=True)
 class LeaseRevoked:
+    """The result of `Client.lease_revoke`."""
+
     header: Header
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseList:
+    """The result of `Client.leases`."""
+
     header: Header
-    ids: tuple[int, ...]  # as the asked member knows them
+    ids: tuple[int, ...]  # the leases known to the serving member
 
     @classmethod
     def of(cls, message: rpc_pb2.LeaseLeasesResponse) -> LeaseList:
@@ -271,6 +299,8 @@ class LeaseList:
 
 @dataclass(frozen=True, slots=True)
 class Member:
+    """A member of the cluster."""
+
     id: int
     name: str  # empty until the member has started once
     peer_urls: tuple[str, ...]
@@ -284,6 +314,8 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class MemberList:
+    """The members of the cluster."""
+
     header: Header
     members: tuple[Member, ...]
 
@@ -300,7 +332,9 @@ class MemberList:
 
 @dataclass(frozen=True, slots=True)
 class PeerLink:
-    member_id: int  # of the other one
+    """The state of the connection from one member to another."""
+
+    member_id: int  # the member at the other end
     answers: bool  # the former name of `is_reachable`
     seconds: float  # how long the link has been in this state
 
@@ -312,14 +346,16 @@ class PeerLink:
 
 @dataclass(frozen=True, slots=True)
 class Peer:
+    """A member's health, as reported by `Client.peers`."""
+
     member: Member
     is_leader: bool
     answers: bool  # the former name of `is_reachable`
-    version: str  # "" if it does not answer, or is of a version that does not say more; so are the next three
+    version: str  # empty, like `zone`, `lag` and `links`, if the member is unreachable or too old to report it
     zone: str
-    lag: int  # log entries that another member has applied and this one has not
-    links: tuple[PeerLink, ...]  # to all others
-    next: str  # what the autopilot will do with it, and why
+    lag: int  # the number of log entries by which it trails the most advanced member
+    links: tuple[PeerLink, ...]  # its links to all other members
+    next: str  # the autopilot's next action for this member, with the reason
 
     @property
     def is_reachable(self) -> bool:
@@ -329,15 +365,19 @@ class Peer:
 
 @dataclass(frozen=True, slots=True)
 class MemberClock:
+    """A member's clock skew."""
+
     member: Member
-    skew: float | None  # seconds ahead of the agreed time; None: the member has not answered
+    skew: float | None  # seconds ahead of the agreed time, or None if the member did not respond
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterTime:
+    """The result of `Client.cluster_time`."""
+
     header: Header
-    time_ns: int  # since 1970
-    ahead: float  # seconds by which it is ahead of the agreed time, which a majority of the voters' clocks confirms
+    time_ns: int  # Unix time
+    ahead: float  # seconds ahead of the time that a majority of the voters' clocks agree on
     is_agreed: bool  # the clocks of a majority of the voters agree
     clocks: tuple[MemberClock, ...]
 
@@ -352,13 +392,15 @@ class ClusterTime:
 
 @dataclass(frozen=True, slots=True)
 class PeerList:
+    """The result of `Client.peers`."""
+
     header: Header
     peers: tuple[Peer, ...]
-    voters_wanted: int | None = None  # None: nobody has said how many
+    voters_wanted: int | None = None  # the target number of voters, or None if none was set
 
     @classmethod
     def of(cls, message: peer_pb2.ListPeersResponse) -> PeerList:
-        # Who leads is what those in the newest term say: the leader itself may be of an older version.
+        # Trust the members with the highest term: the leader itself may be too old to report.
         newest = max([(peer.standing.term, peer.standing.leader) for peer in message.peers], default=(0, 0))
         return cls(
             Header.of(message.header),
@@ -381,6 +423,8 @@ class PeerList:
 
 @dataclass(frozen=True, slots=True)
 class MemberAdded:
+    """The result of `Client.member_add`."""
+
     header: Header
     member: Member
     members: tuple[Member, ...]
@@ -396,22 +440,25 @@ class MemberAdded:
 
 @dataclass(frozen=True, slots=True)
 class Status:
+    """The result of `Client.status`."""
+
     header: Header
     version: str
     db_size: int  # bytes
     db_size_in_use: int
-    leader: int  # 0: none
+    leader: int  # the leader's member id, or 0 if there is no leader
     raft_index: int
     raft_term: int
     raft_applied_index: int
     is_learner: bool
     errors: tuple[str, ...] = field(default=())
-    db_size_quota: int = 0  # bytes; negative: no limit; 0: the server does not report it
+    db_size_quota: int = 0  # bytes; negative for no limit, 0 if the server does not report it
     storage_version: str = ""
     downgrade: str = ""  # the target version, while a downgrade is under way
 
     @property
     def is_leader(self) -> bool:
+        """Whether the member that responded is the leader."""
         return self.leader == self.header.member_id
 
     @classmethod
@@ -435,6 +482,8 @@ class Status:
 
 @dataclass(frozen=True, slots=True)
 class HashKv:
+    """The result of `Client.hash_kv`."""
+
     header: Header
     hash: int
     compact_revision: int
@@ -446,9 +495,11 @@ class HashKv:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotPart:
+    """One chunk of a snapshot file."""
+
     blob: bytes
-    remaining: int  # bytes still to come, not counting the SHA-256
-    version: str  # of the server's storage; empty for an etcd before 3.6
+    remaining: int  # the remaining bytes, excluding the SHA-256 checksum
+    version: str  # the server's storage version; empty before etcd 3.6
 
     @classmethod
     def of(cls, message: rpc_pb2.SnapshotResponse) -> SnapshotPart:
@@ -457,6 +508,8 @@ class SnapshotPart:
 
 @dataclass(frozen=True, slots=True)
 class Alarm:
+    """An alarm raised by a member."""
+
     member_id: int
     type: str  # "NOSPACE" or "CORRUPT"
 
@@ -467,6 +520,8 @@ class Alarm:
 
 @dataclass(frozen=True, slots=True)
 class AlarmList:
+    """A list of alarms."""
+
     header: Header
     alarms: tuple[Alarm, ...]
 
@@ -477,8 +532,10 @@ class AlarmList:
 
 @dataclass(frozen=True, slots=True)
 class Downgrade:
+    """The result of `Client.downgrade`."""
+
     header: Header
-    version: str  # of the cluster before the downgrade: "3.6"
+    version: str  # the cluster version before the downgrade, such as "3.6"
 
     @classmethod
     def of(cls, message: rpc_pb2.DowngradeResponse) -> Downgrade:

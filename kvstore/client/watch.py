@@ -1,15 +1,14 @@
-"""Watches. All of a client's share one stream, and continue on another member if it breaks.
+"""Watches. All watches of a client share one stream, and resume on another member if it breaks.
 
-WatchHub owns the stream. When it breaks, the hub opens another one at the next endpoint and creates every watch again
-from its `next_revision`, the one after the last that was delivered completely. So no event is lost or repeated,
-whichever member answers. The server answers creations in their order, which is how the hub tells the answers apart:
-the id in the answer to a refused creation says nothing.
+WatchHub owns the stream. When it breaks, the hub connects to the next endpoint and recreates each watch at its
+`next_revision`, the revision after the last fully delivered one, so no event is lost or repeated. Create responses are
+matched to requests by order, because the id in a rejected creation is meaningless.
 
-A consumer that does not read must not use unlimited memory, nor hold up the other watches of the stream. When its
-buffer is full, its watch is cancelled on the server; when it has read half of the buffer, the watch is created again
-from where the buffer ends. If that revision has been compacted by then, the consumer gets Compacted like any late one.
+A slow consumer must neither use unbounded memory nor block the other watches. When its buffer is full, its watch is
+cancelled on the server, and it is recreated once half of the buffer has been read. If the next revision has been
+compacted by then, the consumer gets Compacted.
 
-The metadata "hasleader" makes a member without a leader end the stream, since it gets no new events.
+The "hasleader" metadata makes a member without a leader close the stream, since it receives no new events.
 """
 
 import asyncio
@@ -28,7 +27,7 @@ from kvstore.client.types import Bytes, Event, Header, WatchResponse, key_range
 from kvstore.errors import Code, KvError
 from kvstore.pb import kv_pb2, rpc_pb2
 
-BUFFERED_EVENTS_MAX: Final = 4096  # of one watch; the last response may exceed it
+BUFFERED_EVENTS_MAX: Final = 4096  # per watch; the last response may exceed it
 EVERY_WATCH: Final = -1  # the id in a progress report for all watches of a stream
 
 
@@ -37,7 +36,7 @@ class WatchOptions(TypedDict, total=False):
     from_key: bool
     start_revision: int  # 0: from now on
     prev_kv: bool
-    progress_notify: bool  # also report from time to time how far the watch has got when there are no events
+    progress_notify: bool  # also deliver periodic progress notifications
     only: Literal["PUT", "DELETE"] | None
 
 
@@ -66,9 +65,10 @@ def watch_request(
 
 
 class Watch:
-    """An asynchronous iterator over WatchResponse, for one consumer. Client.watch makes it.
+    """A watch, returned by `Client.watch`. One consumer iterates over it to receive each `WatchResponse`.
 
-    It ends when it is closed. If the server ends it, it raises Compacted, WatchCanceled or another ClientError.
+    Iteration stops when the watch is closed. If the server cancels the watch, iteration raises `Compacted`,
+    `WatchCanceled` or another `ClientError`.
     """
 
     def __init__(self, hub: "WatchHub", request: rpc_pb2.WatchCreateRequest, timeout: float) -> None:
@@ -83,7 +83,7 @@ class Watch:
         self._paused = False
         self._closed = False
         self._error: ClientError | None = None
-        self.next_revision = request.start_revision  # everything before it is delivered; 0 until the server names it
+        self.next_revision = request.start_revision  # the first undelivered revision, or 0 until the server reports it
 
     async def __aenter__(self) -> Self:
         self._hub.add(self)
@@ -132,7 +132,7 @@ class Watch:
         return response
 
     async def events(self) -> AsyncIterator[Event]:
-        """The events one by one."""
+        """Iterate over individual events instead of responses."""
         async for response in self:
             for event in response.events:
                 yield event
@@ -180,11 +180,11 @@ class Watch:
 
 
 class _Stream:
-    """What is lost when a stream ends: the ids of its watches, and requests not yet sent."""
+    """The state of one stream: its watch ids and unsent requests."""
 
     def __init__(self) -> None:
         self.outbox: asyncio.Queue[rpc_pb2.WatchRequest] = asyncio.Queue()
-        self.creating: deque[Watch] = deque()  # not yet answered, in order
+        self.creating: deque[Watch] = deque()  # awaiting a create response, in order
         self.by_id: dict[int, Watch] = {}
 
     def create(self, watch: Watch) -> None:
@@ -252,7 +252,7 @@ class WatchHub:
             try:
                 await endpoint.connect(self._dial_timeout)
                 await self._follow(endpoint)
-                raise Unavailable(f"{endpoint.url} ended the watch stream")
+                raise Unavailable(f"{endpoint.url} closed the watch stream")
             except Unavailable as error:
                 self.last_failure = error
                 self._pool.failed(endpoint)
@@ -299,7 +299,7 @@ class WatchHub:
         if message.canceled:
             error = _refusal(message.cancel_reason)
             if error in LOG_IN_AGAIN and self._pool.credentials is not None:
-                # Ends the stream. The next one has a new token, and all watches continue on it.
+                # This closes the stream. All watches resume on the next one, which has a new token.
                 raise ClientError(error.message, error.code)
             self._fail(watch, _cancellation(message))
         elif watch in self._watches:
@@ -320,7 +320,7 @@ class WatchHub:
 
 
 def _refusal(reason: str) -> KvError:
-    """The reason for refusing a watch is a gRPC error as Go prints it."""
+    """Parse the reason for a rejected watch, which is a gRPC error as Go formats it."""
     head, _, text = reason.partition(" desc = ")
     name = head.removeprefix("rpc error: code = ")
     return KvError(next((code for code in Code if code.go_name == name), Code.UNKNOWN), text)

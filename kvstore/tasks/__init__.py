@@ -1,4 +1,4 @@
-"""Tasks for programs: functions that run on workers, each with its writes in one transaction.
+"""Task queues: functions that run on workers, with writes that commit together with the task's completion.
 
     app = App("127.0.0.1:2379")
 
@@ -11,7 +11,8 @@
     handle = await app.submit(thumbnail, "cat.png")
     print(await handle.result())
 
-`kvstore worker module:app` runs them. docs/guides/tasks.md is the tutorial.
+`kvstore worker module:app` runs the tasks. Execution is at-least-once, so side effects must be idempotent. The writes
+made through `current()` are committed exactly once.
 """
 
 from kvstore.tasks.app import App, Handle, TaskCancelled, TaskFailed

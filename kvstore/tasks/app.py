@@ -1,4 +1,4 @@
-"""The functions of a program that workers run, and how the program asks for them."""
+"""App, which registers task functions and submits tasks, and Handle, which tracks a submitted task."""
 
 import asyncio
 import json
@@ -18,17 +18,17 @@ from kvstore.tasks.function import TaskFunction, TaskOptions
 P = ParamSpec("P")
 R = TypeVar("R")
 
-ASK_SECONDS: Final = 30.0  # for a result at a time
-GROUP_TASKS: Final = 500  # of a group in one request
+POLL_SECONDS: Final = 30.0  # the timeout of each request for a result
+GROUP_TASKS: Final = 500  # tasks of a group per request
 
 
 def group_task_id(last_id: str, number: int) -> str:
-    """The ids of a group's tasks sort in their order, and begin with that of its last task."""
+    """Return the id of a task in a group. The ids sort in submission order and start with the final task's id."""
     return f"{last_id}/{number:06}"
 
 
 class ClientOptions(TypedDict, total=False):
-    """As Client's."""
+    """The options that `App` passes to `Client`."""
 
     timeout: float
     tls: rpc.ChannelTls | None
@@ -37,37 +37,41 @@ class ClientOptions(TypedDict, total=False):
 
 
 class ScheduleOptions(TypedDict, total=False):
-    """One of `cron` and `every` has to be there."""
+    """The options of `App.schedule`. Give either `cron` or `every`."""
 
-    cron: str  # minute hour day month weekday
-    every: float  # seconds
-    time_zone: str  # of `cron`; default UTC
-    paused: bool
-    may_overlap: bool  # make a task also while the one before has not ended
+    cron: str  # a cron expression: minute hour day month weekday
+    every: float  # an interval in seconds
+    time_zone: str  # the time zone of `cron`; the default is UTC
+    paused: bool  # create the schedule without starting it
+    may_overlap: bool  # submit the task even if the previous run has not finished
 
 
 class TaskFailed(Exception):
-    """It has no attempts left. The message is the last error."""
+    """The task was dead-lettered. The message is the error of its last attempt."""
 
 
 class TaskCancelled(Exception):
-    pass
+    """The task was cancelled."""
 
 
 @final
 class Handle(Generic[R]):
-    """A task that was submitted."""
+    """A reference to a submitted task."""
 
     def __init__(self, client: Client, id_: str) -> None:
         self._client = client
         self.id = id_
 
     async def result(self, timeout: float | None = None) -> R:
-        """Wait for its end, for at most `timeout` seconds. Raises TaskFailed, TaskCancelled or TimeoutError."""
+        """Wait up to `timeout` seconds for the task to finish, and return its result.
+
+        Raises `TaskFailed`, `TaskCancelled` or `TimeoutError`. It may also raise `Unavailable` during a cluster outage;
+        the task is unaffected, so call it again.
+        """
         async with asyncio.timeout(timeout):
             while True:
                 try:
-                    info = await self._client.tasks.get(self.id, wait=True, timeout=ASK_SECONDS)
+                    info = await self._client.tasks.get(self.id, wait=True, timeout=POLL_SECONDS)
                 except DeadlineExceeded:
                     continue
                 if info.state not in ("done", "failed", "cancelled"):
@@ -80,16 +84,22 @@ class Handle(Generic[R]):
                 return cast(R, found)
 
     async def info(self) -> TaskInfo:
+        """Return the task's current state."""
         return await self._client.tasks.get(self.id)
 
     async def cancel(self) -> str:
-        """Returns its state: "running" where its worker has been told."""
+        """Cancel the task and return its state, which stays "running" until its worker has stopped it."""
         return await self._client.tasks.cancel(self.id)
 
 
 @final
 class App:
-    """endpoints and options: those of kvstore.client.Client. It connects on first use; `async with` closes it."""
+    """A registry of task functions and a connection to the cluster.
+
+    endpoints, options: as for `kvstore.client.Client`.
+
+    The app connects on first use and is then bound to that event loop until `async with` closes the connection.
+    """
 
     def __init__(self, endpoints: str | Sequence[str] = "127.0.0.1:2379", **options: Unpack[ClientOptions]) -> None:
         self.endpoints = endpoints
@@ -109,7 +119,7 @@ class App:
 
     @property
     def client(self) -> Client:
-        """Its connection to the cluster, for anything else."""
+        """The app's `Client`, for any other calls."""
         if self._client is None:
             self._client = Client(self.endpoints, **self._options)
         return self._client
@@ -132,11 +142,15 @@ class App:
         in_process: bool = False,
         **options: Unpack[TaskOptions],
     ) -> Any:
-        """Let workers run a function: `@app.task` or `@app.task(queue="images", retries=5)`.
+        """Register a task function, as `@app.task` or `@app.task(queue="images", retries=5)`.
 
-        An async function runs on the worker's loop, any other one in a thread, or in a process of its own with
-        `in_process`: for work that needs a core, or that may have to be killed. Arguments and result must be JSON.
-        name: what the task is called in the store; default the function's own name.
+        A coroutine function runs on the worker's event loop, and any other function runs in a thread. Arguments and
+        results must be JSON-serializable.
+
+        name: the task's name in the store. The default is the function's qualified name.
+        isolated: run the function in a child process, for CPU-bound work or work that may have to be killed.
+        in_process: the former name of `isolated`.
+        options: the task's default `TaskOptions`.
         """
 
         def register(function: Callable[..., Any]) -> TaskFunction[..., Any]:
@@ -144,33 +158,34 @@ class App:
                 function, name or function.__qualname__, isolated=isolated or in_process, options=options
             )
             if made.name in self.functions:
-                raise ValueError(f"there are two tasks named {made.name}: give one of them another name=")
+                raise ValueError(f"a task named {made.name} is already registered; pass a different name=")
             self.functions[made.name] = made
             return made
 
         return register if function is None else register(function)
 
     async def submit(self, function: TaskFunction[P, R], *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
-        """Let a worker call the function with these arguments. When this returns, the task is safe."""
+        """Submit a task that calls the function with these arguments. The task is durable when this returns."""
         submitted = await self.client.tasks.submit([function.task(*args, **kwargs)])
         return Handle(self.client, submitted.ids[0])
 
     async def submit_group(
         self, tasks: Sequence[Task], function: TaskFunction[P, R], *args: P.args, **kwargs: P.kwargs
     ) -> Handle[R]:
-        """Let workers do all the tasks, and call the function when the last of them is done. It finds their results in
-        `current().results`, in the order of the tasks.
+        """Submit `tasks`, and a final task that calls `function` when all of them are done.
 
             await app.submit_group([thumbnail.task(name) for name in names], make_album, "summer")
 
-        When one of them dies, the function's task fails; `kvctl task retry` of the dead one lets it go on.
+        The function finds their results, in order, in `current().results`. If one of the tasks is dead-lettered, the
+        final task fails too; retrying the dead-lettered task resumes the group. A group of 500 or more tasks is
+        submitted in several requests, so an error can leave it partly submitted.
         """
         last = function.task(*args, **kwargs)
         last.waits_for = len(tasks)
         for number, task in enumerate(tasks):
             task.id, task.then = group_task_id(last.id, number), last.id
         submitted = await self.client.tasks.submit([last, *tasks[: GROUP_TASKS - 1]])
-        last_id = submitted.ids[0]  # another one if a task of another queue has taken it
+        last_id = submitted.ids[0]  # differs from last.id if a task in another queue has that id
         for task in tasks:
             task.then = last_id
         for at in range(GROUP_TASKS - 1, len(tasks), GROUP_TASKS):
@@ -178,19 +193,19 @@ class App:
         return Handle(self.client, last_id)
 
     async def schedule(self, name: str, task: Task, **when: Unpack[ScheduleOptions]) -> None:
-        """Have a task made again and again, until `client.tasks.delete_schedule`:
+        """Create or replace a schedule that submits `task` repeatedly. `client.tasks.delete_schedule` deletes it.
 
-        await app.schedule("nightly report", report.task("sales"), cron="0 3 * * *", time_zone="Europe/Berlin")
+        await app.schedule("nightly", report.task("sales"), cron="0 3 * * *", time_zone="Europe/Berlin")
         """
         await self.client.tasks.set_schedule(name, task, **when)
 
     def handle(self, id_: str) -> Handle[Any]:
-        """Of a task whose id is known."""
+        """Return a handle for the task with this id."""
         return Handle(self.client, id_)
 
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator["Transaction"]:
-        """Keys and tasks in one change, at the end of the block:
+        """Collect writes and tasks, and commit them atomically at the end of the block.
 
         async with app.transaction() as change:
             change.put("orders/7", order)
@@ -206,7 +221,9 @@ class App:
 
 
 class Transaction(Change):
-    succeeded = False  # after the block: whether what was asked for by `when` held, and so everything happened
+    """The `Change` that `App.transaction` yields."""
+
+    succeeded = False  # set after the block: whether the `when` conditions held and the transaction committed
 
 
 class TaskDecorator(Protocol):

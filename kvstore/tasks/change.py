@@ -1,4 +1,4 @@
-"""Changes of keys, and tasks, that happen together or not at all."""
+"""Writes and tasks that are committed atomically, and the attempt of the running task."""
 
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
@@ -16,7 +16,7 @@ P = ParamSpec("P")
 
 
 class Change:
-    """Gathers what is to happen; `App.transaction` and the end of a task carry it out."""
+    """Collects writes and tasks, which are committed atomically when the transaction or the task completes."""
 
     def __init__(self) -> None:
         self.compares: list[Compare] = []
@@ -24,50 +24,52 @@ class Change:
         self.tasks: list[Task] = []
 
     def when(self, *compares: Compare) -> None:
-        """Only if these hold at that moment: see kvstore/client/txn.py."""
+        """Commit only if these comparisons, built with `kvstore.client.txn`, are true at commit time."""
         self.compares += compares
 
     def put(self, key: Bytes, value: Bytes = b"", **options: Unpack[txn.PutOptions]) -> None:
+        """Add a write. The arguments are those of `Client.put`."""
         self.operations.append(txn.put(key, value, **options))
 
     def delete(self, key: Bytes, range_end: Bytes | None = None, **options: Unpack[txn.DeleteOptions]) -> None:
+        """Add a deletion. The arguments are those of `Client.delete`."""
         self.operations.append(txn.delete(key, range_end, **options))
 
     def submit(self, function: "TaskFunction[P, object]", *args: P.args, **kwargs: P.kwargs) -> str:
-        """A task that begins once all of this has happened. Returns its id."""
+        """Add a task, which is submitted with the commit. Returns its id."""
         task = function.task(*args, **kwargs)
         self.tasks.append(task)
         return task.id
 
     def request(self) -> TxnRequest | None:
-        """None: it touches no keys."""
+        """Return the transaction, or None if there are no comparisons or writes."""
         if not (self.compares or self.operations):
             return None
         return txn.txn(self.compares, self.operations)
 
 
 class Attempt(Change):
-    """The run of a task that is under way, for the function that does it: `current()`."""
+    """One execution of a task, returned by `current()`. Its writes are committed when the task completes."""
 
     def __init__(
         self, id_: str, number: int, tell: Callable[[str], None], results: Sequence[Any] = (), token: int = 0
     ) -> None:
         super().__init__()
-        self.results = results  # of the other tasks, where this is the last one of a group
-        self.id = id_
-        self.number = number  # 1: the first
-        self.token = token  # higher than that of each attempt, of any task, that began before
-        self.is_cancelled = False  # nobody wants the result any more; for functions in threads, which cannot be stopped
-        self._tell = tell
+        self.results = results  # in the final task of a group, the results of the other tasks
+        self.id = id_  # the task's id, which is the same in every attempt
+        self.number = number  # the attempt's number, starting at 1
+        self.token = token  # the fencing token: higher than that of any earlier attempt of any task
+        self.is_cancelled = False  # the attempt was stopped; threads cannot be interrupted and should poll this
+        self._report_progress = tell
 
     def progress(self, text: str) -> None:
-        """What `kvctl task` shows of it, as "3/10" or "40%"."""
-        self._tell(text)
+        """Report progress as a string such as "3/10" or "40%", which `kvctl task` shows."""
+        self._report_progress(text)
 
 
 running: ContextVar[Attempt] = ContextVar("kvstore task")
 
 
 def current() -> Attempt:
-    """The attempt that the calling function is. Raises LookupError outside of a worker."""
+    """Return the current task attempt. Raises `LookupError` outside a task."""
     return running.get()

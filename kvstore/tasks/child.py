@@ -1,4 +1,4 @@
-"""Functions in processes of their own: what hangs can be killed, and what dies takes nobody along."""
+"""Runs isolated tasks in child processes, so that a hung task can be killed and a crash affects no other task."""
 
 import asyncio
 import importlib
@@ -26,7 +26,7 @@ class ChildFailed(Exception):
 
 @final
 class Child:
-    """Runs one function after another."""
+    """A child process that runs one task at a time."""
 
     def __init__(self) -> None:
         self._connection, theirs = _CONTEXT.Pipe()
@@ -35,8 +35,10 @@ class Child:
         theirs.close()
 
     async def run(self, function: TaskFunction[..., Any], attempt: Attempt, args: Any, kwargs: Any) -> bytes:
-        """Returns the encoded result; what the function asked for is in `attempt` then. Raises ChildFailed, or EOFError
-        when the process has died."""
+        """Run the function, copy its writes and tasks into `attempt`, and return its encoded result.
+
+        Raises ChildFailed if the function raised, or EOFError if the process died.
+        """
         where = (function.function.__module__, function.function.__qualname__)
         self._connection.send((where, attempt.id, attempt.number, attempt.results, attempt.token, args, kwargs))
         while True:
@@ -46,9 +48,9 @@ class Child:
             elif kind == _FAILED:
                 raise ChildFailed(content)
             else:
-                result, wanted, tasks = content
-                if wanted is not None:
-                    request = TxnRequest.FromString(wanted)
+                result, encoded_txn, tasks = content
+                if encoded_txn is not None:
+                    request = TxnRequest.FromString(encoded_txn)
                     attempt.when(*request.compare)
                     attempt.operations += [getattr(op, op.WhichOneof("request") or "") for op in request.success]
                 attempt.tasks += [Task.FromString(task) for task in tasks]
@@ -72,7 +74,7 @@ class Child:
 
 
 def _serve(connection: Connection) -> None:
-    """In the child, until the worker is gone."""
+    """The child's main loop, which runs until the worker closes the pipe."""
     while True:
         try:
             (module, name), id_, number, results, token, args, kwargs = connection.recv()
@@ -86,10 +88,10 @@ def _serve(connection: Connection) -> None:
             if asyncio.iscoroutine(result):
                 result = asyncio.run(result)
             request = attempt.request()
-            wanted = None if request is None else request.SerializeToString()
+            encoded_txn = None if request is None else request.SerializeToString()
             tasks = [task.SerializeToString() for task in attempt.tasks]
-            connection.send((_DONE, (encode_result(name, result), wanted, tasks)))
-        except Exception:  # top of the task: whatever it raises is told
+            connection.send((_DONE, (encode_result(name, result), encoded_txn, tasks)))
+        except Exception:  # any exception fails the attempt and is reported
             connection.send((_FAILED, traceback.format_exc()))
 
 

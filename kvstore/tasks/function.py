@@ -1,4 +1,4 @@
-"""A function that workers can run, with how it is to be treated as a task."""
+"""Task functions, their options, and the encoding of their arguments and results."""
 
 import json
 from collections.abc import Callable, Mapping, Sequence
@@ -14,20 +14,19 @@ R = TypeVar("R", covariant=True)  # noqa: PLC0105
 
 
 class TaskOptions(TypedDict, total=False):
-    """Times are in seconds."""
+    """The options of `App.task` and `TaskFunction.using`. Times are in seconds."""
 
-    queue: str
-    priority: int  # 0 to 255, the highest first
-    delay: float  # before it may start
-    start_time: float  # or until when, since 1970
-    unique_key: str  # while a task of the queue has it, another one is not made
-    retries: int  # after the first attempt; default 3
-    backoff: float  # before the first retry, then twice as much each time; default 1
-    backoff_max: float
-    run_timeout: float  # of one attempt
-    heartbeat_timeout: float
-    start_timeout: float
-    keep: float  # how long the result can be asked for; default a day
+    queue: str  # 0 to 255; higher priorities start first
+    delay: float  # the time before the task may start
+    start_time: float  # the earliest start, as Unix time
+    unique_key: str  # deduplicates submissions while a task in the queue has the same key
+    retries: int  # the number of attempts after the first; the default is 3
+    backoff: float  # the wait before the first retry, doubled for each further one; the default is 1
+    backoff_max: float  # the longest wait before a retry; the default is 600
+    run_timeout: float  # the time limit of one attempt
+    heartbeat_timeout: float  # an attempt fails after this long without a heartbeat
+    start_timeout: float  # the task fails if no worker takes it this long after it is due
+    keep: float  # how long the finished task and its result are kept; the default is a day
 
 
 _SECONDS = {
@@ -43,7 +42,7 @@ _SECONDS = {
 
 
 class TaskFunction(Generic[P, R]):
-    """Called, it is the function as it was written; `App.submit` makes a task of it."""
+    """A function registered with `App.task`. Calling it runs the function directly; `App.submit` queues it."""
 
     def __init__(
         self,
@@ -65,6 +64,7 @@ class TaskFunction(Generic[P, R]):
 
     @property
     def queue(self) -> str:
+        """The name of the queue to which tasks are submitted."""
         return self._options.get("queue", "default")
 
     @property
@@ -77,21 +77,22 @@ class TaskFunction(Generic[P, R]):
         self.isolated = value
 
     def using(self, **options: Unpack[TaskOptions]) -> "TaskFunction[P, R]":
-        """The same with other options: `app.submit(thumbnail.using(delay=60), "cat.png")`."""
+        """Return a copy with other options, as in `app.submit(thumbnail.using(delay=60), "cat.png")`."""
         made = copy(self)
         made._options = {**self._options, **options}
         return made
 
     def task(self, *args: P.args, **kwargs: P.kwargs) -> Task:
+        """Build a task without submitting it, for groups, schedules and the `tasks` argument of `done`."""
         return make_task(self.name, args, kwargs, self._options)
 
 
 def make_task(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: TaskOptions) -> Task:
-    """One that a worker will take for a call of the function with this name."""
+    """Build a task that calls the function registered under `name`."""
     try:
         payload = json.dumps([args, kwargs], separators=(",", ":")).encode()
     except TypeError as error:
-        raise TypeError(f"the arguments of the task {name} must be JSON: {error}") from None
+        raise TypeError(f"the arguments of the task {name} must be JSON-serializable: {error}") from None
     task = Task(id=new_id(), name=name, payload=payload)
     for option, value in options.items():
         if option in _SECONDS:
@@ -107,8 +108,8 @@ def arguments(payload: bytes) -> tuple[list[Any], dict[str, Any]]:
 
 
 def encode_result(name: str, result: object) -> bytes:
-    """None takes no room."""
+    """Encode a result as JSON, or None as no bytes."""
     try:
         return b"" if result is None else json.dumps(result, separators=(",", ":")).encode()
     except TypeError as error:
-        raise TypeError(f"the result of the task {name} must be JSON: {error}") from None
+        raise TypeError(f"the result of the task {name} must be JSON-serializable: {error}") from None

@@ -1,10 +1,10 @@
-"""Submitting tasks from programs without asyncio, such as a view of Django or Flask.
+"""Submitting tasks from blocking code, such as a Django or Flask view.
 
     jobs = SyncApp(app)                                   # the App whose functions the workers run
     handle = jobs.submit(thumbnail, "cat.png")
     print(handle.result(timeout=60))
 
-Threads may share it, and so may forked processes.
+Threads and forked processes can share a SyncApp.
 """
 
 from collections.abc import Iterator, Sequence
@@ -23,14 +23,14 @@ R = TypeVar("R")
 
 @final
 class SyncHandle(Blocking[Handle[R]], Generic[R]):
-    """A task that was submitted."""
+    """The blocking form of `Handle`."""
 
     @property
     def id(self) -> str:
         return self._target.id
 
     def result(self, timeout: float | None = None) -> R:
-        """Wait for its end, for at most `timeout` seconds. Raises TaskFailed, TaskCancelled or TimeoutError."""
+        """Wait up to `timeout` seconds for the task's result. Raises the same errors as `Handle.result`."""
         thread, handle = self._reach()
         return thread.run(handle.result(timeout))
 
@@ -40,7 +40,11 @@ class SyncHandle(Blocking[Handle[R]], Generic[R]):
 
 @final
 class SyncApp(Blocking[App]):
-    """Submits the tasks of an app, over connections of its own. It connects on first use; a `with` block closes it."""
+    """Submits an app's tasks from blocking code. It has the app's methods for submitting, without `await`.
+
+    It opens its own connections on first use, and a `with` block closes them. Threads and forked processes can share
+    it.
+    """
 
     def __init__(self, app: App) -> None:
         def make() -> App:
@@ -58,26 +62,26 @@ class SyncApp(Blocking[App]):
         thread.run(app.__aexit__(None, None, None))
 
     def submit(self, function: TaskFunction[P, R], *args: P.args, **kwargs: P.kwargs) -> SyncHandle[R]:
-        """Let a worker call the function with these arguments. When this returns, the task is safe."""
+        """Submit a task that calls the function with these arguments. The task is durable when this returns."""
         thread, app = self._reach()
         return self._handle(thread.run(app.submit(function, *args, **kwargs)))
 
     def submit_group(
         self, tasks: Sequence[Task], function: TaskFunction[P, R], *args: P.args, **kwargs: P.kwargs
     ) -> SyncHandle[R]:
-        """Let workers do all the tasks, and call the function when the last of them is done; see App.submit_group."""
+        """Submit `tasks`, and a final task that calls `function` when all are done. See `App.submit_group`."""
         thread, app = self._reach()
         return self._handle(thread.run(app.submit_group(tasks, function, *args, **kwargs)))
 
     schedule = blocking(App.schedule)
 
     def handle(self, id_: str) -> SyncHandle[Any]:
-        """Of a task whose id is known."""
+        """Return a handle for the task with this id."""
         return self._handle(self._reach()[1].handle(id_))
 
     @contextmanager
     def transaction(self) -> Iterator[Transaction]:
-        """Keys and tasks in one change, at the end of the block:
+        """Collect writes and tasks, and commit them atomically at the end of the block.
 
         with jobs.transaction() as change:
             change.put("orders/7", order)
@@ -86,7 +90,7 @@ class SyncApp(Blocking[App]):
         thread, app = self._reach()
         block = app.transaction()
         change = thread.run(block.__aenter__())
-        yield change  # an error of the block goes to the caller, and nothing is sent
+        yield change  # if the block raises, nothing is sent
         thread.run(block.__aexit__(None, None, None))
 
     def _handle(self, handle: Handle[R]) -> SyncHandle[R]:

@@ -1,6 +1,7 @@
-"""A worker: takes tasks, runs their functions, and ends each task together with what it has written.
+"""The worker, which runs assigned tasks and completes each one atomically with its writes.
 
-It lives by a lease. When the lease is lost, others have its tasks already, so it stops them and begins anew.
+A worker is identified by a lease. If the lease is lost, its tasks have been reassigned, so the worker cancels them and
+starts again with a new lease.
 """
 
 import asyncio
@@ -37,16 +38,25 @@ from kvstore.tasks.function import TaskFunction, arguments, encode_result
 log = structlog.get_logger(__name__)
 
 CONCURRENCY: Final = 8
-TTL_SECONDS: Final = 10  # until the tasks of a worker that has vanished are given to others
-GRACE_SECONDS: Final = 30.0  # for what runs when the worker is progress to stop
+TTL_SECONDS: Final = 10  # until the tasks of an unreachable worker are reassigned
+GRACE_SECONDS: Final = 30.0  # for running tasks to finish after `stop`
 HEARTBEAT_SECONDS: Final = 1.0
 RETRY_SECONDS: Final = 1.0
 ERROR_LENGTH_MAX: Final = 4000
-RESULTS_MAX: Final = 1000  # read at a time
+RESULTS_MAX: Final = 1000  # group results per request
 
 
 @final
 class Worker:
+    """Runs an app's tasks. `kvstore worker` is its command-line form.
+
+    queues: the queues to take tasks from. The default is the queues of the app's functions.
+    concurrency: the maximum number of tasks that run at the same time.
+    ttl: the seconds after which the tasks of an unreachable worker are reassigned.
+    grace: the seconds that running tasks have to finish after `stop`.
+    prefetch: the number of extra tasks to hold, so that the next one can start while a completion is being committed.
+    """
+
     def __init__(
         self,
         app: App,
@@ -57,10 +67,6 @@ class Worker:
         grace: float = GRACE_SECONDS,
         prefetch: int = 0,
     ) -> None:
-        """queues: which it takes from; none: those of the app's functions. concurrency: tasks at once.
-
-        prefetch: how many more it takes ahead, so that the next one begins while the end of the last is being stored.
-        """
         self._app = app
         self._queues = list(queues) or sorted({one.queue for one in app.functions.values()}) or ["default"]
         self._concurrency = concurrency
@@ -70,39 +76,40 @@ class Worker:
         self._grace = grace
         self._threads = ThreadPoolExecutor(concurrency, thread_name_prefix="task")
         self._in_threads: set[Future[Any]] = set()
-        self._idle_children: list[Child] = []  # that have nothing to do
+        self._idle_children: list[Child] = []  # reused for isolated tasks
         self._stopping = asyncio.Event()
         self._running: dict[int, asyncio.Task[None]] = {}  # by token
         self._calls: dict[int, asyncio.Task[bytes]] = {}  # by token: functions that have not returned
-        self._progress: dict[int, str] = {}  # likewise: what there is to tell
+        self._progress: dict[int, str] = {}  # by token: progress not yet reported
 
     @property
     def is_stopping(self) -> bool:
+        """Whether `stop` was called."""
         return self._stopping.is_set()
 
     @property
     def has_running_threads(self) -> bool:
-        """Whether functions that did not end in time still run in threads. Python waits for them at its end."""
+        """Whether task functions are still running in threads. Python waits for them before it exits."""
         return bool(self._in_threads)
 
     has_given_up = has_running_threads  # the former name
 
     def stop(self) -> None:
-        """Take nothing more, finish what runs, and let `run` return."""
+        """Stop taking tasks. `run` returns when the running tasks have finished or the grace period is over."""
         self._stopping.set()
 
     async def run(self) -> None:
-        """Until `stop`. Raises ClientError when the cluster refuses the worker."""
-        log.info("working", queues=self._queues, concurrency=self._concurrency)
+        """Run tasks until `stop` is called. Raises `ClientError` if the cluster rejects the worker."""
+        log.info("worker started", queues=self._queues, concurrency=self._concurrency)
         try:
             while not self._stopping.is_set():
                 try:
                     async with Session(self._app.client, self._ttl) as session:
                         await self._serve(session)
                 except (SessionExpired, NotFound):
-                    log.warning("the cluster has not heard from this worker in time: its tasks are with others now")
+                    log.warning("worker lease expired; its tasks were reassigned")
                 except Unavailable as error:
-                    log.warning("no member answers", reason=error.message)
+                    log.warning("cluster is unreachable; retrying", reason=error.message)
                     await asyncio.sleep(RETRY_SECONDS)
         finally:
             for child in self._idle_children:
@@ -110,7 +117,7 @@ class Worker:
             self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def _serve(self, session: Session) -> None:
-        """As one worker, whose name is the session's lease."""
+        """Run tasks under the session's lease, until it is lost or the worker stops."""
         stream = self._app.client.tasks.work(session.lease, self._queues, self._concurrency + self._prefetch)
         reading = asyncio.create_task(self._read(session, stream))
         beating = asyncio.create_task(self._send_heartbeats(stream))
@@ -121,10 +128,10 @@ class Worker:
             if reading.done():
                 reading.result()
             if lost.done():
-                raise SessionExpired("the worker's lease has ended")
+                raise SessionExpired("the worker's lease has expired")
             stream.set_capacity(0)
             if self._running:
-                log.info("finishing what runs", tasks=len(self._running))
+                log.info("waiting for running tasks to finish", tasks=len(self._running))
                 await asyncio.wait([*self._running.values()], timeout=self._grace)
         finally:
             await _cancel([reading, beating, stopping, lost, *self._running.values(), *self._calls.values()])
@@ -135,12 +142,12 @@ class Worker:
 
     def _dispatch(self, session: Session, message: TaskWorkResponse) -> None:
         for attempt in message.attempts:
-            if attempt.token not in self._running:  # after a new connection they come again
+            if attempt.token not in self._running:  # assignments are resent after a reconnect
                 task = asyncio.create_task(self._run(session, attempt, *self._start_call(attempt)))
                 self._running[attempt.token] = task
                 task.add_done_callback(lambda _, token=attempt.token: self._finished(token))  # type: ignore[misc]
         for token in message.cancelled:
-            if token in self._calls:  # what is being ended is ended
+            if token in self._calls:  # an attempt that is already completing is not cancelled
                 self._calls[token].cancel()
 
     def _finished(self, token: int) -> None:
@@ -157,7 +164,7 @@ class Worker:
     # One attempt
 
     def _start_call(self, assigned: TaskAttempt) -> "tuple[Attempt, asyncio.Task[bytes]]":
-        """The function runs in a task of its own, which can be cancelled without the one that tells its end."""
+        """Start the function in its own asyncio task, so that cancelling it does not cancel the outcome's report."""
         task, token = assigned.task, assigned.token
         attempt = Attempt(task.id, assigned.number, lambda text: self._progress.__setitem__(token, text), token=token)
         call = self._calls[token] = asyncio.create_task(self._call_when_free(task, attempt))
@@ -176,7 +183,7 @@ class Worker:
             error, is_released = "the attempt was stopped", self._stopping.is_set()
         except ChildFailed as failure:
             error = str(failure)
-        except Exception:  # top of the task: whatever it raises is progress
+        except Exception:  # any exception fails the attempt and is reported
             error = traceback.format_exc()
         if not error:
             request = attempt.request()
@@ -184,12 +191,12 @@ class Worker:
                 ended = await session.retry(lambda: tasks.complete(task.id, token, result, request, attempt.tasks))
                 if ended.completed:
                     return
-                error = "a key was not as the task's transaction asked for"
+                error = "a condition of the task's transaction was false"
             except (PreconditionFailed, SessionExpired):
-                return  # another worker has it by now
+                return  # the task was already reassigned
             except ClientError as refused:
-                error = f"the cluster refused the end of the task: {refused.message}"
-        log.info("a task has failed", task=task.id, name=task.name, attempt=assigned.number, error=error[-200:])
+                error = f"the cluster rejected the task's completion: {refused.message}"
+        log.info("task attempt failed", task=task.id, name=task.name, attempt=assigned.number, error=error[-200:])
         while not session.is_lost:
             try:
                 await session.retry(
@@ -200,22 +207,22 @@ class Worker:
                 return
             except (PreconditionFailed, SessionExpired):
                 return
-            except ClientError as refused:  # as all changes are while the cluster has an alarm
-                log.warning("the cluster refuses to hear of a failure", task=task.id, reason=refused.message)
+            except ClientError as refused:  # for example, while the cluster has an alarm
+                log.warning("could not report task failure", task=task.id, reason=refused.message)
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def _results(self, task: Task) -> list[Any]:
-        """Of the other tasks of its group."""
+        """Return the results of the other tasks in the task's group."""
         tasks, group = self._app.client.tasks, asked_id(task.id)
         found: dict[str, bytes] = {}
-        for prefix in (f"{group}/", QUALIFIED_ID):  # the second one has those whose ids were taken in other queues
+        for prefix in (f"{group}/", QUALIFIED_ID):  # the second prefix covers ids that were taken in other queues
             after = prefix if len(found) < task.waits_for else ""
             while after:
                 page, after = await tasks.find(prefix=prefix, after=after, limit=RESULTS_MAX)
                 ours = [one for one in page if one.then == task.id and asked_id(one.id).startswith(f"{group}/")]
                 found |= {asked_id(one.id): one.result for one in ours}
         if len(found) < task.waits_for:
-            # A list leaves out what its user may not see. NotFound: the group's tasks have ids of their own.
+            # A list omits tasks that the user may not read. NotFound means that the group's tasks have custom ids.
             missing = next(id_ for number in count() if (id_ := group_task_id(group, number)) not in found)
             with suppress(NotFound):
                 with suppress(PermissionDenied):
@@ -227,7 +234,7 @@ class Worker:
         is_prefetched = self._slots.locked()
         async with self._slots:
             if is_prefetched and self.is_stopping:
-                raise asyncio.CancelledError  # it goes to other workers
+                raise asyncio.CancelledError  # release the task to other workers
             return await self._call(task, attempt)
 
     async def _call(self, task: Task, attempt: Attempt) -> bytes:
@@ -235,7 +242,7 @@ class Worker:
         function = self._app.functions.get(name)
         if function is None:
             raise LookupError(
-                f"this worker has no task named {name!r}; it has {', '.join(sorted(self._app.functions))}"
+                f"this worker has no task named {name!r}; registered tasks: {', '.join(sorted(self._app.functions))}"
             )
         args, kwargs = arguments(task.payload)
         if task.waits_for:
@@ -262,7 +269,7 @@ class Worker:
             raise
         except EOFError:
             child.kill()
-            raise ChildFailed("the process of the task has died") from None
+            raise ChildFailed("the task's child process exited unexpectedly") from None
         except BaseException:
             child.kill()
             raise

@@ -1,1 +1,1 @@
-"""For the tests of programs that use kvstore or etcd: the fixtures of plugin.py, and what they give."""
+"""pytest fixtures (plugin.py) for programs that use kvstore or etcd, and the objects that the fixtures return."""

@@ -1,4 +1,4 @@
-"""A cluster for tests that want to see what happens when members fail."""
+"""A local cluster for tests that inject member failures and network partitions."""
 
 import asyncio
 import json
@@ -16,14 +16,14 @@ from kvstore.client.blocking import loop_thread
 from kvstore.testing.network import Network
 from kvstore.testing.stores import Address
 
-PORTS: Final = range(20_000, 32_000)  # below those that systems give to connections
+PORTS: Final = range(20_000, 32_000)  # below the ephemeral port range
 TRIES: Final = 20
 POLL_SECONDS: Final = 0.05
 
 
 @final
 class Member:
-    """One process. Its data stay when it is killed, and `start` runs it again."""
+    """One member process of a test cluster. Its data directory survives `kill`."""
 
     def __init__(self, member: LocalMember, cluster: LocalCluster) -> None:
         self._member = member
@@ -32,21 +32,22 @@ class Member:
         self.address = Address(member.client_url.removeprefix("http://"))
 
     def kill(self) -> None:
-        """As kill -9 and a power cut do."""
+        """Kill the process with SIGKILL."""
         self._signal(signal.SIGKILL)
         assert self._member.process is not None
         self._member.process.wait()
 
     def start(self) -> None:
-        """Run it again after `kill`. Returns when it knows a leader."""
+        """Restart the member after `kill`, and wait until it knows a leader."""
         self._member.start(self._cluster.initial_cluster)
         loop_thread().run(self._cluster.wait_all())
 
     def pause(self) -> None:
-        """Stop it without ending it: its connections stay, and nobody answers. `resume` lets it go on."""
+        """Suspend the process with SIGSTOP. Its connections stay open, but it does not respond."""
         self._signal(signal.SIGSTOP)
 
     def resume(self) -> None:
+        """Resume the process after `pause`."""
         self._signal(signal.SIGCONT)
 
     def _signal(self, number: signal.Signals) -> None:
@@ -59,7 +60,10 @@ class Member:
 
 @final
 class Cluster:
-    """Use it in a `with` block, which begins when all members know a leader."""
+    """A cluster of local processes. Entering a `with` block starts it and waits until all members know a leader.
+
+    `str(cluster)` is the comma-separated list of its client addresses.
+    """
 
     def __init__(self, size: int) -> None:
         self._path = Path(tempfile.mkdtemp(prefix="kvstore-cluster-"))
@@ -77,28 +81,29 @@ class Cluster:
 
     @property
     def addresses(self) -> list[Address]:
+        """The client addresses of all members."""
         return [member.address for member in self.members]
 
     def __str__(self) -> str:
-        """All addresses with commas, as clients and ETCDCTL_ENDPOINTS take them."""
+        """Return the comma-separated addresses, as clients and ETCDCTL_ENDPOINTS accept them."""
         return ",".join(self.addresses)
 
     def leader(self) -> Member:
-        """The member that leads, once there is one that answers."""
+        """Wait for a reachable leader and return it."""
         found = loop_thread().run(self._leader())
         return next(member for member in self.members if member.name == found.name)
 
     def partition(self, *members: Member) -> None:
-        """Cut these members off from the others. Clients still reach everybody. The next cut replaces this one.
+        """Partition these members from the others, and wait until the majority side has a leader.
 
-        Returns when the side that has a majority has a leader.
+        Clients can still reach every member. A new partition replaces the previous one.
         """
         self._network.split([member.name for member in members])
         sides = [members, [member for member in self.members if member not in members]]
         loop_thread().run(self._agree({member.name for member in max(sides, key=len)}))
 
     def heal(self) -> None:
-        """Let all members reach each other again. Returns when those that run have one leader."""
+        """Remove the partition, and wait until the running members agree on a leader."""
         self._network.split([])
         loop_thread().run(self._agree({member.name for member in self._cluster.members if member.exit_code is None}))
 
@@ -147,7 +152,7 @@ def _port(member: LocalMember) -> int:
 
 
 def _free_ports(size: int) -> int:
-    """The first of two for each member."""
+    """Return the first port of a free range with two ports per member."""
     for _ in range(TRIES):
         first = random.choice(PORTS)
         try:
@@ -155,4 +160,4 @@ def _free_ports(size: int) -> int:
         except LocalError:
             continue
         return first
-    raise LocalError(f"no {2 * size} free ports in a row between {PORTS.start} and {PORTS.stop}")
+    raise LocalError(f"could not find {2 * size} consecutive free ports between {PORTS.start} and {PORTS.stop}")

@@ -1,4 +1,4 @@
-"""`kvstore` for a test's cluster: it reaches the other members at the addresses in its first argument."""
+"""Runs `kvstore` for a test cluster, routing peer connections through the relays given in the first argument."""
 
 import json
 import sys

@@ -1,9 +1,9 @@
-"""The network between the members of a test's cluster, which can be cut.
+"""Relays the peer traffic of a test cluster, so that a test can partition it.
 
     m1 --connects to its port for m2--> this process --> m2
 
-Each member reaches each other one through a port of its own. While the two are cut, what one says is held back here and
-arrives afterwards, as with TCP. The relays have a process to themselves, so a test may stop its clock or be busy.
+Each ordered pair of members has its own port. During a partition, data is held back and delivered afterwards, as with
+TCP. The relays run in a separate process, so a test can freeze its clock or block.
 """
 
 import asyncio
@@ -19,37 +19,37 @@ from typing import Final, final
 HOST: Final = "127.0.0.1"
 CHUNK_BYTES: Final = 64 * 1024
 
-Pair = tuple[str, str]  # who connects, and to whom
+Pair = tuple[str, str]  # the source member and the target member
 
 
 @final
 class Network:
-    """The process, as the tests see it."""
+    """Controls the relay process."""
 
     def __init__(self, ports: dict[str, int]) -> None:
-        """ports: where each member listens for the others."""
+        """Start the relays. `ports` maps each member's name to its peer port."""
         command = [sys.executable, "-P", "-m", "kvstore.testing.network", json.dumps(ports)]
         self._process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, start_new_session=True
         )
-        self._ports: dict[str, dict[str, int]] = json.loads(self._say(""))
+        self._ports: dict[str, dict[str, int]] = json.loads(self._request(""))
 
     def ports_for(self, name: str) -> dict[str, int]:
-        """Where this member reaches each of the others."""
+        """Return the port through which this member reaches each other member."""
         return self._ports[name]
 
     def split(self, names: Iterable[str]) -> None:
-        """These reach only each other, and the others only each other. Without names, all reach all."""
-        self._say(json.dumps(list(names)))
+        """Partition the named members from the others. An empty list removes the partition."""
+        self._request(json.dumps(list(names)))
 
-    def _say(self, line: str) -> str:
+    def _request(self, line: str) -> str:
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         if line:
             print(line, file=self._process.stdin, flush=True)
         answer = self._process.stdout.readline()
         if not answer:
-            raise RuntimeError("the network between the members has ended: see what it has written to stderr")
+            raise RuntimeError("the network relay process exited; see its stderr")
         return answer
 
     def close(self) -> None:
@@ -93,7 +93,7 @@ class Relay:
 
 
 async def run(ports: dict[str, int]) -> None:
-    """Print the ports, then obey the lines that come in, until there are no more."""
+    """Print the relay ports, then apply one partition per line of stdin until it is closed."""
     relays: dict[Pair, Relay] = {}
     found: dict[str, dict[str, int]] = {name: {} for name in ports}
     for source, target in permutations(ports, 2):

@@ -1,12 +1,12 @@
-"""Fixtures for pytest, which finds them by itself where kvstore is installed.
+"""The pytest fixtures, which pytest discovers automatically when kvstore is installed.
 
     def test_color(kvstore):            # the address of a new, empty store: "127.0.0.1:40001"
         client = SyncClient(kvstore)
 
-    def test_failover(kvstore_cluster): # three members, to be killed and paused
+    def test_failover(kvstore_cluster): # three members that the test can kill and pause
         kvstore_cluster.leader().kill()
 
-Every pytest loads this file, so it imports the rest only for tests that ask for it.
+Every pytest run loads this module, so it imports the rest of kvstore only when a test uses a fixture.
 """
 
 from collections.abc import Iterator
@@ -29,13 +29,13 @@ def _kvstores() -> "Iterator[Stores]":
 
 @pytest.fixture(name="kvstore")
 def fixture_kvstore(_kvstores: "Stores") -> "Address":
-    """The address of a new, empty store, for any client of etcd."""
+    """The address of a new, empty store, for any etcd client."""
     return _kvstores.next()
 
 
 @pytest.fixture(name="kvstore_cluster")
 def fixture_kvstore_cluster() -> "Iterator[Cluster]":
-    """Three new members, each a process of its own that the test can kill and pause."""
+    """A new three-member cluster whose processes the test can kill, pause and partition."""
     from kvstore.testing.cluster import Cluster
 
     with Cluster(3) as cluster:

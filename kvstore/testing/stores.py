@@ -1,7 +1,7 @@
-"""New stores for tests, one after the other, within milliseconds.
+"""Provides a fresh store for each test within milliseconds.
 
-A process of its own runs them, so that a test may stop the clock or replace sockets. It has the next stores ready
-before they are asked for, and ends with the tests.
+The stores run in a separate process, so a test can freeze the clock or patch sockets. That process starts stores ahead
+of time, and exits with the test session.
 """
 
 import gc
@@ -17,34 +17,37 @@ from typing import Final, Self, final
 
 from kvstore.embedded import Member
 
-SPARES: Final = 4  # for tests that are over before another store can be started
-MEMORY: Final = Path("/dev/shm")  # nobody needs the data of a test after it, so no test has to wait for a disk
-MEMORY_BYTES: Final = 1 << 30  # that must be free there
-GARBAGE: Final = (10_000, 5, 5)  # for gc.set_threshold: the default takes a tenth of the time of a start
+PRESTARTED: Final = 4  # for tests that finish faster than a store starts
+MEMORY: Final = Path("/dev/shm")  # test data need not be durable, so tests do not wait for a disk
+MEMORY_BYTES: Final = 1 << 30  # the free space required to use MEMORY
+GC_THRESHOLDS: Final = (10_000, 5, 5)  # with the default thresholds, collection takes a tenth of the startup time
 
 
 @final
 class Address(str):
-    """Where a store is: "127.0.0.1:40001"."""
+    """A store's address: a `str` such as "127.0.0.1:40001"."""
 
     __slots__ = ()
 
     @property
     def host(self) -> str:
+        """The host, such as "127.0.0.1"."""
         return self.partition(":")[0]
 
     @property
     def port(self) -> int:
+        """The port number."""
         return int(self.partition(":")[2])
 
     @property
     def url(self) -> str:
+        """The address as an http:// URL."""
         return f"http://{self}"
 
 
 @final
 class Stores:
-    """The process, as the tests see it."""
+    """Controls the process that runs the stores."""
 
     def __enter__(self) -> Self:
         self._process = subprocess.Popen(
@@ -57,13 +60,13 @@ class Stores:
         return self
 
     def next(self) -> Address:
-        """A new store. The one before it is gone."""
+        """Return the address of a new store, and stop the previous one."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         print("next", file=self._process.stdin, flush=True)
         address = self._process.stdout.readline().strip()
         if not address:
-            raise RuntimeError("the process that makes stores has ended: see what it has written to stderr")
+            raise RuntimeError("the process that runs the test stores exited; see its stderr")
         return Address(address)
 
     def __exit__(
@@ -73,27 +76,27 @@ class Stores:
 
 
 def main() -> None:
-    """Print the address of another store for each line that comes in, until there are no more."""
+    """Print the address of a new store for each line of stdin, until it is closed."""
     if MEMORY.is_dir() and shutil.disk_usage(MEMORY).free >= MEMORY_BYTES:
         tempfile.tempdir = str(MEMORY)
-    gc.set_threshold(*GARBAGE)
-    with ThreadPoolExecutor(SPARES + 1) as threads:
+    gc.set_threshold(*GC_THRESHOLDS)
+    with ThreadPoolExecutor(PRESTARTED + 1) as threads:
         used: Member | None = None
-        spares = deque(threads.submit(_start) for _ in range(SPARES))
+        ready = deque(threads.submit(_start) for _ in range(PRESTARTED))
         for _ in sys.stdin:
             if used is not None:
                 threads.submit(used.stop)
-            used = spares.popleft().result()
+            used = ready.popleft().result()
             print(used.address, flush=True)
-            spares.append(threads.submit(_start))
-        for spare in spares:
-            spare.result().stop()
+            ready.append(threads.submit(_start))
+        for unused in ready:
+            unused.result().stop()
         if used is not None:
             used.stop()
 
 
 def _start() -> Member:
-    member = Member(heartbeat_interval="20", election_timeout="100")  # alone, it leads after one heartbeat
+    member = Member(heartbeat_interval="20", election_timeout="100")  # elects itself after one heartbeat
     member.start()
     return member
 

@@ -43,5 +43,5 @@ def test_what_is_missing_is_named() -> None:
         ):
             resolve(given, {})
     for bad in ("dns.a.test", "127.0.0.1:x", "127.0.0.1:99999"):
-        with pytest.raises(DiscoveryError, match="no address of a name server"):
+        with pytest.raises(DiscoveryError, match="not a valid name server address"):
             find_members("a.test", dns=bad)

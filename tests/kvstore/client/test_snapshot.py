@@ -64,7 +64,7 @@ def member(blobs: list[bytes], *, breaks: bool = False) -> Member:
 )
 async def test_what_is_not_whole(blobs: list[bytes]) -> None:
     async with member(blobs) as one, Client([one.url]) as client:
-        with pytest.raises(errors.DataLoss, match="damaged or incomplete"):
+        with pytest.raises(errors.DataLoss, match="corrupt or incomplete"):
             [part async for part in client.snapshot()]
 
 

@@ -120,7 +120,7 @@ async def test_a_change_that_was_passed_writes_nothing_and_says_so(client: Clien
         changes = aiter(orders)
         first = await anext(changes)
         assert await orders.done(await anext(changes))
-        with pytest.raises(ValueError, match="changes end in order"):
+        with pytest.raises(ValueError, match="offset has already advanced"):
             await orders.done(first, [txn.put("total", "5")])
 
 

@@ -165,7 +165,7 @@ async def test_a_result_that_the_cluster_refuses_fails_the_task(member: RunningM
 async def test_a_transaction_that_does_not_hold_fails_the_attempt(member: RunningMember) -> None:
     async with working():
         assert await (await app.submit(take_once, "k")).result(20) is None
-        with pytest.raises(TaskFailed, match="a key was not as"):
+        with pytest.raises(TaskFailed, match="a condition of the task's transaction was false"):
             await (await app.submit(take_once.using(retries=0), "k")).result(20)
         tasks, _ = await app.client.tasks.find()
         assert sorted(one.name for one in tasks) == ["add", "take_once", "take_once"]
@@ -271,7 +271,7 @@ async def test_a_process_that_dies_costs_one_attempt(member: RunningMember) -> N
         pid = await (await app.submit(in_child, "live")).result(60)
         assert pid != os.getpid()
         assert (await app.client.get("child")).value == str(pid).encode()
-        for fate, error in (("die", "the process of the task has died"), ("raise", "ValueError: no")):
+        for fate, error in (("die", "child process exited unexpectedly"), ("raise", "ValueError: no")):
             with pytest.raises(TaskFailed, match=error):
                 await (await app.submit(in_child, fate)).result(60)
         assert await (await app.submit(in_child, "live")).result(60) != os.getpid()
