@@ -193,9 +193,11 @@ class App:
         return Handle(self.client, last_id)
 
     async def schedule(self, name: str, task: Task, **when: Unpack[ScheduleOptions]) -> None:
-        """Create or replace a schedule that submits `task` repeatedly. `client.tasks.delete_schedule` deletes it.
+        """Create or replace a schedule that submits `task` repeatedly.
 
-        await app.schedule("nightly", report.task("sales"), cron="0 3 * * *", time_zone="Europe/Berlin")
+            await app.schedule("nightly", report.task("sales"), cron="0 3 * * *", time_zone="Europe/Berlin")
+
+        `client.tasks.delete_schedule` deletes the schedule.
         """
         await self.client.tasks.set_schedule(name, task, **when)
 
@@ -207,9 +209,11 @@ class App:
     async def transaction(self) -> AsyncIterator["Transaction"]:
         """Collect writes and tasks, and commit them atomically at the end of the block.
 
-        async with app.transaction() as change:
-            change.put("orders/7", order)
-            change.submit(send_invoice, 7)
+            async with app.transaction() as change:
+                change.put("orders/7", order)
+                change.submit(send_invoice, 7)
+
+        If the block raises an exception, nothing is committed.
         """
         change = Transaction()
         yield change

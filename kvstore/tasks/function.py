@@ -16,7 +16,8 @@ R = TypeVar("R", covariant=True)  # noqa: PLC0105
 class TaskOptions(TypedDict, total=False):
     """The options of `App.task` and `TaskFunction.using`. Times are in seconds."""
 
-    queue: str  # 0 to 255; higher priorities start first
+    queue: str  # the name of the queue; the default is "default"
+    priority: int  # 0 to 255; higher priorities start first
     delay: float  # the time before the task may start
     start_time: float  # the earliest start, as Unix time
     unique_key: str  # deduplicates submissions while a task in the queue has the same key

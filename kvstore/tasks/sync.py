@@ -83,9 +83,11 @@ class SyncApp(Blocking[App]):
     def transaction(self) -> Iterator[Transaction]:
         """Collect writes and tasks, and commit them atomically at the end of the block.
 
-        with jobs.transaction() as change:
-            change.put("orders/7", order)
-            change.submit(send_invoice, 7)
+            with jobs.transaction() as change:
+                change.put("orders/7", order)
+                change.submit(send_invoice, 7)
+
+        If the block raises an exception, nothing is committed.
         """
         thread, app = self._reach()
         block = app.transaction()
