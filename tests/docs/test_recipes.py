@@ -1,7 +1,6 @@
-"""Each program of docs/guides/locks-and-recipes.md does what it is for, as it stands there, also when a member or a process fails.
+"""Each program in docs/guides/locks-and-recipes.md works as printed, even when a member or a process fails.
 
-A check is typed behind the program, in the same process. `wait` waits for a condition, and LEADER is the pid of the
-member that leads.
+A check is appended to the program and runs in the same process. LEADER is the pid of the cluster's leader.
 """
 
 import re
@@ -17,15 +16,18 @@ from tests.support.cluster import Cluster, clean_environment
 
 PAGE = (ROOT / "docs/guides/locks-and-recipes.md").read_text()
 WAIT = """
+import functools
 import os
-def wait(condition):
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+from tests.support.waiting import wait_for
+wait = functools.partial(wait_for, timeout=60)
 """
 CHECKS = {
-    "A periodic job": """
+    "A lock": """
+assert not client.txn(when=[still_held]).succeeded
+with client.lock("locks/migration") as later:
+    assert later.revision > lock.revision
+""",
+    "Leader election": """
 runs = []
 for name in ("one", "other"):
     arguments = ["jobs/test", lambda election, name=name: runs.append((name, election)), 0.1]
@@ -33,11 +35,11 @@ for name in ("one", "other"):
 wait(lambda: len(runs) > 3)
 assert len({name for name, _ in runs}) == 1
 first, election = runs[0]
-client.lease_revoke(int(election.key.rpartition(b"/")[2], 16))  # as when the cluster hears nothing of it
+client.lease_revoke(int(election.key.rpartition(b"/")[2], 16))  # as if its lease had expired
 wait(lambda: runs[-1][0] != first)
 wait(lambda: client.get("reports/last").count)
 """,
-    "Settings that stay fresh": """
+    "Live configuration": """
 os.kill(LEADER, 9)
 wait(lambda: client.get("settings/color").count)
 client.txn(then=[txn.put("settings/color", "red"), txn.put("settings/size", "M")])
@@ -50,12 +52,12 @@ wait(lambda: settings.values == {"size": "L"})
     "A rate limit": """
 import threading
 passed = []
-callers = [threading.Thread(target=lambda: passed.append(may_go_on("many", 5, 3600))) for _ in range(20)]
+callers = [threading.Thread(target=lambda: passed.append(is_allowed("many", 5, 3600))) for _ in range(20)]
 [caller.start() for caller in callers]
 [caller.join() for caller in callers]
 assert sorted(passed) == [False] * 15 + [True] * 5
-may_go_on("short", 1, 0.001)
-may_go_on("short", 1, 0.001)
+is_allowed("short", 1, 0.001)
+is_allowed("short", 1, 0.001)
 assert client.get("limits/short/", prefix=True).count == 1
 """,
     "A barrier": """
@@ -70,9 +72,9 @@ wait(lambda: client.get("barriers/test/here/", prefix=True).count == 1)
 assert not came
 come()
 wait(lambda: len(came) == 2)
-meet("barriers/test", 2)  # who comes late does not wait
+meet("barriers/test", 2)  # a late arrival does not wait
 """,
-    "Services": """
+    "Service discovery": """
 lease = client.get("services/web/10.0.0.1:80").kvs[0].lease
 client.lease_revoke(lease)
 wait(lambda: addresses("web"))
