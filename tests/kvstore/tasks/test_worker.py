@@ -227,7 +227,7 @@ async def test_a_task_that_is_ending_cannot_be_stopped(member: RunningMember, mo
     async with working() as worker:
 
         async def cancelled_meanwhile(calls: TaskCalls, id_: str, token: int, *rest: Any) -> Completed:
-            worker._take(None, TaskWorkResponse(cancelled=[token]))  # type: ignore[arg-type]
+            worker._dispatch(None, TaskWorkResponse(cancelled=[token]))  # type: ignore[arg-type]
             await asyncio.sleep(0)  # a task that was cancelled would end here
             return await complete(calls, id_, token, *rest)
 
