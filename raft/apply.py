@@ -9,9 +9,14 @@ each other closely are gathered for a moment. The first one after a quiet time n
 """
 
 import asyncio
-from typing import Final
+from collections.abc import Callable
+from typing import Final, final
 
-from raft.types import Entry
+from raft.core.raw_node import RawNode
+from raft.failpoints import fail_async
+from raft.state_machine import StateMachine
+from raft.types import Entry, Index
+from raft.waiters import AppliedWaiters
 
 GATHERED_BYTES_MAX: Final = 8 * 1024
 
@@ -72,6 +77,32 @@ class CommittedQueue:
         """Let take() return what there is."""
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
+
+
+@final
+class Applier:
+    """Feeds the queue to the state machine and resolves the callers that wait for an index."""
+
+    def __init__(self, state_machine: StateMachine, gather_seconds: float) -> None:
+        self.queue = CommittedQueue(gather_seconds)
+        self.waiters = AppliedWaiters()
+        self.index: Index = 0  # the last applied index
+        self.awaited_until = -1  # the last tick in which local clients are assumed to be waiting for entries
+        self._state_machine = state_machine
+
+    async def run(self, raw: RawNode, on_applied: Callable[[RawNode], None]) -> None:
+        """Apply entries until the queue is closed. Raises whatever the state machine raises."""
+        while entries := await self.queue.take():
+            await fail_async("raftBeforeApply")
+            await self._state_machine.apply(entries)
+            await fail_async("raftAfterApply")
+            self.queue.done(entries)
+            self.index = self._state_machine.applied_index
+            last = entries[-1].index
+            assert self.index >= last, f"the state machine is at {self.index} after applying {last}"
+            self.waiters.resolve(self.index)
+            raw.applied(self.index)
+            on_applied(raw)
 
 
 def _size(entries: list[Entry]) -> int:

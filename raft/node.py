@@ -11,15 +11,6 @@ One Ready is in flight at a time: whatever arrives during the fsync becomes the 
 that promise nothing about our disk leave before the fsync, so that the followers' fsyncs run at the same
 time (thesis 10.2.1). Only this task touches RawNode, except that the apply task tells it how far it is.
 
-Stalls. While the disk or the loop hangs no heartbeat leaves, so a leader loses its followers, as it should.
-Afterwards:
-
-- a follower first handles the messages that have waited, and then counts the whole stall as one tick. Its
-  leader may have sent heartbeats all the time, and they may still lie in a socket;
-- a leader that was away for an election timeout or longer first lets that time pass in ticks, before it reads
-  anything, so that CheckQuorum finds nobody and the leader steps down. Its followers may have elected another,
-  and acknowledgements from before the stall must not count as a quorum of today.
-
 Snapshots are sent and received by tasks of their own (raft/sending.py, raft/receiving.py). Only the installation
 is a step of this loop: once everything committed is applied, the core hears of the snapshot, the state machine
 installs it, and the log starts anew behind it.
@@ -34,17 +25,18 @@ from collections.abc import Callable
 from math import ceil
 from typing import Final
 
-from raft.apply import CommittedQueue
+from raft.apply import Applier
 from raft.changes import Changes, Configurations
 from raft.codec import size_of
 from raft.commit_notifier import CommitNews
 from raft.compaction import Compactions
-from raft.config import Config, NodeConfig
+from raft.config import NodeConfig
 from raft.core.ports import Tracer
 from raft.core.raw_node import RawNode, Status
-from raft.errors import ProposalDropped, Stopped, TooManyProposals
+from raft.errors import Stopped, TooManyProposals
 from raft.failpoints import fail_async
 from raft.messages import Forward, Message, ReadIndex
+from raft.proposal_routing import ProposalRouter
 from raft.proposals import ProposalQueue, ProposalSource
 from raft.ready import Ready
 from raft.receiving import Receiving
@@ -54,9 +46,10 @@ from raft.snapshot import SnapshotReceiver, repair_log
 from raft.state_machine import StateMachine
 from raft.storage.base import Loaded, LogStorage
 from raft.thrifty_replication import Thrift
+from raft.ticker import Ticker
 from raft.transport.base import Transport
 from raft.types import NO_NODE, ConfigurationChange, HardState, Index, NodeId, Role, Term
-from raft.waiters import AppliedWaiters, LeaderWatch, ReadWaiters
+from raft.waiters import LeaderWatch, ReadWaiters
 
 __all__ = ["Node", "NodeConfig", "ProposalQueue", "ProposalSource", "StateMachine", "Status"]
 
@@ -97,16 +90,14 @@ class Node:
         self._loaded = loaded
 
         self._raw: RawNode | None = None
-        self._committed = CommittedQueue(config.thrift_seconds)
-        self._awaited_until = -1  # the last tick in which clients of this node are taken to wait for entries
-        self._applied: Index = 0
+        self._ticker = Ticker(config, self._runtime, transport, self.wake)
+        self._applier = Applier(state_machine, config.thrift_seconds)
+        self._router = ProposalRouter(config, self._proposals, transport, self._applier, self.wake)
         self._unsaved: HardState | None = None  # a new commit index, to be saved with the next fsync
         self._inbox: list[Message] = []
         self._inbox_bytes = 0
         self._reads = ReadWaiters()
-        self._applied_waiters = AppliedWaiters()
         self._transfers: list[NodeId] = []
-        self._forwards: list[Message] = []
         self._commit_news = CommitNews(self.wake)
         self._thrift = Thrift(config.thrift_seconds, self.wake)
         self._compactions = Compactions(config, storage)
@@ -121,19 +112,13 @@ class Node:
         )
         self._unreachable: set[NodeId] = set()
 
-        self._tick_ns = int(config.tick_seconds * 1_000_000_000)
         self._read_retry_ticks = max(
             READ_RETRY_HEARTBEATS * config.core.heartbeat_ticks, ceil(READ_RETRY_SECONDS / config.tick_seconds)
         )
-        self._ticks = 0  # ticks so far
-        self.late_heartbeats = 0  # that we sent as the leader, after more than two intervals
-        self._tick_due_ns = 0  # when the next one is
-        self._fast_forward = config.initial_election_tick_advance
         self._seen: tuple[Role, Term, NodeId] = (Role.FOLLOWER, 0, NO_NODE)  # what on_change was told last
 
         self._woken = False
         self._waiter: asyncio.Future[None] | None = None  # the driver sleeps on it
-        self._timer: asyncio.TimerHandle | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._stopping = False
         self._ended: asyncio.Future[BaseException | None] | None = None  # the error, or None after stop()
@@ -151,12 +136,12 @@ class Node:
         installed = self._state_machine.installed
         if installed is not None:
             loaded = await self._runtime.run(repair_log, self._storage, loaded, installed)
-        self._applied = self._state_machine.applied_index
+        self._applier.index = self._state_machine.applied_index
         if self._ended is None:
             self._ended = loop.create_future()
-        self._raw = RawNode(config.core, self._storage, loaded, self._applied, self._runtime.rng, self._tracer)
+        self._raw = RawNode(config.core, self._storage, loaded, self._applier.index, self._runtime.rng, self._tracer)
         self._receiving.start(self._raw)
-        self._changes.tell(self._raw, self._applied)
+        self._changes.tell(self._raw, self._applier.index)
         self._transport.on_unreachable = self._on_unreachable
         self._transport.snapshot_bytes_per_second = config.snapshot_bytes_per_second
         try:
@@ -165,9 +150,8 @@ class Node:
             self._stopping = True
             self._storage.close()
             raise
-        self._tick_due_ns = self._runtime.clock() + self._tick_ns
         self._tasks = [loop.create_task(self._drive()), loop.create_task(self._apply())]
-        self._on_timer()
+        self._ticker.start()
 
     async def stop(self) -> None:
         """Finish the current turn and apply, then stop the transport and close the storage. May be called twice."""
@@ -198,15 +182,14 @@ class Node:
         if not self._ended.done():
             self._ended.set_result(error)
         self._stopping = True
-        if self._timer is not None:
-            self._timer.cancel()
+        self._ticker.stop()
         stopped = Stopped("the node was stopped" if error is None else f"the node died: {error}")
         self._reads.fail(stopped)
-        self._applied_waiters.fail(stopped)
+        self._applier.waiters.fail(stopped)
         self._changes.fail(stopped)
         self._compactions.fail(stopped)
         self._receiving.stop(str(stopped))
-        self._committed.close()
+        self._applier.queue.close()
         self.wake()
 
     def _running(self) -> RawNode:
@@ -246,10 +229,10 @@ class Node:
     async def wait_applied(self, index: Index) -> None:
         """Return once the state machine has applied `index`. Raises Stopped."""
         self._running()
-        if index > self._applied:
-            self._awaited_until = self._ticks + 1
-            self._committed.hurry()
-            await self._applied_waiters.wait(index)
+        if index > self._applier.index:
+            self._applier.awaited_until = self._ticker.count + 1
+            self._applier.queue.hurry()
+            await self._applier.waiters.wait(index)
 
     async def transfer_leadership(self, to: NodeId = NO_NODE) -> bool:
         """Hand over to `to`, or to the most up to date voter (thesis 3.10). Returns True once another node leads.
@@ -302,6 +285,11 @@ class Node:
         """The last index of the log. Raises Stopped."""
         return self._running().last_index
 
+    @property
+    def late_heartbeats(self) -> int:
+        """The number of heartbeats that this node sent as leader after more than two heartbeat intervals."""
+        return self._ticker.late_heartbeats
+
     def status(self) -> Status:
         """A snapshot of the core's state. Raises Stopped before start()."""
         if self._raw is None:
@@ -325,21 +313,21 @@ class Node:
             while not self._stopping:
                 self._feed(raw)
                 installing = self._feed_snapshot(raw)
-                self._thrift.turn(raw, self._ticks)
+                self._thrift.turn(raw, self._ticker.count)
                 ready = raw.ready() if raw.has_ready() else None
                 if ready is not None:
                     await self._handle(raw, ready)
                 if installing and not self._stopping:
                     await self._receiving.settle(ready is not None and ready.snapshot is not None)
                 self._sending.turn(raw, [] if ready is None else ready.snapshots_to_send)
-                news = self._commit_news.due(self._committed.idle, self._ticks)
+                news = self._commit_news.due(self._applier.queue.idle, self._ticker.count)
                 if news:
                     self._transport.send(news)
-                if self._forwards:  # after the save: they name a term
-                    self._transport.send(self._forwards)
-                    self._forwards = []
+                if self._router.forwards:  # after the save: they name a term
+                    self._transport.send(self._router.forwards)
+                    self._router.forwards = []
                 if self._compactions:
-                    await self._compactions.run(raw, self._runtime, self._applied, self._sending.pinned)
+                    await self._compactions.run(raw, self._runtime, self._applier.index, self._sending.pinned)
                 self._tell(raw)
                 await self._next_turn(raw)
         except Exception as error:
@@ -360,22 +348,23 @@ class Node:
 
     def _feed(self, raw: RawNode) -> None:
         """Give the core everything that came in during the last fsync."""
-        due = (self._runtime.clock() - self._tick_due_ns) // self._tick_ns + 1
+        ticker = self._ticker
+        due = (self._runtime.clock() - ticker.due_ns) // ticker.interval_ns + 1
         if due >= self._config.core.election_ticks:
-            _live_through_stall(raw, self._config.core)
+            ticker.replay_stall(raw)
         if self._inbox:
             inbox, self._inbox, self._inbox_bytes = self._inbox, [], 0
             for message in inbox:
                 if isinstance(message, (Forward, ReadIndex)):
-                    self._thrift.asked(message.sender, self._ticks)
+                    self._thrift.asked(message.sender, ticker.count)
                 if isinstance(message, Forward):
                     if raw.role is Role.LEADER:
                         self._proposals.receive(message.sender, message.data)
-                        self._commit_news.forwarded(message.sender, self._ticks)
+                        self._commit_news.forwarded(message.sender, ticker.count)
                 else:
                     raw.step(message)
         if due > 0:
-            self._tick(raw, due)
+            ticker.tick(raw, due)
         if raw.leader_id in self._unreachable:
             raw.leader_unreachable()
         self._unreachable.clear()
@@ -383,60 +372,22 @@ class Node:
             raw.transfer_leadership(to)
         self._transfers.clear()
         self._changes.propose(raw)
-        self._take_proposals(raw)
-        if self._reads.wants_round(self._ticks, self._read_retry_ticks):
+        self._router.route(raw, ticker.count)
+        if self._reads.wants_round(ticker.count, self._read_retry_ticks):
             context = raw.read_index()
             if context is not None:
-                self._reads.began(context, self._ticks)
+                self._reads.began(context, ticker.count)
 
     def _feed_snapshot(self, raw: RawNode) -> bool:
         """Tell the core of a snapshot that has arrived, once everything that was committed is applied."""
         whole = self._receiving.whole
-        if whole is None or not self._committed.idle:
+        if whole is None or not self._applier.queue.idle:
             return False
         raw.step(whole.message)
         return True
 
-    def _tick(self, raw: RawNode, passed: int) -> None:
-        """One tick, even if a stall has lasted for many."""
-        self._tick_due_ns += passed * self._tick_ns
-        if not self._config.core.lease_reads:  # a bit early or late, so that two members do not always campaign at once
-            self._tick_due_ns += self._runtime.rng.below(self._tick_ns // 2) - self._tick_ns // 4
-        self._ticks += 1
-        self.late_heartbeats += passed > 2 * self._config.core.heartbeat_ticks and raw.role is Role.LEADER
-        raw.tick(passed)
-        if self._fast_forward:
-            self._fast_forward = not _advance_election(raw, self._config.core, self._transport.connected())
-
-    def _take_proposals(self, raw: RawNode) -> None:
-        """Append one batch if we lead, or forward it once to the leader.
-
-        While no leader can be reached, or our own state machine is behind, proposals stay in the source.
-        """
-        leading = raw.role is Role.LEADER
-        leader_id = raw.leader_id
-        if leader_id == NO_NODE or self._committed.bytes_ahead >= self._config.core.apply_bytes_max:
-            return
-        if not leading and leader_id not in self._transport.connected():
-            return
-        data = self._proposals.take(self._config.proposal_bytes_max, leading)
-        if not data:
-            return
-        if leading:
-            try:
-                raw.propose(data)
-            except ProposalDropped as error:
-                # No new turn for these: a message or a tick, which may change the answer, brings one anyway.
-                self._proposals.returned(data, error)
-                return
-        else:
-            self._forwards.append(Forward(leader_id, self._config.core.node_id, raw.term, data))
-            self._awaited_until = self._ticks + 1
-        if self._proposals.has_more:
-            self.wake()  # the rest is taken in the next turn
-
     async def _handle(self, raw: RawNode, ready: Ready) -> None:
-        messages = self._commit_news.hold(ready.messages, self._ticks)
+        messages = self._commit_news.hold(ready.messages, self._ticker.count)
         if messages:
             if raw.role is Role.LEADER:
                 await fail_async("raftBeforeLeaderSend")
@@ -447,8 +398,8 @@ class Node:
         if ready.snapshot is not None:
             await self._receiving.install(ready.snapshot, self._storage)
             self._unsaved = None
-            self._applied = ready.snapshot.index
-            self._applied_waiters.resolve(self._applied)
+            self._applier.index = ready.snapshot.index
+            self._applier.waiters.resolve(self._applier.index)
         if ready.must_sync:
             await fail_async("raftBeforeSave")
             await self._save(ready, bool(messages))
@@ -462,7 +413,9 @@ class Node:
             await fail_async("raftBeforeFollowerSend")
             self._transport.send(ready.messages_after_save)
         if ready.committed:
-            self._committed.put(ready.committed, raw.role is Role.LEADER or self._ticks <= self._awaited_until)
+            self._applier.queue.put(
+                ready.committed, raw.role is Role.LEADER or self._ticker.count <= self._applier.awaited_until
+            )
 
     async def _save(self, ready: Ready, has_sent: bool) -> None:
         hard_state = ready.hard_state or self._unsaved
@@ -482,37 +435,27 @@ class Node:
             status = raw.status()
             for listener in list(self.on_change):
                 listener(status)
-        self._changes.tell(raw, self._applied)
+        self._changes.tell(raw, self._applier.index)
 
     async def _apply(self) -> None:
         """The task that lets the state machine apply at its own pace."""
         raw = self._running()
         try:
-            while entries := await self._committed.take():
-                await fail_async("raftBeforeApply")
-                await self._state_machine.apply(entries)
-                await fail_async("raftAfterApply")
-                self._committed.done(entries)
-                self._applied = self._state_machine.applied_index
-                last = entries[-1].index
-                assert self._applied >= last, f"the state machine is at {self._applied} after applying {last}"
-                self._applied_waiters.resolve(self._applied)
-                raw.applied(self._applied)
-                if self._waits_for_apply(raw):
-                    self.wake()
+            await self._applier.run(raw, self._on_applied)
         except Exception as error:
             logger.critical("node %x dies while applying: %r", self._config.core.node_id, error)
             self._end(error)
 
-    def _waits_for_apply(self, raw: RawNode) -> bool:
-        """Whether the driver has something to do now that more is applied. Most entries need no turn for this."""
-        return (
+    def _on_applied(self, raw: RawNode) -> None:
+        """Wake the driver if it has work now that more is applied. Most entries need no iteration of the driver."""
+        if (
             raw.has_ready()
             or self._proposals.has_more
             or self._changes.wait_for_apply
             or self._commit_news.wait_for_apply
             or self._receiving.whole is not None
-        )
+        ):
+            self.wake()
 
     # What comes in
 
@@ -527,36 +470,3 @@ class Node:
     def _on_unreachable(self, node_id: NodeId) -> None:
         self._unreachable.add(node_id)
         self.wake()
-
-    def _on_timer(self) -> None:
-        left = (self._tick_due_ns - self._runtime.clock()) / 1_000_000_000
-        if left <= 0:
-            self.wake()
-            left = self._config.tick_seconds / 4  # by then the turn has ticked
-        self._timer = asyncio.get_running_loop().call_later(max(left, 0.001), self._on_timer)
-
-
-def _live_through_stall(raw: RawNode, core: Config) -> None:
-    """Twice an election timeout, as a leader checks for a quorum once in each: the second check sees only the stall."""
-    for _ in range(2 * core.election_ticks):
-        if raw.role is not Role.LEADER:
-            return
-        raw.tick(0)
-
-
-def _advance_election(raw: RawNode, core: Config, reached: frozenset[NodeId]) -> bool:
-    """After a start, wait for a leader's heartbeat, but not for a whole election timeout. Returns whether that is done.
-
-    As in etcd, this waits until a quorum can be reached: before, nobody would hear a campaign. A single voter
-    does not wait at all.
-    """
-    if raw.leader_id != NO_NODE or raw.role is not Role.FOLLOWER:
-        return True
-    others = [voter for voter in raw.configuration.voters if voter != core.node_id]
-    if sum([other in reached for other in others]) < (len(others) + 1) // 2:
-        return False
-    ticks = core.election_ticks - 1 - core.heartbeat_ticks if others else 2 * core.election_ticks
-    while ticks > 0 and raw.role is Role.FOLLOWER:
-        raw.tick(0)
-        ticks -= 1
-    return True

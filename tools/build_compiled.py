@@ -16,11 +16,11 @@ from typing import Final
 ROOT: Final = Path(__file__).parent.parent
 COPY: Final = ROOT / "build" / "compiled"
 MODULES: Final = {
-    "raft": "apply changes codec commit_notifier compaction failpoints messages node proposals ready "
-    "thrifty_replication types varint waiters",
+    "raft": "apply changes codec commit_notifier compaction failpoints messages node proposal_routing proposals ready "
+    "thrifty_replication ticker types varint waiters",
     "raft/core": "election following log membership progress quorum raw_node reads replication roles snapshots state "
     "step transfer ports",
-    "raft/storage": "base cache file_system record segment segmented",
+    "raft/storage": "base cache directory file_system record recovery segment segmented",
     "kvstore/common": "histogram key_ranges",
     "kvstore/mvcc": "encoding events history/records live range scans schema store transaction",
     "kvstore/state": "applier checks command plain_puts txn",

@@ -90,3 +90,11 @@ class Segment:
         ):
             raise damaged(self.path, offset, f"entry {index} is not what was written")
         return Entry(index, term, data[start + HEAD_SIZE : stop], EntryKind(kind))
+
+
+def cut_after(segments: list[Segment], index: Index) -> None:
+    """Remove the entries after `index` from the indexes of the segments."""
+    for segment in reversed(segments):
+        segment.cut(index)
+        if segment.start <= index:
+            break

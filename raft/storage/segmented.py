@@ -5,9 +5,8 @@
                                                   ^ end: the next save goes here
 
 A save is one pwritev into the zeros and one fdatasync. Every change is a new record behind the last one, even a
-truncation. Nothing is changed in place, so a crash always leaves a prefix of what was written. `load` replays that
-prefix from the oldest segment on, and leaves out compacted entries only at the end, so that an overwritten entry
-cannot come back (S-23).
+truncation. Nothing is changed in place, so a crash always leaves a prefix of what was written. recovery.py replays
+that prefix at startup, and directory.py manages the files.
 
 A save writes its records in this order: TRUNCATE, STATE, entries. If the commit index came before the truncation, a
 crash between the two would commit the entries that were about to be removed. If the entries came before the term, a
@@ -15,41 +14,29 @@ log could be newer than its node's term.
 """
 
 import threading
-from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import Final
-from zlib import crc32
 
-from raft.errors import Compacted, Corrupt, StorageError, UnknownFormat
+from raft.errors import Compacted, Corrupt, StorageError
 from raft.failpoints import fail
 from raft.storage.base import Loaded, LogStorage, state_after_reset
 from raft.storage.cache import EntryCache
-from raft.storage.file_system import Buffer, File, FileSystem, OsFileSystem
+from raft.storage.directory import SEGMENT_BYTES, LogDirectory, file_name
+from raft.storage.file_system import Buffer, FileSystem, OsFileSystem
 from raft.storage.record import (
     ENTRY,
-    FORMATS,
-    HEAD,
     HEAD_SIZE,
-    KINDS,
-    PREFIX,
     VOTE,
-    Malformed,
     Origin,
-    OriginRead,
     RecordType,
-    decode_configuration,
-    decode_format,
-    decode_origin,
     encode_head,
     encode_origin,
-    find_later_batch,
-    origin_size,
 )
-from raft.storage.segment import Segment, damaged
-from raft.types import NO_NODE, Configuration, Entry, EntryKind, HardState, Index, Term
+from raft.storage.recovery import Recovery
+from raft.storage.segment import Segment, cut_after
+from raft.types import NO_NODE, Configuration, Entry, HardState, Index, Term
 
-SEGMENT_BYTES: Final = 8 * 1024 * 1024
 CACHE_BYTES: Final = 16 * 1024 * 1024
 
 # The file grows in steps of this many zeros, written together with the batch that needs the room. So only about one in
@@ -58,13 +45,6 @@ CACHE_BYTES: Final = 16 * 1024 * 1024
 _FILL: Final = memoryview(bytes(256 * 1024))
 _LARGE_BYTES: Final = 64 * 1024  # for such a batch, writing it twice costs more than a new file size
 _PAGE: Final = 4096  # zeros end with a page, so the kernel need not read the rest of it from a file that is reused
-
-# So many compacted segments are kept to be overwritten. That is up to three times as fast as a new file, and while a
-# disk frees a file, it may hold up every fsync.
-SPARES_MAX: Final = 8  # fewer of larger ones, so that they take no more space
-
-_LOG = ".log"
-_TEMPORARY = ".tmp"
 
 
 class SegmentedStorage(LogStorage):
@@ -84,17 +64,14 @@ class SegmentedStorage(LogStorage):
         assert 0 < segment_bytes <= 2**31, f"segment_bytes {segment_bytes}: offsets have 32 bits"
         self._path = path
         self._segment_bytes = segment_bytes  # a larger save gets a segment of its own
-        self._file_system = file_system if file_system is not None else OsFileSystem()
-        self._lock_file: File | None = None
+        self._directory = LogDirectory(path, file_system if file_system is not None else OsFileSystem(), segment_bytes)
         self._writing = threading.Lock()
         self._broken: StorageError | None = None
         self._segments: list[Segment] = []  # oldest first; empty until the first reset
-        self._spares: list[Path] = []
         self._hard_state = HardState(0, NO_NODE, 0)
         self._compacted: tuple[Index, Term] = (0, 0)  # the log starts after it
         self._configuration = Configuration(())  # in force at _compacted
         self._context = b""
-        self._changes: list[Entry] = []  # the CONFIGURATION entries that `load` has found
         self._last_index = 0
         self._chain = 0  # crc of the last record
         self._batch = 0  # the last segment is durable up to here; the batch of the next fsync begins here
@@ -241,19 +218,13 @@ class SegmentedStorage(LogStorage):
     def _publish(self, segment: Segment, entries: list[Entry], offsets: list[int]) -> None:
         first = entries[0].index
         if first <= self._last_index:
-            self._cut(first - 1)
+            cut_after(self._segments, first - 1)
             self._cache.cut(first - 1)
         segment.terms.extend([entry.term for entry in entries])
         segment.offsets.extend(offsets)
         segment.lengths.extend([len(entry.data) for entry in entries])
         self._cache.add(entries)
         self._last_index = entries[-1].index
-
-    def _cut(self, index: Index) -> None:
-        for segment in reversed(self._segments):
-            segment.cut(index)
-            if segment.start <= index:
-                break
 
     def _make_room(self, size: int) -> None:
         """Start a new segment when the last one has no room for `size` bytes, unless it is still empty."""
@@ -269,7 +240,7 @@ class SegmentedStorage(LogStorage):
     def _start_segment(self, *, is_reset: bool, base: tuple[Index, Term]) -> Segment:
         """The file gets its name only when its origin is durable, so a bad origin is damage and never a torn write."""
         segment_id = self._segments[-1].segment_id + 1 if self._segments else 1
-        tag = self._file_system.random_tag()
+        tag = self._directory.file_system.random_tag()
         origin = Origin(
             segment_id=segment_id,
             tag=tag,
@@ -283,27 +254,18 @@ class SegmentedStorage(LogStorage):
             context=self._context,
         )
         chain, data = encode_origin(origin, self._chain)
-        path = self._path / _file_name(segment_id)
-        temporary, file = self._file_for(path)
+        path = self._path / file_name(segment_id)
+        temporary, file = self._directory.open_temporary(path)
         zeros = self._zeros(0, len(data))
         file.pwritev([data, zeros], 0)
         file.fdatasync()
         fail("walBeforeSegment")
-        self._file_system.rename(temporary, path)
-        self._file_system.sync_directory(self._path)
+        self._directory.file_system.rename(temporary, path)
+        self._directory.sync()
         fail("walAfterSegment")
         self._chain = chain
         self._batch = len(data)
         return Segment(segment_id, tag, path, file, base[0] + 1, len(data), len(data) + len(zeros))
-
-    def _file_for(self, path: Path) -> tuple[Path, File]:
-        """A spare or a new one, and its name until it becomes the segment `path`."""
-        while self._spares:
-            spare = self._spares.pop(0)
-            with suppress(FileNotFoundError):  # somebody may have removed it to make room
-                return spare, self._file_system.open(spare)
-        temporary = path.with_suffix(_TEMPORARY)
-        return temporary, self._file_system.create(temporary)
 
     def reset(self, index: Index, term: Term, configuration: Configuration, context: bytes = b"") -> None:
         with self._writing:
@@ -318,7 +280,7 @@ class SegmentedStorage(LogStorage):
                 old, self._segments = self._segments, [segment]
                 self._cache.cut(0)
                 self._last_index = index
-                self._remove([segment.path for segment in old])
+                self._directory.remove([segment.path for segment in old])
             except OSError as error:
                 raise self._fail("reset", error) from error
 
@@ -343,34 +305,16 @@ class SegmentedStorage(LogStorage):
                 self._segments = self._segments[len(old) :]
                 self._cache.compact(index)
             fail("walBeforeRemove")
-            self._retire(old)  # this may take long, and a save need not wait for it
+            self._directory.retire(old)  # this may take long, and a save need not wait for it
         except OSError as error:
             raise self._fail("compact", error) from error
-
-    def _retire(self, paths: list[Path]) -> None:
-        """A spare may be overwritten only when no crash can make it a segment again."""
-        room = SPARES_MAX * SEGMENT_BYTES // max(self._segment_bytes, SEGMENT_BYTES) - len(self._spares)
-        spares = [path.with_suffix(_TEMPORARY) for path in paths[: max(room, 0)]]
-        for spare in spares:
-            self._file_system.rename(spare.with_suffix(_LOG), spare)
-        for path in paths[len(spares) :]:
-            self._file_system.unlink(path)
-        self._file_system.sync_directory(self._path)
-        self._spares.extend(spares)
-
-    def _remove(self, paths: list[Path]) -> None:
-        for path in paths:
-            self._file_system.unlink(path)
-        if paths:
-            self._file_system.sync_directory(self._path)
 
     def close(self) -> None:
         if self._broken is None:
             self._broken = StorageError(f"{self._path} is closed")
         for segment in self._segments:
             segment.file.close()
-        if self._lock_file is not None:
-            self._lock_file.close()
+        self._directory.unlock()
 
     def _check(self) -> None:
         if self._broken is not None:
@@ -384,9 +328,9 @@ class SegmentedStorage(LogStorage):
     # Starting
 
     def load(self) -> Loaded:
-        assert self._lock_file is None, "load() is called once"
+        recovery = Recovery(self._directory)
         try:
-            self._load()
+            self._load(recovery)
         except OSError as error:
             self.close()
             raise self._fail("load", error) from error
@@ -394,130 +338,18 @@ class SegmentedStorage(LogStorage):
             self._broken = error
             self.close()
             raise
-        changes = [entry for entry in self._changes if entry.index >= self.first_index]
+        changes = [entry for entry in recovery.changes if entry.index >= self.first_index]
         return Loaded(self._hard_state, self._configuration, changes, self._context)
 
-    def _load(self) -> None:
-        self._file_system.make_directory(self._path)
-        self._lock_file = self._file_system.lock(self._path / "LOCK")
-        names = self._file_system.names(self._path)
-        unfinished = [name for name in names if name.endswith(_TEMPORARY)]
-        logs = [name for name in names if name.endswith(_LOG)]
-        data = b""
-        for segment, read in self._open_needed(logs):
-            data = self._replay(segment, read)
-        if self._segments:
-            oldest = self._segments[0]
-            if self._compacted[0] < oldest.start - 1:
-                raise damaged(oldest.path, 0, f"the segments with the entries before {oldest.start} are missing")
-            self._repair(self._segments[-1], data)
-            self._clamp_commit()
-        # Segments before a gap or a RESET are left over from a compaction or reset that was interrupted.
-        kept = {segment.path.name for segment in self._segments}
-        self._remove([self._path / name for name in [*unfinished, *logs] if name not in kept])
-
-    def _open_needed(self, logs: list[str]) -> list[tuple[Segment, OriginRead]]:
-        """The segments since the last RESET or gap, oldest first."""
-        needed: list[tuple[Segment, OriginRead]] = []
-        for name in reversed(logs):
-            if needed and name != _file_name(needed[-1][0].segment_id - 1):
-                break
-            segment, read = self._open_segment(self._path / name)
-            needed.append((segment, read))
-            if read.origin.is_reset:
-                break
-        needed.reverse()
-        return needed
-
-    def _open_segment(self, path: Path) -> tuple[Segment, OriginRead]:
-        file = self._file_system.open(path)
-        try:
-            start = file.pread(PREFIX.size + HEAD_SIZE, 0)
-            format_ = decode_format(start)
-            if format_ not in FORMATS:
-                raise UnknownFormat(f"{path} has format {format_}; this version knows {FORMATS}")
-            read = decode_origin(file.pread(origin_size(start), 0))
-        except Malformed as error:
-            raise damaged(path, 0, str(error)) from error
-        origin = read.origin
-        if path.name != _file_name(origin.segment_id):
-            raise damaged(path, 0, f"this is segment {origin.segment_id}")
-        return Segment(origin.segment_id, origin.tag, path, file, origin.base_index + 1, read.end, file.size()), read
-
-    def _replay(self, segment: Segment, read: OriginRead) -> bytes:
-        """Replay the records of the segment. Returns its bytes."""
-        origin = read.origin
-        if self._segments and read.previous != self._chain:
-            before = self._segments[-1]
-            raise damaged(before.path, before.end, f"a bad record (segment {origin.segment_id} follows)")
-        self._segments.append(segment)
-        self._hard_state = origin.hard_state
-        self._compacted = (origin.compacted_index, origin.compacted_term)
-        self._configuration, self._context = origin.configuration, origin.context
-        self._last_index = origin.base_index
-        self._chain = read.crc
-        data = segment.file.pread(segment.filled, 0)
-        self._scan(segment, data)
-        return data
-
-    def _scan(self, segment: Segment, data: bytes) -> None:
-        """Replay records up to the first bad one, where segment.end is set to. _batch becomes the last batch."""
-        offset = batch = segment.begin
-        tag, chain = segment.tag, self._chain
-        view, size, unpack = memoryview(data), len(data), HEAD.unpack_from
-        terms, offsets, lengths = segment.terms, segment.offsets, segment.lengths
-        while offset + HEAD_SIZE <= size:
-            crc, previous, found_tag, found_batch, length, type_, kind, _, index, term = unpack(data, offset)
-            stop = offset + HEAD_SIZE + length
-            if previous != chain or found_tag != tag or stop > size or crc32(view[offset + 4 : stop]) != crc:
-                break
-            if type_ != ENTRY:
-                self._replay_other(segment.path, offset, type_, index, term, data[offset + HEAD_SIZE : stop])
-            elif kind in KINDS:
-                if index != self._last_index + 1:
-                    raise damaged(segment.path, offset, f"entry {index} behind entry {self._last_index}")
-                self._last_index = index
-                terms.append(term)
-                offsets.append(offset)
-                lengths.append(length)
-                if kind == EntryKind.CONFIGURATION:
-                    self._changes.append(Entry(index, term, data[offset + HEAD_SIZE : stop], EntryKind.CONFIGURATION))
-            else:
-                raise UnknownFormat(
-                    f"{segment.path}: entry of kind {kind} at byte {offset}: written by a later version"
-                )
-            chain, batch, offset = crc, found_batch, stop
-        self._chain, self._batch, segment.end = chain, batch, offset
-
-    def _replay_other(self, path: Path, offset: int, type_: int, index: Index, term: Term, body: bytes) -> None:
-        if type_ == RecordType.STATE and len(body) == VOTE.size:
-            self._hard_state = HardState(term, VOTE.unpack(body)[0], index)
-        elif type_ == RecordType.TRUNCATE and index < self._last_index:
-            self._cut(index)
-            self._last_index = index
-            self._changes = [entry for entry in self._changes if entry.index <= index]
-        elif type_ == RecordType.COMPACT and index <= self._last_index:
-            self._compacted = (index, term)
-            try:
-                self._configuration, self._context = decode_configuration(body)
-            except Malformed as error:
-                raise damaged(path, offset, str(error)) from error
-        else:
-            raise UnknownFormat(f"{path}: record of type {type_} at byte {offset}: written by a later version")
-
-    def _repair(self, segment: Segment, data: bytes) -> None:
-        """Cut off the rest of a torn write, and make everything before it durable. Raises Corrupt for damage."""
-        later = find_later_batch(data, segment.end, segment.tag)
-        if later is not None:
-            raise damaged(segment.path, segment.end, f"a bad record (byte {later} was written by a later fsync)")
-        segment.file.truncate(segment.end)
-        segment.filled = segment.end
-        # After a failed fsync Linux marks the pages as clean although the disk never got them, and the next fsync
-        # succeeds without writing them. So write them again first.
-        segment.file.pwritev([memoryview(data)[self._batch : segment.end]], self._batch)
-        segment.file.fdatasync()
-        self._file_system.sync_directory(self._path)
-        self._batch = segment.end
+    def _load(self, recovery: Recovery) -> None:
+        self._directory.lock()
+        self._segments = recovery.segments  # now, so that close() finds them if recovery fails
+        recovery.run()
+        self._hard_state, self._compacted = recovery.hard_state, recovery.compacted
+        self._configuration, self._context = recovery.configuration, recovery.context
+        self._last_index, self._chain, self._batch = recovery.last_index, recovery.chain, recovery.batch
+        self._clamp_commit()
+        self._directory.remove_unused([segment.path for segment in self._segments])
 
     def _clamp_commit(self) -> None:
         """A crash may keep the commit index of a save and lose its last entries (S-49).
@@ -527,7 +359,3 @@ class SegmentedStorage(LogStorage):
         state = self._hard_state
         if state.commit > self._last_index:
             self._save(HardState(state.term, state.vote, self._last_index), [], must_sync=True)
-
-
-def _file_name(segment_id: int) -> str:
-    return f"{segment_id:016d}{_LOG}"

@@ -281,8 +281,8 @@ async def test_callers_who_give_up_leave_nothing_behind() -> None:
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(node.wait_applied(10), 0.001)
         assert len(node._reads) == 0
-        assert len(node._applied_waiters) == 0
-        assert not node._applied_waiters._by_index
+        assert len(node._applier.waiters) == 0
+        assert not node._applier.waiters._by_index
 
 
 async def test_stop_releases_everybody_who_waits() -> None:
@@ -425,7 +425,7 @@ async def test_the_backlog_of_a_slow_state_machine_is_bounded() -> None:
         for command in commands:
             leader.node.propose(command)
             await turns(20)
-            assert slow.node._committed.bytes_ahead <= 2000
+            assert slow.node._applier.queue.bytes_ahead <= 2000
         assert slow.node.status().last_index == leader.node.status().last_index, "its log keeps up"
         slow.machine.gate.set()
         await until(everywhere(cluster, commands))

@@ -188,8 +188,8 @@ def test_damage_found_by_a_read_is_final() -> None:
     log = Log(batches=4, per_batch=1)
     storage, _ = load(log.files)
     name, begin, _ = log.saves[1]
-    assert isinstance(storage._file_system, SimFileSystem)
-    storage._file_system.damage(PATH / name, begin + 100, b"rot")
+    assert isinstance(storage._directory.file_system, SimFileSystem)
+    storage._directory.file_system.damage(PATH / name, begin + 100, b"rot")
     assert storage.entries(1, 1, 0)
     with pytest.raises(Corrupt, match="entry 2"):
         storage.entries(1, 4, 1 << 20)

@@ -5,8 +5,9 @@ from pathlib import Path
 import pytest
 
 from raft.errors import Compacted
+from raft.storage.directory import SPARES_MAX
 from raft.storage.dump import read_log
-from raft.storage.segmented import SPARES_MAX, SegmentedStorage
+from raft.storage.segmented import SegmentedStorage
 from raft.testing.disk import Fate, SimFile, SimFileSystem
 from raft.types import Configuration, Entry, HardState
 from tests.raft.segmented_model import PATH, SeededRng

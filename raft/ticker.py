@@ -1,0 +1,89 @@
+"""The logical clock of a node: turns real time into ticks of the core.
+
+While the disk or the event loop is stalled, no heartbeats are sent, so a leader loses its followers, as it should.
+After a stall:
+
+- A follower first handles the messages that have been waiting, and then counts the whole stall as one tick. Its
+  leader may have sent heartbeats all the time, and they may still be in a socket buffer.
+- A leader that was stalled for an election timeout or longer replays that time as ticks before it reads any message,
+  so that CheckQuorum fails and the leader steps down. Its followers may have elected another leader, and
+  acknowledgements from before the stall must not count as a current quorum.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import final
+
+from raft.config import NodeConfig
+from raft.core.raw_node import RawNode
+from raft.runtime import Runtime
+from raft.transport.base import Transport
+from raft.types import NO_NODE, Role
+
+
+@final
+class Ticker:
+    def __init__(self, config: NodeConfig, runtime: Runtime, transport: Transport, wake: Callable[[], None]) -> None:
+        """`wake` is called when a tick is due."""
+        self.count = 0  # ticks so far
+        self.interval_ns = int(config.tick_seconds * 1_000_000_000)
+        self.due_ns = 0  # the time of the next tick
+        self.late_heartbeats = 0  # heartbeats that this node sent as leader after more than two intervals
+        self._core = config.core
+        self._interval_seconds = config.tick_seconds
+        self._fast_forward = config.initial_election_tick_advance
+        self._runtime = runtime
+        self._transport = transport
+        self._wake = wake
+        self._timer: asyncio.TimerHandle | None = None
+
+    def start(self) -> None:
+        self.due_ns = self._runtime.clock() + self.interval_ns
+        self._on_timer()
+
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def tick(self, raw: RawNode, passed: int) -> None:
+        """Tick the core once, even if `passed` intervals have elapsed during a stall."""
+        self.due_ns += passed * self.interval_ns
+        if not self._core.lease_reads:  # add jitter, so that two members do not always campaign at the same moment
+            self.due_ns += self._runtime.rng.below(self.interval_ns // 2) - self.interval_ns // 4
+        self.count += 1
+        self.late_heartbeats += passed > 2 * self._core.heartbeat_ticks and raw.role is Role.LEADER
+        raw.tick(passed)
+        if self._fast_forward:
+            self._fast_forward = not self._advance_election(raw)
+
+    def replay_stall(self, raw: RawNode) -> None:
+        """Tick a leader for two election timeouts, so that its second quorum check covers only the stall."""
+        for _ in range(2 * self._core.election_ticks):
+            if raw.role is not Role.LEADER:
+                return
+            raw.tick(0)
+
+    def _advance_election(self, raw: RawNode) -> bool:
+        """Shorten the first election timeout to about one heartbeat interval. Return False if it is too early for that.
+
+        As in etcd, this waits until a quorum is reachable, because an earlier campaign could not succeed. A single
+        voter does not wait at all.
+        """
+        core, reached = self._core, self._transport.connected()
+        if raw.leader_id != NO_NODE or raw.role is not Role.FOLLOWER:
+            return True
+        others = [voter for voter in raw.configuration.voters if voter != core.node_id]
+        if sum([other in reached for other in others]) < (len(others) + 1) // 2:
+            return False
+        ticks = core.election_ticks - 1 - core.heartbeat_ticks if others else 2 * core.election_ticks
+        while ticks > 0 and raw.role is Role.FOLLOWER:
+            raw.tick(0)
+            ticks -= 1
+        return True
+
+    def _on_timer(self) -> None:
+        left = (self.due_ns - self._runtime.clock()) / 1_000_000_000
+        if left <= 0:
+            self._wake()
+            left = self._interval_seconds / 4  # the driver will have ticked by then
+        self._timer = asyncio.get_running_loop().call_later(max(left, 0.001), self._on_timer)
