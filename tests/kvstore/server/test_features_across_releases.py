@@ -1,0 +1,66 @@
+"""The feature level of a new cluster, with processes of the earlier releases."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from kvstore.client import SyncClient
+from tests.support.builds import build_of, commit_of
+from tests.support.cluster import Cluster, Member
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+@pytest.fixture(params=["59e664d", "e29df08"])
+def older(request: pytest.FixtureRequest) -> list[str]:
+    """The wrapper that makes a member run an earlier release."""
+    try:
+        return ["env", f"--chdir={build_of(commit_of(request.param))}"]
+    except OSError as error:
+        pytest.skip(f"machine limit: {error}")
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    """Three members that have not been started."""
+    created = Cluster(3, tmp_path)
+    with ExitStack() as stack:
+        for member in created.members:
+            stack.callback(member.close)
+        yield created
+
+
+def start(*members: Member) -> None:
+    for member in members:
+        member.start()
+    for member in members:
+        member.wait_ready()
+
+
+def test_a_late_member_of_an_older_release_exits_and_names_the_cause(cluster: Cluster, older: list[str]) -> None:
+    *early, late = cluster.members
+    start(*early)
+    late.wrapper = older
+    late.start()
+    assert late.wait_exit() == 1
+    assert "upgrade this member" in late.log()
+    late.wrapper = []
+    start(late)
+
+
+def test_a_cluster_that_is_bootstrapped_with_an_older_release_can_be_rolled_back(
+    cluster: Cluster, older: list[str]
+) -> None:
+    old, *new = cluster.members
+    old.wrapper = older
+    old.start()
+    start(new[0])
+    start(new[1])
+    for member in new:
+        assert member.stop() == 0
+        member.wrapper = older
+        start(member)
+    with SyncClient(cluster.endpoints, timeout=60) as client:
+        client.put("key", "value")
