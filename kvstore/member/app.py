@@ -67,7 +67,7 @@ def run(config: ServerConfig) -> int:
         log.error(f"--failpoints: {error}")
         return FAILED
     if config.failpoints:
-        log.warning("failpoints are armed: this member will fail on purpose", failpoints=config.failpoints)
+        log.warning("failpoints are armed; this member will fail on purpose", failpoints=config.failpoints)
     problem = _auth_problem(config)
     if problem:
         log.error(problem)
@@ -81,7 +81,7 @@ def run(config: ServerConfig) -> int:
     except OSError as error:
         log.error(error.strerror or str(error))
     except Exception:  # nothing above would log it
-        log.exception("this member ends because of a bug")
+        log.exception("member is exiting because of an internal error")
     return FAILED
 
 
@@ -306,11 +306,11 @@ async def _check_front(config: ServerConfig) -> str:
         choose_front(config.rpc)
     front = default_front()
     if front == "grpcio" and config.relays:
-        raise BootstrapError("--rpc=grpcio has no relays: leave out --relays, or use --rpc=native")
+        raise BootstrapError("--rpc=grpcio does not support relays; remove --relays, or use --rpc=native")
     if front == "grpcio" and not config.listen_client_http_urls:
         structlog.get_logger("kvstore").info(
-            "--rpc=grpcio serves no HTTP/1.1 (/health, /version, /metrics) on the clients' port: "
-            "--listen-client-http-urls gives it one"
+            "--rpc=grpcio does not serve HTTP/1.1 (/health, /version, /metrics) on the client port; "
+            "set --listen-client-http-urls to serve it on another port"
         )
     for urls in (
         config.listen_peer_urls,
@@ -363,7 +363,9 @@ def _open_tracing(config: ServerConfig, server: "KvServer", rpc: "RpcServer") ->
         from kvstore.member.tracing import Tracing
     except ModuleNotFoundError as error:
         structlog.get_logger("kvstore").warning(
-            "no traces are sent: a package is missing", package=error.name, what_to_do="install kvstore-raft[tracing]"
+            "tracing is disabled because a package is missing",
+            package=error.name,
+            what_to_do="install kvstore-raft[tracing]",
         )
         return None
 
@@ -409,7 +411,7 @@ def die(error: BaseException) -> NoReturn:
     import structlog
 
     structlog.get_logger("kvstore").critical(
-        "this member cannot go on", reason=explain(error), error=type(error).__name__
+        "member is exiting after a fatal error", reason=explain(error), error=type(error).__name__
     )
     logs.flush()
     os._exit(FAILED)

@@ -56,9 +56,9 @@ def tls_problem(config: ServerConfig, front: str) -> str:
         tls = server_tls(files)
         if tls is None or files is None:
             continue
-        beyond = tls.beyond_grpcio() or ("certificates that members make themselves" if files.generated_years else "")
+        beyond = tls.beyond_grpcio() or ("automatically generated certificates" if files.generated_years else "")
         if front == "grpcio" and beyond:
-            return f"--rpc=grpcio knows no {beyond}: leave out that TLS setting, or use --rpc=native"
+            return f"--rpc=grpcio does not support {beyond}; remove that TLS setting, or use --rpc=native"
         problem = _file_problem(tls, prefix) if not files.generated_years else ""
         if problem:
             return problem
@@ -70,18 +70,18 @@ def _file_problem(tls: ServerTls, prefix: str) -> str:
         try:
             path.read_bytes()
         except OSError as error:
-            return f"{path}, of the TLS settings, cannot be read: {error.strerror}"
+            return f"TLS file {path} cannot be read: {error.strerror}"
     try:
         tls.context()
     except ssl.SSLError as error:
         return (
             f"--{prefix}cert-file, --{prefix}key-file and --{prefix}trusted-ca-file must be PEM files, whose "
-            f"key and certificate belong together: {error.reason or error}"
+            f"key and certificate match: {error.reason or error}"
         )
     try:
         tls.revoked()
     except ValueError as error:
-        return f"--{prefix or 'client-'}crl-file: {tls.crl_file} is no list of revoked certificates: {error}"
+        return f"--{prefix or 'client-'}crl-file: {tls.crl_file} is not a certificate revocation list: {error}"
     return ""
 
 

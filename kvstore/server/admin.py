@@ -92,7 +92,7 @@ class AdminSocket:
                 writer.write(json.dumps(self._answer(line)).encode() + b"\n")
                 await writer.drain()
         except (ConnectionError, ValueError) as error:  # ValueError: a line over the limit
-            log.info("an admin connection was cut", reason=str(error))
+            log.info("admin connection closed unexpectedly", reason=str(error))
         finally:
             self._connections.discard(writer)
             writer.close()
@@ -102,7 +102,7 @@ class AdminSocket:
             request = json.loads(line)
             command = self._commands.get(str(request.get("do"))) if isinstance(request, dict) else None
             if command is None:
-                raise AdminError(f'{{"do": ...}} is needed, with one of {", ".join(self._commands)}')
+                raise AdminError(f'{{"do": ...}} is required, with one of {", ".join(self._commands)}')
             return {"ok": True, **command(request)}
         except (AdminError, FailpointError) as error:
             return {"ok": False, "error": str(error)}
@@ -162,7 +162,7 @@ def _plain(value: object) -> Any:
 def _text(request: Request, name: str) -> str:
     value = request.get(name)
     if not isinstance(value, str):
-        raise AdminError(f"{name!r} must be a text")
+        raise AdminError(f"{name!r} must be a string")
     return value
 
 
@@ -182,7 +182,7 @@ def _remove_stale(path: Path) -> None:
     except FileNotFoundError:
         return
     if not stat.S_ISSOCK(mode):
-        raise FileExistsError(f"--admin-socket: {path} is there and is no socket")
+        raise FileExistsError(f"--admin-socket: {path} exists and is not a socket")
     with socket.socket(socket.AF_UNIX) as probe:
         try:
             probe.connect(str(path))

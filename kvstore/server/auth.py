@@ -230,7 +230,7 @@ class Auth:
             if user is not None and user.options.no_password:
                 raise NO_PASSWORD_USER.fresh()
             if not await self.passwords.fits(password, b"" if user is None else user.password):
-                log.warning("a login failed", user=name)
+                log.warning("login failed", user=name)
                 raise AUTH_FAILED.fresh()
             try:
                 return await self._token_for(Identity(name, table.revision))

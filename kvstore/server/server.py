@@ -355,9 +355,9 @@ class KvServer:
     async def hand_over(self) -> None:
         """If this member leads, hand leadership to another one that can be reached."""
         if self.leads and self.transport.connected():
-            log.info("handing leadership over")
+            log.info("transferring leadership")
             if not await self.node.transfer_leadership():
-                log.warning("no other member took over")
+                log.warning("leadership transfer failed")
 
     async def stop(self) -> None:
         """Answer waiting callers, stop the node and make the state durable. The caller closes the store."""

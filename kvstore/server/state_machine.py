@@ -35,7 +35,7 @@ log = structlog.get_logger(__name__)
 APPLIED_BYTES_MAX: Final = 64 * 1024 * 1024
 APPLIED_SECONDS_MAX: Final = 5.0
 
-RECOVERY_PAGE: Final = '"A log entry stops members" in docs/operations/runbook.md'
+RECOVERY_PAGE: Final = '"A log entry stops members" in docs/operations/troubleshooting.md'
 
 
 class LogCompactor(Protocol):

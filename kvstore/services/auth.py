@@ -31,7 +31,7 @@ def _check_room(table: AuthTable, request: Message) -> None:
     """Raises KvError if the request would make the users and roles too large."""
     role = table.roles.get(request.name) if isinstance(request, pb.AuthRoleGrantPermissionRequest) else None
     if role is not None and len(role.keyPermission) >= PERMISSIONS_MAX:
-        reason = f"a role has {PERMISSIONS_MAX} permissions at most; use prefixes, or another role"
+        reason = f"a role can have at most {PERMISSIONS_MAX} permissions; use prefixes, or another role"
     elif sum([one.ByteSize() for one in (request, *table.users.values(), *table.roles.values())]) > TABLE_BYTES_MAX:
         reason = f"users and roles may take {TABLE_BYTES_MAX >> 20} MiB together; delete some first"
     else:

@@ -60,8 +60,8 @@ class DeleteLimit:
     def _refusal(self) -> KvError:
         return KvError(
             Code.FAILED_PRECONDITION,
-            f"kvstore: a delete may remove at most {self._keys_max} keys (--max-delete-keys), since other writes wait "
-            "for it: delete some at a time, as `kvctl del --chunk-size` does",
+            f"kvstore: a delete may remove at most {self._keys_max} keys (--max-delete-keys), because it blocks other "
+            "writes; delete in chunks, as `kvctl del --chunk-size` does",
         )
 
 

@@ -81,9 +81,9 @@ async def _quietly(work: Coroutine[Any, Any, Any]) -> None:
     try:
         await work
     except KvError as error:
-        log.info("the key of a claim that was given up is left to its lease", reason=error.message)
+        log.info("the key of an abandoned lock or campaign stays until its lease expires", reason=error.message)
     except Exception:  # top of a task
-        log.exception("the key of a claim that was given up could not be deleted")
+        log.exception("could not delete the key of an abandoned lock or campaign")
 
 
 @final

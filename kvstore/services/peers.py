@@ -71,7 +71,7 @@ class PeersService(PeersServicer):
     async def Repair(self, request: RepairRequest, context: Any) -> RepairResponse:
         if self._server.peers.row(request.member) is None:
             raise MEMBER_NOT_FOUND.fresh()
-        await self._server.corruption.repair(request.member, request.reason or "an operator has asked for it")
+        await self._server.corruption.repair(request.member, request.reason or "requested by an operator")
         return RepairResponse()
 
     async def Check(self, request: CheckRequest, context: Any) -> CheckResponse:

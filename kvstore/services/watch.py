@@ -75,7 +75,7 @@ class WatchService:
                 while await self._hub.sync_unsynced():  # noqa: ASYNC110  # each call does one slice
                     await asyncio.sleep(0)
             except Exception:  # one watch that fails must not stop all others
-                log.exception("catching watches up failed")
+                log.exception("could not catch up unsynced watches")
                 await asyncio.sleep(TICK_SECONDS_MAX)
                 self._wakeup.set()
 

@@ -92,11 +92,11 @@ async def test_status_lag_and_tasks(path: Path) -> None:
     ("line", "reason"),
     [
         ("x", "not JSON"),
-        ("[]", "is needed"),
-        ('{"do": "stop"}', "is needed, with one of failpoints"),
-        ('{"do": []}', "is needed"),
-        ('{"do": "set", "name": "walBeforeSync"}', "'actions' must be a text"),
-        ('{"do": "set", "name": 1, "actions": "off"}', "'name' must be a text"),
+        ("[]", "is required"),
+        ('{"do": "stop"}', "is required, with one of failpoints"),
+        ('{"do": []}', "is required"),
+        ('{"do": "set", "name": "walBeforeSync"}', "'actions' must be a string"),
+        ('{"do": "set", "name": 1, "actions": "off"}', "'name' must be a string"),
         ('{"do": "set", "name": "walBeforSync", "actions": "off"}', "near are walBeforeSync"),
         ('{"do": "clear", "name": "nowhere"}', "no failpoint"),
     ],
@@ -132,7 +132,7 @@ async def test_a_stale_socket_is_replaced_and_a_live_one_is_not(path: Path, tmp_
         await AdminSocket(path, MEMBER, lag).start()
     plain = tmp_path / "file"
     plain.touch()
-    with pytest.raises(FileExistsError, match="is no socket"):
+    with pytest.raises(FileExistsError, match="is not a socket"):
         await AdminSocket(plain, MEMBER, lag).start()
     stale = tmp_path / "stale.sock"
     server = await asyncio.start_unix_server(lambda reader, writer: None, stale)

@@ -28,7 +28,7 @@ log = structlog.get_logger(__name__)
 ANSWER_SECONDS: Final = 2.0  # so that the leader soon notices when the member is gone
 ASK_SECONDS: Final = 10.0
 
-ANOTHER_LEADER: Final = KvError(Code.ABORTED, "etcdserver: another leader has asked meanwhile")
+ANOTHER_LEADER: Final = KvError(Code.ABORTED, "etcdserver: the catch-up was superseded by another leader's request")
 
 
 @final
@@ -56,9 +56,9 @@ class CatchingUp:
         except KvError as error:
             if error in (TIMEOUT, TIMEOUT_CONNECTION_LOST):
                 raise SnapshotFailed(error.message) from error
-            log.info("a member gets its snapshot from this leader", member=name, reason=error.message)
+            log.info("no follower can provide a snapshot; the leader sends its own", member=name, reason=error.message)
             return False
-        log.info("a member got its snapshot from followers", member=name)
+        log.info("member received a snapshot from followers", member=name)
         return True
 
     async def _is_installed(self, peer: int, request: bytes) -> bool:

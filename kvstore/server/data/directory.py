@@ -225,7 +225,7 @@ def take_lock(path: Path) -> int:
         os.close(lock)
         raise BootstrapError(
             f"data directory {path} is in use by another process{f' (pid {owner})' if owner else ''}; "
-            "stop that one first, or give another --data-dir"
+            "stop that process first, or give another --data-dir"
         ) from None
     os.ftruncate(lock, 0)
     os.pwrite(lock, f"{os.getpid()}\n".encode(), 0)
@@ -286,7 +286,7 @@ def _check_empty(path: Path) -> None:
                 f"data directory {path} has {name} but no {MEMBER_FILE}; restore that file, or move the directory away"
             )
     if (path / "member" / "wal").exists():
-        raise BootstrapError(f"data directory {path} is one of etcd's; give another --data-dir")
+        raise BootstrapError(f"data directory {path} belongs to etcd; give another --data-dir")
 
 
 def _check_same(path: Path, config: ServerConfig, found: Identity, own: int, cluster: int) -> None:
@@ -320,7 +320,7 @@ def _read_identity(path: Path) -> Identity | None:
         fields = json.loads(text)
         if fields["format"] != FORMAT:
             raise BootstrapError(
-                f"data directory {path} has format {fields['format']}, this version knows {FORMAT}; "
+                f"data directory {path} has format {fields['format']}, but this version supports {FORMAT}; "
                 "run the version that wrote it, or a newer one"
             )
         for name in ("cluster_id", "member_id", "instance"):
@@ -328,7 +328,7 @@ def _read_identity(path: Path) -> Identity | None:
         return Identity(**fields)
     except (ValueError, KeyError, TypeError) as error:
         raise BootstrapError(
-            f"{path / MEMBER_FILE} is damaged ({error}); restore it from a copy, or move the directory away"
+            f"{path / MEMBER_FILE} is corrupt ({error}); restore it from a copy, or move the directory away"
         ) from error
 
 
@@ -351,8 +351,8 @@ def _check_version(store: MvccStore) -> None:
     cluster = read_versions(store.get).cluster
     if cluster is not None and cluster > (parse_minor(ETCD_VERSION) or cluster):
         raise BootstrapError(
-            f"the cluster is at version {long(cluster)} and this member at {ETCD_VERSION}: start a newer one, or "
-            f"lower the cluster's first (kvctl downgrade enable)"
+            f"the cluster is at version {long(cluster)} and this member at {ETCD_VERSION}: start a newer release, or "
+            f"downgrade the cluster first (kvctl downgrade enable)"
         )
 
 

@@ -44,7 +44,7 @@ AT_ONCE: Final = 4  # files from each member, so that a long way between them do
 WRITE_BYTES: Final = 256 << 10  # at a time, since each one costs a change of threads
 TRIES: Final = 5  # of a piece of the first member, a second apart
 
-NOBODY: Final = KvError(Code.NOT_FOUND, "etcdserver: no other member could give its state")
+NOBODY: Final = KvError(Code.NOT_FOUND, "etcdserver: no other member could provide a snapshot")
 _OF_THE_OTHER: Final = (KvError, DecodeError, MalformedMessage, DamagedFile)  # what is wrong with another member
 
 
@@ -69,7 +69,7 @@ async def fetch(ask: Ask, own: int, members: list[int], begin: Begin, watch: Wat
                 finally:
                     arrival.abandon()
         except _OF_THE_OTHER as error:
-            log.warning("a member could not give its state", member=f"{first:x}", reason=str(error))
+            log.warning("could not fetch a snapshot from a member", member=f"{first:x}", reason=str(error))
         else:
             done = ReadStateRequest(number=opened.number, done=True).SerializeToString()
             with suppress(KvError):
@@ -108,14 +108,14 @@ class _Transfer:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-        log.info("got a state", bytes_by_member={f"{member:x}": size for member, size in self._given.items()})
+        log.info("fetched a snapshot", bytes_by_member={f"{member:x}": size for member, size in self._given.items()})
 
     async def _compare(self, member: int) -> set[int]:
         request = OpenStateRequest(header=encode_header(self._header)).SerializeToString()
         try:
             answer = OpenStateResponse.FromString(await self._ask(member, OPEN_STATE, request, COMPARE_SECONDS))
         except _OF_THE_OTHER as error:
-            log.info("a member cannot help", member=f"{member:x}", reason=str(error))
+            log.info("member cannot provide snapshot files", member=f"{member:x}", reason=str(error))
             return set()
         return set(answer.common)
 
@@ -130,7 +130,7 @@ class _Transfer:
             try:
                 await self._take(at, member)
             except _OF_THE_OTHER as error:
-                log.info("a member does not give a file", member=f"{member:x}", reason=str(error))
+                log.info("could not fetch a snapshot file from a member", member=f"{member:x}", reason=str(error))
                 self._left.append(at)
                 if isinstance(error, KvError) and error.code is Code.NOT_FOUND:
                     self._common[member].discard(at)  # a compaction has removed it
@@ -169,7 +169,7 @@ class _Transfer:
         answer = ReadStateResponse.FromString(await self._try(member, request.SerializeToString()))
         piece = decode_piece(answer.piece)
         if (piece.file, piece.offset) != (at, offset) or offset + len(piece.data) > file.size:
-            raise MalformedMessage("another piece than the one that was asked for")
+            raise MalformedMessage("received a snapshot chunk other than the requested one")
         return piece.data
 
     async def _try(self, member: int, request: bytes) -> bytes:

@@ -85,12 +85,12 @@ class StateFolders:
         number, _, name = text.strip().partition(" ")
         if number.isdecimal() and int(number) > FORMAT:
             raise FolderError(
-                f"{self.path / CURRENT_FILE} has format {number}, this version knows {FORMAT}; "
+                f"{self.path / CURRENT_FILE} has format {number}, but this version supports {FORMAT}; "
                 "run the version that wrote it, or a newer one"
             )
         if number != str(FORMAT) or not _STATE.fullmatch(name):
             raise FolderError(
-                f"{self.path / CURRENT_FILE} is damaged ({text[:80]!r}); restore it from a copy, "
+                f"{self.path / CURRENT_FILE} is corrupt ({text[:80]!r}); restore it from a copy, "
                 "or move the directory away"
             )
         return name
@@ -143,7 +143,7 @@ class StateFolders:
 
     def remove_orphans(self) -> None:
         for path in self.orphans():
-            log.info("removing what an interrupted snapshot left behind", name=path.name)
+            log.info("removing the remains of an interrupted snapshot", name=path.name)
             if path.is_dir():
                 shutil.rmtree(path)
             else:

@@ -45,8 +45,8 @@ RETRY_SECONDS: Final = 2.0
 
 NO_MAJORITY: Final = KvError(
     Code.FAILED_PRECONDITION,
-    "etcdserver: no majority of the members has the same data, so nobody can tell which is right: start those that are "
-    "away, or compare them yourself",
+    "etcdserver: no majority of the members has the same data, so the correct state is unknown; start the members that "
+    "are down, or compare their data manually",
 )
 
 
@@ -120,7 +120,7 @@ class Repair:
         """Returns when the directory has a healthy state."""
         path = self.config.data_dir
         marked = json.loads((path / DAMAGED).read_bytes())
-        log.warning("this member takes another one's state before it serves", reason=marked["reason"])
+        log.warning("repairing this member from its peers before serving", reason=marked["reason"])
         while True:
             if await self._try(marked["peer_urls"]):
                 break
@@ -131,7 +131,7 @@ class Repair:
     async def _try(self, urls: list[str]) -> bool:
         told = await hear(self.config, self.identity.cluster_id, self.channel_factory, urls)
         if told is None:
-            log.warning("no other member answers yet")
+            log.warning("no other member is reachable yet")
             return False
         urls_of = {member.id: list(member.peer_urls) for member in told.members}
         channels = MemberChannels(self.identity, self.channel_factory, urls_of.__getitem__)
@@ -151,8 +151,8 @@ class Repair:
         try:
             meta = await fetch(ask, self.identity.node_id, members, into(writer))
         except (SnapshotFailed, OSError) as error:
-            log.warning("could not take the state of another member", reason=str(error))
+            log.warning("could not copy the state of another member", reason=str(error))
             return False
         await in_thread(lambda: folders.swing(meta.index))
-        log.info("took the state of another member", index=meta.index)
+        log.info("copied the state of another member", index=meta.index)
         return True

@@ -103,7 +103,7 @@ def work_bytes(path: Path, *, skip_hash_check: bool) -> int:
 
 def _check_place(place: Path) -> None:
     if place.exists() and (not place.is_dir() or any(place.iterdir())):
-        raise RestoreError(f"{place} exists already; give another --data-dir, or move it away")
+        raise RestoreError(f"{place} already exists; give another --data-dir, or move it away")
     place.parent.mkdir(parents=True, exist_ok=True)
 
 
@@ -113,7 +113,7 @@ def _check_room(place: Path, needed: int) -> None:
     free = found.f_bavail * found.f_frsize
     if free < needed + ROOM_BYTES:
         raise RestoreError(
-            f"{place} needs about {needed} bytes of disk, {free} are free; free some, or give another disk"
+            f"{place} needs about {needed} bytes of disk, {free} are free; free up space, or use another disk"
         )
 
 

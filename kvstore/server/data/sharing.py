@@ -30,7 +30,7 @@ from raft.transport.snapshot_codec import PIECE_BYTES_MAX, Piece, decode_header,
 KEEP_SECONDS: Final = 60.0  # a checkpoint that nobody reads is removed
 OPEN_MAX: Final = 4
 
-GONE: Final = KvError(Code.NOT_FOUND, "etcdserver: this member does not have that file, or not any more")
+GONE: Final = KvError(Code.NOT_FOUND, "etcdserver: the requested snapshot file does not exist on this member")
 
 
 class _Given:

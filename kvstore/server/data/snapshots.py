@@ -150,7 +150,7 @@ class FolderWriter(SnapshotWriter):
         with self._lock:
             assert not self.finished
             if self._folders.state(meta.index).exists():
-                raise SnapshotFailed(f"the snapshot of entry {meta.index} is being installed already")
+                raise SnapshotFailed(f"the snapshot of entry {meta.index} is already being installed")
             self._meta, self._files = meta, {file.name: file for file in files}
             self._keep_what_is_in(meta.index)
             here = {file.name: self._size(file) for file in files}
@@ -187,13 +187,13 @@ class FolderWriter(SnapshotWriter):
         free = self._folders.free_bytes()
         if free < needed + ROOM_BYTES:
             self.discard()  # this member must not run out of space
-            log.warning("refused a snapshot: too little space on the disk", needed_bytes=needed, free_bytes=free)
+            log.warning("refused a snapshot: not enough disk space", needed_bytes=needed, free_bytes=free)
             raise SnapshotFailed(f"the snapshot needs {needed} bytes of disk, {free} are free")
 
     def write(self, name: str, offset: int, data: bytes) -> None:
         with self._lock:
             if self._meta is None:
-                raise SnapshotFailed("it was thrown away meanwhile")
+                raise SnapshotFailed("the partial snapshot has been discarded")
             file = self._files[name]
             if (self.folder / file.sha256).exists():
                 return  # it has come under another name
@@ -222,14 +222,14 @@ class FolderWriter(SnapshotWriter):
         part = self.folder / (file.sha256 + PART)
         if part.stat().st_size != file.size or _checksum(part) != file.sha256:
             part.unlink()
-            raise DamagedFile(f"{file.name} of the snapshot of entry {self.index} arrived damaged")
+            raise DamagedFile(f"{file.name} of the snapshot of entry {self.index} failed its checksum")
         sync_file(part)
         part.rename(self.folder / file.sha256)
 
     def finish(self) -> None:
         with self._lock:
             if self._meta is None:
-                raise SnapshotFailed("it was thrown away meanwhile")
+                raise SnapshotFailed("the partial snapshot has been discarded")
             for file in self._files.values():
                 os.link(self.folder / file.sha256, self.folder / file.name)  # there may be two of the same content
             for sha256 in {file.sha256 for file in self._files.values()}:
@@ -391,4 +391,4 @@ def _remove_folder(folder: Path, close: Callable[[], None] | None) -> None:
     try:
         shutil.rmtree(folder)
     except OSError as error:
-        log.warning("could not remove a folder; the next start tries again", name=folder.name, reason=str(error))
+        log.warning("could not remove a directory; will retry at the next start", name=folder.name, reason=str(error))

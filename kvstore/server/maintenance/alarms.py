@@ -39,7 +39,7 @@ class Alarms:
                 log.warning("alarm", type=name_of(alarm), member=f"{alarm.memberID:x}")
         for alarm in before:
             if alarm not in self.active:
-                log.info("alarm is over", type=name_of(alarm), member=f"{alarm.memberID:x}")
+                log.info("alarm disarmed", type=name_of(alarm), member=f"{alarm.memberID:x}")
         if self._early and self._versions.state.cluster is not None:
             early, self._early = self._early, set()
             for member, kind in sorted(early):

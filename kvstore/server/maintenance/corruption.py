@@ -70,7 +70,7 @@ class Corruption:
                 self.damaged.set()
                 await asyncio.get_running_loop().create_future()  # this member is about to stop, and must not serve
         if was_repaired:
-            log.warning("this member is repaired: it has what the others have")
+            log.warning("this member is repaired: its state matches its peers")
             repair.settle(config.data_dir)
             spawn(self._disarm())
         if config.corrupt_check_time:
@@ -95,7 +95,9 @@ class Corruption:
             with self._replica.store.view() as view:
                 key = await damaged_key(view)
                 if key is not None:
-                    log.error("the store contradicts itself", key_bytes=len(key), revision=view.current_revision)
+                    log.error(
+                        "the store is internally inconsistent", key_bytes=len(key), revision=view.current_revision
+                    )
                     raise CORRUPT.fresh()
                 with HASHES_BY_REVISION.time():
                     value, compact, at = await hash_kv(view, revision)
@@ -147,7 +149,7 @@ class Corruption:
             try:
                 await self._alarms.answer(request)
             except KvError as error:
-                log.warning("could not end the alarm about this member yet", reason=error.message)
+                log.warning("could not disarm this member's alarm yet", reason=error.message)
                 await asyncio.sleep(RETRY_SECONDS)
 
     # At the start
@@ -157,7 +159,7 @@ class Corruption:
         try:
             own = await self._own(0)
         except KvError as error:
-            raise self._damaged("its rows contradict each other") from error
+            raise self._damaged("its rows are inconsistent") from error
         answers = await self._others(own.hash_revision, START_SECONDS)
         found = _comparable(own, answers)
         differing = [self._peers.name_of(member) for member, value in found.items() if value != own.hash]
@@ -170,7 +172,7 @@ class Corruption:
     def _damaged(self, what: str) -> StoreDamaged:
         return StoreDamaged(
             f"found data inconsistency with peers: the store in {self._replica.store.engine.path}: {what}. Start it "
-            "with --repair-from-peers: it takes the data of the others and keeps its log"
+            "with --repair-from-peers: it will copy its peers' data and keep its own log"
         )
 
     # While it serves
@@ -204,11 +206,11 @@ class Corruption:
         if own is not None:
             hashes = _comparable(own, answers) | {replica.member_id: own.hash}
             damaged |= differing(hashes, len(self._peers.table()))
-            log.info("compared the members", revision=revision, members=len(hashes), damaged=len(damaged))
+            log.info("compared the members", revision=revision, members=len(hashes), corrupt=len(damaged))
         hashes = await self.tasks.compare()
         damaged |= differing(hashes, len(self._peers.table())) if hashes else set()
         for member in sorted(damaged):
-            log.error("a member is damaged", member=self._name(member))
+            log.error("member is corrupt", member=self._name(member))
             if not replica.config.repair_from_peers:
                 self._alarms.raise_alarm(AlarmType.CORRUPT, member)
         if damaged:
@@ -221,9 +223,9 @@ class Corruption:
         try:
             if member == NOBODY:
                 raise repair.NO_MAJORITY.fresh()
-            await self.repair(member, "a comparison has found it damaged")
+            await self.repair(member, "a corruption check found it corrupt")
         except KvError as error:
-            log.error("a member cannot be repaired", member=self._name(member), reason=error.message)
+            log.error("member cannot be repaired", member=self._name(member), reason=error.message)
             self._alarms.raise_alarm(AlarmType.CORRUPT, member)
 
     async def _tell(self) -> None:
@@ -231,14 +233,14 @@ class Corruption:
         try:
             wrong = await self.comparison.run()
         except KvError as error:
-            log.warning("could not find out which keys differ", reason=error.message)
+            log.warning("could not determine which keys differ", reason=error.message)
             return
         for member, keys in sorted(wrong.items()):
             first = [ascii(key[:KEY_BYTES])[2:-1] for key in keys]
             log.error("keys differ", member=self._name(member), first_keys=first)
 
     def _name(self, member: int) -> str:
-        return self._peers.name_of(member) if member else "one of them"
+        return self._peers.name_of(member) if member else "unknown"
 
 
 def _comparable(own: HashKVResponse, answers: dict[int, HashKVResponse | KvError]) -> dict[int, int]:

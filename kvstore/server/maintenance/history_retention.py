@@ -66,7 +66,7 @@ class HistoryKeeper:
     async def run(self) -> None:
         compacted = self._replica.store.compacted_revision
         if compacted:
-            log.info("writing the index of what an earlier version has compacted", up_to_revision=compacted)
+            log.info("indexing history that an earlier version compacted", up_to_revision=compacted)
         told = -TELL_SECONDS
         while True:
             with suppress(TimeoutError):
@@ -93,12 +93,12 @@ class HistoryKeeper:
             await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
         except KvError as error:
             if error.message != self._refused:
-                log.warning("history exceeds its budget", bytes=before, reason=error.message, again_in=CHECK_SECONDS)
+                log.warning("could not prune history", bytes=before, reason=error.message, again_in=CHECK_SECONDS)
             self._refused = error.message
         else:
             self._refused = ""
             log.info(
-                "forgot old history", first_revision=store.first_revision, bytes=history_bytes(store), before=before
+                "pruned old history", first_revision=store.first_revision, bytes=history_bytes(store), before=before
             )
 
     def _now(self) -> int:
@@ -125,17 +125,17 @@ class HistoryKeeper:
         days = self.full_seconds() / 86_400
         if 0 < days < FULL_DAYS:
             log.warning(
-                "history has no budget: the disk will be full",
+                "history has no retention policy and the disk will fill up",
                 in_days=round(days, 1),
-                what_to_do="kvctl history budget --size 10GB",
+                what_to_do="kvctl history retention --size 10GB",
             )
 
 
 def _check_prefixes(prefixes: list[bytes]) -> None:
     if len(prefixes) > PREFIXES_MAX:
-        reason = f"{PREFIXES_MAX} prefixes can have an age of their own, not {len(prefixes)}"
+        reason = f"at most {PREFIXES_MAX} prefixes can have their own retention period, not {len(prefixes)}"
     elif not all(0 < len(prefix) <= PREFIX_BYTES_MAX for prefix in prefixes):
-        reason = f"a prefix with an age of its own has 1 to {PREFIX_BYTES_MAX} bytes"
+        reason = f"a prefix with its own retention period must have 1 to {PREFIX_BYTES_MAX} bytes"
     elif len(set(prefixes)) < len(prefixes):
         reason = "a prefix is given twice"
     else:

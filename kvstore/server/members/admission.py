@@ -69,7 +69,7 @@ class Admission:
         if not asked.token and (replica.store.auth.enabled or asks_certificates(replica.config)):
             self._check_proven()
         if len(urls) > URLS_MAX:
-            raise _refused(f"a member has {URLS_MAX} peer URLs at most, not {len(urls)}")
+            raise _refused(f"a member can have at most {URLS_MAX} peer URLs, not {len(urls)}")
         if not replica.leads:
             return await self._forward(asked)
         if self._waiting >= WAITING_MAX:
@@ -81,17 +81,17 @@ class Admission:
             member_id = await self._membership.admit(urls, asked.token)
         finally:
             self._waiting -= 1
-        log.info("lets a new member in", name=asked.name, member=f"{member_id:x}", peer_urls=urls)
+        log.info("admitted a new member", name=asked.name, member=f"{member_id:x}", peer_urls=urls)
         return JoinResponse(member_id=member_id, view=self._peers.view()).SerializeToString()
 
     async def invite(self, seconds: int) -> str:
         """Returns a token with which one new member may join within this time. Raises KvError."""
         publish = self._peers.publication()
         if not 0 <= seconds <= INVITED_SECONDS_MAX:
-            raise _refused(f"an invitation lasts for {INVITED_SECONDS_MAX // 86400} days at most")
+            raise _refused(f"an invitation can be valid for at most {INVITED_SECONDS_MAX // 86400} days")
         now = self._replica.agreed_time() // 1_000_000_000
         if sum([until > now for until in self._replica.cluster.invitations().values()]) >= INVITED_MAX:
-            raise _refused(f"{INVITED_MAX} invitations are open; wait until the time of one is over")
+            raise _refused(f"{INVITED_MAX} invitations are open; wait until one expires")
         token = secrets.token_hex(24)
         invitation = Invitation(hash=token_hash(token), until=now + (seconds or INVITED_SECONDS), made=now)
         publish.invitation.CopyFrom(invitation)
@@ -103,8 +103,8 @@ class Admission:
         tls = self._replica.config.peer_tls
         if tls is None or not tls.client_auth:
             raise _refused(
-                "clients have to log in or to show a certificate, so a new member has to show a certificate or a token "
-                "too. `kvctl member invite` prints a token for its --join-token"
+                "clients must authenticate, so a new member must present a certificate or a token too; "
+                "`kvctl member invite` prints a token for its --join-token"
             )
 
     async def _forward(self, asked: JoinRequest) -> bytes:
@@ -119,7 +119,7 @@ class Admission:
                     raise NO_LEADER.fresh() from None  # it has lost its data, and waits at its old address to join
                 leader = self._peers.name_of(self._replica.leader_id)
                 raise _refused(
-                    f"the leader {leader} is of a version without --join; upgrade it, or make another member the leader"
+                    f"the leader {leader} runs a release without --join; upgrade it, or make another member the leader"
                 ) from None
             raise
 

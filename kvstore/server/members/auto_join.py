@@ -43,7 +43,9 @@ async def join(config: ServerConfig, channel_factory: ChannelFactory, server_fac
     own = config.initial_advertise_peer_urls or await reachable_at(config)
     others = [url for url in config.join if url not in own]
     if not others:
-        raise JoinRefused(f"--join={','.join(config.join)} is this member's own address; give that of another member")
+        raise JoinRefused(
+            f"--join={','.join(config.join)} is this member's own address; give the address of another member"
+        )
     ticket = secrets.token_hex(16)
     request = JoinRequest(name=config.name, peer_urls=own, ticket=ticket, token=config.join_token).SerializeToString()
     async with at_home(config, server_factory, ticket):
@@ -66,7 +68,7 @@ async def check_cluster(config: ServerConfig, cluster_id: int, channel_factory: 
     if found and cluster_id not in found:
         raise JoinRefused(
             f"data directory {config.data_dir} belongs to cluster {cluster_id:x}, but --join={','.join(config.join)} "
-            f"leads to cluster {found[0]:x}; to join that one give an empty --data-dir, else leave out --join"
+            f"leads to cluster {found[0]:x}; to join that cluster use an empty --data-dir, otherwise remove --join"
         )
 
 
@@ -142,7 +144,7 @@ def _checked(answer: bytes) -> JoinResponse:
         response = JoinResponse.FromString(answer)
         Told(response.view)
     except (DecodeError, ValueError) as error:
-        raise KvError(Code.INTERNAL, f"its answer makes no sense: {error}") from None
+        raise KvError(Code.INTERNAL, f"invalid response: {error}") from None
     return response
 
 
@@ -152,15 +154,15 @@ async def _explained(url: str, error: KvError, channel_factory: ChannelFactory) 
         seen = await look((url,), channel_factory)
         if not seen:
             return (
-                "this is an address for clients, or of another program; take one of the column PEER ADDRS in "
+                "this is a client address or belongs to another program; use one from the PEER ADDRS column of "
                 "`kvctl member list -w table`"
             )
         if seen[url].ticket:
-            return "this one waits to join a cluster itself"
-        return "this member is of a version without --join; upgrade it, or give the address of another one"
+            return "that process is itself waiting to join a cluster"
+        return "that member runs a release without --join; upgrade it, or give the address of another member"
     if error.code is Code.UNAVAILABLE and not await look((url,), channel_factory):
-        certificate = ", or one of you does not accept the other's certificate" if is_secure(url) else ""
-        return f"no member answers there{certificate}"
+        certificate = ", or one side rejects the other's certificate" if is_secure(url) else ""
+        return f"no member is reachable there{certificate}"
     return error.message.removeprefix("kvstore: ")
 
 

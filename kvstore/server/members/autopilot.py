@@ -111,7 +111,7 @@ class Autopilot:
         elif too_many and left > 0:
             text = f"stays a voter for {left:.0f} s, then becomes a learner, as {too_many}"
         elif too_many:
-            text = f"becomes a learner: it has been silent for {silent:.0f} s, and {too_many}"
+            text = f"becomes a learner: it has been unreachable for {silent:.0f} s, and {too_many}"
             return Plan(member=voter.id, demote=True, text=text)
         elif left > 0:
             text = f"stays a voter for {left:.0f} s, then a learner that keeps up can take its vote"
@@ -148,7 +148,7 @@ class Autopilot:
         where = f"; zone {learner.zone} has {beside or 'no'} other voter{'s' * (beside != 1)}" if learner.zone else ""
         if lost and not 0 < wanted < len(voters):
             silent = now - self._silent[lost[0].id]
-            text = f"takes the vote of {lost[0].name}, which has been silent for {silent:.0f} s{where}"
+            text = f"takes the vote of {lost[0].name}, which has been unreachable for {silent:.0f} s{where}"
             return Plan(member=learner.id, promote=True, text=text, replaces=lost[0].id)
         waits = self._no_room(learner, voters, away, wanted)
         text = waits or f"becomes a voter: it has kept up for {learner.vote_after:g} s{where}"
@@ -159,10 +159,10 @@ class Autopilot:
         if not learner.answers:
             return f"stays a learner{f': {CUT_OFF}' if learner.is_reached else _what_to_do(learner)}"
         if not learner.vote_after:
-            return f"stays a learner until `kvctl member promote {learner.id:x}`: it does not ask for a vote"
+            return f"stays a learner until `kvctl member promote {learner.id:x}`: automatic promotion is off for it"
         since = self._keeps_up.get(learner.id)
         if since is None:
-            return f"stays a learner: it is copying, and {last_index - learner.match_index:,} log entries behind"
+            return f"stays a learner: it is catching up and {last_index - learner.match_index:,} log entries behind"
         left = learner.vote_after - (now - since)
         return f"becomes a voter in {left:.0f} s if it keeps up" if left > 0 else ""
 
@@ -170,9 +170,9 @@ class Autopilot:
         """Why there should not be one voter more; "" if there may be."""
         if len(voters) >= (wanted or self._voters_max) and not (len(voters) == wanted and _spreads(learner, voters)):
             why = f", and {wanted} are wanted" if wanted else " (--voters-max)"
-            return f"is a spare: there are {len(voters)} voters{why}"
+            return f"is a standby learner: there are {len(voters)} voters{why}"
         names = " and ".join([one.name for one in away])
-        return f"stays a learner while {names} {'do' if len(away) > 1 else 'does'} not answer" if away else ""
+        return f"stays a learner while {names} {'are' if len(away) > 1 else 'is'} unreachable" if away else ""
 
 
 def _spreads(learner: Seen, voters: list[Seen]) -> bool:

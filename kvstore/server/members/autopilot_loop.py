@@ -88,12 +88,12 @@ class Steering:
             answer = await self._calls.ask(member.id, MEMBERS, MembersRequest().SerializeToString(), ANSWER_SECONDS)
             return MemberView.FromString(answer)
         except (KvError, DecodeError) as error:
-            log.debug("a member does not say what it wants", peer=member.name, reason=str(error))
+            log.debug("could not query a member's autopilot settings", peer=member.name, reason=str(error))
             return MemberView()
 
     async def _carry_out(self, plan: Plan, voters: dict[int, bool]) -> None:
         """voters: whom the plan was made for, and whether each answered."""
-        log.info("the autopilot changes who votes", peer=self._peers.name_of(plan.member), next=plan.text)
+        log.info("autopilot is changing the voters", peer=self._peers.name_of(plan.member), next=plan.text)
         try:
             if plan.demote:
                 await self._membership.demote(plan.member, voters)
@@ -102,4 +102,4 @@ class Steering:
             else:
                 await self._membership.make(MemberChange(op=MemberChange.PROMOTE, member=MemberMessage(ID=plan.member)))
         except KvError as error:
-            log.warning("could not change who votes yet", peer=self._peers.name_of(plan.member), reason=error.message)
+            log.warning("could not change the voters yet", peer=self._peers.name_of(plan.member), reason=error.message)

@@ -71,14 +71,14 @@ async def agree_on_members(
         promise=_read_promise(config.data_dir),
     )
     if own.promise and own.name not in dict(members_of(own.promise)):
-        raise JoinRefused(f"this member has promised to found {own.promise}, where it has another --name")
+        raise JoinRefused(f"this member has promised to bootstrap {own.promise}, where it has a different --name")
     told = ""
     async with at_home(config, server_factory, ticket, own):
         while True:
             seen = await look(config.join, channel_factory)
             step = next_step(own, ticket, seen)
             if step.do is Do.FOUND:
-                log.info("founds a cluster", members=step.text)
+                log.info("bootstrapping cluster", members=step.text)
                 return Agreement(_with_founders(config, step.text), not all(map(supports_level, seen.values())))
             if step.do is Do.JOIN:
                 return None
@@ -90,7 +90,7 @@ async def agree_on_members(
                 continue
             if step.text != told:
                 told = step.text
-                log.info("waits to found a cluster", reason=told)
+                log.info("waiting to bootstrap the cluster", reason=told)
             await asyncio.sleep(LOOK_SECONDS)
 
 
@@ -106,7 +106,9 @@ def next_step(own: Founder, ticket: str, seen: Mapping[str, MemberView]) -> Step
         return Step(Do.PROMISE, members)
     if own.promise != members:
         return Step(
-            Do.WAIT, f"promised before: {own.promise}, now wanted: {members}; for the new list give an empty --data-dir"
+            Do.WAIT,
+            f"already promised to bootstrap {own.promise}, but now sees {members}; "
+            "use an empty --data-dir for the new list",
         )
     others = [f"{view.founder.name} at {url}" for url, view in seen.items() if view.founder.promise != members]
     if others:
@@ -118,12 +120,12 @@ def _problem(own: Founder, ticket: str, seen: Mapping[str, MemberView]) -> str:
     """Why the founders do not know each other yet; "" if they do."""
     missing = [url for url in own.addresses if url not in seen]
     if missing:
-        return f"nobody answers at {', '.join(missing)}"
+        return f"no member is reachable at {', '.join(missing)}"
     for url, view in seen.items():
         if (list(view.founder.addresses), view.founder.token) != (list(own.addresses), own.token):
             return f"{url} was started with another --join, --bootstrap-expect or --initial-cluster-token"
     if ticket not in [view.ticket for view in seen.values()]:
-        return "this member is not one of the founders, and joins them afterwards"
+        return "this member is not an initial member and will join after the bootstrap"
     names = sorted([view.founder.name for view in seen.values()])
     if len(set(names)) < len(names):
         return f"two of {', '.join(names)} have the same --name, or two addresses are the same"
@@ -140,8 +142,8 @@ def _beside(own: Founder, clusters: Mapping[int, str]) -> Step:
     [*_, (other, url)] = clusters.items()
     return Step(
         Do.REFUSE,
-        f"this member has promised to found {own.promise}, but {url} belongs to another cluster, {other:x}; to join "
-        "that one give an empty --data-dir",
+        f"this member has promised to bootstrap {own.promise}, but {url} belongs to another cluster, {other:x}; "
+        "to join that cluster use an empty --data-dir",
     )
 
 
@@ -159,12 +161,12 @@ def _read_promise(path: Path) -> str:
     try:
         fields = json.loads((path / PROMISE_FILE).read_text(encoding="utf-8"))
         if fields["format"] != FORMAT:
-            raise JoinRefused(f"{path / PROMISE_FILE} is of a newer version; start that one")
+            raise JoinRefused(f"{path / PROMISE_FILE} was written by a newer version; run that version")
         return str(fields["initial_cluster"])
     except FileNotFoundError:
         return ""
     except (ValueError, KeyError, TypeError) as error:
-        raise JoinRefused(f"{path / PROMISE_FILE} is damaged ({error}); give an empty --data-dir") from error
+        raise JoinRefused(f"{path / PROMISE_FILE} is corrupt ({error}); give an empty --data-dir") from error
 
 
 def _write_promise(path: Path, promise: str) -> None:

@@ -42,7 +42,7 @@ BEHIND_NS: Final = 60 * SECOND  # a clock that is this far before the last entry
 
 NO_AGREEMENT: Final = KvError(
     Code.FAILED_PRECONDITION,
-    "kvstore: no majority of the voters agrees on the time; set their clocks, and start those that are down",
+    "kvstore: no majority of the voters agrees on the time; set their clocks and start the voters that are down",
 )
 
 
@@ -230,10 +230,12 @@ class Clocks:
             if abs(skew) > SKEW_MAX_NS and member not in self._skewed:
                 self._skewed.add(member)
                 name = self._peers.name_of(member)
-                log.warning("a clock differs from the agreed time", member=name, ahead_seconds=round(skew / SECOND, 1))
+                log.warning(
+                    "a member's clock differs from the agreed time", member=name, ahead_seconds=round(skew / SECOND, 1)
+                )
             elif abs(skew) < SKEW_MAX_NS // 2 and member in self._skewed:
                 self._skewed.remove(member)
-                log.info("a clock is right again", member=self._peers.name_of(member))
+                log.info("a member's clock agrees again", member=self._peers.name_of(member))
         ahead = self.cluster_time() - self.agreed_time()
         if ahead > BEHIND_NS and not self._was_ahead:
             log.warning(

@@ -76,7 +76,7 @@ class Presence:
             if error.code is Code.UNIMPLEMENTED:
                 self._older[message.to] = self._peers.connected_since(message.to)
         except DecodeError as error:
-            log.warning("dropped what a peer says", peer=self._peers.name_of(message.to), reason=str(error))
+            log.warning("dropped a malformed gossip message", peer=self._peers.name_of(message.to), reason=str(error))
 
     async def answer(self, request: bytes) -> bytes:
         """Answer the call `Gossip`."""
@@ -98,9 +98,9 @@ class Presence:
 
     def _changed(self, member: int, before: State, state: State) -> None:
         if state is State.DEAD:
-            log.warning("no member reaches this one", peer=self._peers.name_of(member))
+            log.warning("peer is unreachable from all members", peer=self._peers.name_of(member))
         elif before is State.DEAD:
-            log.info("this member answers again", peer=self._peers.name_of(member))
+            log.info("peer is reachable again", peer=self._peers.name_of(member))
 
 
 def _encode(messages: list[Message]) -> bytes:

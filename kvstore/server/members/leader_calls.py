@@ -182,7 +182,7 @@ class GrpcLeaderCalls(LeaderCalls):
         try:
             form, cluster_id, sender, to, instance = [int(metadata[key], 16) for key in METADATA_KEYS]
         except (KeyError, ValueError):
-            return "the call does not say which member it comes from"
+            return "the request does not identify the member that sent it"
         if form != FORMAT:
             return f"this member speaks format {FORMAT} of {SERVICE}, not {form}"
         if (cluster_id, to) != (self._identity.cluster_id, self._identity.node_id):

@@ -105,7 +105,7 @@ class Membership:
             async with asyncio.timeout(SEEN_SECONDS):
                 await replica.node.wait_applied(response.index)
         except (TimeoutError, Stopped):
-            log.debug("a change of members is not applied here yet", index=response.index)
+            log.debug("membership change is not applied locally yet", index=response.index)
         return response
 
     # On the leader
@@ -142,11 +142,11 @@ class Membership:
             known = next((one for one in self._peers.table() if not set(peer_urls).isdisjoint(one.peer_urls)), None)
             if known is not None:
                 self._check_unstarted(known, peer_urls)
-                if token and known.id != invited_id(token):  # which would be good for another one then
+                if token and known.id != invited_id(token):  # the token would otherwise stay valid for another member
                     raise KvError(
                         Code.FAILED_PRECONDITION,
-                        f"kvstore: it was added before, without this --join-token; `kvctl member remove {known.id:x}`, "
-                        "then start it again",
+                        f"kvstore: this member was already added without this --join-token; run "
+                        f"`kvctl member remove {known.id:x}`, then start it again",
                     )
                 return known.id
             if token:
@@ -178,11 +178,11 @@ class Membership:
             await self._replica.linearizable()
             self._check_promote(learner)
             if silent not in [voter.id for voter in self._peers.voters()] or self._presence.is_reached(silent):
-                raise KvError(Code.FAILED_PRECONDITION, f"kvstore: {silent:x} is no silent voter")
+                raise KvError(Code.FAILED_PRECONDITION, f"kvstore: {silent:x} is not an unreachable voter")
             promotion = MemberChange(op=MemberChange.PROMOTE, member=rpc_pb2.Member(ID=learner), replaces=silent)
             context = promotion.SerializeToString(deterministic=True)
             await self._configure(ConfigurationChange(voters=(learner,), learners=(silent,), context=context))
-            log.info("a learner has taken a vote", learner=f"{learner:x}", silent=f"{silent:x}")
+            log.info("replaced an unreachable voter with a learner", learner=f"{learner:x}", voter=f"{silent:x}")
 
     async def demote(self, voter: int, seen: dict[int, bool]) -> None:
         """Make a learner of a voter. Raises KvError.
@@ -192,18 +192,18 @@ class Membership:
         async with self._turn():
             await self._replica.linearizable()
             if seen != {one.id: self._peers.answers(one.id) for one in self._peers.voters()}:
-                raise KvError(Code.FAILED_PRECONDITION, "kvstore: the voters have changed meanwhile")
+                raise KvError(Code.FAILED_PRECONDITION, "kvstore: the voters have changed in the meantime")
             # Versions that do not know this change see a promotion of the leader, which has a vote already.
             own = rpc_pb2.Member(ID=self._replica.member_id)
             demotion = MemberChange(op=MemberChange.PROMOTE, member=own, replaces=voter)
             context = demotion.SerializeToString(deterministic=True)
             await self._configure(ConfigurationChange(learners=(voter,), context=context))
-            log.info("a voter has become a learner", member=f"{voter:x}")
+            log.info("demoted a voter to learner", member=f"{voter:x}")
 
     async def want_voters(self, count: int) -> None:
         """Say how many voters the autopilot keeps; 0: nobody says how many. On any member. Raises KvError."""
         if count > VOTERS_MAX:
-            raise KvError(Code.INVALID_ARGUMENT, f"kvstore: there can be {VOTERS_MAX} voters at most, not {count}")
+            raise KvError(Code.INVALID_ARGUMENT, f"kvstore: there can be at most {VOTERS_MAX} voters, not {count}")
         publish = self._peers.publication()
         publish.voters_wanted = count
         await self._replica.propose_one(Op.MEMBER_PUBLISH, publish.SerializeToString())
@@ -213,7 +213,7 @@ class Membership:
         if invited_id(token) in [*cluster.removed(), *[member.id for member in cluster.members()]]:
             reason = "has been used by another member"
         elif cluster.invitations().get(token_hash(token), 0) * 1_000_000_000 <= self._replica.agreed_time():
-            reason = "is unknown here, or its time is over"
+            reason = "is unknown or has expired"
         else:
             return
         raise KvError(
@@ -227,7 +227,7 @@ class Membership:
         if not known.instance and sorted(known.peer_urls) == sorted(peer_urls):
             raise KvError(
                 Code.FAILED_PRECONDITION,
-                f"kvstore: it is a voter already ({known.id:x}) that has never started; start it as it was added, with "
+                f"kvstore: this member was added as a voter ({known.id:x}) and has never started; start it with "
                 "--initial-cluster and --initial-cluster-state, instead of --join",
             )
         what = f"{known.name or 'a member'} ({known.id:x}) has these peer URLs"
@@ -261,8 +261,8 @@ class Membership:
                 ConfigurationChange(voters=(change.member.ID,), context=change.SerializeToString(deterministic=True))
             )
         else:
-            raise KvError(Code.UNIMPLEMENTED, f"a change of members of type {op}: upgrade this member")
-        log.info("changed the members", change=MemberChange.Op.Name(op), member=f"{change.member.ID:x}")
+            raise KvError(Code.UNIMPLEMENTED, f"unknown membership change of type {op}: upgrade this member")
+        log.info("changed the membership", change=MemberChange.Op.Name(op), member=f"{change.member.ID:x}")
         return ChangeMembersResponse(
             index=replica.store.applied_index,
             member=change.member,
@@ -273,7 +273,7 @@ class Membership:
         change = MemberChange(op=MemberChange.REMOVE, member=rpc_pb2.Member(ID=member))
         context = change.SerializeToString(deterministic=True)
         await self._configure(ConfigurationChange(removed=(member,), context=context))
-        log.info("a member is removed for good", member=f"{member:x}")
+        log.info("removed a member", member=f"{member:x}")
 
     def _members(self, change: MemberChange) -> list[rpc_pb2.Member]:
         """The members after the change."""
@@ -355,7 +355,7 @@ class Membership:
         if replica.config.strict_reconfig_check and not (member is not None and member.is_learner):
             others = [voter for voter in voters if voter.id != removed]
             if sum([bool(voter.name) for voter in others]) < len(others) // 2 + 1:
-                self._reject("not enough members would be left that have started", NOT_ENOUGH_STARTED)
+                self._reject("too few started members would remain", NOT_ENOUGH_STARTED)
             away = removed != replica.member_id and self._peers.connected_since(removed) is None
             # A member that is down does not count for the present quorum, so it may be removed.
             if not away and self._connected_voters(self._health_seconds) - 1 < 1 + (len(voters) - 1) // 2:
@@ -423,7 +423,7 @@ class Membership:
         return count
 
     def _reject(self, reason: str, error: KvError) -> NoReturn:
-        log.warning("refuses a change of members", reason=reason)
+        log.warning("refused a membership change", reason=reason)
         raise error.fresh()
 
 
@@ -436,4 +436,4 @@ def _added(change: MemberChange) -> ConfigurationChange:
 def _note_failed(done: "asyncio.Task[None]") -> None:
     """The caller has been answered already, so only the log can tell of the failure."""
     if not done.cancelled() and done.exception() is not None:
-        log.warning("a second voter was not added", reason=str(done.exception()))
+        log.warning("could not add the second voter", reason=str(done.exception()))

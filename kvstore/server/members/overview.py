@@ -64,7 +64,11 @@ class Overview:
                     answer = await self._calls.ask(other.member, LOOK, request, ANSWER_SECONDS)
                     return True, Standing.FromString(answer)
                 except (KvError, DecodeError) as error:
-                    log.debug("no answer through a peer", peer=self._peers.name_of(other.member), reason=str(error))
+                    log.debug(
+                        "could not query a member through a peer",
+                        peer=self._peers.name_of(other.member),
+                        reason=str(error),
+                    )
         return False, None
 
     async def _ask(self, member: int) -> tuple[bool, Standing | None]:
@@ -75,7 +79,7 @@ class Overview:
             answer = await self._calls.ask(member, LOOK, LookRequest().SerializeToString(), ANSWER_SECONDS)
             return True, Standing.FromString(answer)
         except (KvError, DecodeError) as error:
-            log.debug("no answer about its peers", peer=self._peers.name_of(member), reason=str(error))
+            log.debug("could not query a member's status", peer=self._peers.name_of(member), reason=str(error))
             return isinstance(error, KvError) and error.code is Code.UNIMPLEMENTED, None  # of an older version
 
     async def answer(self, request: bytes) -> bytes:

@@ -313,7 +313,7 @@ class Peers:
         if self._is_removed:
             return
         self._is_removed = True
-        log.warning("this member is removed from the cluster")
+        log.warning("this member was removed from the cluster")
         asyncio.get_running_loop().call_later(REMOVED_GRACE_SECONDS, self._end_for_ever)
 
     def _end_for_ever(self) -> None:
@@ -345,7 +345,7 @@ class Peers:
             self._zones[node_id] = view.zone
             self._learn(view)
         except (KvError, DecodeError) as error:
-            log.debug("no answer about the members", peer=self.name_of(node_id), reason=str(error))
+            log.debug("could not query the member list", peer=self.name_of(node_id), reason=str(error))
             if node_id in self._connected:
                 # Ask it again, since it is connected: one of us may not know the leader's address yet.
                 self._ask([node_id])
@@ -357,7 +357,7 @@ class Peers:
             try:
                 self._told = Told(view)
             except ValueError as error:
-                log.warning("dropped what a peer says about the members", reason=str(error))
+                log.warning("ignored an invalid member list from a peer", reason=str(error))
                 return
             self.refresh()
 

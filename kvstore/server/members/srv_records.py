@@ -25,7 +25,7 @@ async def discovered(config: ServerConfig, has_data: bool) -> ServerConfig:
     except DiscoveryError as error:
         if not has_data:
             raise JoinRefused(f"--discovery-srv={srv.domain}: {error}") from None
-        log.warning("goes on without SRV records", domain=srv.domain, reason=str(error))
+        log.warning("continuing without SRV records", domain=srv.domain, reason=str(error))
         return config
     log.info("found SRV records", domain=srv.domain, members=urls)
     if config.initial_cluster_state == "existing" and not has_data:

@@ -51,18 +51,18 @@ async def ask_to_join(config: ServerConfig, channel_factory: ChannelFactory) -> 
     urls = _others(config)
     if not urls:
         raise JoinRefused(
-            "--initial-cluster-state=existing needs --initial-cluster with this member and those that it joins"
+            "--initial-cluster-state=existing needs an --initial-cluster that lists this member and the existing ones"
         )
     for attempt in range(ROUNDS):
         answers = await _ask(urls, channel_factory)
         if answers:
             return _joining(config, answers)
-        log.warning("no member answers yet", urls=urls)
+        log.warning("no member is reachable yet", urls=urls)
         if attempt + 1 < ROUNDS:
             await asyncio.sleep(1)
     raise JoinRefused(
-        f"none of {', '.join(urls)} answers, which --initial-cluster names as members of the running cluster; "
-        "start them or correct it"
+        f"none of {', '.join(urls)} is reachable, although --initial-cluster lists them as members of the running "
+        "cluster; start them or correct the flag"
     )
 
 
@@ -95,7 +95,7 @@ async def _ask(urls: list[str], channel_factory: ChannelFactory) -> list[MemberV
             if not view.cluster_id:
                 return None  # it waits to join, too
         except (KvError, DecodeError, ValueError) as error:
-            log.debug("no answer about the members", url=url, reason=str(error))
+            log.debug("could not query the member list", url=url, reason=str(error))
             return None
         return view
 
@@ -112,7 +112,7 @@ def _joining(config: ServerConfig, answers: list[MemberView]) -> Joining:
     if len(clusters) > 1:
         raise JoinRefused(
             f"--initial-cluster names members of different clusters: {', '.join(f'{one:x}' for one in clusters)}; "
-            "leave only this member and those that it joins"
+            "list only this member and the members of the cluster that it joins"
         )
     newest = max(answers, key=_index)
     urls = sorted(config.initial_advertise_peer_urls)

@@ -119,7 +119,7 @@ class ClusterVersions:
         if state.target is not None and set(found) == {state.target}:
             over = DowngradeRequest(action=DowngradeRequest.CANCEL)
             await self._replica.propose_one(Op.DOWNGRADE, over.SerializeToString())
-            log.info("the downgrade is done", version=long(state.target))
+            log.info("downgrade complete", version=long(state.target))
 
     async def _query_versions(self) -> list[Minor] | None:
         """Return the versions of all members that have ever started, or None if one of them does not report it."""

@@ -22,7 +22,7 @@ def too_long(schedule: TaskSchedule) -> str:
         ("time_zone", schedule.time_zone, TIME_ZONE_BYTES_MAX),
     ):
         if len(text.encode()) > most:
-            return f"{name} has {most} bytes at most"
+            return f"{name} must have at most {most} bytes"
     return ""
 
 
@@ -62,28 +62,28 @@ def next_time(schedule: TaskSchedule, after_ms: int, offset_ms: int = 0) -> int:
 
 def _next_interval(schedule: TaskSchedule, after_ms: int) -> int:
     if schedule.every_ms < EVERY_MS_MIN:
-        raise _bad(f"an interval is a second at least, not {schedule.every_ms} ms")
+        raise _bad(f"an interval must be at least one second, not {schedule.every_ms} ms")
     before = schedule.next_ms or after_ms
     return before + schedule.every_ms * max(1, (after_ms - before) // schedule.every_ms + 1)
 
 
 def _next_cron(schedule: TaskSchedule, after_ms: int) -> int:
     if len(schedule.cron.split()) != 5:
-        raise _bad(f"cron has five fields, minute hour day month weekday: not {schedule.cron!r}")
+        raise _bad(f"cron needs five fields (minute hour day month weekday), not {schedule.cron!r}")
     try:
         zone = ZoneInfo(schedule.time_zone or "UTC")
     except Exception:  # the name is used as a path and as a module, so there is no short list of errors
-        raise _bad(f"there is no time zone {schedule.time_zone!r}; one is called for example Europe/Berlin") from None
+        raise _bad(f"unknown time zone {schedule.time_zone!r}; use a name such as Europe/Berlin") from None
     try:
         moments = CronSim(schedule.cron, datetime.fromtimestamp(after_ms // 1000, UTC).astimezone(zone))
         # In the hour that repeats in autumn, a fixed time of day means its first occurrence, which may be over.
         return next(found for moment in moments if (found := int(moment.timestamp()) * 1000) > after_ms)
     except CronSimError as error:
-        raise _bad(f"cron {schedule.cron!r}: {str(error).removeprefix('Bad ')} makes no sense") from None
+        raise _bad(f"cron {schedule.cron!r}: invalid {str(error).removeprefix('Bad ')}") from None
     except StopIteration:
-        raise _bad(f"cron {schedule.cron!r} has no time in the next 50 years") from None
+        raise _bad(f"cron {schedule.cron!r} never matches in the next 50 years") from None
     except Exception:  # the parser lets errors of Python through for some malformed lines
-        raise _bad(f"cron {schedule.cron!r} makes no sense") from None
+        raise _bad(f"cron {schedule.cron!r} is invalid") from None
 
 
 def _bad(text: str) -> KvError:

@@ -56,7 +56,7 @@ async def check_schedules(replica: Replica) -> None:
         if next_ms != schedule.next_ms:
             moved = ScheduleTime(name=schedule.name, timer=schedule.timer, next_ms=next_ms)
             await replica.propose_one(Op.TIME, TimeCommand(move_schedule=moved).SerializeToString())
-            log.info("moved a schedule to the time of its calendar", schedule=schedule.name)
+            log.info("corrected the next run time of a schedule", schedule=schedule.name)
             pause_at = replica.now() + CALENDAR_SECONDS
         elif replica.now() >= pause_at:
             await asyncio.sleep(LOOK_SECONDS)
@@ -72,5 +72,5 @@ def _right_time(schedule: TaskSchedule, now_ms: int, offset_ms: int) -> int:
     try:
         return next_time(calendar, now_ms, offset_ms)
     except KvError as error:
-        log.error("a schedule cannot go on", schedule=schedule.name, reason=error.message)
+        log.error("could not compute the next run time of a schedule", schedule=schedule.name, reason=error.message)
         return schedule.next_ms

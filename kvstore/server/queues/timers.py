@@ -82,7 +82,7 @@ class TaskClock:
         try:
             return next_time(schedule, now_ms, read_offset(self._replica.store) // MILLISECOND)
         except KvError as error:
-            log.error("a schedule cannot go on", schedule=name, reason=error.message)
+            log.error("could not compute the next run time of a schedule", schedule=name, reason=error.message)
             # The next leader may know a time zone that this one lacks, but no member parses what is too long.
             return 0 if too_long(schedule) else now_ms + POSTPONED_MS
 

@@ -48,7 +48,7 @@ ENTRIES_UNAPPLIED_MAX: Final = 1  # then requests gather: measured, twice the pu
 NOT_HANDED_OUT: Final = -1
 SLOT_SECONDS: Final = 0.25  # deadlines are looked at so often
 TOO_DEEP: Final = KvError(
-    Code.INVALID_ARGUMENT, "kvstore: the request is nested too deeply; 48 levels of txns always fit"
+    Code.INVALID_ARGUMENT, "kvstore: the request is nested too deeply; up to 48 levels of txns are supported"
 )
 
 
@@ -283,7 +283,7 @@ class Batcher(ProposalSource):
             try:
                 batch = decode_batch(item)
             except CommandError as error:
-                log.warning("dropped what a member forwarded", sender=f"{sender:x}", reason=str(error))
+                log.warning("dropped a malformed forwarded batch", sender=f"{sender:x}", reason=str(error))
                 continue
             for request in batch.requests:
                 identity = (request.boot, request.sequence)

@@ -93,7 +93,7 @@ class HistoryService(HistoryServicer):
     @while_allowed(may_read_range)
     async def Diff(self, request: pb.DiffRequest, context: Any) -> AsyncIterator[pb.DiffResponse]:
         if not request.from_revision and not request.from_time:
-            raise _bad("a difference needs from_revision or from_time")
+            raise _bad("a diff needs from_revision or from_time")
         store = await self._store(request, context, serializable=request.serializable)
         old = _point(store, request, request.from_revision, request.from_time)
         new = _point(store, request, request.to_revision, request.to_time)
@@ -165,7 +165,7 @@ class HistoryService(HistoryServicer):
         if not request.key:
             raise KEY_NOT_PROVIDED.fresh()
         if getattr(request, "kind", pb.Change.ANY) not in pb.Change.Kind.values():
-            raise _bad(f"there is no kind of change {request.kind}")
+            raise _bad(f"unknown kind of change {request.kind}")
         if not serializable:
             await self._server.linearizable()
         store = self._server.store

@@ -47,7 +47,7 @@ def check_name(what: str, name: str) -> None:
 def check_size(what: str, value: str | bytes, bytes_max: int) -> None:
     size = len(value.encode() if isinstance(value, str) else value)
     if size > bytes_max:
-        raise bad_request(f"{what} has {size} bytes; {bytes_max} are allowed")
+        raise bad_request(f"{what} has {size} bytes; at most {bytes_max} are allowed")
 
 
 def check_id(id_: str) -> None:
@@ -68,16 +68,16 @@ def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Ide
 def fill_in(tasks: Sequence[Task]) -> None:
     """Put into new tasks what their client has left out. Raises KvError where one makes no sense."""
     if len(tasks) > TASKS_MAX:
-        raise bad_request(f"{len(tasks)} tasks in one request; {TASKS_MAX} are allowed")
+        raise bad_request(f"{len(tasks)} tasks in one request; at most {TASKS_MAX} are allowed")
     for task in tasks:
         task.id = task.id or secrets.token_hex(16)
         task.queue = task.queue or DEFAULT_QUEUE
         check_name("a task's id", task.id)
         check_name("the name of a queue", task.queue)
         if is_subscription(task.queue):
-            raise bad_request(f"the cluster fills the queues of subscriptions itself, so no task goes to {task.queue}")
+            raise bad_request(f"tasks cannot be submitted to {task.queue}, which is the queue of a subscription")
         if task.id.startswith(QUALIFIED_ID):
-            raise bad_request(f"ids that begin with {QUALIFIED_ID} are chosen by the cluster")
+            raise bad_request(f"ids that begin with {QUALIFIED_ID} are reserved for the cluster")
         check_size("a task's name", task.name, FUNCTION_BYTES_MAX)
         check_id(task.then)
         task.DiscardUnknownFields()
@@ -86,12 +86,12 @@ def fill_in(tasks: Sequence[Task]) -> None:
             check_name("a unique key", task.unique_key)
         if task.unique_key and (task.then or task.waits_for):
             raise bad_request(
-                "a task of a group cannot have a unique key: if it were not made, the group would not end"
+                "a task of a group cannot have a unique key: if it were skipped, the group would never complete"
             )
         if task.waits_for > GROUP_MAX:
-            raise bad_request(f"a task waits for {GROUP_MAX} others at most, not {task.waits_for}")
+            raise bad_request(f"a task can wait for at most {GROUP_MAX} others, not {task.waits_for}")
         if task.priority > 255:
-            raise bad_request(f"a priority is 0 to 255, not {task.priority}")
+            raise bad_request(f"a priority must be 0 to 255, not {task.priority}")
         for name in _TIMES:
             if not 0 <= getattr(task, name) <= TIME_MS_MAX:
                 raise bad_request(f"{name} is {getattr(task, name)}: it must be from 0 to 100 years")
@@ -106,13 +106,13 @@ def fill_in_schedule(schedule: TaskSchedule) -> None:
     if schedule.name.startswith(QUALIFIED_ID):  # the ids of its tasks begin with its name
         raise bad_request(f"the name of a schedule may not begin with {QUALIFIED_ID}")
     if len(schedule.name.encode()) > SCHEDULE_NAME_BYTES_MAX:
-        raise bad_request(f"the name of a schedule has {SCHEDULE_NAME_BYTES_MAX} bytes at most")
+        raise bad_request(f"the name of a schedule must have at most {SCHEDULE_NAME_BYTES_MAX} bytes")
     if schedule.every_ms > TIME_MS_MAX:
-        raise bad_request(f"every_ms is {schedule.every_ms}: it must be 100 years at most")
+        raise bad_request(f"every_ms is {schedule.every_ms}: it must be at most 100 years")
     schedule.next_ms, schedule.last_id, schedule.skipped = 0, "", 0  # only the cluster knows these
     task = schedule.task
     if task.id or task.unique_key or task.waits_for or task.then or task.start_time_ms:
-        raise bad_request("the task of a schedule has no id, no unique key, no start time and no group")
+        raise bad_request("the task of a schedule cannot have an id, a unique key, a start time or a group")
     fill_in([task])
     task.id = ""
 
@@ -120,10 +120,10 @@ def fill_in_schedule(schedule: TaskSchedule) -> None:
 def check_work(request: TaskWorkRequest) -> None:
     """What a worker says of itself. Raises KvError."""
     if not request.worker:
-        raise bad_request("a worker is named by its lease: grant one first, and keep it alive")
+        raise bad_request("a worker is identified by its lease: grant one first, and keep it alive")
     if len(request.queues) > QUEUES_MAX:
-        raise bad_request(f"{len(request.queues)} queues; a worker takes from {QUEUES_MAX} at most")
+        raise bad_request(f"{len(request.queues)} queues; a worker can serve at most {QUEUES_MAX}")
     if request.capacity > CAPACITY_MAX:
-        raise bad_request(f"a capacity of {request.capacity}; a worker has {CAPACITY_MAX} tasks at most")
+        raise bad_request(f"a capacity of {request.capacity}; a worker can hold at most {CAPACITY_MAX} tasks")
     for name in request.queues:
         check_name("the name of a queue", name)

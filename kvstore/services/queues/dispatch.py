@@ -101,16 +101,16 @@ class Feeders:
             try:
                 await self._follow(queue, source)
             except KvError as error:
-                log.info("a subscription is read again", subscription=queue, reason=error.message)
+                log.info("restarting the dispatcher of a subscription", subscription=queue, reason=error.message)
             except Exception:  # top of a task
-                log.exception("a subscription cannot be read", subscription=queue)
+                log.exception("could not dispatch the changes of a subscription", subscription=queue)
             wait = min(2 * wait, RETRY_SECONDS_MAX) if _tuple(source.place) == before else RETRY_SECONDS
             await asyncio.sleep(wait)
 
     async def _follow(self, queue: str, source: Subscription) -> None:
         first = self._server.store.horizon.highest(*range_bounds(source.key, source.range_end))
         if source.place.revision and next_revision(source.place) < first:
-            log.warning("history has forgotten what a subscription had not read", subscription=queue, before=first)
+            log.warning("subscription missed changes that were pruned from history", subscription=queue, before=first)
             await self._propose(queue, source, Place(revision=first - 1, sub=END_OF_REVISION), missed=first)
         begin = next_revision(source.place)
         async with aclosing(news(self._server.hub, source.key, source.range_end, begin)) as spans:

@@ -80,7 +80,7 @@ class MemberJobs:
                 try:
                     await self._work()
                 except KvError as error:
-                    log.warning("a job of the cluster has to wait", reason=error.message)
+                    log.warning("could not start a built-in job yet", reason=error.message)
                     await asyncio.sleep(IDLE_SECONDS)
 
     # A worker, as others are
@@ -120,18 +120,18 @@ class MemberJobs:
 
     async def _do(self, delivery: pb.Delivery) -> None:
         task = pb.Task.FromString(read_raw_task(self._server.store, delivery.item))
-        log.info("a job of the cluster", task=task.id, job=task.name)
+        log.info("running a built-in job", task=task.id, job=task.name)
         end: dict[str, Any] = {"id": task.id, "token": delivery.number}
         function = self._functions.get(task.name)
         if function is None:
-            await self._task(fail=pb.TaskFailRequest(**end, error=f"members know no job {task.name!r}", is_final=True))
+            await self._task(fail=pb.TaskFailRequest(**end, error=f"unknown built-in job {task.name!r}", is_final=True))
             return
         try:
             args, kwargs = json.loads(task.payload or b"[[], {}]")
             result = await function(*args, **kwargs)
         except Exception as error:  # top of the task: whatever it raises is told
             text = error.message if isinstance(error, KvError) else repr(error)
-            log.warning("a job of the cluster failed", task=task.id, job=task.name, reason=text)
+            log.warning("built-in job failed", task=task.id, job=task.name, reason=text)
             await self._task(fail=pb.TaskFailRequest(**end, error=text))
         else:
             raw = json.dumps({"member": self._server.config.name, **result}).encode()
@@ -147,7 +147,7 @@ class MemberJobs:
     async def _backup(self, keep: int = BACKUPS_KEPT, try_restore: bool = False) -> dict[str, Any]:
         """keep: how many backups are left, this one included; 0: all. try_restore: it counts once it was restored."""
         if keep < 0:
-            raise ValueError(f"keep is a number of backups, or 0 for all, not {keep}")
+            raise ValueError(f"keep must be a number of backups, or 0 for all, not {keep}")
         assert self._folder is not None, "only members with a folder take this"
         at = time.strftime("%Y-%m-%dT%H-%M-%SZ", time.gmtime(self._server.agreed_time() / 1e9))
         path = self._folder / BACKUP_NAME.format(at, self._server.store.current_revision)

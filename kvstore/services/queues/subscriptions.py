@@ -145,7 +145,7 @@ def fill_in(wanted: Subscription) -> None:
     check_name("the name of a subscription", wanted.name)
     if "/" in wanted.name or len(wanted.name.encode()) > SUBSCRIPTION_NAME_BYTES_MAX:
         raise bad_request(
-            f"the name of a subscription has {SUBSCRIPTION_NAME_BYTES_MAX} bytes at most, and no slash: {wanted.name!r}"
+            f"a subscription name can have at most {SUBSCRIPTION_NAME_BYTES_MAX} bytes and no slash: {wanted.name!r}"
         )
     for name in ("backoff_ms", "backoff_max_ms", "run_timeout_ms"):
         if not 0 <= getattr(wanted, name) <= TIME_MS_MAX:
@@ -157,15 +157,13 @@ def fill_in(wanted: Subscription) -> None:
         wanted.ClearField(known)
     if wanted.pattern:
         if not _PATTERN.fullmatch(wanted.pattern) or len(wanted.pattern.encode()) > NAME_BYTES_MAX:
-            raise bad_request(
-                f"not a topic's name, nor a pattern of names with * and ?: {wanted.pattern[:NAME_BYTES_MAX]!r}"
-            )
+            raise bad_request(f"not a topic name or a pattern with * and ?: {wanted.pattern[:NAME_BYTES_MAX]!r}")
         start = re.split(r"[*?]", wanted.pattern)[0]
         is_name = start == wanted.pattern
         wanted.key = TOPIC_KEYS + start.encode() + (b"/" if is_name else b"")
         wanted.range_end = schema.after(wanted.key)
         wanted.kind = Change.PUT
     elif not wanted.key:
-        raise bad_request("a subscription reads a topic or the changes of some keys: give either")
+        raise bad_request("a subscription needs either a topic or a range of keys")
     if wanted.range_end not in (b"", b"\0") and wanted.key >= wanted.range_end:
         raise bad_request(EMPTY_RANGE)

@@ -94,7 +94,7 @@ class TaskService:
 
         def submitted(request: pb.TaskSubmitRequest) -> None:
             if not request.tasks:
-                raise bad_request("no task is given; KV.Txn changes keys alone")
+                raise bad_request("the request has no task; use KV.Txn to change only keys")
             fill_in(request.tasks)
             check_txn(request.txn, max_ops)
 
@@ -107,14 +107,14 @@ class TaskService:
 
         def completed_many(request: pb.TaskCompleteManyRequest) -> None:
             if not 0 < len(request.attempts) <= TASKS_MAX:
-                raise bad_request(f"a request ends 1 to {TASKS_MAX} attempts, not {len(request.attempts)}")
+                raise bad_request(f"a request must complete 1 to {TASKS_MAX} attempts, not {len(request.attempts)}")
             check_all_ops(list(_txns(request)), max_ops)
             following = sum([len(attempt.tasks) for attempt in request.attempts])
             if following > FOLLOWING_MAX:
-                raise bad_request(f"{following} tasks follow from these attempts; {FOLLOWING_MAX} are allowed")
+                raise bad_request(f"these attempts submit {following} tasks; at most {FOLLOWING_MAX} are allowed")
             for attempt in request.attempts:
                 if request.is_ack and (attempt.result or attempt.tasks or attempt.HasField("txn")):
-                    raise bad_request("with is_ack, attempts have no result, transaction or tasks")
+                    raise bad_request("with is_ack, attempts cannot have a result, a transaction or tasks")
                 completed(attempt)
 
         def identified(request: pb.TaskFailRequest | pb.TaskCancelRequest | pb.TaskRetryRequest) -> None:
@@ -123,7 +123,9 @@ class TaskService:
         def named(request: pb.TaskSetQueueRequest) -> None:
             check_name("the name of a queue", request.name)
             if request.rate and not RATE_MIN <= request.rate <= RATE_MAX:
-                raise bad_request(f"a rate is {RATE_MIN} to {RATE_MAX} starts in a second, or 0, not {request.rate}")
+                raise bad_request(
+                    f"a rate must be {RATE_MIN} to {RATE_MAX} starts per second, or 0, not {request.rate}"
+                )
 
         def scheduled(request: pb.TaskSetScheduleRequest) -> None:
             wanted = request.schedule
@@ -232,7 +234,7 @@ class TaskService:
         except KvError as error:
             call.fail(error.with_traceback(None))
         except Exception:  # top of a task: the caller must not be left waiting
-            log.exception("a question about tasks failed")
+            log.exception("task query failed")
             call.fail(UNEXPECTED)
 
     def _may_list_all(self, call: Call) -> Identity:

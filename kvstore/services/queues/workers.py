@@ -141,7 +141,7 @@ class WorkerStream:
     def _register(self, request: pb.TaskWorkRequest) -> None:
         try:
             if self._worker and request.worker != self._worker:
-                raise bad_request("a stream is of one worker")
+                raise bad_request("a stream cannot change its worker")
             check_work(request)
         except KvError as error:
             self._close(error)
@@ -278,7 +278,7 @@ class WorkerStream:
             if limit and now - self._beats.setdefault(token, now) > limit:
                 self._beats[token] = now
                 fail = pb.TaskFailRequest(
-                    id=delivery.item, token=token, error=f"the attempt gave no sign of life for {limit:g} s"
+                    id=delivery.item, token=token, error=f"the attempt sent no heartbeat for {limit:g} s"
                 )
                 self._propose(pb.TaskCommand(fail=fail))
                 self.cancel([token])

@@ -37,7 +37,7 @@ def test_it_may_be_one_look_behind_but_not_more() -> None:
     assert looks(Autopilot(7), range(11), voters(3), behind=99).promote is False  # it was behind at the first look
     assert looks(Autopilot(7), range(12), voters(3), behind=99).promote
     plan = looks(Autopilot(7), range(100), voters(3), behind=101)
-    assert plan.text == "stays a learner: it is copying, and 101 log entries behind"
+    assert plan.text == "stays a learner: it is catching up and 101 log entries behind"
 
 
 def test_who_falls_behind_or_silent_begins_anew() -> None:
@@ -59,7 +59,7 @@ def test_a_voter_that_others_reach_is_not_replaced() -> None:
     pilot = Autopilot(7, replace_after=5.0)
     cut_off = replace(voters(1, silent=1)[0], is_reached=True)
     others = [cut_off, *voters(3)[1:]]
-    assert looks(pilot, range(100), others).text == "stays a learner while m1 does not answer"
+    assert looks(pilot, range(100), others).text == "stays a learner while m1 is unreachable"
     plan = pilot.look(100, 10_000, [*others, learner(10_000)])[0]
     assert plan.text == "stays a voter: the leader does not reach it, but others do"
     assert looks(pilot, range(101, 106), [replace(cut_off, is_reached=False), *others[1:]]).promote is False
@@ -74,7 +74,7 @@ def test_votes_are_spread_over_zones() -> None:
     for now in range(21):
         plans = pilot.look(now, 0, [*others, *spares])
     assert [plan.member for plan in plans if plan.promote] == [8]
-    text = "takes the vote of m1, which has been silent for 20 s; zone c has no other voters"
+    text = "takes the vote of m1, which has been unreachable for 20 s; zone c has no other voters"
     assert [plan.text for plan in plans if plan.promote] == [text]
     assert "becomes a voter after the others" in [plan.text for plan in plans]
 
@@ -84,7 +84,9 @@ def test_a_learner_that_does_not_ask_stays_one() -> None:
     for now in range(100):
         [plan] = pilot.look(now, 0, [*voters(3), learner(0, vote_after=0)])
         assert plan == Plan(
-            member=9, promote=False, text="stays a learner until `kvctl member promote 9`: it does not ask for a vote"
+            member=9,
+            promote=False,
+            text="stays a learner until `kvctl member promote 9`: automatic promotion is off for it",
         )
 
 
@@ -92,7 +94,7 @@ def test_no_further_voter_while_one_is_silent() -> None:
     for count, silent, promoted in ((1, 0, True), (2, 0, True), (3, 0, True), (3, 1, False), (5, 2, False)):
         plan = looks(Autopilot(7), range(11), voters(count, silent))
         assert plan.promote is promoted, (count, silent)
-    assert plan.text == "stays a learner while m1 and m2 do not answer"
+    assert plan.text == "stays a learner while m1 and m2 are unreachable"
 
 
 def test_a_silent_voter_is_left_to_the_operator() -> None:
@@ -106,10 +108,10 @@ def test_a_learner_takes_the_vote_of_a_voter_that_is_silent_for_long() -> None:
     first = pilot.look(0, 0, [*voters(3, silent=1), learner(0)])
     assert "stays a voter for 20 s, then a learner that keeps up can take its vote" in first[0].text
     plan = looks(pilot, range(1, 20), voters(3, silent=1))
-    assert plan.text == "is a spare: there are 3 voters (--voters-max)"
+    assert plan.text == "is a standby learner: there are 3 voters (--voters-max)"
     plan = looks(pilot, [20], voters(3, silent=1))
     assert (plan.promote, plan.replaces) == (True, 1)
-    assert plan.text == "takes the vote of m1, which has been silent for 20 s"
+    assert plan.text == "takes the vote of m1, which has been unreachable for 20 s"
     plan = looks(pilot, [90], voters(3, silent=1))  # it was suspended: nobody knows who was silent meanwhile
     assert plan.promote is False
 
@@ -119,7 +121,7 @@ def test_one_at_a_time_and_no_more_than_wanted() -> None:
     for now in range(11):
         plans = pilot.look(now, 0, [*voters(3), learner(0), learner(0, id_=10)])
     assert [plan.promote for plan in plans] == [True, False]
-    assert looks(pilot, range(11, 22), voters(4)).text == "is a spare: there are 4 voters (--voters-max)"
+    assert looks(pilot, range(11, 22), voters(4)).text == "is a standby learner: there are 4 voters (--voters-max)"
 
 
 def steady(pilot: Autopilot, seconds: int, members: list[Seen], wanted: int = 3) -> list[Plan]:

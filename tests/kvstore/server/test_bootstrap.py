@@ -111,7 +111,9 @@ async def test_joining_asks_the_others_without_data_and_nobody_with_it(config: S
     existing = replace(config, initial_cluster_state="existing")
     nowhere = (*CLUSTER[:1], ("b", ("http://127.0.0.1:1",)))
     asking = replace(existing, initial_cluster=nowhere, initial_advertise_peer_urls=CLUSTER[0][1])
-    with pytest.raises(BootstrapError, match=r"none of http://127.0.0.1:1 answers.*start them or correct it"):
+    with pytest.raises(
+        BootstrapError, match=r"none of http://127.0.0.1:1 is reachable.*start them or correct the flag"
+    ):
         await open_member(asking)
     assert not (config.data_dir / "member.json").exists()
     close(await open_member(config))
@@ -134,5 +136,5 @@ async def test_a_log_that_is_behind_the_store_is_refused(config: ServerConfig) -
 
 async def test_a_directory_of_etcd_is_refused(config: ServerConfig) -> None:
     (config.data_dir / "member" / "wal").mkdir(parents=True)
-    with pytest.raises(BootstrapError, match="is one of etcd's"):
+    with pytest.raises(BootstrapError, match="belongs to etcd"):
         await open_member(config)

@@ -146,6 +146,6 @@ async def test_nobody_can_help(sides: dict[int, Side], new: Side) -> None:
 async def test_only_files_that_never_change_are_given_by_name(sides: dict[int, Side], name: str) -> None:
     sources = Sources(sides)
     request = ReadStateRequest(name=name, size=12).SerializeToString()
-    with pytest.raises(KvError, match="does not have that file"):
+    with pytest.raises(KvError, match="snapshot file does not exist"):
         await sources.answers[FIRST][READ_STATE](request)
     assert OPEN_STATE in sources.answers[FIRST]

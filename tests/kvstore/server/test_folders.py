@@ -74,13 +74,13 @@ def test_orphans_are_what_snapshots_make_and_nothing_else(tmp_path: Path) -> Non
 @pytest.mark.parametrize("text", ["", "1", "1 state-", "1 state-007", "1 ../state-1", "1 log", "\0\0\0\0", "state-0"])
 def test_a_damaged_current_is_refused(tmp_path: Path, text: str) -> None:
     (tmp_path / "CURRENT").write_text(text)
-    with pytest.raises(FolderError, match="is damaged"):
+    with pytest.raises(FolderError, match="is corrupt"):
         StateFolders(tmp_path).find()
 
 
 def test_a_newer_format_is_refused(tmp_path: Path) -> None:
     (tmp_path / "CURRENT").write_text("2 state-0 and more\n")
-    with pytest.raises(FolderError, match="has format 2, this version knows 1"):
+    with pytest.raises(FolderError, match="has format 2, but this version supports 1"):
         StateFolders(tmp_path).find()
 
 

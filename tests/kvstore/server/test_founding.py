@@ -58,7 +58,7 @@ def test_they_found_it_when_all_have_promised(order: tuple[str, ...]) -> None:
 def test_without_one_of_them_nobody_does_anything() -> None:
     founders = Founders()
     founders.down = {URLS[2]}
-    assert [founders.look(url).text for url in URLS[:2]] == ["nobody answers at http://c:1"] * 2
+    assert [founders.look(url).text for url in URLS[:2]] == ["no member is reachable at http://c:1"] * 2
     founders.down = set()
     founders.look(URLS[0])
     assert "not promised yet by b at http://b:1, c at http://c:1" in founders.look(URLS[0]).text
@@ -134,7 +134,7 @@ async def test_a_founder_that_ended_after_its_promise_goes_on(tmp_path: Path, mo
 def test_a_promise_is_for_ever() -> None:
     founders = Founders()
     founders.all[URLS[0]].promise = "a=http://a:1,old=http://old:1"
-    assert "promised before: a=http://a:1,old=http://old:1" in founders.look(URLS[0]).text
+    assert "already promised to bootstrap a=http://a:1,old=http://old:1" in founders.look(URLS[0]).text
 
 
 def test_one_cluster_or_none_whoever_sees_whom() -> None:

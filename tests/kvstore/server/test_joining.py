@@ -134,8 +134,8 @@ async def test_who_asks_again_before_its_start_stays_the_same_member(tmp_path: P
 async def test_a_wrong_address_is_named(tmp_path: Path) -> None:
     async with Live(tmp_path, 1) as live:
         leader = await live.leader()
-        assert "this is an address for clients" in await why_not(joining(live, "m2", leader.url))
-        assert "no member answers there" in await why_not(joining(live, "m2", "http://127.0.0.1:1"))
+        assert "this is a client address" in await why_not(joining(live, "m2", leader.url))
+        assert "no member is reachable there" in await why_not(joining(live, "m2", "http://127.0.0.1:1"))
         config = joining(live, "m2", peer_url(leader))
         assert "own address" in await why_not(replace(config, join=config.listen_peer_urls))
         same = peer_url(leader).replace("127.0.0.1", "localhost")
@@ -144,7 +144,7 @@ async def test_a_wrong_address_is_named(tmp_path: Path) -> None:
         nowhere = await why_not(replace(config, initial_advertise_peer_urls=("http://127.0.0.1:1",)))
         assert "the leader m1 cannot reach the new member at http://127.0.0.1:1" in nowhere
         many = tuple(f"http://127.0.0.1:{port}" for port in range(1, 6))
-        assert "4 peer URLs at most" in await why_not(replace(config, initial_advertise_peer_urls=many))
+        assert "at most 4 peer URLs" in await why_not(replace(config, initial_advertise_peer_urls=many))
         assert len(leader.server.cluster.members()) == 1
 
 
@@ -182,15 +182,15 @@ async def test_a_leader_or_a_member_of_an_older_version(tmp_path: Path) -> None:
         leader, follower = await live.leader(), await live.follower()
         del leader.server.leader_calls.methods[JOIN]
         assert "the leader m" in (through := await why_not(joining(live, "m3", peer_url(follower))))
-        assert "version without --join" in through
-        assert "this member is of a version without --join" in await why_not(joining(live, "m3", peer_url(leader)))
+        assert "release without --join" in through
+        assert "that member runs a release without --join" in await why_not(joining(live, "m3", peer_url(leader)))
 
 
 async def test_with_authentication_a_newcomer_needs_a_certificate_or_a_token(tmp_path: Path) -> None:
     async with Live(tmp_path, 1) as live:
         leader = await live.leader()
         leader.server.store.auth.enabled = True
-        assert "has to show a certificate or a token" in await why_not(joining(live, "m2", peer_url(leader)))
+        assert "must present a certificate or a token" in await why_not(joining(live, "m2", peer_url(leader)))
         leader.server.store.auth.enabled = False
 
 
@@ -202,7 +202,7 @@ async def test_a_token_lets_one_member_in(tmp_path: Path) -> None:
         added = joining(live, "by-hand", peer_url(asked), join_token=tokens[0])
         by_hand = pb.MemberAddRequest(peerURLs=added.listen_peer_urls, isLearner=True)
         await asked.cluster.MemberAdd(by_hand)
-        assert "it was added before, without this --join-token" in await why_not(added)
+        assert "was already added without this --join-token" in await why_not(added)
         for one in live.running:
             one.server.store.auth.enabled = True
         try:
@@ -215,7 +215,7 @@ async def test_a_token_lets_one_member_in(tmp_path: Path) -> None:
             late = asked.server.cluster.invitations()[token_hash(tokens[1])] * 10**9
             for one in live.running:
                 one.server.agreed_time = lambda: late
-            assert "its time is over" in await why_not(replace(other, join_token=tokens[1]))
+            assert "has expired" in await why_not(replace(other, join_token=tokens[1]))
         finally:
             for one in live.running:
                 one.server.store.auth.enabled = False
@@ -226,7 +226,7 @@ async def test_a_voter_that_was_added_by_hand_starts_as_such(tmp_path: Path) -> 
         leader = await live.leader()
         config = joining(live, "m4", peer_url(leader))
         await leader.cluster.MemberAdd(pb.MemberAddRequest(peerURLs=config.listen_peer_urls))
-        assert "it is a voter already" in await why_not(config)
+        assert "was added as a voter" in await why_not(config)
 
 
 async def test_by_hand_one_learner_at_a_time_as_with_etcd(tmp_path: Path) -> None:
@@ -250,7 +250,7 @@ async def test_learners_that_ask_for_it_get_a_vote_and_others_do_not(
         await until(lambda: len(leader.server.steering.plans) == 1, "one learner is left")
         [plan] = leader.server.steering.plans
         assert plan.member == by_hand.id
-        assert "does not ask for a vote" in plan.text
+        assert "automatic promotion is off" in plan.text
 
 
 async def test_the_autopilot_can_be_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -269,7 +269,8 @@ async def test_a_spare_takes_the_vote_of_a_silent_voter(tmp_path: Path, monkeypa
         leader, lost = await live.leader(), await live.follower()
         spare = await joined(live, joining(live, "m4", peer_url(leader), vote_after=0.1))
         await until(
-            lambda: "is a spare" in " ".join(plan.text for plan in leader.server.steering.plans), "it is a spare"
+            lambda: "is a standby learner" in " ".join(plan.text for plan in leader.server.steering.plans),
+            "it is a standby learner",
         )
         await lost.stop()
         await until(lambda: not spare.server.is_learner, "the spare has the vote")
@@ -300,7 +301,7 @@ async def test_of_too_many_voters_some_become_spares(tmp_path: Path, monkeypatch
         await until(lambda: len(first.server.peers.voters()) == 4, "all have a vote")
         asked = PeersStub(live.members["m3"]._channel)
         await answered(lambda: asked.SetVoters(SetVotersRequest(voters=3)))
-        await until(lambda: len(first.server.peers.voters()) == 3, "one is a spare")
+        await until(lambda: len(first.server.peers.voters()) == 3, "one is a standby learner")
         [one] = [one for one in first.server.peers.table() if one.is_learner]
         spare = live.members[one.name]
         await answered(lambda: spare.kv.Put(pb.PutRequest(key=b"k")))  # it serves its clients as before
@@ -315,7 +316,7 @@ async def test_of_too_many_voters_some_become_spares(tmp_path: Path, monkeypatch
         peers = PeersStub(first._channel)
         await answered(lambda: peers.SetVoters(SetVotersRequest()))
         assert first.server.cluster.voters_wanted() == 0
-        assert "100 voters at most" in (await refused(peers.SetVoters(SetVotersRequest(voters=101)))).message
+        assert "at most 100 voters" in (await refused(peers.SetVoters(SetVotersRequest(voters=101)))).message
 
 
 async def test_the_longest_silent_learner_makes_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -339,7 +339,7 @@ async def test_who_may_not_join(tmp_path: Path) -> None:
         with pytest.raises(BootstrapError, match=r"no member of cluster .*kvctl member add m9 --peer-urls="):
             await LiveMember(stranger).start()
         alone = replace(stranger, initial_cluster=((("m9", stranger.initial_advertise_peer_urls),)))
-        with pytest.raises(BootstrapError, match="needs --initial-cluster with this member and those"):
+        with pytest.raises(BootstrapError, match="needs an --initial-cluster that lists this member"):
             await LiveMember(alone).start()
 
 

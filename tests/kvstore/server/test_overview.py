@@ -18,13 +18,13 @@ async def test_every_member_tells_whom_it_reaches_and_the_leader_what_comes_next
     async with Live(tmp_path, 3) as live:
         leader = await live.leader()
         learner = await live.add("m4", learner=True)
-        await until(lambda: any("a vote" in plan.text for plan in leader.server.steering.plans), "a plan")
+        await until(lambda: any("automatic promotion" in plan.text for plan in leader.server.steering.plans), "a plan")
         for asked in (leader, learner):
             found = await look(asked)
             assert sorted(found) == ["m1", "m2", "m3", "m4"]
             assert all(one.answers and len(one.standing.links) == 3 for one in found.values())
             assert {one.standing.leader for one in found.values()} == {leader.id}
-            assert "does not ask for a vote" in found["m4"].next
+            assert "automatic promotion is off" in found["m4"].next
         gone = next(one for one in live.running if one not in (leader, learner))
         await gone.stop()
         await until(lambda: all(gone.id not in one.server.peers._connected for one in live.running), "all see it go")

@@ -83,7 +83,7 @@ async def test_a_directory_that_exists_is_refused(tmp_path: Path, file: Path) ->
     config.data_dir.mkdir(parents=True)
     await restored(config, file)  # an empty directory does not count
     before = state_of(config.data_dir)
-    with pytest.raises(RestoreError, match="exists already; give another --data-dir"):
+    with pytest.raises(RestoreError, match="already exists; give another --data-dir"):
         await restored(config, file)
     assert state_of(config.data_dir) == before
 
@@ -208,7 +208,7 @@ def test_the_command(tmp_path: Path, file: Path) -> None:
     assert json.loads((tmp_path / "m.kvstore" / "member.json").read_text())["name"] == "m"
     again = kvstore("--from", str(file), "--name", "m", cwd=tmp_path)
     assert (again.returncode, again.stdout) == (1, "")
-    assert again.stderr == "kvstore: m.kvstore exists already; give another --data-dir, or move it away\n"
+    assert again.stderr == "kvstore: m.kvstore already exists; give another --data-dir, or move it away\n"
     shutil.rmtree(tmp_path / "m.kvstore")
     bumped = kvstore("--from", str(file), "--bump-revision", "1000", "--mark-compacted", "--name", "m", cwd=tmp_path)
     assert "at revision 1301 (compacted: 1301)" in bumped.stdout
@@ -224,7 +224,7 @@ def test_the_command(tmp_path: Path, file: Path) -> None:
         (["--mark-compacted"], 2, "belong together"),
         (["--name", "x", "--initial-cluster", "y=http://y:2380"], 2, "--name=x, is not in it"),
         (["--initial-cluster", "nonsense"], 2, "name=url is needed"),
-        (["--data-dir", "file.db"], 1, "exists already"),
+        (["--data-dir", "file.db"], 1, "already exists"),
     ],
 )
 def test_wrong_usage(tmp_path: Path, file: Path, arguments: list[str], code: int, text: str) -> None:

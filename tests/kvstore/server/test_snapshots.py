@@ -177,9 +177,9 @@ async def test_a_part_that_has_become_useless_takes_no_space(leader: Side, follo
     assert follower.names() == ["CURRENT", "state-0", "state-20.part"]
     follower.snapshots.applied(20)
     await until(lambda: follower.names() == ["CURRENT", "state-0"])
-    with pytest.raises(SnapshotFailed, match="thrown away"):
+    with pytest.raises(SnapshotFailed, match="discarded"):
         writer.write(reader.files[-1].name, 1, b"x")
-    with pytest.raises(SnapshotFailed, match="thrown away"):
+    with pytest.raises(SnapshotFailed, match="discarded"):
         writer.finish()
     reader.close()
 
@@ -220,7 +220,7 @@ async def test_a_file_with_a_damaged_byte_is_had_again(leader: Side, follower: S
         data = bytearray(reader.read(file.name, 0, file.size))
         if file.name.endswith(".sst"):
             data[at] ^= 1
-            with pytest.raises(DamagedFile, match="arrived damaged"):
+            with pytest.raises(DamagedFile, match="failed its checksum"):
                 writer.write(file.name, 0, bytes(data))
         else:
             writer.write(file.name, 0, bytes(data))
@@ -270,7 +270,7 @@ async def test_a_disk_without_room_refuses_before_the_first_byte(
     monkeypatch.setattr(type(follower.folders), "free_bytes", lambda _: size + ROOM_BYTES - 1)
     with pytest.raises(SnapshotFailed, match=f"needs {size} bytes of disk"):
         writer.begin(meta, reader.files)
-    assert "refused a snapshot: too little space on the disk" in capsys.readouterr().out
+    assert "refused a snapshot: not enough disk space" in capsys.readouterr().out
     assert follower.names() == ["CURRENT", "state-0"]
     monkeypatch.setattr(type(follower.folders), "free_bytes", lambda _: size + ROOM_BYTES)
     await copy(reader, follower.snapshots.incoming(), meta)
@@ -313,7 +313,7 @@ async def test_two_snapshots_in_quick_succession(leader: Side, follower: Side) -
     reader = await leader.snapshots.take()
     meta, writer = meta_of(reader, leader), follower.snapshots.incoming()
     await copy(reader, writer, meta)
-    with pytest.raises(SnapshotFailed, match="is being installed already"):
+    with pytest.raises(SnapshotFailed, match="is already being installed"):
         follower.snapshots.incoming().begin(meta, reader.files)
     await leader.fill(range(10, 20))
     second = await leader.snapshots.take()

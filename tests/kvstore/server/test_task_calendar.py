@@ -87,5 +87,5 @@ def test_nonsense_is_an_invalid_argument(cron: str, zone: str) -> None:
 def test_what_is_too_long_is_not_parsed(schedule: TaskSchedule, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(task_calendar, "CronSim")
     monkeypatch.delattr(task_calendar, "ZoneInfo")
-    with pytest.raises(KvError, match="bytes at most"):
+    with pytest.raises(KvError, match="must have at most"):
         next_time(schedule, 0)

@@ -65,7 +65,7 @@ async def test_an_id_of_another_queue_neither_blocks_a_task_nor_repeats_it(users
     second = await ann.tasks.submit([Task(id="invoice", queue="ann")])
     assert (first.repeated, second.repeated, second.ids) == (False, True, first.ids)
     assert (await ann.tasks.get(first.ids[0])).state == "waiting"
-    with pytest.raises(InvalidRequest, match="chosen by the cluster"):
+    with pytest.raises(InvalidRequest, match="reserved for the cluster"):
         await eve.tasks.submit([Task(id=first.ids[0], queue="eve")])
     with pytest.raises(InvalidRequest, match="may not begin"):
         await eve.tasks.set_schedule(first.ids[0], Task(queue="eve"), every=1)

@@ -80,8 +80,8 @@ async def test_points_that_make_no_sense_are_refused(peer: Peer) -> None:
         (StateAtRequest(revision=3, time=5, **EVERYTHING), "give a revision or a time, not both"),
         (StateAtRequest(revision=-1, **EVERYTHING), "there is no revision -1"),
         (StateAtRequest(), errors.KEY_NOT_PROVIDED.message),
-        (DiffRequest(**EVERYTHING), "a difference needs from_revision or from_time"),
-        (ReadHistoryRequest(kind=7, **EVERYTHING), "there is no kind of change 7"),  # type: ignore[arg-type]
+        (DiffRequest(**EVERYTHING), "a diff needs from_revision or from_time"),
+        (ReadHistoryRequest(kind=7, **EVERYTHING), "unknown kind of change 7"),  # type: ignore[arg-type]
         (FollowRequest(key=b"b", range_end=b"a"), "mvcc: watcher range is empty"),
     ):
         call = getattr(peer.history, type(request).__name__.removesuffix("Request").removesuffix("History"))

@@ -59,7 +59,7 @@ async def test_a_member_takes_jobs_after_a_snapshot(tmp_path: Path, monkeypatch:
         await client.get("started")
         member.server.tasks.ledger.load()  # as a snapshot does
         await client.tasks.submit([Task(id="1", name="none", queue=f"{jobs.MEMBER_QUEUE}{member.server.member_id:x}")])
-        assert (await client.tasks.get("1", wait=True)).error == "members know no job 'none'"
+        assert (await client.tasks.get("1", wait=True)).error == "unknown built-in job 'none'"
 
 
 async def test_a_backup_that_cannot_be_restored_is_named(tmp_path: Path) -> None:
