@@ -139,7 +139,7 @@ async def join(members: Growing, leader: int, way: str, clients: Clients) -> Num
     state, new = await members.state(leader), await members.state(number)
     assert state is not None
     assert new is not None
-    given = members.logged(number, "got a state")
+    given = members.logged(number, "fetched a snapshot")
     if bool(given) == (way == "from the leader"):
         raise RefusedError(f"the state did not come {way}\n{members.log_tail(number)}")
     size = members.logged(leader, "took a snapshot")[-1]["bytes"] if not given else 0

@@ -123,7 +123,9 @@ def test_two_processes_on_one_directory(make_cluster: MakeCluster) -> None:
     with first:
         [member] = second.members
         member.arguments.append(f"--data-dir={first.members[0].data_dir}")
-        assert_start_refused(member, "in use by another process", f"pid {first.members[0].pid}", "stop that one first")
+        assert_start_refused(
+            member, "in use by another process", f"pid {first.members[0].pid}", "stop that process first"
+        )
         put(first, b"key", b"value")
 
 
@@ -138,13 +140,13 @@ def test_an_unknown_format_of_the_directory(make_cluster: MakeCluster) -> None:
     member = stopped_with_data(make_cluster(1), 1)
     file = member.data_dir / "member.json"
     file.write_text(json.dumps(json.loads(file.read_text()) | {"format": 99}))
-    assert_start_refused(member, "has format 99, this version knows 1", "or a newer one")
+    assert_start_refused(member, "has format 99, but this version supports 1", "or a newer one")
 
 
 def test_a_damaged_identity(make_cluster: MakeCluster) -> None:
     member = stopped_with_data(make_cluster(1), 1)
     (member.data_dir / "member.json").write_text("{")
-    assert_start_refused(member, "member.json is damaged", "restore it from a copy")
+    assert_start_refused(member, "member.json is corrupt", "restore it from a copy")
 
 
 @pytest.mark.parametrize("part", ["log", "state-*"])
@@ -193,7 +195,7 @@ def test_a_store_that_is_damaged_while_it_is_open_ends_the_member(make_cluster: 
     with pytest.raises(grpc.RpcError) as error:
         _read_all(cluster, read)
     assert error.value.code() is grpc.StatusCode.UNAVAILABLE
-    assert_refused(member, "this member cannot go on", "is damaged", "move its data directory away")
+    assert_refused(member, "member is exiting after a fatal error", "is damaged", "move its data directory away")
 
 
 def _read_all(cluster: Cluster, read: str) -> None:
@@ -359,7 +361,7 @@ def test_a_disk_that_fails_ends_the_process_and_loses_nothing(
     assert error.value.code() is grpc.StatusCode.UNAVAILABLE
     assert member.wait_exit() == 1
     last = json.loads(member.log().strip().splitlines()[-1])
-    assert last["msg"] == "this member cannot go on"
+    assert last["msg"] == "member is exiting after a fatal error"
     assert str(errno.errorcode[code]) in last["reason"] or os.strerror(code) in last["reason"]
     assert "start this member again" in last["reason"]
     assert "Traceback" not in member.log()

@@ -106,7 +106,7 @@ def test_a_member_that_was_damaged_does_not_start(tmp_path: Path, kind: str) -> 
         damaged.start()
         assert damaged.wait_exit() == 1
         assert "found data inconsistency with peers" in damaged.log()
-        assert ("it differs from that of m1, m2" if kind == "el" else "contradict each other") in damaged.log()
+        assert ("it differs from that of m1, m2" if kind == "el" else "rows are inconsistent") in damaged.log()
         # The others are as they were; one of them may be started again although the damaged one is away.
         assert cluster.members[0].stop() == 0
         cluster.members[0].start()
@@ -223,5 +223,5 @@ def test_a_damaged_member_is_repaired_while_the_others_serve(tmp_path: Path) -> 
         flip_bits_of_tables(damaged)
         damaged.start()
         damaged.wait_ready()
-        assert "took the state of another member" in damaged.log()
+        assert "copied the state of another member" in damaged.log()
         assert not wrong(cluster)

@@ -70,7 +70,7 @@ def test_three_with_the_same_command_found_a_cluster(make_cluster: Callable[...,
         member.arguments = [*own, "--bootstrap-expect=3", f"--join={addresses}"]
     first = cluster.members[0]
     first.start()
-    wait_for(lambda: "nobody answers" in first.log(), "it waits for the others")
+    wait_for(lambda: "no member is reachable" in first.log(), "it waits for the others")
     assert first.stop() == 0
     with cluster:
         assert list(listed(cluster).values()) == [True] * 3
@@ -106,7 +106,7 @@ def test_srv_records_name_the_members_to_each_other_and_to_clients(make_cluster:
     # A member with data needs nobody's answer.
     first = cluster.members[0]
     first.start()
-    wait_for(lambda: "goes on without SRV records" in first.log(), "it starts")
+    wait_for(lambda: "continuing without SRV records" in first.log(), "it starts")
 
 
 @pytest.mark.slow
@@ -123,7 +123,7 @@ def test_a_certificate_opens_the_door_while_clients_have_to_log_in(
         cluster.join_member(first).wait_ready()
         stranger = cluster.join_member(first, *tls_flags(certificates, certificates.other))
         assert stranger.wait_exit(60) == 1
-        assert "or one of you does not accept the other's certificate" in stranger.log()
+        assert "or one side rejects the other's certificate" in stranger.log()
 
 
 @pytest.mark.alone

@@ -134,7 +134,7 @@ def bring_back(cluster: Cluster, away: Member, last: int) -> None:
 
 def snapshot_bytes(away: Member) -> int:
     """Of the newest snapshot that it got from followers; 0 if the leader had to send it."""
-    lines = [json.loads(line) for line in away.log().splitlines() if "got a state" in line]
+    lines = [json.loads(line) for line in away.log().splitlines() if "fetched a snapshot" in line]
     return sum(lines[-1]["bytes_by_member"].values()) if lines else 0
 
 

@@ -175,8 +175,8 @@ def test_a_member_with_a_certificate_of_another_authority_is_not_let_in(
 @pytest.mark.parametrize(
     ("flags", "text"),
     [
-        ({"cert-file": "nowhere.pem"}, "nowhere.pem, of the TLS settings, cannot be read: No such file"),
-        ({"cert-file": "{other}"}, "key and certificate belong together"),
+        ({"cert-file": "nowhere.pem"}, "nowhere.pem cannot be read: No such file"),
+        ({"cert-file": "{other}"}, "key and certificate match"),
         ({"trusted-ca-file": "{key}"}, "must be PEM files"),
     ],
 )
@@ -258,7 +258,7 @@ def test_http_on_the_port_of_grpc(
     with make_cluster(1, tls=certificates if secure else None, flags=transport_flags(front)) as cluster:
         member = cluster.members[0]
         if front == "grpcio":
-            assert "--listen-client-http-urls gives it one" in member.log()
+            assert "set --listen-client-http-urls to serve it" in member.log()
             with pytest.raises((OSError, http.client.HTTPException)):
                 get(f"{member.client_url}/health", certificates)
             return
@@ -402,6 +402,6 @@ def test_what_grpcio_does_not_know_is_refused(tmp_path: Path, own: Certificates,
     ]
     member.start()
     assert member.wait_exit() == 1
-    assert "--rpc=grpcio knows no" in member.log()
+    assert "--rpc=grpcio does not support" in member.log()
     assert "Traceback" not in member.log()
     assert not member.data_dir.exists()

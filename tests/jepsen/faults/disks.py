@@ -16,7 +16,7 @@ from tests.support.waiting import wait_for
 PUSH_SECONDS = (0.05, 0.1)
 SLOW_SECONDS = (0.05, 0.3)
 # What its log says of a disk that fails: before it ends, and where it meets that in a snapshot, a moment earlier.
-LAST_WORDS = ("this member cannot go on", " dies", "free or replace the disk")
+LAST_WORDS = ("member is exiting after a fatal error", " dies", "free or replace the disk")
 REFUSED = "must not take part"  # what it says of damage
 BATCHES_MIN, BATCH_BYTES = 4, 32 << 10  # written before a bit flips
 LAST_BATCH_BYTES = 80 << 10  # at most: a push of another fault, and what clients wrote beside it

@@ -147,7 +147,7 @@ async def test_changes_of_ordinary_keys_begin_where_they_should(client: Client) 
     assert {(one.change.event.type, one.value) for one in found} == {("PUT", b"2"), ("DELETE", b""), ("PUT", b"3")}
     with pytest.raises(PreconditionFailed):
         await client.consume("new", "other/", prefix=True).__aenter__()
-    with pytest.raises(InvalidRequest, match="fills the queues of subscriptions itself"):
+    with pytest.raises(InvalidRequest, match="which is the queue of a subscription"):
         await client.tasks.submit([Task(queue="kvstore/subscription/new")])
     with pytest.raises(InvalidRequest, match="no slash"):
         await client.consume("a/b", topic="orders").__aenter__()

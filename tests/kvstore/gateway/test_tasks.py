@@ -89,7 +89,7 @@ async def test_the_life_of_a_task(port: int, member: RunningMember) -> None:
 
 async def test_errors_have_their_status(port: int) -> None:
     for verb, document, wanted, text in (
-        ("submit", b"{}", 400, "no task is given"),
+        ("submit", b"{}", 400, "the request has no task"),
         ("get", b'{"id": "nope"}', 404, "no such task"),
         ("complete", b'{"id": "nope", "token": "1"}', 400, "this attempt is over"),
     ):

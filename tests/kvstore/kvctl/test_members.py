@@ -133,7 +133,7 @@ def test_a_number_of_voters_is_wanted(cluster: Cluster) -> None:
     assert json.loads(kvctl(cluster, "member", "voters", "any", "-w", "json").ok()) == {"wanted": None, "voters": 3}
     for wrong in ("0", "3.5", "many", "-1"):
         kvctl(cluster, "member", "voters", "--", wrong).failed(2, "is not a number of members, such as 3, or any")
-    kvctl(cluster, "member", "voters", "4000").failed(1, "100 voters at most")
+    kvctl(cluster, "member", "voters", "4000").failed(1, "at most 100 voters")
 
 
 def test_peers_goes_on_and_prints_what_changes(cluster: Cluster) -> None:

@@ -77,7 +77,7 @@ async def test_schedules_are_made_shown_and_deleted() -> None:
         b"nightly\t0 3 * * * Europe/Berlin\tthumbnail\timages\t"
         in (await task(*nightly, "--time-zone=Europe/Berlin")).ok()
     )
-    (await task("schedule", "x", "thumbnail", "--cron=a b c d e")).failed(1, "cron 'a b c d e': minute makes no sense")
+    (await task("schedule", "x", "thumbnail", "--cron=a b c d e")).failed(1, "cron 'a b c d e': invalid minute")
     (await task("schedule", "x", "--every=10m")).failed(2, "name the task that is to be made")
     shown = json.loads((await task("schedule", "-w", "json")).ok())
     assert (shown["name"], shown["task"]) == ("nightly", "thumbnail")

@@ -311,7 +311,7 @@ async def test_the_first_task_waits_until_all_members_know_tasks(
 async def test_requests_that_make_no_sense_are_refused_by_name(member: RunningMember) -> None:
     tasks = app.client.tasks
     for task, text in (
-        (Task(priority=256), "a priority is 0 to 255"),
+        (Task(priority=256), "a priority must be 0 to 255"),
         (Task(queue="a\nb"), "the name of a queue must be"),
         (Task(id="x" * 129), "a task's id must be"),
         (Task(delay_ms=-1), "delay_ms is -1"),
@@ -320,25 +320,25 @@ async def test_requests_that_make_no_sense_are_refused_by_name(member: RunningMe
             await tasks.submit([task])
     for when, text in (
         ({}, "either `cron` or `every_ms`"),
-        ({"every": 0.5}, "a second at least"),
-        ({"cron": "61 * * * *"}, "minute makes no sense"),
+        ({"every": 0.5}, "at least one second"),
+        ({"cron": "61 * * * *"}, "invalid minute"),
         ({"cron": "* * * * * *"}, "five fields"),
-        ({"cron": "0 0 30 2 *"}, "50 years|makes no sense"),
-        ({"cron": "0 0 * * *", "time_zone": "Europe/Nowhere"}, "no time zone 'Europe/Nowhere'"),
-        ({"cron": "0 0 * * *", "time_zone": "../etc/passwd"}, "no time zone"),
+        ({"cron": "0 0 30 2 *"}, "50 years|invalid"),
+        ({"cron": "0 0 * * *", "time_zone": "Europe/Nowhere"}, "unknown time zone 'Europe/Nowhere'"),
+        ({"cron": "0 0 * * *", "time_zone": "../etc/passwd"}, "unknown time zone"),
     ):
         with pytest.raises(InvalidRequest, match=text):
             await app.schedule("s", add.task(1), **when)  # type: ignore[arg-type]
-    with pytest.raises(InvalidRequest, match="no unique key"):
+    with pytest.raises(InvalidRequest, match="cannot have an id, a unique key"):
         await app.schedule("s", add.using(unique_key="k").task(1), every=9)
     with pytest.raises(InvalidRequest, match="a group cannot have a unique key"):
         await app.submit_group([add.using(unique_key="k").task(1)], total, "")
-    with pytest.raises(InvalidRequest, match="no task is given"):
+    with pytest.raises(InvalidRequest, match="the request has no task"):
         await tasks.submit([])
     with pytest.raises(InvalidRequest, match="same id"):
         await tasks.submit([Task(id="a"), Task(id="a")])
     for rate in (1e-300, -1.0, float("nan"), float("inf")):
-        with pytest.raises(InvalidRequest, match="a rate is"):
+        with pytest.raises(InvalidRequest, match="a rate must be"):
             await tasks.set_queue("q", rate=rate)
     with pytest.raises(PreconditionFailed, match="this attempt is over"):
         await tasks.complete("a", 1)
