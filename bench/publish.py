@@ -63,7 +63,7 @@ def section(build: str, results: list[Result]) -> str:
         f"### {build.capitalize()} build\n\n"
         f"Measured at {_commits(results)} against etcd {report.release(results)}, on {_machines(results)}.\n"
         f"Figures are medians of up to {rounds} rounds, with windows of {windows}.\n"
-        f"Plots: [ratios]({folder}/{build}-ratios.svg), [latency percentiles]({folder}/{build}-latency.svg).\n\n"
+        f"Plots: [ratios]({folder}/{build}-ratios.svg),\n[latency percentiles]({folder}/{build}-latency.svg).\n\n"
         f"{report.table(measured(results), targets=False)}"
     )
 

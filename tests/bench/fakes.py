@@ -1,4 +1,4 @@
-"""A member that is no store: a grpcio server in this process that counts puts and can be told to misbehave."""
+"""A fake member: an in-process grpcio server that counts puts and can be configured to misbehave."""
 
 import contextlib
 import os

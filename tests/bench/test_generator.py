@@ -1,4 +1,4 @@
-"""Both kinds of connection against a grpcio server: statuses, streams, flow control, lost connections; the loops."""
+"""Tests the load generator against a grpcio server: statuses, streams, flow control and lost connections."""
 
 import asyncio
 import itertools

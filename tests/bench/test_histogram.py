@@ -1,4 +1,4 @@
-"""The histogram: percentiles to a percent, bounded memory, JSON and back."""
+"""Tests the histogram's precision of one percent, its bounded memory and its JSON round trip."""
 
 import math
 import random

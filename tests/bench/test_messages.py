@@ -1,4 +1,4 @@
-"""Requests made of bytes are what the generated code reads, and responses are checked as it would."""
+"""Tests that the generator's byte-level requests and response checks agree with the generated protobuf code."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The bench over a real member: measurements of every kind, and nothing left behind after Ctrl-C."""
+"""Runs each kind of measurement against a real member, and checks that Ctrl-C leaves no process behind."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""What went wrong is never a figure: a row with errors is refused, its round is recorded so, the exit code says it."""
+"""Tests that a row with errors gets no figure, is recorded as refused, and sets the exit code."""
 
 import contextlib
 import io

@@ -1,4 +1,4 @@
-"""Medians, spread, ratios, verdicts, the tables and the blocks of the pages that hold them."""
+"""Tests medians, spreads, ratios, targets, tables and publishing."""
 
 from argparse import Namespace
 from pathlib import Path

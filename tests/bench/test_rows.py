@@ -1,4 +1,4 @@
-"""The list of rows: selection by name, and that it holds together."""
+"""Tests the selection of rows by name, and the consistency of the row list."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What growth and soak make of their points: slopes, tables, plots."""
+"""Tests the slopes, tables and plots of the growth and soak benchmarks."""
 
 from pathlib import Path
 from typing import Any

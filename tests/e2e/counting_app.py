@@ -1,4 +1,4 @@
-"""Tasks that count themselves: each writes a key of its own, whose version shows how often that took effect."""
+"""Tasks that each write their own key, so that the key's version counts how often their writes committed."""
 
 import os
 

@@ -1,6 +1,9 @@
-"""A reader of the subscription `count`, for test_topics.py: python -m tests.e2e.counting_reader ENDPOINTS
+"""A consumer of the subscription `count`, for test_topics.py.
 
-Each message has a number among those of its key. Its end counts the key up by one, and only if it is its turn.
+    python -m tests.e2e.counting_reader ENDPOINTS
+
+Each message has a sequence number within its key. Acknowledging it increments that key's counter, but only if the
+message is the next in order.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""A whole member that dies at a chosen step of its disk work, by SIGKILL, and what it was asked to do until then.
+"""Runs a member that is killed by SIGKILL at a chosen disk operation, and records the requests sent to it.
 
     python -m tests.e2e.crash_points_child      one job per line of stdin, one answer per line of stdout
 

@@ -1,4 +1,4 @@
-"""What a cluster shows of its state, etcd's or ours: filled at random, and compared revision by revision."""
+"""Fills an etcd or kvstore cluster with random data, and compares two clusters revision by revision."""
 
 import asyncio
 import os

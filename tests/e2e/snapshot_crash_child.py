@@ -1,4 +1,4 @@
-"""A member that takes, receives or starts beside a snapshot, and dies by SIGKILL at a chosen step of it.
+"""Runs a member that is killed by SIGKILL at a chosen step of taking, installing or recovering a snapshot.
 
     python -m tests.e2e.snapshot_crash_child    one job per line of stdin, one answer per line of stdout
 

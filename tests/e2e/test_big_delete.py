@@ -1,4 +1,4 @@
-"""A delete of very many keys, under load, on three members: nobody is deposed, and no loop stands still."""
+"""Tests that a very large delete under load deposes no leader and stalls no event loop."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Bad input and breakage: one clear line that says what to do, an exit code, no traceback, nothing lost."""
+"""Tests that bad input and failures give one clear error line and an exit code, with no traceback or data loss."""
 
 import contextlib
 import errno

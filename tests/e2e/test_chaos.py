@@ -1,7 +1,7 @@
-"""Clients and watchers on three members that are killed, paused and told to stop; then everything is checked.
+"""Runs clients and watchers while three members are killed, paused and stopped, and then checks the history.
 
-A seeded slice, short enough for every run of the suite. The seed decides the faults and what each client asks for;
-what meets what is up to the machine. `kvstore.v1.History` on each member is the truth that the checkers compare with.
+The run is short enough for every test run. The seed determines the faults and the requests, but not their timing. The
+checkers compare what the clients saw with each member's `kvstore.v1.History`.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""The checkers accept what is possible and complain about what is not: histories made by hand."""
+"""Tests that the consistency checkers accept valid example histories and reject invalid ones."""
 
 import dataclasses
 from collections.abc import Callable

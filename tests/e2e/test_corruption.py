@@ -1,4 +1,4 @@
-"""A value that is flipped in one member's database while it is stopped: found before it serves, and by the leader."""
+"""Tests that a corrupt value in a stopped member's database is detected at its start, and by the leader."""
 
 import json
 import subprocess

@@ -1,9 +1,9 @@
-"""Real members that end, stall or meet an error at a named point, under load; then everything is checked.
+"""Makes real members crash, stall or hit an error at each failpoint under load, and then checks the history.
 
-Ends in the middle of apply, store and flush are S-43, between two slices of a compaction S-45.
+Crashes during apply, store writes and flushes are scenario S-43, and crashes between compaction slices are S-45.
 
-Which points a member passes is found out, not assumed: all are armed with `off`, which counts. A point that is passed
-by nobody there stands in START or ELSEWHERE and has a test of its own, so that no test passes because nothing happened.
+The test finds out which failpoints a member reaches by arming all of them with `off`, which counts hits. A failpoint
+that no member reaches must be listed in START or ELSEWHERE and have its own test, so that no test passes vacuously.
 """
 
 import subprocess

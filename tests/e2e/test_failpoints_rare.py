@@ -1,4 +1,4 @@
-"""Real members that end or stall where only a snapshot, a change of the members or a lease leads them."""
+"""Tests the failpoints that only a snapshot, a membership change or a lease expiry reaches."""
 
 import time
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Real processes, killed: what was acknowledged is there, and writes go on."""
+"""Tests that acknowledged writes survive killed members, and that writes continue."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Real processes: whoever follows the history gets every change once, though each member is killed in turn."""
+"""Tests that a client following the history gets every change once while each member is killed in turn."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The cluster's own work: backups and comparisons that members do when they are asked, with and without users."""
+"""Tests the backup and comparison jobs that members run on request, with and without authentication."""
 
 import json
 import subprocess

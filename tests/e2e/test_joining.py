@@ -1,4 +1,4 @@
-"""Real processes that know one address: a cluster grows, loses a machine, and gets a new one."""
+"""Tests joining through a single address: a cluster grows, loses a machine and gets a new one."""
 
 from collections.abc import Callable
 from typing import Any

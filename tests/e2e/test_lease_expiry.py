@@ -1,6 +1,6 @@
-"""Leases of real processes: none is lost in a leader change, and thousands may end at once without an election.
+"""Tests that no lease is lost in a leader change, and that thousands can expire at once without an election.
 
-LEASES=10000 in the environment makes them more.
+Set LEASES=10000 in the environment for a larger run.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""`kvstore local`: the tour without a terminal, and a member that ends by itself."""
+"""Tests `kvstore local`: the tour without a terminal, and a member that exits unexpectedly."""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""Real processes: a fourth member joins as a learner, votes, the leader is removed, and nothing is lost."""
+"""Tests that no write is lost when a fourth member joins as a learner, is promoted, and the leader is removed."""
 
 import json
 from pathlib import Path

@@ -1,10 +1,10 @@
-"""Five members of real processes under load while their membership changes; then everything is checked.
+"""Changes the membership of five real members under load, and then checks their data.
 
-A member that was away for longer than the log remembers is brought back by snapshot, a learner is added (by snapshot
-too) and promoted, another member removed, and the leader moved. No write may fail but those that the change of the
-leader meets, members agree at the end, and nothing that was acknowledged is lost.
+A member that has missed more than the log holds catches up from a snapshot. A learner is added, also from a snapshot,
+and promoted. Another member is removed, and leadership is transferred. Writes may fail only during the transfer, the
+members must agree at the end, and no acknowledged write may be lost.
 
-The small size runs with the suite. The big one is for a release: `python -m tests.e2e.test_membership [--mib 1024]`
+The test suite runs the small size. Before a release, run `python -m tests.e2e.test_membership [--mib 1024]`, which
 prints its figures.
 """
 

@@ -1,4 +1,4 @@
-"""Members of earlier builds log an entry that stops them at every start. This build starts on their directories."""
+"""Tests that this build starts on data directories whose log has an entry that crashes an earlier build."""
 
 import asyncio
 from collections.abc import Callable

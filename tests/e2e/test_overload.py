@@ -1,7 +1,7 @@
-"""S-66, in short: many times more requests at once than a member takes in.
+"""Sends many times more concurrent requests than a member admits (scenario S-66).
 
-What is over the bounds is refused by a typed error and certainly not done; what was taken in is done. Leases are kept
-alive, nobody loses leadership, memory stays bounded, and afterwards all is as before.
+Requests over the limits must be rejected with a typed error and never applied, and admitted requests must be applied.
+Leases stay alive, the leader stays, memory stays bounded, and the cluster recovers afterwards.
 """
 
 import asyncio

@@ -1,5 +1,8 @@
-"""S-70: three members whose small quota is filled by several clients: writes are refused everywhere, what frees space
-works, and after "compact, defrag, disarm" writes go on. All members hold the same at any moment."""
+"""Fills the small quota of three members from several clients (scenario S-70).
+
+All members must reject writes but allow requests that free space, and writes must resume after "compact, defrag,
+disarm". The members hold the same data at all times.
+"""
 
 import threading
 from pathlib import Path

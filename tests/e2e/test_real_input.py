@@ -1,4 +1,4 @@
-"""Python's standard library goes in while the leader dies, and comes out of every member byte for byte."""
+"""Imports Python's standard library while the leader is killed, and reads it back unchanged from every member."""
 
 import json
 import shutil

@@ -1,4 +1,4 @@
-"""A member whose clients come through relays."""
+"""Tests a member whose clients connect through relays."""
 
 import socket
 import urllib.request

@@ -1,4 +1,4 @@
-"""etcd -> ours -> etcd by snapshot files: nobody can tell the last from the first."""
+"""Tests that data is unchanged after a round trip from etcd to kvstore and back through snapshot files."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Real processes: a member that was away for longer than the log reaches comes back by a snapshot, under load."""
+"""Tests that a member that has missed more than the log holds catches up from a snapshot under load."""
 
 import contextlib
 import itertools

@@ -1,9 +1,9 @@
-"""Workers and leaders are killed while tasks are done: each task takes effect once, and none is lost.
+"""Kills workers and leaders while tasks run. No task may be lost, and its writes must commit exactly once.
 
-The first of them are submitted before any may start, so they have to begin in the order of their priorities. The others
-come while the first are done.
+The first tasks are submitted before any may start, so they must start in priority order. The rest are submitted while
+the first ones run.
 
-TASKS=100000 TASK_WORKERS=20 in the environment makes it more.
+Set TASKS=100000 TASK_WORKERS=20 in the environment for a larger run.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""TLS on every port of three processes: who is let in, who is not, and who finds it out."""
+"""Tests TLS on every port of three members: which certificates are accepted, and how a rejection is reported."""
 
 import http.client
 import ipaddress

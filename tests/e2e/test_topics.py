@@ -1,7 +1,7 @@
-"""Leaders and readers are killed while messages are published and read.
+"""Kills leaders and consumers while messages are published and consumed.
 
-Every message that was acknowledged is read, takes effect once, and comes in the order of its key; no two readers have
-messages of the same key.
+Every acknowledged message must be consumed, in order within its key, and its writes must commit exactly once. No two
+consumers may hold messages of the same key.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""A member whose clients come by a Unix socket: by every client, over HTTP, and after a kill -9."""
+"""Tests client connections over a Unix socket: with every client, over HTTP, and after a kill -9."""
 
 import http.client
 import socket

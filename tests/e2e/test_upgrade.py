@@ -1,4 +1,4 @@
-"""A cluster of an earlier build is upgraded as docs/operations/runbook.md says, one member after the other, while it is used."""
+"""Performs the rolling upgrade of docs/operations/upgrade.md on a cluster of an earlier build, under load."""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""The clients' port: every RPC with any message, with damaged bytes, and raw HTTP/2."""
+"""Fuzzes the client port: every RPC with arbitrary messages and corrupt bytes, and raw HTTP/2."""
 
 import grpc
 from hypothesis import strategies as st

@@ -1,4 +1,4 @@
-"""HTTP/2 connections that nobody should open: frames of every kind in any order, headers and bodies true and false."""
+"""Generates invalid HTTP/2 connections: frames of any type in any order, with valid and invalid content."""
 
 import socket
 import struct

@@ -1,4 +1,4 @@
-"""The JSON gateway: every path with any message as JSON, damaged JSON and raw HTTP/1.1, on the clients' port."""
+"""Fuzzes the JSON gateway: every path with arbitrary messages, corrupt JSON, and raw HTTP/1.1."""
 
 import json
 import socket

@@ -1,8 +1,8 @@
-"""The members' port: raw HTTP/2, and both services with damaged messages, by strangers and by a member that errs.
+"""Fuzzes the peer port with raw HTTP/2 and corrupt messages, from unknown senders and from a faulty member.
 
-Members trust each other: what a true member says in good order is believed, so a forged entry is no finding. What is
-tried here is everything else: no identity, half of one, another cluster's; and by one who has a true identity, bytes
-that are no message, and messages of a term long gone.
+Members trust each other, so a well-formed forged entry from a real member is not a finding. The fuzzer tries everything
+else: a missing or partial identity, another cluster's identity, and, with a valid identity, unparsable bytes and
+messages from an old term.
 """
 
 from typing import Any

@@ -1,4 +1,4 @@
-"""What can be fuzzed, by name."""
+"""The fuzzing targets by name."""
 
 from collections.abc import Callable
 from typing import Protocol

@@ -1,7 +1,7 @@
-"""Messages and bytes that nobody should send: from descriptors, so that a new field is tried without being named.
+"""Hypothesis strategies for hostile messages, built from descriptors so that new fields are covered too.
 
-Names and URLs are kept from the few values that would let a fuzzed cluster lock everybody out (root, a voter that
-does not run); everything else goes, extreme numbers and empty, long and zero keys more often than ordinary ones.
+Names and URLs avoid the few values that would make the cluster unusable, such as root or a voter that does not run.
+Extreme numbers and empty, long or zero-byte keys are more frequent than ordinary values.
 """
 
 from functools import cache

@@ -1,4 +1,4 @@
-"""The cluster that is fuzzed, and what must hold of it whatever it was sent."""
+"""The cluster under test, and the invariants that must hold whatever it receives."""
 
 import contextlib
 import time

@@ -1,4 +1,4 @@
-"""Well-formed requests with extreme values. What passes the checks and then fails in apply would stop every member."""
+"""Sends valid requests with extreme values. A request that fails in apply would stop every member."""
 
 import os
 from random import Random

@@ -1,4 +1,4 @@
-"""A slice of the fuzzers. A finding becomes a test beside these."""
+"""A short run of each fuzzer. Add a regression test here for each finding."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,1 +1,1 @@
-"""Members in network namespaces, faults between them, clients that remember, checkers: see docs/internals/fault-injection.md."""
+"""Jepsen-style fault injection with real members. See docs/internals/fault-injection.md."""

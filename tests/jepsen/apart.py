@@ -1,4 +1,4 @@
-"""`make jepsen` in a process of its own, for commands that do it many times; and tables in docs/internals/fault-injection.md."""
+"""Runs `make jepsen` in a subprocess for commands that repeat it, and writes their tables into the manual."""
 
 from __future__ import annotations
 

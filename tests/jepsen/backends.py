@@ -1,4 +1,4 @@
-"""What members are run in, and which this machine has."""
+"""The backends that can host members, and which of them this machine supports."""
 
 from __future__ import annotations
 

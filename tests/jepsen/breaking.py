@@ -1,4 +1,4 @@
-"""What is done to the members of a run, and when: rounds of one fault, or of two that can be had at once."""
+"""The fault schedule of a run: rounds of one fault, or of two compatible faults at once."""
 
 from __future__ import annotations
 

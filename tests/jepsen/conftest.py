@@ -1,4 +1,4 @@
-"""What the tests here need of the machine."""
+"""Fixtures for the machine capabilities that these tests need."""
 
 import pytest
 

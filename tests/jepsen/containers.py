@@ -1,8 +1,8 @@
-"""The same network made by a container engine: a member is a container of the image that users run.
+"""The Docker backend, in which each member is a container of the image that users run.
 
-A node is a container that only holds a network namespace, and the member's container lives in it: so a member that
-is killed and started again finds its address, and its faults, as a host would. The namespaces get names as those of
-the other backend have, and what is done inside them is the same for both.
+A node is a container that only holds a network namespace, and the member's container joins it. A restarted member
+therefore keeps its address and its faults, as a host would. The namespaces are named as in the netns backend, so faults
+work the same way in both.
 """
 
 from __future__ import annotations

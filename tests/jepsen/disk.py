@@ -1,4 +1,4 @@
-"""A disk that can be full, hang, die and lose power: an ext4 in a file, mounted where one member keeps its data.
+"""A disk that can fill up, hang, fail and lose power: an ext4 image mounted as one member's data directory.
 
 Power goes by ext4's own switch (EXT4_IOC_SHUTDOWN): from then on nothing reaches the file, what was written and not
 synced is lost, and the next mount finds what a machine finds after a power cut, its journal half written too. Before

@@ -1,4 +1,4 @@
-"""A container engine for the tests: the one that runs here, else a dockerd of our own.
+"""Provides a container engine for the tests: the running one, or else a private dockerd.
 
 Our own has a network namespace, a mount namespace and a control group to itself, all of the harness's prefix, so that
 the host's rules, bridges and mounts stay as they are, and the guard ends it with all its containers. It has no way

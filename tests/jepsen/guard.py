@@ -1,8 +1,8 @@
-"""Clean-up that nothing can interrupt: `python -m tests.jepsen.guard PREFIX` waits until stdin ends, then removes
-every namespace, control group and container whose name begins with PREFIX, with all processes in it, and the host's
-link to it, and every mount of a disk image whose name begins so.
+"""A cleanup process that survives the harness: `python -m tests.jepsen.guard PREFIX`.
 
-It is the only way of cleaning up: the harness closes the pipe, or its death does, whichever way it dies.
+When its stdin closes, it removes every namespace, control group, container and disk image mount whose name begins with
+PREFIX, along with their processes and the host's link to them. This is the only cleanup path: the harness closes the
+pipe, or the pipe closes when the harness dies.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Who leads and who answers, asked of every member several times a second while a run goes on."""
+"""Polls every member several times per second during a run, to record leadership and reachability."""
 
 from __future__ import annotations
 

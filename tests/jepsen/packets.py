@@ -1,4 +1,4 @@
-"""Links that are slow, narrow, out of order or send twice: the kernel hands packets over (NFQUEUE), here they wait.
+"""Delays, throttles, reorders and duplicates packets in user space, using NFQUEUE.
 
     links = Links(network, {("m1", "m2"): Link(delay=0.05)}, random.Random(1))
     links.open()                                # what m1 sends to m2 arrives 50 ms later

@@ -1,6 +1,6 @@
-"""A run as one HTML file: verdicts, then everything on one axis of time. No scripts, nothing from elsewhere.
+"""Renders a run as one self-contained HTML file without scripts.
 
-What an operator needs first stands first: passed or not, by which verdict, and the command that does it again.
+The result, the failed verdicts and the command to repeat the run come first, followed by a shared timeline.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Which faults this machine can do. Every capability is tried, not guessed from a version or a file.
+"""Detects which faults this machine can inject, by trying each capability.
 
 `probe()` gives each capability's name and the reason why it is missing ("" when it is there).
 """

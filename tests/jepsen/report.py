@@ -1,4 +1,4 @@
-"""What a run leaves behind: report.json and, from it and the history, report.html.
+"""Writes a run's report.json, and report.html from that file and the history.
 
 python -m tests.jepsen.report DIRECTORY     writes the page anew
 """

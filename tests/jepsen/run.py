@@ -1,4 +1,4 @@
-"""One run: members in namespaces, clients, faults from a seed; then everything is checked."""
+"""One run: start the members and the clients, inject the faults of a seed, and check the results."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The checkers on histories made by hand: what may have happened passes, each kind of lie is named."""
+"""Tests that the checkers accept valid example histories and name each kind of violation."""
 
 from pathlib import Path
 from typing import Any

@@ -1,4 +1,4 @@
-"""A member in a container starts as any other, here without an engine."""
+"""Tests the start of a containerized member, without a container engine."""
 
 import os
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Every fault shows that it bites and heals; one that does not is noticed; nothing is left, however a run ends."""
+"""Tests that each fault takes effect and heals, that a fault without effect is noticed, and that runs clean up."""
 
 import contextlib
 import os

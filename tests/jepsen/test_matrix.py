@@ -1,4 +1,4 @@
-"""Which run comes next, until every nemesis has two workloads and every workload three nemeses; and what is no run."""
+"""Tests how the matrix chooses its next run, and how it treats failures of the harness."""
 
 from collections import Counter
 from pathlib import Path

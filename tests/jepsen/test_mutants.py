@@ -1,4 +1,4 @@
-"""The mutants fit the code as it is; whether they are seen is `make jepsen-mutants`."""
+"""Tests that the mutants still apply to the code. `make jepsen-mutants` checks that they are detected."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Cuts in one direction, as `kvctl peers` shows them: who is cut off from whom, and who is gone."""
+"""Tests that `kvctl peers` distinguishes one-way partitions from members that are down."""
 
 import json
 import subprocess

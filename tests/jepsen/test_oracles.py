@@ -1,4 +1,4 @@
-"""The oracles of counters, queues, locks, leases, watches, refusals and votes, on hand-made histories, good and bad."""
+"""Tests the workload and election checkers with valid and invalid example histories."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""The numbers of a report, and its page, from hand-made runs."""
+"""Tests the figures and the HTML page of a report, with example runs."""
 
 from html.parser import HTMLParser
 from typing import Any

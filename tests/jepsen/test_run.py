@@ -1,4 +1,4 @@
-"""Short runs as `make jepsen` does them, and what a run says about faults that this machine cannot do."""
+"""Performs short runs as `make jepsen` does, and tests how unsupported faults are reported."""
 
 import os
 import random

@@ -1,4 +1,4 @@
-"""Clients that go while nothing of theirs arrives any more, and never come back."""
+"""Tests clients that disappear during a partition, without their connections being closed."""
 
 import socket
 import struct

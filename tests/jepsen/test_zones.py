@@ -1,4 +1,4 @@
-"""A zone is cut off under load while members are replaced: votes move to those who answer, and nothing is lost."""
+"""Partitions a zone under load while members are replaced. Votes must move to reachable members without loss."""
 
 from pathlib import Path
 from typing import Any

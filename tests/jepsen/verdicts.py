@@ -1,4 +1,4 @@
-"""All verdicts about a run: from its history, its members and their logs. Nothing undecided is a pass."""
+"""Computes a run's verdicts from its history, its members and their logs. An undecided check does not pass."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

@@ -1,6 +1,6 @@
-"""The clients, a process in a namespace of its own: `python -m tests.jepsen.worker SPEC`, SPEC a JSON object.
+"""The client process, in its own namespace: `python -m tests.jepsen.worker SPEC`, where SPEC is a JSON object.
 
-It works until a line comes on stdin, then reads everything a last time, and ends. The end of stdin ends it at once.
+It runs until it reads a line on stdin, then does its final reads and exits. It exits immediately if stdin closes.
 """
 
 import asyncio

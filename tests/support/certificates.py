@@ -1,6 +1,6 @@
-"""Certificates for tests: an authority, what it signed, and another authority that nobody believes.
+"""Certificates for tests: a trusted CA, the certificates that it signed, and a second, untrusted CA.
 
-    certificates.ca                          # believed by both ends
+    certificates.ca                          # trusted by both ends
     certificates.server.cert, .server.key    # for 127.0.0.1, ::1 and localhost; good for both ends
     certificates.client.cert, .client.key
     certificates.other_ca, certificates.other

@@ -1,4 +1,4 @@
-"""Real member processes on free loopback ports, for tests.
+"""The launcher of real member processes (kvstore, an older build or etcd) on free loopback ports.
 
     with Cluster(3, tmp_path) as cluster:          # started, every member ready
         leader = cluster.wait_leader()             # a Member

@@ -1,4 +1,4 @@
-"""The packages as users install them: as a wheel, in an environment of its own, outside of the checkout."""
+"""Installs the packages as users do: as wheels, in a separate environment outside the checkout."""
 
 import shutil
 import subprocess

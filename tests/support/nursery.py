@@ -1,11 +1,10 @@
-"""Processes of `kvstore`, `kvstore worker`, `kvstore restore` and `kvctl` that begin with everything imported.
+"""A fork server that starts `kvstore`, `kvstore worker`, `kvstore restore` and `kvctl` without import time.
 
-The tests start thousands of them, and each would spend most of its time on imports. So one process imports, and forks
-whenever another one is wanted. What it becomes is a process of its own like any other: its environment, files,
-signals and exit code are what they would be.
+The tests start thousands of these processes, and each would spend most of its time on imports. So one process, the
+nursery, imports everything and forks on request. Each child has the environment, files, signals and exit code of a
+normally started process.
 
-There is a nursery for each seed: members whose hashes of text are seeded alike would hide it if they depended on an
-order of sets.
+There is one nursery per hash seed, because members with the same seed would hide a dependence on set order.
 """
 
 import ctypes

@@ -1,7 +1,7 @@
-"""Free ports of loopback for servers of tests.
+"""Free loopback ports for test servers.
 
-From below the range that the kernel takes ports for outgoing connections from: a member that is down finds its
-port free when it comes back. Each process of a parallel run has a range of its own.
+The ports are below the kernel's ephemeral range, so a restarted member finds its port still free. Each worker of a
+parallel test run has its own range.
 """
 
 import os

@@ -1,7 +1,7 @@
-"""`kvctl` and `kvstore` for tests that type commands into a shell.
+"""Fast `kvctl` and `kvstore` commands for tests that run shell scripts.
 
-On the PATH stands a program that imports next to nothing. It hands its arguments, files and environment to a process
-with everything imported, which forks. nursery.py does the same for tests that start their processes themselves.
+The program on the PATH imports almost nothing. It passes its arguments, files and environment to a fork server that has
+imported everything. nursery.py does the same for tests that start processes directly.
 """
 
 import atexit

@@ -1,10 +1,11 @@
-"""A real application: PostgreSQL kept available by Patroni, whose leader lock lives on our three members.
+"""Runs PostgreSQL under Patroni, with its leader lock on three kvstore members.
 
-    python -m tests.compat.apps.patroni                  needs root, PostgreSQL 15 and the registry of Python packages
+    python -m tests.compat.apps.patroni      # needs root, PostgreSQL 15 and a Python package index
 
-Two PostgreSQL servers under Patroni in `etcd3` mode (the JSON gateway). Killed with SIGKILL, in turn: the node of the
-primary, our leader, and both at once. Each time somebody is primary again, no row is lost that was acknowledged, and
-at no moment do two nodes take writes. Prints a timeline; everything listens on loopback and is ended by its pid.
+Two PostgreSQL servers run under Patroni in `etcd3` mode, which uses the JSON gateway. The primary's node, the kvstore
+leader, and then both at once are killed with SIGKILL. Each time a primary must return, no acknowledged row may be lost,
+and two nodes must never accept writes at once. The script prints a timeline. All servers listen on loopback and are
+stopped by their process ID.
 """
 
 import argparse

@@ -1,8 +1,9 @@
-"""The table of record: what clients read from us and from a real etcd in the same run, and how much of it failed.
+"""Compares the failures and read times of several clients on kvstore and on a real etcd.
 
-python -m tests.compat.clients [--etcd PROGRAM] [--etcdctl PROGRAM] [--times N]
+    python -m tests.compat.clients [--etcd PROGRAM] [--etcdctl PROGRAM] [--times N]
 
-Ends with 1 when anything failed with us, or when a watch took more than twice etcd's time to catch up on 10 MB.
+The exit code is 1 if anything failed on kvstore, or if a watch took more than twice as long as on etcd to catch up on
+10 MB.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""The checks that grpcio's client is tried with. They take the tasks of `go/main.go`, and answer like it."""
+"""The checker for the grpcio client. It has the same input and output as `go/main.go`."""
 
 import collections
 import itertools

@@ -1,4 +1,4 @@
-"""What the tests of clients share: a checker, and three members, ours and in `make test-all` a real etcd's too."""
+"""Fixtures of the client tests: three members of kvstore or, in `make test-all`, also of etcd."""
 
 import json
 import os

@@ -1,7 +1,7 @@
-"""The programs that check a cluster, one for each client, and how they are asked.
+"""Builds and runs the checker program of each client library.
 
-Each takes a task in JSON and prints a line of JSON; `go/main.go` says which. Those of Go and Node are built once for
-each state of their sources, into a cache folder outside the tree.
+Each program takes a task as JSON and prints one line of JSON, as `go/main.go` describes. The Go and Node programs are
+built once per version of their sources, into a cache folder outside the tree.
 """
 
 import fcntl

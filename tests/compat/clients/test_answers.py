@@ -1,4 +1,4 @@
-"""Every client reads answers of one byte to ten megabytes, alone and among a hundred, and catches up on as much."""
+"""Tests each client with responses from one byte to 10 MB, alone and among a hundred, and with watch catch-up."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What else Go programs do with etcd's own client: `go/main.go` lists the checks."""
+"""Tests more features of etcd's Go client. `go/main.go` lists the checks."""
 
 from pathlib import Path
 

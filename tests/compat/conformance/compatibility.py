@@ -1,13 +1,14 @@
 """Generates the compatibility page, which gives the status of each RPC, setting, endpoint and metric of etcd.
 
 Run `make compatibility`. etcd's names come from surface/surface.tsv, and kvstore's from its table of settings and from
-running members. The explanations come from compatibility_words.py. A missing explanation is an
-error, and so is an unused one.
+running members. The explanations come from compatibility_words.py. A missing explanation is an error, and so is an
+unused one.
 """
 
 import json
 import re
 import tempfile
+import textwrap
 import urllib.error
 import urllib.request
 from collections.abc import Iterator, Mapping
@@ -191,7 +192,7 @@ def document(tables: Mapping[str, list[Row]]) -> str:
     for title, rows in tables.items():
         without = [row.name for row in rows if row.status != "same" and not row.words]
         assert not without, f"explain these in compatibility_words.py: {without}"
-        parts.append(f"\n## {title}\n\n{INTRODUCTIONS[title]}\n")
+        parts.append(f"\n## {title}\n\n{textwrap.fill(INTRODUCTIONS[title], 120)}\n")
         parts += [_part([row for row in rows if row.status == status], status) for status in STATUSES]
     return "".join(parts)
 

@@ -1,8 +1,8 @@
-"""A TCP relay that tells how many HTTP/2 DATA frames the server has sent.
+"""A TCP relay that counts the HTTP/2 DATA frames that the server has sent.
 
-`etcdctl watch` prints nothing when its watch stands, so a script that writes next would race with it. The server
-answers each created watch with one message, and on a connection that carries only watches the count of messages
-is the count of watches that stand. Relaying the connection shows that without touching either side.
+`etcdctl watch` prints nothing when its watch is established, so a following write would race with it. The server
+confirms each watch with one message, so on a connection that carries only watches, the frame count is the number of
+established watches.
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""Runs a script of etcdctl commands on a cluster and writes down what came out.
+"""Runs a script of etcdctl commands on a cluster and records a transcript.
 
 A script line is one of
     $ COMMAND            run etcdctl with these arguments

@@ -1,6 +1,6 @@
-"""The user that a client's certificate names, in Lock and Election: the same calls to a real etcd 3.5.1 and to ours.
+"""Compares how etcd 3.5.1 and kvstore authenticate Lock and Election calls by a client certificate.
 
-Both services do what they do by calls inside the member, and those must be the caller's. Nobody sends a token here.
+Both services make internal calls, which must run as the caller. These tests send no tokens.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""docs/reference/etcd-compatibility.md says what is so: made again from running members, it is the same, and its words are true."""
+"""Checks that the compatibility page matches running members, and that its explanations are accurate."""
 
 import re
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""The relay's frame counter, on frames cut at every place."""
+"""Tests the relay's frame counter with frames split at every byte."""
 
 from tests.compat.conformance.gate import FrameCounter
 

@@ -1,7 +1,7 @@
-"""`etcd grpc-proxy`, a real Go client, in front of one of our members: etcdctl behind it sees what it sees of etcd.
+"""Tests etcdctl through `etcd grpc-proxy`, a real Go client, in front of a kvstore member.
 
-The proxy has habits of its own (it merges watches and keep-alives, and remembers answers), so the transcripts of an
-etcd without it do not fit. The same proxy in front of a real etcd is played beside it, and both are compared.
+The proxy merges watches and keep-alives and caches responses, so the recorded transcripts do not apply. The scripts
+also run through a proxy in front of a real etcd, and the two transcripts are compared.
 """
 
 import contextlib

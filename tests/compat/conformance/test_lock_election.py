@@ -1,8 +1,8 @@
-"""Lock and Election of a real etcd 3.5.1 and of ours: the same calls, every field of the answers compared.
+"""Sends the same Lock and Election calls to etcd 3.5.1 and to kvstore, and compares every response field.
 
-Ids that a server draws (cluster, member, term, leases) get names in the order of their appearance. Ours are three
-members, and a follower is asked. Known difference, and why: a campaign whose lease ends while it waits is told that it
-does not lead; etcd calls it the leader, of a key that is gone.
+Server-chosen IDs (cluster, member, term and leases) are named in order of appearance. kvstore has three members, and
+the calls go to a follower. There is one known difference: if a candidate's lease expires while it waits, kvstore says
+that it is not the leader, whereas etcd makes it the leader with a deleted key.
 """
 
 import asyncio

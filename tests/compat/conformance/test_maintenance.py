@@ -1,4 +1,4 @@
-"""Alarms, quota and downgrades of a real etcd 3.5.1 and of ours: the same calls, every field of the answers compared.
+"""Compares alarms, quota and downgrades between etcd 3.5.1 and kvstore, response field by response field.
 
 Ids that differ between two clusters are left out, versions are told from the cluster's. What differs, and why:
 

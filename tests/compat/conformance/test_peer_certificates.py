@@ -1,4 +1,4 @@
-"""Whose certificate a peers' port lets in, by its names and by where it comes from: a real etcd 3.5.1 and ours."""
+"""Compares which certificates the peer port of etcd 3.5.1 and kvstore accepts, by name and source address."""
 
 import ipaddress
 import socket

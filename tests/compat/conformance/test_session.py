@@ -1,4 +1,4 @@
-"""What a transcript keeps of an etcdctl's output."""
+"""Tests the normalization of etcdctl's output in transcripts."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""etcdctl cannot tell our three members from etcd's: same commands, same output, line for line.
+"""Tests that etcdctl prints the same output, line for line, for three kvstore members as for etcd.
 
 `scripts/` are the commands, `recorded/` what a real etcd 3.5.1 of three members answered to etcdctl 3.5 and to
 Debian's 3.4 (`python -m tests.compat.conformance.record`). Here the same runs against us.

@@ -1,4 +1,5 @@
-"""Judges that nobody here wrote: etcd's own end-to-end tests, and an API server of Kubernetes, on our members.
+"""Third-party compatibility suites: etcd's end-to-end tests and a Kubernetes API server.
 
-Each runs with a real etcd too, in the same way, and what etcd does is the measure. docs/internals/compatibility-suites.md has the tables.
+Each suite also runs against a real etcd, which is the reference. docs/internals/compatibility-suites.md has the
+results.
 """

@@ -1,10 +1,10 @@
-"""etcd's own end-to-end tests, with a real etcd and with kvstore-etcd in its place.
+"""Runs etcd's end-to-end tests against a real etcd, and against kvstore-etcd in its place.
 
     python -m tests.compat.suites.etcd_tests [--release 3.7.4] [--only REGEX] [--results FOLDER]
 
-The tests come with the Go module that etcd publishes and stay outside the project. Each runs alone, first with etcd:
-what etcd fails or skips on this machine is no measure and is not tried with us. What a test printed lies in the folder
-of results; a later run goes on from there. Ends with 1 when we fail a test that differences.tsv does not explain.
+The tests come from etcd's published Go module and stay outside the project. Each runs alone, first against etcd. A test
+that etcd fails or skips on this machine is not run against kvstore. Each test's output is kept in the results folder,
+and a later run resumes from there. The exit code is 1 if kvstore fails a test that differences.tsv does not explain.
 """
 
 import argparse

@@ -1,10 +1,10 @@
-"""An API server of Kubernetes on three members of a real etcd, and one on ours, which must do the same.
+"""Runs a Kubernetes API server on three etcd members and another on three kvstore members, and compares them.
 
-    python -m tests.compat.suites.kubernetes [--objects 5000] [--compaction 300] [--release 0.37.2] [--etcd-release 3.7.4]
+    python -m tests.compat.suites.kubernetes [--objects 5000] [--compaction 300] [--release R] [--etcd-release R]
 
-The server is the one for custom objects that Kubernetes publishes as a Go module; the client is this script, over
-HTTPS. The two take turns, step by step. Prints a table of what came out and how long it took. Ends with 1 when a result
-differs from etcd's.
+The server is the API server for custom resources that Kubernetes publishes as a Go module, and this script is its HTTPS
+client. The two systems alternate step by step. The script prints each step's result and duration, and the exit code is
+1 if a result differs from etcd's.
 """
 
 import argparse

@@ -1,6 +1,6 @@
-"""Programs of published Go modules, built once for each release into a cache folder outside the tree. Needs Go.
+"""Builds the programs of published Go modules, once per release, into a cache folder outside the tree.
 
-One compile at a time: they are large, and a machine may have little memory.
+This needs Go. Only one compiler runs at a time, because the builds need a lot of memory.
 """
 
 import os

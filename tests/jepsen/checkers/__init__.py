@@ -1,5 +1,5 @@
-"""Was what the clients saw possible? From the calls of a history to a list of complaints; empty means yes.
+"""History checkers, one module per workload. Each returns a list of violations, which is empty on success.
 
-A file for each workload. What the register sees is checked by tests.support.consistency.checkers: linearizability of each key, blind to
+The register workload uses tests.support.consistency.checkers, which checks the linearizability of each key without the
 headers, and the order of revisions.
 """

@@ -1,6 +1,7 @@
-"""Lists: the longest read of one is its order, and every read is a beginning of it; then the dependencies of
-transactions (who wrote what who read, who overwrote it, who ended before whom began) must have no cycle (after
-Kingsbury and Alvaro, "Elle", VLDB 2020).
+"""Checks the list-append workload, after Kingsbury and Alvaro, "Elle", VLDB 2020.
+
+The longest read of a list defines its order, and every other read must be a prefix of it. The write-read, overwrite and
+real-time dependencies between transactions must have no cycle.
 """
 
 from __future__ import annotations

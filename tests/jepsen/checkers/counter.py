@@ -1,5 +1,8 @@
-"""A counter is at least what was added for certain before it was looked at, and at most what may have been added by
-then; it never goes back; and of two additions none begins where the other did."""
+"""Checks the counter workload.
+
+A read is at least the sum acknowledged before it, and at most the sum attempted by then. A counter never decreases, and
+no two additions start from the same value.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Leases by an oracle with uncertainty.
+"""Checks the lease workload, allowing for requests with an unknown outcome.
 
 never early     a key is away only when its lease was revoked, or not renewed for its TTL: an answered renewal counts
                 from when it was asked for

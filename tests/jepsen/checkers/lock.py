@@ -1,4 +1,4 @@
-"""Locks, checked for what each kind promises.
+"""Checks the guarantees of each kind of lock.
 
 fenced       strict: no acknowledged append is lost, none is there twice or though it failed, and each result is
              a beginning of the last read

@@ -1,5 +1,7 @@
-"""A queue: what was put is taken at most once, in the order of coming, and is taken or there at the end, when it was
-drained; nothing is taken that nobody has put."""
+"""Checks the queue workload.
+
+Each element is dequeued at most once and in order, is dequeued or found in the final drain, and was enqueued before.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Reads that are refused: `compacted` only what somebody has asked to be, `future` only what nobody has been told of.
+"""Checks rejected reads: `compacted` needs a requested compaction, and `future` an unseen revision.
 
-What reads answer is checked with all other content (tests.support.consistency.checkers.check_revisions)."""
+tests.support.consistency.checkers.check_revisions checks the content of successful reads.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What members hold: when all is healed and the clients are gone it is as much as before they came."""
+"""Checks that members hold no more resources after a run than before the clients connected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every element: there from its acknowledgement on, never before it was asked for, never when refused."""
+"""Checks that each element is present once acknowledged, and absent before it was sent or if it was rejected."""
 
 from __future__ import annotations
 

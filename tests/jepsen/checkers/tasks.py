@@ -1,5 +1,8 @@
-"""Tasks: each one that was acknowledged is done, once, and its result and its key are of the same attempt; nothing is
-there that nobody has submitted."""
+"""Checks the tasks workload.
+
+Each acknowledged task completes exactly once, its result and its key come from the same attempt, and no task exists
+that was not submitted.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How complaints show what may be long."""
+"""Shortens long values in violation messages."""
 
 
 def brief(value: object) -> str:

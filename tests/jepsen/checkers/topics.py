@@ -1,5 +1,8 @@
-"""Topics: each message that was acknowledged takes effect once in each subscription, in the order of its key where
-readers share it and else in that of the topic; no two messages of a key are with readers at once."""
+"""Checks the topics workload.
+
+The writes for each acknowledged message commit exactly once per subscription: in key order in a consumer group, and in
+topic order otherwise. No two messages of a key are assigned to consumers at once.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Elections, from what members have traced (--raft-trace) and what is on their disks when all is over.
+"""Checks elections, using the members' traces (--raft-trace) and their disks after the run.
 
 one leader        in each term
 one vote          of each member in each term, its own candidacy included

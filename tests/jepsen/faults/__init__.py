@@ -1,6 +1,6 @@
-"""Nemeses: each does something bad to some members, shows that it bites, and undoes it. A file for each family.
+"""The faults (nemeses), one module per family. Each is injected, verified to take effect, and healed.
 
-Whether this machine can do a fault is the probe's answer to `needs`. docs/internals/fault-injection.md has the table.
+The probe checks a fault's `needs` against this machine. docs/internals/fault-injection.md lists the faults.
 """
 
 from tests.jepsen.faults.base import Fault, System, Told

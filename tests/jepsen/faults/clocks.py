@@ -1,6 +1,6 @@
-"""Clocks that jump or run at another speed, of some members (libfaketime). What a member answers tells that they do.
+"""Clock jumps and clock speed faults, using libfaketime. The members' responses confirm the effect.
 
-A jump is of the wall clock alone, as of an operator or of NTP: monotonic clocks do not jump. A speed is of both.
+A jump affects only the wall clock, as an operator or NTP would. A speed change also affects the monotonic clock.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Disks that are full, hang, fail, lose power or rot. What a member promises: it ends, and lies never.
+"""Disks that fill up, hang, fail, lose power or corrupt data. A member may exit but never return wrong data.
 
-All but the last need the member's data on a Disk of its own.
+All faults except corruption need the member's data on its own Disk.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Members that end, stall or meet an error at a named place of the server (docs/internals/failpoints.md), by the admin socket."""
+"""Faults that crash, stall or fail a member at a failpoint, set through the admin socket."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Links that are slow, that jitter, send twice or have little room. `bites` measures datagrams pair by pair."""
+"""Links with delay, jitter, duplication or low bandwidth. `bites` measures each pair with datagrams."""
 
 from __future__ import annotations
 

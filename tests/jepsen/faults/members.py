@@ -1,4 +1,4 @@
-"""Members that are removed, added, promoted and lose their data; leaders that hand over; the maintenance of an operator."""
+"""Membership changes, data loss, leadership transfers and maintenance operations."""
 
 from __future__ import annotations
 

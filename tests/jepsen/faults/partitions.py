@@ -1,4 +1,4 @@
-"""Who cannot talk to whom: a set of ordered pairs. `bites` sends datagrams and compares pair by pair."""
+"""Network partitions, as sets of ordered pairs. `bites` verifies each pair with datagrams."""
 
 from __future__ import annotations
 

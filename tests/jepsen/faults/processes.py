@@ -1,4 +1,4 @@
-"""Members that die or stand still: a signal. `bites` looks at the process and asks it."""
+"""Faults that kill or pause members with a signal. `bites` inspects and queries the process."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Recipes for the scenarios (S-nn) that need real members: faults in a given order, and what must hold besides the
-verdicts. docs/internals/fault-injection.md has them in words; tests/sim/mutants explains the numbers of all scenarios.
+"""Sequences of faults, with extra checks, for the scenarios (S-nn) that need real members.
+
+docs/internals/fault-injection.md describes them, and docs/internals/scenarios.md lists all scenarios.
 """
 
 from __future__ import annotations

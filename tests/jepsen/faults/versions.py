@@ -1,6 +1,4 @@
-"""Members of two builds: this tree's and an older commit's. A minority, a majority or all are rolled to the older one
-and back, one after the other, each on its data.
-"""
+"""Mixed versions: some or all members are rolled to an older build and back, one at a time, on their own data."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Known bugs, put back into the server: the harness must see each of them. `make jepsen-mutants`."""
+"""Known bugs that are injected into the server, and that the harness must detect: `make jepsen-mutants`."""

@@ -1,4 +1,4 @@
-"""One mutant of the server, and the run that has to see it.
+"""One mutant of the server, and the run that must detect it.
 
 A file is like one of tests/sim/mutants, and may take the edits of some of those along:
 

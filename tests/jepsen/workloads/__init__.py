@@ -1,4 +1,4 @@
-"""What clients do, a file for each workload; base.py has what they share."""
+"""The client workloads, one module each. base.py has the shared code."""
 
 from collections.abc import Callable
 

@@ -1,6 +1,6 @@
-"""What all workloads share: a client whose operations are asked, recorded and classified here.
+"""The client that all workloads share. It sends, records and classifies operations.
 
-Keys end: after EPOCH operations all clients go on to new ones, so that no key has more history than a search bears.
+After EPOCH operations all clients move to new keys, so that each key's history stays short enough to search.
 """
 
 from __future__ import annotations

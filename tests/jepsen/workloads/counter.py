@@ -1,5 +1,7 @@
-"""Counters: whoever adds reads one and puts the sum by a transaction, if nobody has come between (mod_revision). Every
-second client is ours, the others are grpcio's stubs."""
+"""Clients read a counter and write the sum in a transaction that compares mod_revision.
+
+Half of the clients use kvstore.client, and the others use grpcio stubs.
+"""
 
 from __future__ import annotations
 

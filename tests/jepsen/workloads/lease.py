@@ -1,5 +1,4 @@
-"""Leases that are granted, bound to keys, kept alive for a while, and revoked or left to expire; and whoever reads the
-keys meanwhile."""
+"""Clients grant leases, attach keys, renew for a while, and revoke or let them expire, while others read."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Locks, and what they protect: two lists that only the holder appends to, by reading and writing back.
+"""Locks that protect two lists, which only the holder appends to by read-modify-write.
 
     fenced    the write is a transaction that takes place only while the holder's key is there
     bare      the write is a plain put: whoever was asleep for longer than its lease overwrites what others have done

@@ -1,5 +1,4 @@
-"""A queue as a recipe over keys: an element is a key of its own, and the oldest by create_revision is taken by a
-transaction that deletes it if it is still there."""
+"""A queue built from keys: a transaction deletes the key with the lowest create_revision if it still exists."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Puts and deletes of a few keys, compacted all along, and reads of what was: at a revision, and serializable ones, at
-whichever member."""
+"""Puts, deletes and compactions of a few keys, with historical and serializable reads on any member."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Tasks: every client submits some, and workers of kvstore.tasks do them while they are stopped or vanish themselves.
+"""Every client submits tasks, and kvstore.tasks workers run them while being stopped or vanishing.
 
-Each task writes a key of its own together with its end, so the key's version says how often that took effect.
+Each task writes its own key when it completes, so the key's version counts how often its writes committed.
 """
 
 from __future__ import annotations

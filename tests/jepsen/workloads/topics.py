@@ -1,6 +1,6 @@
-"""Topics: every client publishes, and readers of both kinds read while they leave or vanish themselves.
+"""Every client publishes, and consumers of both kinds read while they leave or vanish.
 
-The end of a message writes a key of its own. So the key's version says how often the message took effect, and its
+Acknowledging a message writes a key for that message. The key's version counts how often that write committed, and its
 revision says when.
 """
 

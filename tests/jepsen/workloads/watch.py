@@ -1,6 +1,8 @@
-"""Puts, deletes and pairs of puts in one transaction, compacted now and then; and watchers of all kinds beside them:
-from now on, from the past, of one key or all, filtered, with previous values, in fragments; broken off and resumed at
-another member. Half of them ask for progress."""
+"""Puts, deletes, two-key transactions and compactions, observed by watchers of all kinds.
+
+Watches start now or in the past, cover one key or all, and use filters, previous values and fragments. They are
+interrupted and resume on another member. Half of them request progress notifications.
+"""
 
 from __future__ import annotations
 

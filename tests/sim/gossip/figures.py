@@ -1,4 +1,4 @@
-"""How soon members notice that others are gone, and how often they are wrong: a row for each network."""
+"""Measures failure detection times and false positives for several network conditions."""
 
 from statistics import median
 

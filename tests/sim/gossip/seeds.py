@@ -1,7 +1,7 @@
-"""One seed: a small cluster under faults that the seed chooses, then without them. What must hold is checked.
+"""Runs one seed: a small cluster under faults, then without them, with its invariants checked.
 
-Members that crash are noticed, those that are merely slow, cut off from some or in doubt are not taken for dead for
-ever, and who was removed does not come back.
+Crashed members must be detected. Members that are only slow, partly partitioned or suspected must not stay declared
+dead, and a removed member must not return.
 """
 
 from hashlib import sha256

@@ -7,8 +7,8 @@ answer, and the state of every key at every revision. These functions compare it
                         a refused one never
     check_reads         an answer is that of the model at the revision in its header
     check_order         revisions do not contradict the clock
-    check_linearizable  (tests/e2e) each key is linearizable, whatever the headers say
-    check_watch_logs    (tests/e2e) each watch has the nine properties
+    check_linearizable  each key is linearizable, whatever the headers say
+    check_watch_logs    each watch has the nine properties
 """
 
 from collections import defaultdict

@@ -1,4 +1,4 @@
-"""Between clients and members: connections that delay, lose and break.
+"""The simulated transport between clients and members, whose connections delay, lose and break.
 
 A request is lost on its way, or its answer is: both look the same to the client, whose deadline passes. Calls of a
 member that dies end as Unavailable, as a reset connection does. All calls that arrive in one tick of a member's loop

@@ -1,4 +1,4 @@
-"""What clients remember of their requests, and holders of their leases."""
+"""The clients' records of their requests and leases."""
 
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,8 +1,8 @@
-"""Tasks: somebody submits them, and workers that come and go do them. They read a subscription to all keys as well.
+"""Clients that submit tasks, and workers that come and go. The workers also consume a subscription to all keys.
 
-Each task is done once: one attempt is told that it has completed the task, and its result is the task's.
-No attempt is handed to two workers. When the faults are over, all tasks are done, and all changes are read: each once,
-and those of a key in order. A schedule goes on, even after its next time was set in the past.
+Each task completes once: exactly one attempt is told that it completed the task, and its result is the task's result.
+No attempt is assigned to two workers. After the faults stop, all tasks complete and all changes are consumed, each once
+and in order within its key. A schedule continues even if its next time was set in the past.
 """
 
 import asyncio

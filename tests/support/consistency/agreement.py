@@ -1,4 +1,4 @@
-"""What all members must agree on at the end of a run, and what none may have in its log."""
+"""Checks that all members agree at the end of a run, and that their logs have no unexpected errors."""
 
 import json
 import re

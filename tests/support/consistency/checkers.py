@@ -1,15 +1,15 @@
-"""Was what the clients saw possible? Pure functions from a History, and the truth, to a list of complaints.
+"""Consistency checkers: pure functions from a client History and the Truth to a list of violations.
 
-The truth is what kvstore.v1.History tells at the end: the changes of each revision (`Truth`). Two checkers look at
-the same operations, because each trusts what the other doubts:
+The Truth is the changes of each revision, as kvstore.v1.History reports them after the run. The first two checkers
+examine the same operations under opposite assumptions:
 
-    check_revisions     believes the revisions in the answers' headers: they are the order. Each write is the revision
-                        it says, each read is the state of the revision it says, no order against the clock, nothing
-                        twice, nothing from nowhere.
-    check_linearizable  believes no header: for each key it searches an order that explains all answers
-                        (Lowe's just-in-time linearization: step from return to return, with a set of
-                        configurations (state, pending operations that have taken effect)).
-    check_watches       each stream told exactly the truth from its start on, each revision at once.
+    check_revisions     Trusts the revisions in the response headers as the order. Each write must be the revision that
+                        it reports, and each read the state at its revision. The order must agree with real time, and
+                        no write may be duplicated or appear without a request.
+    check_linearizable  Ignores the headers, and searches for an order that explains all responses for each key. This
+                        is Lowe's just-in-time linearization: it steps from return to return with a set of
+                        configurations, each a state plus the pending operations that have taken effect.
+    check_watches       Each stream must deliver exactly the Truth from its start on, with each revision in one piece.
 """
 
 from __future__ import annotations

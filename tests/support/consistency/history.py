@@ -1,14 +1,13 @@
-"""A client that remembers: what it asked for, when, and what came back.
+"""A client that records each request, its timing and its response.
 
-Every operation is told in the same few words, so that the checkers need to know no request type:
+All operations are recorded in one form, so that the checkers need not know the request types:
 
-    saw     key -> its state just before the operation (a put and a delete ask for prev_kv, a txn's compare
-            knows it, a read is nothing else)
-    wrote   key -> what the operation made of it; None: deleted. Nothing, for reads and failed compares
+    saw     The state of each key just before the operation: from prev_kv, from a txn's compare, or from a read.
+    wrote   The value that the operation gave each key, or None for a delete. Empty for reads and failed compares.
 
-What an outcome means is strict. A definite failure is only what can be refused before it is
-proposed; every other error leaves a write UNKNOWN: it may have happened, or may still happen. Failed reads are
-worth nothing and not kept. Values are never used twice, so a value names its write.
+Only an error that is returned before a request is proposed counts as a definite failure. Any other error leaves a write
+UNKNOWN: it may have been applied, or may still be. Failed reads are dropped. Values are unique, so a value identifies
+its write.
 """
 
 from __future__ import annotations

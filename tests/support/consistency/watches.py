@@ -1,5 +1,4 @@
-"""One watch from its creation to the end of its stream, and whether it was told the truth: nine properties, for the
-simulator and for real members.
+"""Checks nine properties of a watch, from its creation until its stream closes, for simulated and real members.
 
     filter          only events of its keys and kinds
     ordered         revisions never go back

@@ -1,4 +1,4 @@
-"""Random requests of Lease, Cluster and Maintenance: none of them may harm the reference server, which is never started anew."""
+"""Random Lease, Cluster and Maintenance requests. None may harm the reference server, which is never restarted."""
 
 from kvstore.pb import rpc_pb2 as pb
 from tests.compat.conformance.differential.cases import BASE, LEASE, MEMBER, OWN_PEER_URL, PEER_URLS, Draw

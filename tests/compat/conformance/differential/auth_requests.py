@@ -1,6 +1,6 @@
-"""Random requests of Auth, and the steps that turn it on.
+"""Random Auth requests, and the steps that enable authentication.
 
-Root always has one of ROOT_PASSWORDS, so that auth can be turned off again, whatever a case did.
+Root always has one of ROOT_PASSWORDS, so that authentication can be disabled after any case.
 """
 
 from google.protobuf.message import Message

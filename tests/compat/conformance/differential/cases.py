@@ -1,9 +1,9 @@
-"""What a case is made of, and the stand-ins in it for what only a play of it knows.
+"""The steps of a case, and the placeholders for values that are known only when it runs.
 
-A case names revisions relative to the revision it starts at, and ids that a server picks by the order in which
-they come: `BASE + n`, `LEASE + n`, `MEMBER + n`. `Names` puts the numbers of one side for them when a message is
-sent, also in the keys of locks, which hold a lease's id in hex; and puts them back in what that side answers. So a
-case means the same whenever it is played, on whatever side, and the answers of two sides can be compared as they are.
+A case gives revisions relative to its starting revision, and server-chosen IDs by their order of appearance: `BASE +
+n`, `LEASE + n` and `MEMBER + n`. `Names` substitutes one server's actual numbers in requests, including the hexadecimal
+lease IDs in lock keys, and restores the placeholders in responses. A case therefore means the same on any server at any
+time, and the responses can be compared directly.
 """
 
 import itertools

@@ -1,4 +1,4 @@
-"""What has been compared: operations by RPC, error texts reached, and how often a known difference was met."""
+"""Counts the compared operations by RPC, the error texts reached, and the known differences seen."""
 
 from collections import Counter
 from typing import Final
@@ -71,7 +71,7 @@ ERRORS: Final = {
     "request timed out, waiting for the applied index took too long": "",
     "unhealthy cluster": "",
 }
-# Those that the program of a reference server does not contain, so that nothing can make it say them (test_programs.py).
+# Texts that a reference server's binary does not contain, so it can never return them (see test_programs.py).
 NOT_SAID: Final[dict[str, tuple[str, ...]]] = {
     "3.4.23": (
         *("invalid client api version", "invalid sort option", "permission not given", "cluster ID mismatch"),
@@ -84,7 +84,7 @@ NOT_SAID: Final[dict[str, tuple[str, ...]]] = {
         "request timed out, waiting for the applied index took too long",
     ),
 }
-# Why one reference server is not asked, or does not say it.
+# Why an RPC is not sent to a reference server, or why that server never returns a text.
 NOT_IN_PROGRAM: Final = "not in that etcd's binary"
 NO_RPC: Final = "etcd 3.4 has no such RPC"
 LACKS: Final[dict[str, dict[str, str]]] = {

@@ -1,7 +1,7 @@
-"""Random cases: from a seed to a list of steps.
+"""Generates a random case, a list of steps, from a seed.
 
-Each case has a theme, which says what it does how often; so that what needs many steps of a kind to happen at all,
-does happen. A theme leaves out what a server does not serve, or what must not be done to it.
+Each case has a theme that weights the kinds of step, so that situations which need many steps of one kind do occur. A
+theme omits what a server does not serve and what would harm it.
 """
 
 from collections.abc import Callable, Collection

@@ -1,7 +1,7 @@
-"""What may differ, and why: the reference servers are etcd 3.5.1 and 3.4.23, and we follow the newer ones.
+"""The complete table of allowed differences from etcd 3.5.1 and 3.4.23. kvstore mostly follows newer versions.
 
-This table is all there is. A row with `fits` is an excuse for a difference that was seen; a row without is a request
-that the runner does not compare, or asks of us only, and it says so where it does (`Coverage.excused` counts both).
+A row with `fits` accepts an observed difference. A row without it describes a request that the runner does not compare,
+or sends only to kvstore. `Coverage.excused` counts both kinds.
 """
 
 import re

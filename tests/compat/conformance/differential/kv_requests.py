@@ -1,7 +1,7 @@
-"""Random requests of KV and Watch.
+"""Random KV and Watch requests.
 
-Keys are few, so that requests meet each other, and chosen to sit on edges: zero bytes, ff bytes, prefixes of one
-another. Invalid requests are as frequent as clients' mistakes are interesting: about every eighth field is a bad one.
+There are few keys, so that requests interact, and they are edge cases: zero bytes, 0xff bytes and prefixes of each
+other. About one field in eight is invalid.
 """
 
 from collections.abc import Iterator

@@ -122,7 +122,7 @@ def _rpcs(whole: dict[str, Coverage]) -> Iterator[str]:
 
 
 def _errors(whole: dict[str, Coverage], kinds: dict[str, Coverage]) -> Iterator[str]:
-    yield "\n## Error texts\n\nHow often etcd returned each error, and kvstore returned the same or a known difference.\n"
+    yield "\n## Error texts\n\nHow often etcd returned each error, with kvstore matching it or differing as listed.\n"
     yield f"| text | {' | '.join(BOTH)} | seen in | why not reached |\n|---|{'--:|' * len(BOTH)}---|---|"
     for text, reason in ERRORS.items():
         counts = {reference: coverage.errors[text] for reference, coverage in whole.items()}

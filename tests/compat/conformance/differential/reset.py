@@ -1,4 +1,4 @@
-"""Brings both sides to the same state, whatever the case before has left."""
+"""Resets both servers to the same state, whatever the previous case left behind."""
 
 import contextlib
 from collections.abc import Callable

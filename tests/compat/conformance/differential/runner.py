@@ -1,8 +1,8 @@
-"""Plays a case on a real etcd and on us, step by step, and says where the answers part.
+"""Runs a case step by step on a real etcd and on kvstore, and reports the first difference.
 
-Both sides hold nothing but the case's own keys and stand at the same revision when it starts, with all before it
-compacted, no leases, alarms, users and roles, and the members they began with: so a case is a function of its steps,
-and the shortest list that still differs can be looked for. What may differ, and why, is the table of known.py.
+Before each case, both servers have only the case's keys, the same revision with everything earlier compacted, their
+original members, and no leases, alarms, users or roles. The result therefore depends only on the steps, so a failing
+case can be shrunk. known.py lists the allowed differences.
 """
 
 import time

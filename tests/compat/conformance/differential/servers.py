@@ -1,4 +1,4 @@
-"""A real etcd of one member, and one or three of ours, as a Pair."""
+"""Starts one etcd member and one or three kvstore members as a Pair."""
 
 import contextlib
 import subprocess

@@ -1,4 +1,4 @@
-"""From a case that differs to the least that still does."""
+"""Shrinks a differing case to the smallest one that still differs."""
 
 import sys
 import time

@@ -1,7 +1,7 @@
-"""The two sides of a comparison: their connections, and answers in a form that can be compared.
+"""The connections to the two servers, and the normalization of their responses.
 
-An answer is text: the response in protobuf's text form, or the code and message of the error. Names of a cluster,
-a member and a term differ between two clusters of one kind too; so only whether they are there is kept.
+A response is compared as text: protobuf's text format, or the error's code and message. Cluster IDs, member IDs and
+terms differ between any two clusters, so only their presence is kept.
 """
 
 import contextlib

@@ -1,8 +1,7 @@
-"""We answer as a real etcd does: random requests to both, answers and watch events compared one by one.
+"""Sends random requests to kvstore and to a real etcd, and compares all responses and watch events.
 
-The slice here is seeded; `python -m tests.compat.conformance.differential` goes on with other seeds. What may differ, and
-why, is the table of runner.py. A failure prints the seed, the least steps that still differ and both answers: keep
-those steps in FOUND, which is played first.
+These tests use fixed seeds; `python -m tests.compat.conformance.differential` runs others. known.py lists the allowed
+differences. A failure prints the seed, the shrunk steps and both responses. Add those steps to FOUND, which runs first.
 """
 
 from collections.abc import Iterator

@@ -1,7 +1,7 @@
-"""Calls that wait for others: Lock, Campaign and Observe.
+"""Compares the blocking calls: Lock, Campaign and Observe.
 
-Whether one must have been answered follows from the keys that are there, so nothing here depends on time: a call
-that must wait is left alone until the step that ends its wait, and then both sides are waited for.
+The existing keys determine whether such a call must have returned, so nothing depends on timing. A blocked call is left
+alone until the step that unblocks it, and then both servers' responses are awaited.
 """
 
 import time

@@ -1,7 +1,7 @@
-"""The watch streams of a case, compared by their replies and by the sequence of events of each watch.
+"""Compares the watch streams of a case by their replies and by each watch's sequence of events.
 
-A watch over everything on etcd, the witness, tells which events each watch is owed: so a sync has a condition to
-wait for, and an event that both sides lose is seen too.
+A watch of all keys on etcd, the witness, determines which events each watch must receive. That gives a sync step a
+condition to wait for, and also reveals an event that both servers lose.
 """
 
 import threading

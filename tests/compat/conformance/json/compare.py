@@ -1,4 +1,4 @@
-"""Two servers asked the same over HTTP, and what of their answers is compared.
+"""Sends the same HTTP request to two servers and compares the responses.
 
 Compared: the status, the content type, and of a JSON body every field. Ids and terms of a cluster differ between two
 of one kind too, so only whether they are there; so do sizes and hashes of what is on a disk. The texts about JSON that

@@ -1,4 +1,4 @@
-"""Random HTTP requests to the JSON gateway: of every path, right, almost right and wrong.
+"""Random valid, nearly valid and invalid requests for every path of the JSON gateway.
 
     generator = Generator(seed, paths)
     generator.request()     # a Request; the next one, the same for every server that is asked

@@ -1,6 +1,6 @@
-"""The JSON gateway answers as a real etcd 3.5.1 does: random requests to both, answers compared field by field.
+"""Sends random requests to the JSON gateways of kvstore and etcd 3.5.1, and compares the responses.
 
-A failure prints the request, its place in the sequence and both answers. What may differ, and why, is `KNOWN`.
+A failure prints the request, its position in the sequence and both responses. `KNOWN` lists the allowed differences.
 """
 
 import base64

@@ -1,4 +1,4 @@
-"""Members in moments that random cases do not meet."""
+"""Scenarios for member states that the random cases do not reach."""
 
 import time
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Calls that wait while the leader goes away. Each is tried again when the election was not where it had to be."""
+"""Scenarios with calls in flight while the leader fails. Each is retried if the election's timing was wrong."""
 
 import contextlib
 import shutil

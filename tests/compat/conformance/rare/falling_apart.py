@@ -1,4 +1,4 @@
-"""Three members of which one after another is gone, and a learner."""
+"""Scenarios with a learner, and with three members that fail one after another."""
 
 from google.protobuf.message import Message
 

@@ -1,4 +1,4 @@
-"""More puts at once than a client of gRPC's would send: frames by hand, on a few connections."""
+"""Sends more concurrent puts than a gRPC client would, as raw frames on a few connections."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""What may differ where members fail: more rows of differential/known.py."""
+"""The allowed differences when members fail. This table extends differential/known.py."""
 
 from collections.abc import Callable
 from typing import Final

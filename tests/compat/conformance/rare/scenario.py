@@ -1,4 +1,4 @@
-"""A story of members that fail, told to a reference server and to us: the same calls, their answers compared line by line."""
+"""Runs a failure scenario on a reference server and on kvstore, and compares the responses line by line."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

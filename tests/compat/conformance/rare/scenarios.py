@@ -1,4 +1,4 @@
-"""All stories, and what the reference servers say in each."""
+"""All failure scenarios, with the errors that each reference server returns in them."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""One side of a comparison of members that fail: etcd or ours, what was asked of it, what it said."""
+"""One cluster in a failure scenario, etcd or kvstore, with a record of its requests and responses."""
 
 import asyncio
 import contextlib

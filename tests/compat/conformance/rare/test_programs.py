@@ -1,4 +1,4 @@
-"""Which texts of the table a reference server could say at all."""
+"""Checks which error texts each reference server's binary contains."""
 
 import pytest
 

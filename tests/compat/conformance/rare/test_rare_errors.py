@@ -1,4 +1,4 @@
-"""What members say when others fail, hang or stop, and when they fall behind: etcd and ours, the same calls."""
+"""Compares the errors of etcd and kvstore when members crash, hang, shut down or fall behind."""
 
 from pathlib import Path
 
