@@ -1,1 +1,1 @@
-"""The benchmark beside etcd on this machine: `make bench`. docs/reference/benchmarks.md explains it."""
+"""The benchmark that compares kvstore with etcd: `make bench`. See docs/reference/benchmarks.md."""

@@ -1,10 +1,10 @@
-"""`make bench-backlog`: what a million tasks that wait cost everything else.
+"""`make bench-backlog`: measures how a backlog of a million tasks affects puts and claims.
 
     python -m bench.backlog [--quick] [--rounds N]
 
-Two clusters of ours run side by side. In one, 100 tasks are delayed and 100 wait for a worker; in the other, a million
-of each. They take turns: the row put-50, then claims. A worker ends 20 tasks at a time, each with a new one in the same
-request, so for each end there is a claim, and as many wait as before.
+Two kvstore clusters run side by side. One has 100 delayed and 100 ready tasks, and the other a million of each. They
+alternate on put-50 and then on claims. A worker completes 20 tasks at a time and submits a new one in the same request,
+so each completion has one claim and the backlog stays constant.
 """
 
 import argparse
@@ -99,8 +99,8 @@ async def measure(effort: Effort, rounds: int) -> None:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="bench.backlog", description="what a million waiting tasks cost")
-    parser.add_argument("--quick", action="store_true", help="short and with fewer tasks, only to see that it works")
+    parser = argparse.ArgumentParser(prog="bench.backlog", description="Measure the cost of a million waiting tasks.")
+    parser.add_argument("--quick", action="store_true", help="run a short smoke test with fewer tasks")
     parser.add_argument("--rounds", type=int, default=TURNS)
     options = parser.parse_args()
     try:

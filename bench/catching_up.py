@@ -1,10 +1,10 @@
-"""`make bench-catch-up`: a fresh member joins a cluster of four that holds a few gigabytes.
+"""`make bench-catch-up`: a new member joins a cluster of four that holds a few gigabytes.
 
-It gets the state from the followers, as members do, and then from the leader alone. Shown are the time
-until it has applied everything, what that costs the leader, and what clients notice.
+The member first gets the state from the followers, which is the default, and then from the leader alone. The output
+shows the time to catch up, the cost to the leader, and the effect on clients.
 
-The cluster has grown from one member that was filled first, so its members have most files in common and several give
-them. With --founded, all four were there from the start. Then their files differ, and one follower gives everything.
+The cluster grows from one member that was filled first, so the members share most files and several can serve them.
+With --bootstrapped, all four exist from the start. Their files then differ, and one follower serves everything.
 """
 
 import argparse
@@ -158,10 +158,10 @@ async def join(members: Growing, leader: int, way: str, clients: Clients) -> Num
     }
 
 
-async def measure(size: int, rounds: int, founded: bool) -> None:
+async def measure(size: int, rounds: int, bootstrapped: bool) -> None:
     found: dict[str, list[Numbers]] = {way: [] for way in WAYS}
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
-        members = Growing(Path(folder), FOUR if founded else 1, FOUR + rounds * len(WAYS))
+        members = Growing(Path(folder), FOUR if bootstrapped else 1, FOUR + rounds * len(WAYS))
         try:
             leader, began = await members.start(), time.perf_counter()
             await fill(members, leader, size)
@@ -185,13 +185,15 @@ async def measure(size: int, rounds: int, founded: bool) -> None:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="bench.catching_up", description="a fresh member joins a cluster of four")
-    parser.add_argument("--gigabytes", type=float, default=2.0, help="what the cluster holds")
+    parser = argparse.ArgumentParser(prog="bench.catching_up", description="Measure a new member joining four.")
+    parser.add_argument("--gigabytes", type=float, default=2.0, help="the amount of data in the cluster")
     parser.add_argument("--rounds", type=int, default=1)
-    parser.add_argument("--founded", action="store_true", help="all four were there before the data")
+    parser.add_argument(
+        "--bootstrapped", "--founded", action="store_true", help="start all four before loading the data"
+    )
     options = parser.parse_args()
     try:
-        event_loop()(measure(int(options.gigabytes * 1e9), options.rounds, options.founded))
+        event_loop()(measure(int(options.gigabytes * 1e9), options.rounds, options.bootstrapped))
     except KeyboardInterrupt:
         return 130
     return 0

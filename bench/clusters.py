@@ -1,7 +1,7 @@
-"""Members of either system as processes: the same flags, the same disk, fresh ports and folders.
+"""Runs members of either system as processes, with the same flags and disk, and fresh ports and folders.
 
-Both take etcd's flags, so a cluster is one class and a command. Every member is in a session of its own, so that a
-Ctrl-C on the terminal reaches the bench alone, which then ends them.
+Both systems take etcd's flags. Each member has its own process session, so Ctrl-C reaches only the benchmark, which
+then stops the members.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""How long no write succeeds when the leader changes, ours beside etcd's: `make bench-failover`.
+"""`make bench-failover`: measures the write outage during a leader change, for kvstore and for etcd.
 
     python -m bench.failover [--rounds N] [--only kvstore|etcd]
 
@@ -60,7 +60,7 @@ async def main(rounds: int, systems: list[str]) -> list[dict[str, Any]]:
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(prog="bench.failover", description="how long writes stop with the leader")
+    parser = argparse.ArgumentParser(prog="bench.failover", description="Measure the outage at a leader change.")
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--only", choices=["kvstore", "etcd"], help="measure this system only")
     options = parser.parse_args()

@@ -1,8 +1,8 @@
-"""`make first-hour`: what a new user meets, from a wheel in a new environment outside of the checkout.
+"""`make first-hour`: walks through a new user's first steps, with a wheel installed outside the checkout.
 
-It starts `kvstore local`, uses the page with 100,000 keys in Chromium, runs the tests of an example project, and
-compares a member that has the page with one that has not. What is wrong ends it with an error. How long things take is
-only shown, since that depends on the machine.
+It starts `kvstore local`, uses the web UI with 100,000 keys in Chromium, runs an example project's tests, and compares
+a member with and without the web UI. A wrong result is an error. Times are only printed, because they depend on the
+machine.
 """
 
 import argparse
@@ -165,8 +165,8 @@ async def compare(programs: Path, rounds: int, table: Table) -> None:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="first-hour", description="what a new user meets, from a wheel")
-    parser.add_argument("--rounds", type=int, default=5, help="how often a member is started with and without the page")
+    parser = argparse.ArgumentParser(prog="first-hour", description="Check and time a new user's first steps.")
+    parser.add_argument("--rounds", type=int, default=5, help="member starts with and without the web UI")
     options = parser.parse_args()
     table = Table()
     table.title(f"On {platform.machine()}, {os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}")

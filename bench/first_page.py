@@ -1,4 +1,4 @@
-"""The page in the browser, with 100,000 keys: how long a person waits, and whether what is shown is right."""
+"""Measures the response times of the web UI with 100,000 keys, and checks what it shows."""
 
 import base64
 import json

@@ -1,4 +1,4 @@
-"""`make bench-growth`: puts/s and p99 with more and more keys, members and connections, ours beside etcd's.
+"""`make bench-growth`: measures puts/s and p99 by the number of keys, members and connections.
 
     python -m bench.growth [--quick] [--only SYSTEM] [--what keys,members,connections] [--keys N]
 
@@ -125,10 +125,12 @@ def by_keys(results: list[dict[str, Any]]) -> str:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="bench.growth", description="puts/s and p99 by keys, members, connections")
-    parser.add_argument("--quick", action="store_true", help="short and with few keys, only to see that it works")
+    parser.add_argument("--quick", action="store_true", help="run a short smoke test with few keys")
     parser.add_argument("--only", choices=["etcd", "kvstore"], help="measure this system only")
     parser.add_argument("--what", default=",".join(SERIES), help="a list of keys, members, connections")
-    parser.add_argument("--keys", type=int, default=max(KEYS), help="the most keys; ten million need 25 GB of disk")
+    parser.add_argument(
+        "--keys", type=int, default=max(KEYS), help="maximum number of keys; ten million need 25 GB of disk"
+    )
     options = parser.parse_args()
     names = [name for name in SERIES if name in options.what.split(",")]
     effort = dataclasses.replace(QUICK, keys=QUICK_KEYS) if options.quick else Effort(keys=options.keys)

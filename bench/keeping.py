@@ -1,6 +1,6 @@
-"""`make bench-keeping`: what puts pay for a long history, and for subscriptions that match nothing.
+"""`make bench-keeping`: measures how a long history and idle subscriptions affect puts.
 
-Each time two clusters of ours take turns with the row put-50.
+For each question, two kvstore clusters alternate on the row put-50.
 """
 
 import argparse
@@ -66,7 +66,7 @@ async def measure(sides: dict[str, Prepare], effort: Effort, turns: int) -> None
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="bench.keeping", description="what history and idle subscriptions cost puts")
-    parser.add_argument("--quick", action="store_true", help="short and small, only to see that it works")
+    parser.add_argument("--quick", action="store_true", help="run a short smoke test")
     parser.add_argument("--only", choices=("history", "subscriptions"))
     options = parser.parse_args()
     effort = replace(QUICK if options.quick else Effort(), **TURN)

@@ -129,7 +129,7 @@ async def measure(cluster: Cluster, count: int, ttl: int) -> dict[str, object]:
     await asyncio.to_thread(lambda: cluster.wait_leader(other_than=old))
     elected = time.monotonic() - killed
     await all_renewed(keepers, count, killed + elected)
-    # One whole TTL more: whoever was forgotten in the change is gone by then.
+    # Wait one more TTL, so that any lease that the new leader has missed expires.
     await asyncio.sleep(ttl + 5)
     begun = time.monotonic()
     await asyncio.to_thread(old.start)
@@ -162,8 +162,8 @@ async def all_renewed(keepers: list[Keeper], count: int, since: float) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.leases", description=__doc__)
-    parser.add_argument("--leases", type=int, default=100_000, help="how many (default: 100000)")
-    parser.add_argument("--ttl", type=int, default=120, help="seconds, of each (default: 120)")
+    parser.add_argument("--leases", type=int, default=100_000, help="number of leases (default: 100000)")
+    parser.add_argument("--ttl", type=int, default=120, help="TTL in seconds (default: 120)")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder, Cluster(3, Path(folder)) as cluster:
         result = asyncio.run(measure(cluster, options.leases, options.ttl))

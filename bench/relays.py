@@ -1,4 +1,4 @@
-"""`make bench-relays`: what --relays takes off the leader's event loop, by the CPU time of each process."""
+"""`make bench-relays`: measures how much CPU time --relays takes off the leader's event loop."""
 
 import statistics
 from typing import Final

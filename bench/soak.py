@@ -3,7 +3,7 @@
     python -m bench.soak [--minutes N] [--rate CALLS] [--history MB]
 
 Clients put, get, change and list a fixed set of keys, while others watch all changes and renew leases. The history is
-compacted every minute and has a budget, so what still grows is a leak. Each sample has the rate and latency of the
+compacted every minute and has a size limit, so what still grows is a leak. Each sample has the rate and latency of the
 calls, and the members' memory, disk, file descriptors, threads and asyncio tasks. At the end a table shows how fast
 each grows, and how much is left when the clients have gone.
 """
@@ -221,8 +221,8 @@ def draw(samples: list[dict[str, Any]]) -> list[Path]:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="bench.soak", description="a long mixed load: does anything grow?")
     parser.add_argument("--minutes", type=float, default=30.0)
-    parser.add_argument("--rate", type=float, help="calls a second; default: as many as 200 at a time can be")
-    parser.add_argument("--history", type=float, default=200.0, help="MB of what a compaction hides that are kept")
+    parser.add_argument("--rate", type=float, help="calls per second (default: unlimited, 200 at a time)")
+    parser.add_argument("--history", type=float, default=200.0, help="MB of compacted history to retain")
     options = parser.parse_args()
     commit = report.commit()
     samples: list[dict[str, Any]] = []

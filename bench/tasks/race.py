@@ -1,8 +1,8 @@
-"""Our tasks beside Celery's and RQ's on Redis: how fast they are taken, done, and begun.
+"""Compares kvstore's tasks with Celery and RQ on Redis: submit rate, completion rate and time to start.
 
-Ours: three members, and every step on the disks of a majority. Redis: one process that syncs every write
-(appendfsync always), and Celery acknowledges a task after it (acks_late). Each system gets its own client as its
-documentation shows it. `build/bench-tasks` gets a venv for Celery and RQ.
+kvstore has three members, and each step is on the disks of a majority. Redis is one process that syncs every write
+(appendfsync always), and Celery acknowledges a task after running it (acks_late). Each system uses its own client as
+its documentation shows. Celery and RQ are installed into `build/bench-tasks`.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""The load of all systems: how many messages are taken in a second, and how soon they are read. It needs Python only.
+"""The topic workload for all systems, which measures publish rates and delivery latency. It needs only Python.
 
     COUNT CLIENTS EACH      messages, connections, and messages on their way on each
     RATES                   JSON, by topic: waits are measured at half of this rate; without one, of the system's own
@@ -16,12 +16,12 @@ from typing import Protocol
 UNTIMED = b"-"
 FANS = (1, 100, 1000)
 GROUP = 10
-AT_ONCE = 1000  # messages that the readers of a group have not acknowledged
+AT_ONCE = 1000  # messages that a consumer group may leave unacknowledged
 Note = Callable[[bytes], None]
 
 
 class System(Protocol):
-    """`client` is the number of a connection. Readers are there when the call returns, and go on by themselves."""
+    """`client` is the number of a connection. Consumers are running in the background when a call returns."""
 
     is_durable: bool  # it has subscriptions
 
@@ -29,17 +29,17 @@ class System(Protocol):
     async def make(self, topic: str) -> None: ...
     async def publish(self, client: int, topic: str, value: bytes) -> None: ...
     async def listen(self, client: int, topic: str, note: Note) -> None:
-        """A reader that gets every message, and keeps its place itself."""
+        """Start a consumer that gets every message and tracks its own offset."""
 
     async def follow(self, client: int, topic: str, note: Note) -> None:
-        """The reader of a durable subscription that is read in order: an acknowledgement covers all before it."""
+        """Start the consumer of a durable, ordered subscription with cumulative acknowledgements."""
 
     async def share(self, readers: int, topic: str, note: Note) -> None:
-        """Readers of one durable subscription, which acknowledge each message."""
+        """Start a consumer group, which acknowledges each message."""
 
 
 class Tally:
-    """What the readers of a topic have got."""
+    """What the consumers of a topic have received."""
 
     def __init__(self) -> None:
         self.waits: list[float] = []
@@ -119,7 +119,7 @@ class Race:
         return await self._delivered(topic, tally, min(self._count, 10 * self._count // readers), readers)
 
     async def _delivered(self, topic: str, tally: Tally, count: int, copies: int) -> float:
-        """Messages that reach a reader in a second, from the first publish on."""
+        """Messages delivered per second, from the first publish on."""
         began = time.perf_counter()
         await self._publish(topic, count)
         await tally.reach(count * copies)

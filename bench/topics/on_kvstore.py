@@ -61,7 +61,7 @@ async def _read(messages: Consumer, note: Note) -> None:
 
 
 async def main() -> None:
-    async with asyncio.TaskGroup() as group:  # so that a reader that fails ends the race
+    async with asyncio.TaskGroup() as group:  # so that a failing consumer stops the run
         members = Members(group)
         await Race(members).run()
         for reader in members.readers:

@@ -152,7 +152,7 @@ def _no_secret_in_logs(cluster: Cluster, tokens: list[str]) -> int:
 
 
 async def test_a_jwt_outlives_the_member_that_signed_it(make_cluster: MakeCluster, tmp_path: Path) -> None:
-    """S-63: across failover; and a change of anybody's rights makes it old for keys."""
+    """S-63: across failover; and any change of permissions makes it stale for keys."""
     secret = tmp_path / "secret"
     secret.write_bytes(b"canary-key that is long enough for HS256")
     cluster = make_cluster(3, flags=[f"--auth-token=jwt,priv-key={secret},sign-method=HS256,ttl=5m"])

@@ -143,7 +143,7 @@ def test_an_unknown_format_of_the_directory(make_cluster: MakeCluster) -> None:
     assert_start_refused(member, "has format 99, but this version supports 1", "or a newer one")
 
 
-def test_a_damaged_identity(make_cluster: MakeCluster) -> None:
+def test_a_corrupt_identity(make_cluster: MakeCluster) -> None:
     member = stopped_with_data(make_cluster(1), 1)
     (member.data_dir / "member.json").write_text("{")
     assert_start_refused(member, "member.json is corrupt", "restore it from a copy")
@@ -172,7 +172,7 @@ def test_a_flipped_bit_in_the_log(make_cluster: MakeCluster) -> None:
     assert_start_refused(member, "bad record", str(segment), "must not take part")
 
 
-def test_a_damaged_store(make_cluster: MakeCluster) -> None:
+def test_a_corrupt_store(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(1)
     member = stopped_with_data(cluster)
     member.start()
@@ -183,7 +183,7 @@ def test_a_damaged_store(make_cluster: MakeCluster) -> None:
 
 
 @pytest.mark.parametrize("read", ["lone keys", "serializable", "range", "history", "watch"])
-def test_a_store_that_is_damaged_while_it_is_open_ends_the_member(make_cluster: MakeCluster, read: str) -> None:
+def test_a_member_exits_if_its_open_store_is_corrupted(make_cluster: MakeCluster, read: str) -> None:
     cluster = make_cluster(1)
     member = stopped_with_data(cluster, 200)  # more than are read without a pause, and in several blocks
     member.start()
@@ -222,7 +222,7 @@ def flip_bits_of_tables(member: Member) -> None:
             file.write(content)
 
 
-def test_a_torn_tail_is_no_damage(make_cluster: MakeCluster) -> None:
+def test_a_torn_tail_is_not_corruption(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(1)
     member = stopped_with_data(cluster)
     [segment] = (member.data_dir / "log").glob("*.log")

@@ -96,7 +96,7 @@ def filled(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("kind", ["l", "el"])
-def test_a_member_that_was_damaged_does_not_start(tmp_path: Path, kind: str) -> None:
+def test_a_corrupt_member_does_not_start(tmp_path: Path, kind: str) -> None:
     with Cluster(3, tmp_path, flags=["--feature-gates=InitialCorruptCheck=true"]) as cluster:
         filled(cluster)
         cluster.wait_leader()
@@ -107,14 +107,14 @@ def test_a_member_that_was_damaged_does_not_start(tmp_path: Path, kind: str) -> 
         assert damaged.wait_exit() == 1
         assert "found data inconsistency with peers" in damaged.log()
         assert ("it differs from that of m1, m2" if kind == "el" else "rows are inconsistent") in damaged.log()
-        # The others are as they were; one of them may be started again although the damaged one is away.
+        # The others are as they were; one of them may be started again while the corrupt one is down.
         assert cluster.members[0].stop() == 0
         cluster.members[0].start()
         cluster.members[0].wait_ready()
         assert alarms(cluster.members[0]) == []
 
 
-def test_a_damaged_task_is_found(tmp_path: Path) -> None:
+def test_a_corrupt_task_is_detected(tmp_path: Path) -> None:
     with Cluster(3, tmp_path, flags=["--corrupt-check-time=300ms"]) as cluster:
         leader = cluster.wait_leader()
         task = Task(id="a", payload=b"right")
@@ -130,7 +130,7 @@ def test_a_damaged_task_is_found(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["l", "el"])
-def test_the_leader_finds_who_is_damaged(tmp_path: Path, kind: str) -> None:
+def test_the_leader_detects_the_corrupt_member(tmp_path: Path, kind: str) -> None:
     with Cluster(3, tmp_path, flags=["--corrupt-check-time=300ms"]) as cluster:
         filled(cluster)
         leader = cluster.wait_leader()
@@ -155,7 +155,7 @@ def test_the_leader_finds_who_is_damaged(tmp_path: Path, kind: str) -> None:
         with pytest.raises(urllib.error.HTTPError) as unready:
             urllib.request.urlopen(f"{leader.client_url}/readyz", timeout=5)
         assert b"[-]data_corruption failed: alarm activated: CORRUPT" in unready.value.read()
-        # Repaired: the damaged one goes, its alarm is taken back, and writes go on.
+        # Repair: remove the corrupt member and disarm its alarm, and writes resume.
         damaged.kill()
         wait_for(lambda: removed(leader, expected[0][0]), f"{damaged.name} is removed")
         disarm(leader)
@@ -201,7 +201,7 @@ def test_a_check_names_the_member_and_its_keys_and_has_it_repaired(tmp_path: Pat
         assert not wrong(cluster)
 
 
-def test_a_damaged_member_is_repaired_while_the_others_serve(tmp_path: Path) -> None:
+def test_a_corrupt_member_is_repaired_while_the_others_serve(tmp_path: Path) -> None:
     flags = ["--corrupt-check-time=300ms", "--repair-from-peers"]
     with Cluster(3, tmp_path, flags=flags) as cluster:
         filled(cluster)
@@ -218,7 +218,7 @@ def test_a_damaged_member_is_repaired_while_the_others_serve(tmp_path: Path) -> 
         assert '"first_keys": ["k0"]' in "".join(member.log() for member in cluster.members)
         assert not wrong(cluster)
         assert alarms(damaged) == []
-        # What RocksDB itself finds damaged is repaired before the member serves at all.
+        # Corruption that RocksDB itself detects is repaired before the member serves at all.
         assert damaged.stop() == 0
         flip_bits_of_tables(damaged)
         damaged.start()

@@ -163,7 +163,7 @@ def test_crash_at_chosen_points(make_cluster: Callable[..., Cluster]) -> None:
         crash(cluster, CHOSEN)
 
 
-def test_crash_while_history_is_forgotten(make_cluster: Callable[..., Cluster]) -> None:
+def test_crash_while_history_is_pruned(make_cluster: Callable[..., Cluster]) -> None:
     """The members agree on what is left, whatever each had removed when it ended."""
     with make_cluster(3, flags=FLAGS, admin=True) as cluster:
         crashes = Crashes(cluster)

@@ -60,7 +60,7 @@ def test_one_becomes_three_and_a_lost_machine_is_replaced(make_cluster: Callable
 
 
 @pytest.mark.slow
-def test_three_with_the_same_command_found_a_cluster(make_cluster: Callable[..., Cluster]) -> None:
+def test_three_with_the_same_command_bootstrap_a_cluster(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster(3)
     addresses = ",".join(member.peer_url.partition("://")[2] for member in cluster.members)
     for member in cluster.members:
@@ -156,7 +156,7 @@ def test_three_become_seven_lose_machines_and_become_three(make_cluster: Callabl
             lost = next(member for member in cluster.members if member is not stays and votes(cluster, member))
             lost.kill()
             cluster.members.remove(lost)
-            wait_for(lambda: not votes(cluster, lost), f"a spare has the vote of {lost.name}", 60)
+            wait_for(lambda: not votes(cluster, lost), f"a standby learner has the vote of {lost.name}", 60)
             assert sum(listed(cluster).values()) == 3
         finally:
             writer.stop()

@@ -15,7 +15,7 @@ from tests.support.ports import ports_in_a_row
 from tests.support.waiting import wait_for
 
 READY = "ready to serve client requests"
-PATIENCE = 90.0  # seconds for the start of a cluster
+TIMEOUT_SECONDS = 90.0  # seconds for the start of a cluster
 
 
 def command(*arguments: str) -> list[str]:
@@ -49,7 +49,7 @@ def test_a_member_that_dies_is_shown_and_not_restarted_and_the_data_stays(tmp_pa
             process = subprocess.Popen(arguments, stdout=out, stderr=out, env=clean_environment())
         try:
             line = wait_for(
-                lambda: re.search(r"m1: leader \(pid (\d+)", log.read_text()), "the member's line", PATIENCE
+                lambda: re.search(r"m1: leader \(pid (\d+)", log.read_text()), "the member's line", TIMEOUT_SECONDS
             )
             # It leads a moment before it says that it is ready, which is the line looked for below.
             wait_for(lambda: READY in member_log.read_text(), "a member that is ready")
@@ -70,7 +70,9 @@ def test_ctrl_c_stops_all_members(tmp_path: Path) -> None:
     with log.open("w") as out:
         process = subprocess.Popen(command("--size=1", f"--base-port={ports_in_a_row(2)}"), stdout=out, stderr=out)
     try:
-        line = wait_for(lambda: re.search(r"m1: leader \(pid (\d+)", log.read_text()), "the member's line", PATIENCE)
+        line = wait_for(
+            lambda: re.search(r"m1: leader \(pid (\d+)", log.read_text()), "the member's line", TIMEOUT_SECONDS
+        )
         process.send_signal(signal.SIGINT)
         assert process.wait(30) == 0
         with pytest.raises(ProcessLookupError):

@@ -207,9 +207,11 @@ def test_membership_changes_under_load(make_cluster: Callable[..., Cluster]) -> 
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(prog="tests.e2e.test_membership", description="the big one; prints its figures")
-    parser.add_argument("--mib", type=int, default=BIG_MIB, help="of large values")
-    parser.add_argument("--dir", type=Path, help="where the members' data may lie; ten times as much is needed")
+    parser = argparse.ArgumentParser(
+        prog="tests.e2e.test_membership", description="Run the large membership test and print its figures."
+    )
+    parser.add_argument("--mib", type=int, default=BIG_MIB, help="MiB of large values to write")
+    parser.add_argument("--dir", type=Path, help="folder for the members' data; needs ten times --mib")
     options = parser.parse_args()
     with (
         tempfile.TemporaryDirectory(dir=options.dir) as scratch,

@@ -128,7 +128,7 @@ def test_who_is_not_let_in(
 def one_secure(
     tmp_path_factory: pytest.TempPathFactory, certificates: Certificates, request: pytest.FixtureRequest
 ) -> Callable[[str], Member]:
-    """A running member with the front, the same one for all tests."""
+    """A running member with this transport, shared by all tests."""
     clusters: dict[str, Cluster] = {}
 
     def make(front: str) -> Member:
@@ -148,7 +148,7 @@ def peers(member: Member) -> set[str]:
     return {line["peer"] for line in lines if line["msg"] == "peer connected"}
 
 
-def test_a_member_with_a_certificate_of_another_authority_is_not_let_in(
+def test_a_member_with_a_certificate_of_another_ca_is_rejected(
     front: str, make_cluster: Callable[..., Cluster], certificates: Certificates
 ) -> None:
     cluster = make_cluster(3, tls=certificates, flags=transport_flags(front))
@@ -336,7 +336,7 @@ def accepts(port: int, certificates: Certificates, pair: Pair) -> bool:
 def test_s74_a_clients_certificate_does_not_speak_raft(
     make_cluster: Callable[..., Cluster], certificates: Certificates
 ) -> None:
-    """The authority is the same one, and has signed it; its name is no member's."""
+    """The trusted CA has signed the certificate, but its name is not a member's."""
     with make_cluster(3, tls=certificates, flags=["--peer-cert-allowed-cn=server"]) as cluster:
         member = cluster.wait_leader()
         assert accepts(member.peer_port, certificates, certificates.server)

@@ -61,7 +61,7 @@ async def publish(client: Client, key: str, count: int) -> None:
 
 
 async def break_things(cluster: Cluster, readers: Readers, client: Client, total: int, kills: tuple[int, int]) -> None:
-    """Until all is read. kills: of readers and of leaders, spread over the messages."""
+    """Run until all is consumed. kills: of consumers and of leaders, spread over the messages."""
     rng = random.Random(total)
     leaders, read = 0, 0
     down: Member | None = None
@@ -73,7 +73,7 @@ async def break_things(cluster: Cluster, readers: Readers, client: Client, total
         except Unavailable:
             continue
         held = [task.payload for task in running]
-        assert len(held) == len(set(held)), f"two readers have messages of a key: {running}"
+        assert len(held) == len(set(held)), f"two consumers have messages of a key: {running}"
         if read * (kills[0] + 1) > total * (readers.killed + 1):
             await asyncio.to_thread(readers.kill_one, rng)
         if read * (kills[1] + 1) > total * (leaders + 1):

@@ -30,7 +30,7 @@ def _run(*command: str) -> str:
     return done.stdout
 
 
-@pytest.mark.parametrize("front", ["nghttp2", "grpcio"])
+@pytest.mark.parametrize("front", ["native", "grpcio"])
 async def test_clients_come_by_a_unix_socket(tmp_path_factory: pytest.TempPathFactory, front: str) -> None:
     folder = tmp_path_factory.mktemp("unix")
     path, pages = folder / "s", folder / "http"

@@ -16,7 +16,7 @@ from tests.support.writer import Writer, gap
 
 ZONES = {"m1": "a", "m2": "b", "m3": "c", "m4": "a", "m5": "b", "m6": "c"}
 FLAGS = ["--replace-after=3s", "--vote-after=1s", "--learner-forwards=true"]
-PATIENCE = 90.0
+TIMEOUT_SECONDS = 90.0
 
 
 def founded(network: Network, path: Path) -> Cluster:
@@ -58,25 +58,27 @@ def test_a_zone_is_cut_off_while_members_are_replaced(netns: dict[str, str], tmp
         stub: Any = PeersStub(stays.channel)
         stub.SetVoters(SetVotersRequest(voters=3), timeout=30)
         for name in ("m4", "m5", "m6"):
-            cluster.join_member(first, f"--zone={ZONES[name]}").wait_ready(PATIENCE)
+            cluster.join_member(first, f"--zone={ZONES[name]}").wait_ready(TIMEOUT_SECONDS)
         cluster.move_leader(leads)
         writer = Writer([cluster.kv(stays)], 0)
         writer.start()
         try:
             away = {name for name, zone in ZONES.items() if zone == "c"}
             network.cut({(one, other) for one in ZONES for other in ZONES if (one in away) != (other in away)})
-            wait_for(lambda: has_moved(stays, leads.name), "the vote of the zone that is cut off", PATIENCE)
+            wait_for(lambda: has_moved(stays, leads.name), "the vote of the zone that is cut off", TIMEOUT_SECONDS)
             first.kill()
-            wait_for(lambda: has_moved(stays, first.name), "the vote of a member that is killed", PATIENCE)
+            wait_for(lambda: has_moved(stays, first.name), "the vote of a member that is killed", TIMEOUT_SECONDS)
             assert voters(stays).isdisjoint(away)
             before = len(writer.acknowledged)
-            wait_for(lambda: len(writer.acknowledged) > before + 50, "writes go on", PATIENCE)
+            wait_for(lambda: len(writer.acknowledged) > before + 50, "writes go on", TIMEOUT_SECONDS)
             network.heal()
             first.start()
-            first.wait_ready(PATIENCE)
+            first.wait_ready(TIMEOUT_SECONDS)
         finally:
             writer.stop()
-        wait_for(lambda: sorted([ZONES[name] for name in voters(stays)]) == ["a", "b", "c"], "one in each", PATIENCE)
+        wait_for(
+            lambda: sorted([ZONES[name] for name in voters(stays)]) == ["a", "b", "c"], "one in each", TIMEOUT_SECONDS
+        )
         print(f"{len(writer.acknowledged):,} writes, the longest gap {gap(writer.answered) * 1000:.0f} ms")
         print(f"failed, perhaps written: {writer.failed}")
         for member in cluster.members:

@@ -109,7 +109,7 @@ class Certificates:
         self.other = self.other_authority.sign("other")
 
     def revoke(self, *pairs: Pair) -> Path:
-        """The authority's list of revoked certificates. For a set of one's own."""
+        """The CA's certificate revocation list. Use it only on a set that no other test shares."""
         return self.authority.revoke(pairs)
 
     def renew_server(self) -> None:
@@ -118,7 +118,7 @@ class Certificates:
 
 
 def tls_flags(tls: Certificates, pair: Pair) -> list[str]:
-    """A member that shows `pair` and asks everybody for a certificate of the authority."""
+    """A member that presents `pair` and requires certificates signed by the CA."""
     return [
         flag
         for prefix in ("", "peer-")

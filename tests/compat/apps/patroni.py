@@ -319,7 +319,7 @@ class Run:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="tests.compat.apps.patroni", description=__doc__.splitlines()[0])
-    parser.add_argument("--venv", type=Path, help="with Patroni in it; made when it is not there. Default: a new one")
+    parser.add_argument("--venv", type=Path, help="a venv with Patroni, created if missing (default: a new one)")
     options = parser.parse_args()
     folder = Path(tempfile.mkdtemp(prefix="patroni-"))
     nodes: list[Node] = []

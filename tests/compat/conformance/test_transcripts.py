@@ -35,7 +35,7 @@ def played(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: path.stem)
 def test_transcript(played: tuple[str, Session], script: Path) -> None:
-    """Scripts run in order on one cluster: when several differ, mend the first."""
+    """Scripts run in order on one cluster: when several differ, fix the first."""
     name, session = played
     recorded = (HERE / "recorded" / name / script.name).read_text()
     ours = session.play(script.read_text())

@@ -32,8 +32,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.compat.suites.etcd_tests", description=__doc__.splitlines()[0]
     )
-    parser.add_argument("--release", default=modules.ETCD, help="of etcd and of its tests")
-    parser.add_argument("--only", default=".", help="the tests whose names have this regular expression")
+    parser.add_argument("--release", default=modules.ETCD, help="the release of etcd and its tests")
+    parser.add_argument("--only", default=".", help="run only tests matching this regular expression")
     parser.add_argument("--results", type=Path, default=Path("build/etcd-tests"), help="where the tests' output goes")
     options = parser.parse_args()
     built, results = modules.etcd(options.release), options.results / options.release

@@ -298,9 +298,9 @@ def main() -> int:
         prog="python -m tests.compat.suites.kubernetes", description=__doc__.splitlines()[0]
     )
     parser.add_argument("--objects", type=int, default=5000)
-    parser.add_argument("--compaction", type=int, default=300, help="seconds from one to the next")
-    parser.add_argument("--release", default=modules.KUBERNETES, help="of the API server")
-    parser.add_argument("--etcd-release", default=modules.ETCD, help="of the etcd to compare with")
+    parser.add_argument("--compaction", type=int, default=300, help="seconds between compactions")
+    parser.add_argument("--release", default=modules.KUBERNETES, help="the release of the API server")
+    parser.add_argument("--etcd-release", default=modules.ETCD, help="the release of etcd to compare with")
     options = parser.parse_args()
     if options.objects <= PAGE:
         parser.error(f"--objects: more than a page of {PAGE} is needed")

@@ -13,7 +13,7 @@ def check_topics(calls: list[Call]) -> list[str]:
     published = {call.key: call for call in calls if call.f == "publish" and call.type != "fail"}
     read = [call for call in calls if call.f == "effects" and call.ok]
     if not read:
-        return ["the readers never got to the end"]
+        return ["the consumers never reached the last message"]
     held = [call for call in calls if call.f == "holders" and call.ok]
     complaints = [f"a key has two holders: {call}" for call in held if len(set(call.value)) < len(call.value)]
     for kind, effects in read[-1].value.items():

@@ -17,7 +17,7 @@ PUSH_SECONDS = (0.05, 0.1)
 SLOW_SECONDS = (0.05, 0.3)
 # What its log says of a disk that fails: before it ends, and where it meets that in a snapshot, a moment earlier.
 LAST_WORDS = ("member is exiting after a fatal error", " dies", "free or replace the disk")
-REFUSED = "must not take part"  # what it says of damage
+REFUSED = "must not take part"  # what a member logs about a corrupt log
 BATCHES_MIN, BATCH_BYTES = 4, 32 << 10  # written before a bit flips
 LAST_BATCH_BYTES = 80 << 10  # at most: a push of another fault, and what clients wrote beside it
 UNSYNCED_SECONDS = 0.5  # to catch a member between a write and its sync
@@ -45,7 +45,7 @@ class OnDisk(Fault):
 
         wait_for(ended, f"the end of {self.victims}")
         silent = [member.name for member in self.victims if LAST_WORDS[0] not in member.log()]
-        return f"{silent} ended without a word" if silent else ""
+        return f"{silent} exited without reporting it" if silent else ""
 
     def start(self) -> None:
         for member in self.victims:
@@ -240,7 +240,7 @@ class BitFlip(Fault):
         return " ".join(told)
 
     def _flip(self, member: Member) -> str:
-        """Where records of later syncs lie behind it: damage of the last batch cannot be told from a torn tail."""
+        """Where records of later syncs lie behind it: a corrupt last batch looks like a torn tail."""
         path = max((member.data_dir / "log").glob("*.log"), key=_used)
         content = path.read_bytes()
         safe = _used(path) - LAST_BATCH_BYTES
@@ -259,7 +259,7 @@ class BitFlip(Fault):
         for member in damaged:
             member.wait_exit()
         silent = [member.name for member in damaged if REFUSED not in member.log()]
-        return "no bit has flipped" if not damaged else f"{silent} ended without a word" if silent else ""
+        return "no bit has flipped" if not damaged else f"{silent} exited without reporting it" if silent else ""
 
     def end(self) -> None:
         for member in self.victims:

@@ -18,7 +18,7 @@ from tests.support.waiting import wait_for
 CALL_SECONDS = 5.0
 CHANGE_SECONDS = 60.0  # all members must have been connected for some seconds before one may be added
 UPKEEP_SECONDS = (0.1, 0.3)
-PUSHES, PUSH_BYTES = 20, 2000  # at once, until a log has forgotten
+PUSHES, PUSH_BYTES = 20, 2000  # at once, until a log is truncated
 NOT_YET = ("unhealthy cluster", "not enough started members", "in sync with leader", "leader changed")
 REMOVED = "has been removed from the cluster"  # what a member says before it ends
 WIPED = "from another data directory"
@@ -245,7 +245,7 @@ class Lagging(Partition):
             push(others, size=PUSH_BYTES, count=PUSHES)
             return all(min(_segments(one)) > newest[one.name] for one in others)
 
-        wait_for(forgotten, "a log that has forgotten what somebody lacks", CHANGE_SECONDS)
+        wait_for(forgotten, "a log truncated past what a member lacks", CHANGE_SECONDS)
         self.victim.kill()
         self.victim.start()
         return what

@@ -45,11 +45,11 @@ class Topics(Workload):
         return key, 0, {}
 
     async def _holders(self, client: OurClient) -> tuple[Any, int, dict[str, Any]]:
-        """The keys of the messages that readers have at one moment."""
+        """The keys of the messages that consumers hold at one moment."""
         running, _ = await client.tasks.find("kvstore/subscription/shared", "running")
         return [one.payload.decode() for one in running], 0, {}
 
-    # Readers
+    # Consumers
 
     def others(self, endpoints: Sequence[Endpoint], writer: Writer, seed: int) -> list[Coroutine[Any, Any, None]]:
         targets = [one.target for one in endpoints]
@@ -59,7 +59,7 @@ class Topics(Workload):
     async def _employ(
         self, read: Callable[[OurClient], Coroutine[Any, Any, None]], targets: list[str], rng: random.Random
     ) -> None:
-        """One reader after another. Some say goodbye, the others lose their connections first."""
+        """Run one consumer after another. Some close cleanly, and the others lose their connections."""
         while not self._is_over:
             async with OurClient(rng.sample(targets, len(targets)), timeout=CALL_SECONDS) as client:
                 reading = asyncio.create_task(read(client))

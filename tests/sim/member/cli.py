@@ -46,11 +46,11 @@ def main(arguments: list[str], command: str) -> int:
 def _parser(command: str) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog=command, description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("seeds", nargs="?", default="1..100", help="SEED or FIRST..LAST")
-    parser.add_argument("--seconds", type=float, default=SECONDS, help="how long there are faults, in virtual time")
+    parser.add_argument("--seconds", type=float, default=SECONDS, help="duration of the faults in virtual time")
     parser.add_argument("--verbose", action="store_true", help="print a line for every seed")
     parser.add_argument("--stop", action="store_true", help="stop at the first violation")
     parser.add_argument("--trace", action="store_true", help="print every event of one seed")
-    parser.add_argument("--shrink", action="store_true", help="find few faults that still fail")
+    parser.add_argument("--shrink", action="store_true", help="find the fewest faults that still fail")
     parser.add_argument("--faults", default="", help="run only the faults with these numbers, or none")
     parser.add_argument("--off", default="", help=f"switch some of these off: {','.join(SWITCHES)}")
     return parser

@@ -2,7 +2,7 @@
 
 A request is lost on its way, or its answer is: both look the same to the client, whose deadline passes. Calls of a
 member that dies end as Unavailable, as a reset connection does. All calls that arrive in one tick of a member's loop
-come as one list, as at the real front.
+come as one list, as in the real RPC server.
 """
 
 import asyncio
@@ -293,7 +293,7 @@ class SimStream(Stream):
 
 @final
 class SimRpc(RpcServer):
-    """The front of one life of a member."""
+    """The RPC server of one life of a member."""
 
     def __init__(self, env: Environment) -> None:
         self.factories: dict[str, StreamHandlerFactory] = {}

@@ -17,7 +17,7 @@ from tests.sim.member.records import LeaseLog
 from tests.sim.member.world import World
 from tests.support.consistency.history import LOW
 
-_PATIENCE_SECONDS: Final = 2.0  # for the answer of a keep-alive
+_TIMEOUT_SECONDS: Final = 2.0  # for the answer of a keep-alive
 
 
 @final
@@ -86,7 +86,7 @@ async def keep_alive(world: World, log: LeaseLog, member: Member) -> int | None:
     asked = loop.now
     stream = member.link.open("/etcdserverpb.Lease/LeaseKeepAlive", {}, receive)
     stream.write(pb.LeaseKeepAliveRequest(ID=log.id).SerializeToString())
-    while not answers and not stream.ended.done() and loop.now < asked + _PATIENCE_SECONDS * SECOND:
+    while not answers and not stream.ended.done() and loop.now < asked + _TIMEOUT_SECONDS * SECOND:
         await asyncio.sleep(0.01)
     stream.cancel()
     if not answers:

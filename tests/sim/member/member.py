@@ -1,7 +1,7 @@
 """Member: one member of the cluster, its data directory and its lives.
 
 Each life does what a process does in member/app.py: open the data directory, create KvServer and services, start. The
-log files, the rows, the transport and the front are simulated. When `wait_failed` returns, the life ends.
+log files, the rows, and the peer and client transports are simulated. When `wait_failed` returns, the life ends.
 """
 
 import asyncio

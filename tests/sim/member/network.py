@@ -23,7 +23,7 @@ from tests.sim.member.loop import MILLISECOND, SECOND, Process, SimLoop
 from tests.sim.member.options import Options
 
 MICROSECOND: Final = MILLISECOND // 1000
-ASK_SECONDS: Final = 5.0  # after so long a silent peer is given up, as by the keepalives of a real connection
+ASK_SECONDS: Final = 5.0  # the timeout for an unreachable peer, like the keepalives of a real connection
 
 
 class Lost(Exception):

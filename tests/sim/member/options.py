@@ -76,7 +76,7 @@ class Options:
     bounded: bool  # some reads may be a little old
     changes: float  # of membership, per second; 0: none
     vote_after: float  # seconds after which learners ask the autopilot for a vote; 0: never
-    replace_after: float  # seconds after which they take that of a silent voter; 0: never
+    replace_after: float  # seconds after which they take that of an unreachable voter; 0: never
     voters: int  # how many an operator wants; 0: nobody says it
     administered: bool  # users and roles are changed
     safety: int  # how long there are faults

@@ -57,7 +57,7 @@ class Crew:
         self._is_over = False
         self._tasks_are_done = self._schedule_is_over = False
         self._read: dict[tuple[int, int], tuple[bytes, list[int]]] = {}  # place -> key and tokens of what was read
-        self._handed: set[tuple[int, int]] = set()  # places of changes that came to a reader
+        self._handed: set[tuple[int, int]] = set()  # offsets of the changes delivered to consumers
         self._newest = 0  # all changes up to this revision are read
 
     def start(self) -> "list[asyncio.Future[None]]":
@@ -167,7 +167,7 @@ class Crew:
         return None if newest is None else read_schedule(TaskRows(newest), name)
 
     async def _ask(self, method: str, request: object) -> bytes | None:
-        """At any member, with any patience. None: nobody knows what became of it; b"": it was refused."""
+        """Call any member with any timeout. Return None for an unknown outcome, b"" for a refusal."""
         link = self._rng.choice(self._world.members).link
         if link is None:
             return None

@@ -142,14 +142,14 @@ class World(Environment):
             silent = [one.id for one in server.peers.voters() if not server.peers.answers(one.id)]
             if not plan.demote:
                 if silent and not plan.replaces:
-                    self.complain(f"{member.name} adds a vote while a voter is silent")
+                    self.complain(f"{member.name} adds a vote while a voter is unreachable")
                 if server.status().progress[plan.member].match_index < applied[-2]:
                     self.complain(f"{member.name} gives a vote to a learner that lags")
                 self.mark("autopilot_replaced" if plan.replaces else "autopilot_promoted")
                 await carry_out(plan, seen)
                 return
             if silent and plan.member not in silent:
-                self.complain(f"{member.name} takes the vote of a member that answers, while another is silent")
+                self.complain(f"{member.name} demotes a reachable member while another is unreachable")
             await carry_out(plan, seen)
             left = [one.id for one in server.peers.voters()]
             if plan.member not in left:

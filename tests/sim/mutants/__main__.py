@@ -33,7 +33,7 @@ def source_of(level: str) -> str:
 
 def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim.mutants", description=__doc__)
-    parser.add_argument("names", nargs="*", help="only mutants whose names begin so")
+    parser.add_argument("names", nargs="*", help="only mutants whose names have these prefixes")
     parser.add_argument("--last", type=int, default=0)
     parser.add_argument("--fresh", action="store_true")
     parser.add_argument("--compiled", action="store_true")

@@ -176,7 +176,7 @@ def _answer(call: Any, name: str, message: Message, metadata: Metadata, seconds:
             return response
         replies = call(iter([message]) if streams else message, metadata=metadata, timeout=seconds)
         if name in ENDLESS:
-            first: Message = next(replies, RPCS[name].response())  # empty: it has ended without a word
+            first: Message = next(replies, RPCS[name].response())  # empty: it has exited without reporting it
             replies.cancel()
             return first
         return _joined(name, list(replies))
