@@ -8,10 +8,10 @@ from kvstore.pb.auth_pb2 import Role, User
 
 
 class TokenChange(NamedTuple):
-    """A token was issued, or tokens ended. Tokens are not part of the state, so their keeper is told of it."""
+    """A token was issued, or tokens were revoked. Tokens are not replicated state, so their store is notified."""
 
-    user: str | None  # None: the tokens of all users end
-    token: bytes = b""  # the digest of the user's new token; empty: all tokens of the user end
+    user: str | None  # None revokes the tokens of all users
+    token: bytes = b""  # the digest of the user's new token; empty revokes all tokens of the user
     time: int = 0  # of the entry, in nanoseconds
 
 
@@ -40,7 +40,7 @@ class AuthChanges:
         self._show(roles={**self.table.roles, role.name.decode(): role})
 
     def delete_role(self, name: str, holders: list[User]) -> None:
-        """holders: the users who had the role, already without it."""
+        """Delete a role. `holders` are the users who had it, with the role already removed."""
         self.rows[role_row(name)] = None
         roles = {other: role for other, role in self.table.roles.items() if other != name}
         self._show(users=self._with_users(holders), roles=roles)

@@ -21,7 +21,7 @@ from kvstore.auth.settings import JwtOptions
 from kvstore.auth.table import Identity
 from kvstore.errors import VERIFY_ONLY
 
-KNOWN_MAX: Final = 4096  # tokens remembered, so that their signature is verified only once
+KNOWN_MAX: Final = 4096  # verified tokens that are cached, so that a signature is checked only once
 _SIGNED: Final = jwt.PyJWS()
 
 
@@ -33,7 +33,7 @@ class _Known(NamedTuple):
 
 @final
 class JwtTokens:
-    """Raises ValueError with a text for the operator if the keys are unusable, and OSError if they cannot be read."""
+    """Issues and verifies JWTs. Raises ValueError if the keys are unusable, and OSError if they cannot be read."""
 
     def __init__(self, options: JwtOptions) -> None:
         self._method = options.sign_method
@@ -47,7 +47,7 @@ class JwtTokens:
         return f"JwtTokens({self._method})"
 
     def issue(self, who: Identity, now: float) -> str:
-        """now: seconds since 1970. Raises KvError."""
+        """Return a signed token. `now` is in seconds since 1970. Raises KvError."""
         if self._sign_key is None:
             raise VERIFY_ONLY.fresh()
         claims = {"username": who.user, "revision": who.revision, "exp": int(now + self._ttl)}
@@ -85,7 +85,7 @@ class JwtTokens:
         except (jwt.PyJWTError, TypeError, ValueError) as error:
             raise ValueError(f"the private key does not fit {self._method}: {error}") from None
         if self._checked(token) is None:
-            raise ValueError("public and private key do not belong together")
+            raise ValueError("the public key does not match the private key")
 
 
 def _whole(claim: object) -> int | None:

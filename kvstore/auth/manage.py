@@ -1,7 +1,7 @@
-"""Carries out the requests of the Auth service, with etcd's checks in etcd's order (server/auth/store.go).
+"""Executes the requests of the Auth service, with etcd's checks in etcd's order (server/auth/store.go).
 
 Each function takes the changes so far and a request. It returns None, or the reason for a refusal, and then it has
-changed nothing. Whether the caller may ask is checked elsewhere (kvstore/state/auth.py).
+changed nothing. The caller's permissions are checked elsewhere (kvstore/state/auth.py).
 """
 
 import binascii

@@ -56,14 +56,14 @@ def _alarm(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
 
 
 def _user_get(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
-    """Users may see their own roles ..."""
+    """Users may see their own roles."""
     if who.user and who.user == AuthUserGetRequest.FromString(request).name:
         return table.refuse_user(who)
     return table.refuse_root(who)
 
 
 def _role_get(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
-    """... and the permissions of these."""
+    """Users may see the permissions of their own roles."""
     user = table.users.get(who.user)
     if user is not None and AuthRoleGetRequest.FromString(request).role in user.roles:
         return None
@@ -87,7 +87,7 @@ def _every_key(table: AuthTable, who: Identity, request: bytes) -> KvError | Non
 def _history(
     message: type[ReadHistoryRequest | StateAtRequest | DiffRequest | FollowRequest],
 ) -> Rule:
-    """Reading the past of keys needs the right to read them now."""
+    """Reading the history of keys needs permission to read them now."""
 
     def rule(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
         wanted = message.FromString(request)

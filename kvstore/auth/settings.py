@@ -25,7 +25,7 @@ class JwtOptions(NamedTuple):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuthSettings:
     jwt: JwtOptions | None = None  # None: simple tokens
-    token_ttl: int = 300  # a simple token ends after so many seconds without use
+    token_ttl: int = 300  # a simple token expires after this many seconds without use
     bcrypt_cost: int = 10
     by_certificate: bool = False  # a client's certificate names its user
 
@@ -37,7 +37,7 @@ def parse_auth_token(text: str) -> JwtOptions | None:
     for pair in pairs:
         name, equals, value = pair.partition("=")
         if not equals or name not in _NAMES or name in options:
-            raise ValueError(f"{pair!r}: want each of {', '.join(_NAMES)} at most once, as name=value")
+            raise ValueError(f"{pair!r}: expected each of {', '.join(_NAMES)} at most once, as name=value")
         options[name] = value
     if kind in ("simple", ""):
         if options:

@@ -115,8 +115,10 @@ class AuthTable:
         return None if who.user in self.users else PERMISSION_DENIED
 
     def refuse_root(self, who: Identity) -> KvError | None:
-        """Refuse all but users with the role root. As in etcd the revision may be old, since each command of an
-        administrator may make a new one."""
+        """Refuse all but users with the role root. As in etcd, a stale auth revision is accepted here.
+
+        Otherwise each of an administrator's commands could invalidate the next one.
+        """
         refused = self.refuse_user(who)
         if refused is not None or not self.enabled:
             return refused
@@ -143,7 +145,7 @@ class AuthTable:
         return allowed is not None and (allowed.is_root or allowed.write.is_everything)
 
     def writable_until(self, name: str, key: bytes) -> bytes | None:
-        """The first key after this one that the user may not write; None if there is none. It may write this one."""
+        """Return the first key after the writable `key` that the user may not write, or None if there is none."""
         allowed = self._allowed_of(name)
         return None if allowed is None or allowed.is_root else allowed.write.end_of(key)
 

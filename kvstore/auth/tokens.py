@@ -7,10 +7,10 @@ token once it has applied that entry. So nobody can find a token in a log or a s
 so the time of a look-up reveals nothing about them. The log index tells a member that is behind how far it must apply
 before it can know the token.
 
-Tokens are not part of the state. A token ends when it has not been used for the TTL, when the member restarts or
+Tokens are not part of the state. A token expires when it has not been used for the TTL, when the member restarts or
 installs a snapshot, when its user is deleted or gets a new password, and when authentication is switched off. The TTL
-is measured both by the member's clock and by the time in the log, and the first to end counts. So a member that catches
-up with yesterday's log does not accept yesterday's tokens.
+is measured both by the member's clock and by the time in the log, and the earlier expiry counts. So a member that
+catches up with yesterday's log does not accept yesterday's tokens.
 """
 
 import secrets
@@ -50,7 +50,7 @@ class _Token:
 
 @final
 class SimpleTokens:
-    """ttl: after how many seconds without use a token ends."""
+    """The simple tokens that a member knows. A token expires after `ttl` seconds without use."""
 
     def __init__(self, ttl: float) -> None:
         self._ttl = ttl
@@ -64,7 +64,7 @@ class SimpleTokens:
         return f"SimpleTokens({len(self._tokens)})"
 
     def changed(self, changes: list[TokenChange], now: float) -> None:
-        """Take over changes that have been applied."""
+        """Record the token changes that were applied."""
         for change in changes:
             if change.user is None:
                 self._tokens.clear()

@@ -1,9 +1,9 @@
 """Snapshot files: bbolt databases as etcd writes and restores them.
 
-save.py        makes a file of a member's state, and sends it to a client
-revisions.py   which events belong into the file
-load.py        makes a state of a file, etcd's or ours
-file.py        checks a file: is it complete, and what is in it?
+save.py        writes a member's state to a file, and sends it to a client
+revisions.py   selects the events that belong in the file
+load.py        builds a state from a file of etcd or kvstore
+file.py        verifies a file and summarises its contents
 schema.py      etcd's buckets and rows
-crc32c.py      the hash of `snapshot status`
+bucket.py      uploads and downloads files in object storage
 """

@@ -1,5 +1,8 @@
-"""Snapshot files in S3, or in another object store. Credentials come from the environment, as the store's own programs
-take them: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT. All of this blocks."""
+"""Snapshot files in S3 or another object store. All functions block.
+
+Credentials come from the usual environment variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and
+AWS_ENDPOINT.
+"""
 
 import os
 from collections.abc import Iterator
@@ -20,7 +23,7 @@ class BucketError(Exception):
 
 
 def upload(file: Path, url: str) -> None:
-    """Into the folder at `url`. Nobody sees it there before it is whole."""
+    """Upload a file into the folder at `url`. It becomes visible only when it is complete."""
     with _opened(url) as store:
         store.put(file.name, file, chunk_size=PART_BYTES, max_concurrency=2)
 
@@ -33,7 +36,7 @@ def download(url: str, file: Path) -> None:
 
 
 def prune(url: str, pattern: str, keep: int, newest: str) -> None:
-    """Of the files in the folder at `url` whose names match, the last `keep` up to `newest` stay, and later ones."""
+    """Delete old files at `url` whose names match. The last `keep` up to `newest` are kept, as are later ones."""
     with _opened(url) as store:
         names = [one["path"] for one in store.list_with_delimiter()["objects"]]
         for old in sorted(name for name in names if fnmatchcase(name, pattern) and name <= newest)[:-keep]:
@@ -42,14 +45,14 @@ def prune(url: str, pattern: str, keep: int, newest: str) -> None:
 
 @contextmanager
 def _opened(url: str, timeout: timedelta = timedelta(minutes=5)) -> "Iterator[ObjectStore]":
-    """timeout: of one request."""
+    """Open the object store at `url`. `timeout` applies to each request."""
     try:
         from obstore.exceptions import BaseError
         from obstore.store import from_url
     except ModuleNotFoundError:
         raise BucketError(f"{url} needs the package obstore: install kvstore-raft[s3]") from None
     try:
-        # Options of the client take the place of those in the environment.
+        # Explicit client options replace those in the environment.
         options: ClientConfig = {"timeout": timeout, "allow_http": os.environ.get("AWS_ALLOW_HTTP") == "true"}
         yield from_url(url, client_options=options)
     except (BaseError, OSError, ValueError) as error:

@@ -1,7 +1,7 @@
-"""A snapshot file on the disk: is it complete, and what is in it?
+"""Verifies a snapshot file and summarises its contents.
 
-It is a database followed by its SHA-256. A copy of DATA/member/snap/db, the database of an etcd, has no SHA-256; the
-size of the file tells.
+A snapshot file is a database followed by its SHA-256. A copy of etcd's own database (DATA/member/snap/db) has no
+SHA-256, which the size of the file reveals.
 """
 
 import hashlib
@@ -18,7 +18,7 @@ HASH_BYTES: Final = 32
 SECTOR_BYTES: Final = 512  # the size of a database is a multiple of this
 _PIECE_BYTES: Final = 1 << 20
 
-Told = Callable[[int], None]  # is called with the number of further bytes that are done
+OnProgress = Callable[[int], None]  # called with the number of bytes processed since the last call
 
 
 class SnapshotFileError(Exception):
@@ -45,12 +45,12 @@ def database_bytes(path: Path) -> int:
     return size - HASH_BYTES if has_hash(size) else size
 
 
-def verify(path: Path, told: Told) -> None:
+def verify(path: Path, on_progress: OnProgress) -> None:
     """Check the SHA-256. Raises SnapshotFileError if it is missing or wrong, and OSError."""
     size = path.stat().st_size
     if not has_hash(size):
         raise SnapshotFileError(
-            f"{path} ends without a SHA-256: its end is missing, or it is a copy of an etcd's database; "
+            f"{path} ends without a SHA-256: it is truncated, or is a copy of etcd's database file; "
             "for such a copy, give --skip-hash-check"
         )
     digest = hashlib.sha256()
@@ -59,18 +59,18 @@ def verify(path: Path, told: Told) -> None:
         while left:
             piece = file.read(min(_PIECE_BYTES, left))
             if not piece:
-                raise SnapshotFileError(f"{path} has become shorter while it was read; copy it again")
+                raise SnapshotFileError(f"{path} was truncated while it was being read; copy it again")
             digest.update(piece)
             left -= len(piece)
-            told(len(piece))
+            on_progress(len(piece))
         if file.read(HASH_BYTES) != digest.digest():
             raise SnapshotFileError(
-                f"{path} is damaged: its SHA-256 does not match; copy it again, or use another file"
+                f"{path} is corrupt: its SHA-256 does not match; copy it again, or use another file"
             )
 
 
 def open_database(path: Path) -> BboltReader:
-    """Raises SnapshotFileError, OSError."""
+    """Open the database in a snapshot file. Raises SnapshotFileError or OSError."""
     try:
         return BboltReader(path, database_bytes(path))
     except BboltError as error:
@@ -81,7 +81,7 @@ def unusable(path: Path, error: BboltError) -> SnapshotFileError:
     return SnapshotFileError(f"{path} cannot be used: {error}; copy it again, or use another file")
 
 
-def status(path: Path, told: Told) -> SnapshotStatus:
+def status(path: Path, on_progress: OnProgress) -> SnapshotStatus:
     """Reads the whole file. Raises SnapshotFileError, OSError."""
     value = revision = total = 0
     with open_database(path) as reader:
@@ -92,7 +92,7 @@ def status(path: Path, told: Told) -> SnapshotStatus:
                     page = b"".join([part for row in rows for part in row])
                     value = crc32c(page, value)
                     total += len(rows)
-                    told(len(page))
+                    on_progress(len(page))
                     if bucket == schema.KEY:
                         revision = schema.split_revision(rows[-1][0])[0]
         except BboltError as error:

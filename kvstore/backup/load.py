@@ -1,4 +1,4 @@
-"""Makes the state that a new cluster begins with from a snapshot file, of etcd or of kvstore.
+"""Builds the initial state of a new cluster from a snapshot file of etcd or kvstore.
 
 Every member of the new cluster loads the same file and gets the same rows. They did not come through a log, so the
 state is given an applied index and term, INDEX and TERM, after which all logs of the new cluster begin.
@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError, Message
 from kvstore.auth.table import ROOT, STATE_ROW, AuthTable, role_row, user_row
 from kvstore.backup import schema
 from kvstore.backup.bbolt.reader import BboltError, BboltReader
-from kvstore.backup.file import Told
+from kvstore.backup.file import OnProgress
 from kvstore.mvcc import schema as rows
 from kvstore.mvcc.encoding import delete_event, key_value, put_event
 from kvstore.mvcc.leases import LeaseRow, lease_of
@@ -51,27 +51,27 @@ class Loaded:
     leases: int
 
 
-def load(reader: BboltReader, store: MvccStore, bump: int, told: Told) -> Loaded:
+def load(reader: BboltReader, store: MvccStore, bump: int, on_progress: OnProgress) -> Loaded:
     """Fill an empty store. Blocks. The caller must flush it.
 
     bump: by how much to raise the revision. If not 0, everything up to the new revision is marked as compacted.
     Raises BboltError, StoreError, OSError: then the store is useless.
     """
-    return _Loading(reader, store, told).run(bump)
+    return _Loading(reader, store, on_progress).run(bump)
 
 
 def _compact_revision(meta: dict[bytes, bytes]) -> int:
-    """The revision up to which etcd was told to compact, whether it had done it or not."""
+    """Return the revision of etcd's last requested compaction, whether or not it had finished."""
     names = (schema.SCHEDULED_COMPACTION, schema.FINISHED_COMPACTION)
     return max([schema.split_revision(meta[name])[0] for name in names if name in meta], default=0)
 
 
 @final
 class _Loading:
-    def __init__(self, reader: BboltReader, store: MvccStore, told: Told) -> None:
+    def __init__(self, reader: BboltReader, store: MvccStore, on_progress: OnProgress) -> None:
         self._reader = reader
         self._store = store
-        self._told = told
+        self._on_progress = on_progress
         self._batch = store.engine.batch()
         self._batch_bytes = 0
         self._leases: set[int] = set()
@@ -96,7 +96,7 @@ class _Loading:
             if revision > schema.NUMBER_MAX:
                 raise BboltError(f"revision {revision} is too large")
         self._put_live(keys_bytes, revision, is_compacted=bump > 0)
-        # For the history: of these revisions nobody knows who made them, and when.
+        # This record tells the history that the authors and times of these revisions are unknown.
         record = EntryRecord(index=INDEX, term=TERM)
         self._batch.put(rows.record_row(revision), record.SerializeToString(deterministic=True))
         self._store.commit(self._batch, StateRow(INDEX, TERM, revision, compact))
@@ -105,7 +105,7 @@ class _Loading:
     def _rows(self, bucket: bytes) -> Iterator[tuple[bytes, bytes]]:
         for page in self._reader.rows(bucket):
             yield from page
-            self._told(sum([len(key) + len(value) for key, value in page]))
+            self._on_progress(sum([len(key) + len(value) for key, value in page]))
 
     def _load_auth(self) -> None:
         users = {_name(row): _parsed(User, row, value) for row, value in self._rows(schema.AUTH_USERS)}
@@ -120,7 +120,7 @@ class _Loading:
         enabled = state.get(schema.AUTH_ENABLED, b"\0")
         revision = schema.split_u64(schema.AUTH_REVISION, state.get(schema.AUTH_REVISION, schema.pack_u64(1)))
         if enabled not in (b"\0", b"\1") or not 0 < revision <= schema.NUMBER_MAX:
-            raise BboltError(f"the switch of authentication is {enabled[:64]!r}, at revision {revision}")
+            raise BboltError(f"invalid auth state: enabled is {enabled[:64]!r}, revision is {revision}")
         table = AuthTable(enabled == b"\1", revision, users, roles)
         if table.enabled and not table.is_root(ROOT):
             raise BboltError("authentication is on, but there is no user `root` with the role `root`")
@@ -169,7 +169,7 @@ class _Loading:
             try:
                 Ledger(TaskRows(self._store))  # a member would not start with rows that it cannot read
             except (AssertionError, DecodeError, StructError, UnicodeDecodeError) as error:
-                raise BboltError(f"the tasks make no sense: {error}") from error
+                raise BboltError(f"the rows of tasks are invalid: {error}") from error
             self._format = rows.FORMAT_TASKS
 
     def _load_feature_level(self, meta: dict[bytes, bytes]) -> None:

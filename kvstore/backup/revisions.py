@@ -1,4 +1,4 @@
-"""Which events belong into a snapshot file: those that a compaction leaves.
+"""Selects the events that belong in a snapshot file: those that survive compaction.
 
 Of each key these are the newest change at or before the compact revision C, if it is a put, and all changes after C. A
 deletion at C itself belongs to them too, because a watch from C on has to see it (etcd #19179).
@@ -83,7 +83,7 @@ class Survivors:
         self.revisions.add(self._compact)
 
     def holds(self, key: bytes, revision: int, sub: int, is_delete: bool) -> bool:
-        """Whether this event is one of them."""
+        """Whether this event survives the compaction."""
         if revision > self._compact:
             return True
         if is_delete:

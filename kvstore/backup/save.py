@@ -46,7 +46,7 @@ ROOM_BYTES: Final = 64 << 20  # left free on the disk, because the member writes
 _PIECE_BYTES: Final = 1 << 20  # read or written at once
 _CHUNK: Final = 256  # rows
 
-NO_SPACE: Final = KvError(Code.RESOURCE_EXHAUSTED, "etcdserver: too little space on the disk to make a snapshot")
+NO_SPACE: Final = KvError(Code.RESOURCE_EXHAUSTED, "etcdserver: not enough disk space to create a snapshot")
 
 
 @final
@@ -57,7 +57,7 @@ class SpooledFile:
         self._folder = folder
         self._file: IO[bytes] = tempfile.TemporaryFile(dir=folder, prefix=FILE_PREFIX, buffering=0)  # noqa: SIM115
         self.size = 0
-        self.storage_version = ""  # which clients are told
+        self.storage_version = ""  # reported to clients
 
     def check_room(self, needed: int) -> None:
         found = os.statvfs(self._folder)
@@ -86,11 +86,11 @@ class SpooledFile:
 
 @final
 class Pinned:
-    """The state at the moment when this is made, and its rows as etcd has them. Close it."""
+    """A view of the state at the moment of construction, with its rows in etcd's format. Close it after use."""
 
     def __init__(self, store: MvccStore, cluster: ClusterTable) -> None:
         self.view = store.view()
-        self.budget = self.view.big_write_budget()  # the work takes seconds, and nobody is in a hurry
+        self.budget = self.view.big_write_budget()  # the work takes seconds and is not urgent
         self.state = store.state
         self.auth = store.auth
         self.feature_level = store.feature_level

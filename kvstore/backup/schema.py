@@ -1,4 +1,4 @@
-"""The buckets and rows of etcd 3.5's database: making them, and taking them apart.
+"""The buckets and rows of etcd 3.5's database: encoding and decoding.
 
     key              REVISION "_" SUB ["t"]        -> KeyValue; of a tombstone its key only
     lease            ID                            -> leasepb.Lease
@@ -32,7 +32,7 @@ LEASE: Final = b"lease"
 MEMBERS: Final = b"members"
 MEMBERS_REMOVED: Final = b"members_removed"
 META: Final = b"meta"
-TASKS: Final = b"kvstoreTasks"  # only where there have been tasks; etcd and its tools pass over it
+TASKS: Final = b"kvstoreTasks"  # present only if tasks have been used; etcd and its tools ignore it
 BUCKETS: Final = (ALARM, AUTH, AUTH_ROLES, AUTH_USERS, CLUSTER, KEY, LEASE, MEMBERS, MEMBERS_REMOVED, META)
 
 CONSISTENT_INDEX: Final = b"consistent_index"

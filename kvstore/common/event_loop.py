@@ -1,4 +1,4 @@
-"""Which event loop members and workers run on."""
+"""The choice of the event loop that members and workers run on."""
 
 import asyncio
 

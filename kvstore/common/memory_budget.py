@@ -159,7 +159,7 @@ class Backlog:
         self.size = 0
 
     def add(self, size: int) -> None:
-        """A negative size says that the client has read so much."""
+        """Add to the backlog. A negative size means that the client has read that many bytes."""
         if self._abort is None or not size:
             return
         budget = self._budget

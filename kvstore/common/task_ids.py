@@ -1,4 +1,4 @@
-"""The form of the id that a task gets when a task of another queue has taken its own, for members and workers."""
+"""Qualified task ids. A task gets one when a task of another queue already has the id that it requested."""
 
 from hashlib import blake2b
 
@@ -10,5 +10,5 @@ def qualified(queue: str, id_: str) -> str:
 
 
 def asked_id(id_: str) -> str:
-    """The id that the task's submitter has asked for."""
+    """Return the id that the task's submitter requested."""
     return id_.removeprefix(QUALIFIED_ID).partition("/")[2] if id_.startswith(QUALIFIED_ID) else id_

@@ -22,16 +22,16 @@ _NUMBERED: Final = re.compile(rb"(.*/)\d{16}", re.DOTALL)
 
 @lru_cache(maxsize=1024)  # programs publish to the same few topics
 def check_name(topic: str) -> None:
-    """Raises ValueError."""
+    """Raise ValueError if the topic's name is invalid."""
     if not _NAME.fullmatch(topic) or len(topic.encode()) > NAME_BYTES_MAX:
         raise ValueError(
-            f"the name of a topic has 1 to {NAME_BYTES_MAX} bytes, and no spaces, control characters or /:*?[], "
-            f"unlike {topic[:NAME_BYTES_MAX]!r}"
+            f"a topic name must have 1 to {NAME_BYTES_MAX} bytes and no spaces, control characters or /:*?[], "
+            f"but got {topic[:NAME_BYTES_MAX]!r}"
         )
 
 
 def topic_key(topic: str, key: bytes = b"") -> bytes:
-    """Where its messages with this key are. Raises ValueError."""
+    """Return the store key of a topic's messages with this key. Raises ValueError."""
     check_name(topic)
     return b"%b%b/%b" % (TOPIC_KEYS, topic.encode(), key)
 
@@ -42,7 +42,7 @@ def id_key(topic: str, id_: str) -> bytes:
 
 
 def split_key(key: bytes) -> tuple[str, bytes] | None:
-    """Topic and key of a message; None: it is none."""
+    """Return the topic and the key of a message, or None if the store key is not that of a message."""
     topic, slash, rest = key.removeprefix(TOPIC_KEYS).partition(b"/")
     if not key.startswith(TOPIC_KEYS) or not slash or b":" in topic:
         return None
@@ -56,7 +56,7 @@ def encode(value: bytes, headers: Mapping[str, str]) -> bytes:
 
 
 def decode(value: bytes) -> tuple[bytes, dict[str, str]]:
-    """The message and its headers. What only looks like headers belongs to the message."""
+    """Return the message and its headers. Bytes that only resemble headers are part of the message."""
     if value.startswith(_WITH_HEADERS):
         head, line_feed, rest = value[1:].partition(b"\n")
         try:
@@ -69,9 +69,9 @@ def decode(value: bytes) -> tuple[bytes, dict[str, str]]:
 
 
 def order_of(key: bytes) -> bytes:
-    """What has to be read one after the other; empty: it may be read at the same time as all others.
+    """Return the ordering key: messages that share one are consumed one at a time. Empty means no ordering.
 
-    Messages without a key are independent. The events of a stream have numbers as keys, and belong together.
+    Messages without a key are independent. The events of a stream have numbers as keys, and share an ordering key.
     """
     message = split_key(key)
     if message is not None and not message[1]:

@@ -1,4 +1,4 @@
-"""Finds the log and the state in a data directory, and tells whether a member is using them."""
+"""Finds the log and the state in a data directory, and detects whether a member is using them."""
 
 import fcntl
 import os
@@ -12,7 +12,7 @@ LOCK: Final = "LOCK"
 
 
 class NotThere(Exception):
-    """The path that the user gave has nothing to print. The text says what to give."""
+    """The given path has no log or state. The message says which path to give instead."""
 
 
 def log_directory(path: Path) -> Path:

@@ -19,12 +19,12 @@ from raft.types import Configuration, Entry, EntryKind
 
 
 def open_log(path: Path) -> LogImage:
-    """Raises NotThere, OSError."""
+    """Read the log at `path`. Raises NotThere or OSError."""
     return read_log(log_directory(path))
 
 
 def summary(image: LogImage) -> dict[str, Any]:
-    """What a member would start with."""
+    """Return the state that a member would start with."""
     state = image.hard_state
     return {
         "path": str(image.path),

@@ -1,4 +1,4 @@
-"""A protobuf message as a dict to print, without stored values unless they are asked for."""
+"""A protobuf message as a dict to print, without stored values unless they are requested."""
 
 from typing import Any, Final
 

@@ -30,7 +30,7 @@ _CHUNK: Final = 4096
 
 
 def open_state(path: Path) -> MvccStore:
-    """Raises NotThere, StoreError. The caller closes it."""
+    """Open the store at `path` read-only. The caller closes it. Raises NotThere or StoreError."""
     directory = state_directory(path)
     if is_in_use(directory):
         # RocksDB deletes files while it runs, and the newest changes are in the member's memory only.

@@ -1,4 +1,4 @@
-"""Finds the damaged blob file, since RocksDB's error only says that there is one.
+"""Finds the corrupt blob file, since RocksDB's error does not name it.
 
 A blob file has a head, and then for each value a record: its head, the row's key, the value. The head has a checksum,
 and so have key and value. Of all records only these heads and keys are read, and then the value in question: it is that
@@ -20,13 +20,13 @@ _MAGIC: Final = b"\x37\x8f\x24\x00"
 
 
 def _masked(crc: int) -> int:
-    """As RocksDB stores a CRC, so that one of data with CRCs in it is no special one."""
+    """Mask a CRC as RocksDB does, which keeps the CRC of data that contains CRCs well distributed."""
     return ((crc >> 15 | crc << 17) + 0xA282EAD8) & 0xFFFFFFFF
 
 
-def damaged_blob(folder: Path, row: bytes) -> str:
-    """The file and the place in it of the value of `row`, or of the first row after it; "" if they are in order."""
-    nearest, places = b"", list[tuple[Path, int]]()  # compactions can have copied a value into another file
+def corrupt_blob(folder: Path, row: bytes) -> str:
+    """Return the file and offset of the corrupt value of `row`, or of the next row; "" if the values are intact."""
+    nearest, locations = b"", list[tuple[Path, int]]()  # compactions can have copied a value into another file
     for path in sorted(folder.glob("*.blob")):
         size, at = path.stat().st_size, _HEAD_BYTES
         with path.open("rb") as file:
@@ -39,11 +39,11 @@ def damaged_blob(folder: Path, row: bytes) -> str:
                 if _masked(crc32c(head[:24])) != head_crc:
                     return f"{path} offset {at}"
                 key = file.read(key_bytes)
-                if key >= row and (not places or key <= nearest):
-                    places = [*places, (path, at)] if key == nearest else [(path, at)]
+                if key >= row and (not locations or key <= nearest):
+                    locations = [*locations, (path, at)] if key == nearest else [(path, at)]
                     nearest = key
                 at += _RECORD.size + key_bytes + value_bytes
-    return next((f"{path} offset {at}" for path, at in places if not _is_whole(path, at)), "")
+    return next((f"{path} offset {at}" for path, at in locations if not _is_whole(path, at)), "")
 
 
 def _is_whole(path: Path, at: int) -> bool:

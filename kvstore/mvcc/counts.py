@@ -5,7 +5,7 @@
                            + the keys from the end of the last block to high, walked
 
 Every count of many keys notes how many it passed, block by block (`walked`); a page of a listing is such a count, since
-the answer says how many keys there are. From then on every commit updates the numbers in the step in which it becomes
+the response says how many keys there are. From then on every commit updates the numbers in the step in which it becomes
 visible, so they are always those of the current state, for the interval that was walked. Changes of `latest` that are
 not made key by key (a big delete, a large revoke, a swap of the state) discard them, and the next long count begins
 anew.
@@ -29,7 +29,7 @@ _CHUNK: Final = 256
 @final
 class KeyCounts:
     def __init__(self, low: bytes, high: bytes, ended: "Callable[[KeyCounts, int], None]") -> None:
-        """ended: called at the end of the walk, with the number that `end` is given."""
+        """`ended` is called when the walk finishes, with the number that was passed to `end`."""
         self._ended = ended
         self.low = low
         self.high = high
@@ -47,7 +47,7 @@ class KeyCounts:
         self._counts[-1] += len(rows)
 
     def end(self, passed: int) -> None:
-        """The walk has ended. passed: how many rows it has passed in all, or 0 if it was given up."""
+        """Finish the walk. `passed` is the number of rows that it covered, or 0 if it was abandoned."""
         self._ended(self, passed)
 
     def use(self) -> None:
@@ -60,7 +60,7 @@ class KeyCounts:
         return self.low <= low and high <= self.high
 
     def commit(self, engine: Engine, changes: Sequence[tuple[bytes, int]]) -> None:
-        """changes: rows, each with 1 if it was created and -1 if it was deleted."""
+        """Update the counts. `changes` has rows, each with 1 if it was created and -1 if it was deleted."""
         if self._waiting is not None:
             self._waiting += changes
             self.dropped = self.dropped or len(self._waiting) > WAITING_MAX

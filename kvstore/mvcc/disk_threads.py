@@ -1,4 +1,4 @@
-"""Threads that shorten the event loop's waits for the disk. They and the clock change no result, only how soon."""
+"""Threads that shorten the event loop's waits for the disk. They affect only timing, never a result."""
 
 import ctypes
 import os
@@ -29,7 +29,7 @@ class DiskThreads:
         self._sizes: dict[str, int] = {}  # of the newest files
 
     def read(self, get: Callable[[list[bytes]], Rows], rows: list[bytes]) -> Rows:
-        """If the first rows seem to come from the disk, the others are waited for side by side."""
+        """Read rows. If the first ones seem to come from the disk, the others are read in parallel."""
         if len(rows) < 3 * _ROWS_A_THREAD:
             return get(rows)
         began = perf_counter()

@@ -93,5 +93,5 @@ def range_response(header: bytes, kvs: list[bytes], count: int, more: bool) -> b
 
 
 def point_response(header: bytes, kv: bytes | None) -> bytes:
-    """The same for one key, which may not exist."""
+    """Return an encoded RangeResponse for a single key, which may not exist."""
     return header if kv is None else b"".join((header, KVS_TAG, varint(len(kv)), kv, b"\x20\x01"))

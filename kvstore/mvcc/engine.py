@@ -4,12 +4,12 @@ After a crash RocksDB has everything up to some batch and nothing after it, sinc
 Raft log is then replayed from the applied index found there. So every batch contains the applied index, and only
 `flush` makes anything durable.
 
-What we found out about rocksdict 0.3.29:
+Behaviour of rocksdict 0.3.29 that this module depends on:
 - `write`, `get` and iterators hold the GIL, `flush` and a `get` of a list release it. A write that RocksDB delays would
   freeze the process, so `settle` waits before all memtables are full, without blocking the event loop.
 - An iterator of a Snapshot object shows the newest state, not the snapshot's; only point reads show that. But an
   iterator of the database stays at the moment when it was made and can seek anywhere: this is our view.
-- An iterator that meets damage just ends. Only `status` tells.
+- An iterator that meets corrupt data just stops. Only `status` reports the error.
 - `compact_range` holds the GIL until everything is merged. `merging` does not.
 - A checkpoint holds the GIL until it is done, fsync included: 4 to 24 ms for 1 GB of 64 KiB values just after a flush.
   Without one it also takes the time to flush what is in memory.
@@ -46,7 +46,7 @@ from rocksdict import WriteOptions as RocksWriteOptions
 from kvstore.common.failpoints import fail, fail_async
 from kvstore.common.histogram import COMMITS
 from kvstore.mvcc import schema
-from kvstore.mvcc.blob_files import damaged_blob
+from kvstore.mvcc.blob_files import corrupt_blob
 from kvstore.mvcc.disk_threads import DiskThreads, Rows
 from kvstore.mvcc.scans import LARGE, Scan, ScanBack, large_kv
 from kvstore.mvcc.slices import Budget, in_thread
@@ -57,8 +57,8 @@ _CACHE_BYTES: Final = 32 << 20
 _FILES_MERGED: Final = 8  # files of level 0 that start a compaction
 _HOLD_SECONDS: Final = 5.0
 _LEVEL0_HELD_MAX: Final = 20  # with more files, compactions are not held; half of what slows writes down
-_CACHED_READS: Final = 8  # one in so many adds its blocks to the cache, which only pays for those that are read often
-_PUSH_SECONDS: Final = 0.01  # so often growing files are sent to the disk
+_CACHED_READS: Final = 8  # one read in this many fills the cache, so mostly hot blocks get there
+_PUSH_SECONDS: Final = 0.01  # how often growing files are written back to the disk
 _WRITE_RATE_MAX: Final = 3200 << 20  # bytes a second. RocksDB begins at a twentieth, and doubles it in 7 s if it must
 _BLOBS_CHECKED: Final = 0.25  # of the blob files, the oldest: what is alive in them moves when a compaction meets it
 _GARBAGE_MAX: Final = 0.5  # of these files; with more, a compaction begins
@@ -71,7 +71,7 @@ class StoreError(Exception):
     StoreError               reading or writing failed
      +- UnknownStoreFormat   written by a newer version, or not by kvstore
      +- StoreInUse           another process has it open
-     +- StoreDamaged         RocksDB refuses it, or a row is invalid
+     +- StoreCorrupt         RocksDB refuses it, or a row is invalid
     """
 
 
@@ -83,24 +83,24 @@ class StoreInUse(StoreError):
     pass
 
 
-class StoreDamaged(StoreError):
+class StoreCorrupt(StoreError):
     pass
 
 
-def damaged(path: Path | str, what: object) -> StoreDamaged:
-    return StoreDamaged(
-        f"the store in {path} is damaged ({what}). Start this member with --repair-from-peers: it takes the data of "
-        "the others and keeps its log. If there are no others, move its data directory away and restore a backup"
+def corrupt_store(path: Path | str, what: object) -> StoreCorrupt:
+    return StoreCorrupt(
+        f"the store in {path} is corrupt ({what}). Start this member with --repair-from-peers: it copies the state of "
+        "another member and keeps its log. If it is the only member, move its data directory away and restore a backup"
     )
 
 
 def _unreadable(path: Path, what: object) -> StoreError:
-    """If the disk fails, the store need not be damaged, and the user must not be told to throw it away."""
+    """Classify a read error. After an I/O error the store may be intact, so do not advise discarding it."""
     text = str(what)
-    if not text.startswith("IO error") or "No such file" in text:  # a missing file is damage
-        return damaged(path, text)
+    if not text.startswith("IO error") or "No such file" in text:  # a missing file counts as corruption
+        return corrupt_store(path, text)
     return StoreError(
-        f"cannot read the store in {path} ({text}): see to the disk, its mount and its permissions, "
+        f"cannot read the store in {path} ({text}): check the disk, its mount and its permissions, "
         "then start this member again"
     )
 
@@ -124,9 +124,8 @@ def _options() -> Options:
     # compressing them does not pay: it takes 2.1 us for each put on each member, and 1.3 without.
     options.set_compression_per_level([DBCompressionType.none()] * 2 + [DBCompressionType.lz4()] * 5)
     options.set_level_zero_file_num_compaction_trigger(_FILES_MERGED)
-    # Large values are in blob files, which compactions do not rewrite. They belong to events, which are forgotten in
-    # the order in which they came. So garbage is in the oldest files, and only these are cleaned
-    # (`Engine._clean_blobs`).
+    # Large values are in blob files, which compactions do not rewrite. They belong to events, which are pruned oldest
+    # first. So garbage is in the oldest files, and only these are cleaned (`Engine._clean_blobs`).
     options.set_enable_blob_files(True)
     options.set_min_blob_size(schema.LARGE_BYTES)
     options.set_blob_gc_age_cutoff(_BLOBS_CHECKED)
@@ -168,7 +167,7 @@ class Engine:
         """Raises StoreError. With read_only, nothing is created, locked or written.
 
         on_unreadable: called, in any thread, before a read raises StoreError. A member exits there, so that no client
-        gets an answer that was made from a failed read.
+        gets a response that is based on a failed read.
         """
         self.path = path
         self.read_only = read_only
@@ -222,19 +221,19 @@ class Engine:
             raise self.unreadable(error) from error
 
     def unreadable(self, what: object, row: bytes = b"") -> StoreError:
-        """The error to raise when something cannot be read or is invalid. row: it, or the one before it."""
+        """Return the error for data that is unreadable or invalid. `row` is the affected row or its predecessor."""
         if isinstance(what, DbClosedError):  # a late reader while the member stops
             return StoreError(f"the store in {self.path} is closed")
         if "blob" in str(what).lower():  # RocksDB does not say which file it is
             with suppress(OSError, StructError):
-                what = f"{what} in {damaged_blob(self.path, row) or 'one of the blob files'}"
+                what = f"{what} in {corrupt_blob(self.path, row) or 'one of the blob files'}"
         error = _unreadable(self.path, what)
         if self._on_unreadable is not None:
             self._on_unreadable(error)
         return error
 
     def iterator(self) -> RdictIter:
-        """Over all rows, as they are now. As long as it exists, the directory stays locked, even after `close`."""
+        """Return an iterator over all current rows. While it exists the directory stays locked, even after `close`."""
         return self._db.iter()
 
     def scan(self, low: bytes, high: bytes) -> Scan:
@@ -248,7 +247,7 @@ class Engine:
         return ScanBack(self, self._db.iter(), low, high)
 
     def check(self, iterator: RdictIter, row: bytes = b"") -> None:
-        """row: where the iterator may have met damage."""
+        """Raise StoreError if the iterator has failed. `row` is where it may have met corrupt data."""
         try:
             iterator.status()
         except Exception as error:
@@ -312,7 +311,7 @@ class Engine:
             loop.run_in_executor(None, self._set_holding, False).add_done_callback(self._released)
 
     def _released(self, done: "asyncio.Future[None]") -> None:
-        """If it failed, try again: otherwise files would pile up until RocksDB delays writes."""
+        """Retry if compactions could not be resumed. Otherwise files would pile up until RocksDB delays writes."""
         if done.exception() is None:
             self._holds = False
         else:
@@ -360,7 +359,7 @@ class Engine:
             raise self._failed(error) from error
 
     async def _clean_blobs(self) -> None:
-        """From now on. Before there is garbage, RocksDB would copy the oldest files again and again for nothing."""
+        """Enable blob garbage collection. Before there is garbage, it would only copy the oldest files repeatedly."""
         if not self._cleans_blobs:
             await in_thread(lambda: self._set({"enable_blob_garbage_collection": "true"}))
             self._cleans_blobs = True
@@ -402,5 +401,5 @@ class Engine:
 
 
 def open_read_only(path: Path) -> Engine:
-    """Raises StoreError."""
+    """Open a database without creating, locking or writing anything. Raises StoreError."""
     return Engine(path, read_only=True)

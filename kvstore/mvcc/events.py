@@ -1,7 +1,7 @@
 """Events: what happened at each revision. Watches catch up from here, and reads of old revisions find values here.
 
 Apply encodes an event once. The same bytes are stored, sent to watchers and read back. Compaction does not remove
-events, since the history needs them; that a watch may not begin before the compact revision is a rule of watch.py.
+events, since the history needs them; that a watch may not begin before the compact revision is a rule of watch/hub.py.
 """
 
 from typing import Final, final
@@ -75,8 +75,8 @@ async def read_events(
     """Events of revisions [low, high] on the keys of [key, range_end), oldest first.
 
     Ends after the revision with which the events reach `bytes_max`. To go on, call it again with the revision after the
-    last one of the answer; an empty answer means that there are no more up to `high`. Revisions without such events are
-    left out. This also finds events from before the compact revision.
+    last one returned; an empty result means that there are no more up to `high`. Revisions without such events are left
+    out. This also finds events from before the compact revision.
     """
     high = min(high, reader.current_revision)  # rows of later revisions are not visible
     first, end = range_bounds(key, range_end)

@@ -40,7 +40,7 @@ async def hash_kv(reader: Reader, revision: int) -> tuple[int, int, int]:
     return value, compact, high
 
 
-async def damaged_key(reader: Reader) -> bytes | None:
+async def corrupt_key(reader: Reader) -> bytes | None:
     """The first key whose row of `latest` is not what its newest event says; None if there is none.
 
     A small value is stored twice, and `hash_kv` sees only one of the two. Both kinds of row have the same order, so one

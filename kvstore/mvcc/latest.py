@@ -33,7 +33,7 @@ class LatestScan(ABC):
     @property
     @abstractmethod
     def done(self) -> bool:
-        """Nothing more will come."""
+        """Whether the scan has returned all rows."""
 
     @abstractmethod
     def rows(self, count: int) -> list[tuple[bytes, bytes]]:

@@ -11,9 +11,9 @@ need not remove theirs at once: LeaseSweeper does it later.
 
 A revoke deletes all keys of a lease in one revision. Up to some thousands are deleted like any others. The rows of more
 keys cannot be removed from `latest` in one batch: that would hold the event loop for seconds, and no range tombstone
-could cover them. Instead the revoke writes that the lease ended at revision R, and from then on all readers ignore rows
-of `latest` that name this lease and are not newer than R (`hides` in store.py). The sweeper removes these rows in
-slices, and then the mark. If the same id is granted again meanwhile, its keys are newer than R.
+could cover them. Instead the revoke writes that the lease was revoked at revision R, and from then on all readers
+ignore rows of `latest` that name this lease and are not newer than R (`hides` in latest.py). The sweeper removes these
+rows in slices, and then the mark. If the same id is granted again meanwhile, its keys are newer than R.
 
 Neither clients nor other members can see how far the sweeper has got.
 """
@@ -38,7 +38,7 @@ _HEAD_BYTES: Final = 9  # of a row `k` before the key
 
 
 class LeaseRow(NamedTuple):
-    """A lease, as the log knows it. In seconds."""
+    """A lease as the log knows it. Times are in seconds."""
 
     ttl: int
     remaining: int  # at the last checkpoint; 0: there was none since the lease was last renewed
@@ -82,11 +82,11 @@ async def keys_of(reader: EngineReader, lease: int) -> list[bytes]:
 
 
 class LeaseChange(NamedTuple):
-    """What was done to a lease, for the lessor, which keeps the time."""
+    """A change of a lease, for the lessor, which tracks expiry."""
 
     lease: int
-    row: LeaseRow | None  # None: it has ended
-    granted: bool  # it is new
+    row: LeaseRow | None  # None if the lease was revoked
+    granted: bool  # whether the lease is new
 
 
 @final
@@ -133,7 +133,7 @@ class LeaseOverlay:
         return merge(stored, added)
 
     def end(self, lease: int, hidden_from: int) -> None:
-        """End the lease. hidden_from: the revision of a revoke that leaves the keys' rows to the sweeper; or 0."""
+        """Remove the lease. `hidden_from` is the revision of a revoke that leaves rows to the sweeper, or 0."""
         self._rows[lease] = None
         self.changes.append(LeaseChange(lease, None, False))
         if hidden_from:
@@ -214,7 +214,7 @@ class LeaseSweeper:
             await engine.settle(budget)
             if store.engine is not engine:
                 return  # the store has been swapped: the new state has marks of its own
-            # From here to the write there is no pause, so nothing changes between the look and the removal.
+            # There is no pause between here and the write, so nothing changes between the check and the deletion.
             batch = engine.batch()
             for row in rows:
                 key = row[_HEAD_BYTES:]

@@ -10,7 +10,7 @@ as the batches report it). To compact revision C, both are needed as they were a
 they come from a mark: the store keeps one for every 64 KiB written, as far back as history goes. What was written
 between the newest mark at or before C and C itself counts until the next compaction.
 
-So the marks also tell how much history takes beside this: what was written between F, its first revision, and C.
+The marks also give the size of the retained history: what was written between F, its first revision, and C.
 
     m live            -> keys, written, and both as of the compact revision
     m live/ ~REVISION -> keys, written              a mark
@@ -80,7 +80,7 @@ def put_mark(batch: WriteBatch, revision: int, keys: int, written: int) -> None:
     batch.put(schema.live_mark_row(revision), _MARK.pack(keys, written))
 
 
-def forget_marks(batch: WriteBatch, engine: Engine, revision: int) -> None:
+def delete_marks(batch: WriteBatch, engine: Engine, revision: int) -> None:
     """Remove the marks that are older than the newest one at or before this revision."""
     for row in engine.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END).keys(1):
         batch.delete_range(row + b"\0", schema.LIVE_MARKS_END)

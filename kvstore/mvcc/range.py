@@ -4,7 +4,8 @@ As at etcd (server/etcdserver/txn/range.go), keys are first read, then filtered 
 the limit. `count` is that of the whole interval, whatever the limit and the filters are. So a range with a limit still
 has to count the rest, but without reading the values.
 
-`range_point` for one key and `range_small` for few answer at once. `range_` does everything else, in slices, on a view.
+`range_point` for one key and `range_small` for a few keys return at once. `range_` does everything else, in slices, on
+a view.
 """
 
 from abc import ABC, abstractmethod
@@ -41,7 +42,7 @@ class RangeResult:
     def __init__(self, kvs: list[bytes], count: int, more: bool) -> None:
         self.kvs = kvs  # encoded KeyValues
         self.count = count  # keys in the interval, whatever the limit and the filters are
-        self.more = more  # the limit cut the answer short
+        self.more = more  # whether the limit truncated the result
 
     def __repr__(self) -> str:
         return f"RangeResult({len(self.kvs)} of {self.count}{' more' if self.more else ''})"
@@ -62,7 +63,7 @@ def range_point(store: Reader, key: bytes) -> RangeResult:
 
 
 def range_small(store: MvccStore, request: RangeRequest) -> RangeResult | None:
-    """The answer if it is cheap to give; None if not: then use `range_` on a view."""
+    """Return the result if that is cheap. Otherwise return None; then use `range_` on a view."""
     if request.revision > 0 or request.sort_order or request.sort_target or has_filters(request):
         return None
     if not request.range_end:
@@ -103,7 +104,7 @@ def _interval(request: RangeRequest) -> tuple[bytes, bytes | None]:
 
 
 async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = None) -> RangeResult:
-    """Raises FUTURE_REVISION, COMPACTED or the meter's errors. It is for the caller to see to `serializable`."""
+    """Read a range. Raises FUTURE_REVISION, COMPACTED or the meter's errors. The caller handles `serializable`."""
     meter = meter or unmetered()
     check_revision(reader, request.revision)
     budget = reader.budget()
@@ -116,7 +117,7 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
     # As at etcd (rangeLimit), without an order the limit takes the first keys, and then only these are sorted.
     everything = filtered or not limit or (sorts and request.sort_order != RangeRequest.NONE)
     fetch_max = 0 if everything else limit + 1
-    known: int | None = None  # the answer's `count`, if it is known before the keys are read
+    known: int | None = None  # the result's `count`, if it is known before the keys are read
     source = source_of(reader, *_interval(request), revision)
     if isinstance(source, _Latest):
         known = reader.count_latest(*_interval(request))

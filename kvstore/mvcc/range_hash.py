@@ -3,8 +3,8 @@
 A key's hash covers what hash.py covers: the versions in (compact revision, revision], and the newest one before if the
 key existed then. With the same two revisions it is the same on all members, whatever each has compacted by now.
 
-Besides, what reads of the newest revision are answered from, the key's row of `latest`, must be what its newest event
-says. A key that contradicts itself is `damaged`, and no other member has to be asked about it.
+In addition, the key's row of `latest`, which serves reads of the newest revision, must agree with its newest event.
+Otherwise the key is corrupt (`damaged`), which needs no comparison with other members.
 """
 
 from collections.abc import AsyncGenerator, Iterator
@@ -37,7 +37,7 @@ class KeyHash(NamedTuple):
 
 
 class RangeHash(NamedTuple):
-    end: bytes  # the first key behind the range; b"": there is none
+    end: bytes  # the first key after the range; b"" if there is none
     hash: int
     damaged: bool
 
@@ -119,7 +119,7 @@ class _Live:
         return self._rows[-1][0][1:] if self._rows else None
 
     def before(self, key: bytes | None) -> Iterator[bytes]:
-        """The keys before this one that no version speaks of."""
+        """Yield the live keys before `key` that have no row of `versions`."""
         while (found := self._next()) is not None and (key is None or found < key):
             self._rows.pop()
             yield found

@@ -1,8 +1,8 @@
-"""A range in chunks, for answers that are larger than a message (RangeStream of etcd 3.7).
+"""A range in chunks, for results that are larger than a message (RangeStream of etcd 3.7).
 
 All chunks are of the revision that was the newest at the first one. Each has a view of its own, so that a slow client
 keeps no files in use. If the revision is compacted in between, the client gets the error for that. Chunks begin with
-ten keys and double until they reach the largest size of a message. Together they are what `range_` answers.
+ten keys and double until they reach the largest size of a message. Together they are what `range_` returns.
 """
 
 from collections.abc import AsyncGenerator
@@ -37,7 +37,7 @@ def check_range_stream(request: RangeRequest) -> None:
 
 @final
 class RangeChunk:
-    """Only the last one has `count` and `more`."""
+    """One chunk of a streamed range. Only the last chunk has `count` and `more`."""
 
     __slots__ = ("count", "kvs", "last", "more", "revision")
 

@@ -21,9 +21,9 @@ class Database(Protocol):
 
 
 def large_kv(engine: Database, event_row: bytes, iterator: RdictIter | None = None) -> bytes:
-    """The KeyValue of a row of `latest` that only names the event that has it. Raises StoreDamaged.
+    """The KeyValue of a row of `latest` that only names the event that has it. Raises StoreCorrupt.
 
-    iterator: where the row of `latest` comes from. It may be old, and the event forgotten since then.
+    iterator: where the row of `latest` comes from. It may be old, and the event pruned since then.
     """
     event = engine.get(event_row)
     if event is None and iterator is not None:

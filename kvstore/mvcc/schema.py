@@ -37,7 +37,7 @@ CLUSTER: Final = b"c"
 LEASE: Final = b"g"  # + id
 LEASED: Final = b"k"  # + id + key: the key may be bound to the lease; its KeyValue decides (leases.py)
 
-TASK: Final = b"q"  # + a row of kvstore/state/queues/assignment.py or tasks.py
+TASK: Final = b"q"  # + a row of kvstore/state/queues/
 HISTORY: Final = CLUSTER + b"history"  # a HistoryState: what is pruned, and the retention policy
 FEATURE_LEVEL: Final = CLUSTER + b"features"
 
@@ -45,11 +45,12 @@ TOMBSTONE: Final = b"t"  # the value of a `versions` row for a deletion; for a p
 
 META_FORMAT: Final = META + b"format"
 META_STATE: Final = META + b"state"
-META_FORGOTTEN: Final = META + b"forgotten"  # the revision up to which compaction.py has removed what history forgets
+# The revision up to which pruned history has been deleted (history/pruning.py).
+META_PRUNED: Final = META + b"forgotten"
 META_HORIZON: Final = META + b"horizon"  # the same by key, where it has got further: a HistoryHorizon
 META_COMPACTED: Final = META + b"compacted"  # the same of earlier versions, which removed only rows of `versions`
 META_CONFIGURATION: Final = META + b"configuration"  # the data of the last configuration entry that was applied
-META_ENDED: Final = META + b"ended/"  # + id of a lease that has ended and whose rows are not all removed (leases.py)
+META_ENDED: Final = META + b"ended/"  # + id of a revoked lease whose rows are not all deleted yet (leases.py)
 META_LIVE: Final = META + b"live"  # the size that the quota counts (live.py)
 LIVE_MARKS_END: Final = META_LIVE + b"0"  # after all marks of live.py
 META_SEEN: Final = META + b"seen/"  # + member, 8 bytes: (boot, sequence) of its newest request

@@ -1,9 +1,9 @@
 """Long work in slices, so that the event loop can do other things in between.
 
 Ranges, counts, hashes and big deletes would hold the loop for seconds (only iterating over a million keys takes 0.3 s),
-and a leader that is silent for an election timeout is replaced. So such work asks its Budget after each small step, and
-pauses when the slice is used up. Other work may run in every pause, because long reads use a view, and nobody sees a
-long write before it is complete.
+and a leader that sends no heartbeat for an election timeout is replaced. So such work checks its Budget after each
+small step, and pauses when the slice is used up. Other work may run in every pause, because long reads use a view, and
+nobody sees a long write before it is complete.
 
 The clock only decides when to pause; no result depends on it.
 

@@ -1,7 +1,7 @@
 """MvccStore: the replicated state in RocksDB, and the views that serve reads.
 
-Rows of `latest` answer reads of the newest revision, those of `versions` find older ones, and those of `events` say
-what happened (DESIGN.md). This module reads them and keeps the few numbers that say which state is visible. Only
+Rows of `latest` serve reads of the newest revision, those of `versions` find older ones, and those of `events` say what
+happened (DESIGN.md). This module reads them and keeps the few numbers that say which state is visible. Only
 transaction.py writes keys.
 
 The database may hold rows of revisions above `current_revision`: parts of a big delete that is under way, or what a
@@ -24,7 +24,7 @@ from kvstore.auth.table import AuthTable
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.mvcc import schema
 from kvstore.mvcc.counts import COUNTS_MAX, WALKED_MIN, KeyCounts
-from kvstore.mvcc.engine import Engine, StoreDamaged, StoreError, StoreInUse, UnknownStoreFormat, open_read_only
+from kvstore.mvcc.engine import Engine, StoreCorrupt, StoreError, StoreInUse, UnknownStoreFormat, open_read_only
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.latest import Ended, LatestScan, hides, latest_scan, load_ended
 from kvstore.mvcc.live import load_live
@@ -48,7 +48,7 @@ __all__ = [
     "ReadView",
     "Reader",
     "StateRow",
-    "StoreDamaged",
+    "StoreCorrupt",
     "StoreError",
     "StoreInUse",
     "StoreOptions",
@@ -67,7 +67,7 @@ class StoreOptions:
     engine: Callable[[Path], Engine] = Engine  # the simulator has one in memory
     count_walked_min: int = WALKED_MIN  # a count of fewer keys is not worth keeping
     large_bytes: int = schema.LARGE_BYTES  # tests use a smaller number
-    peek: Callable[[Path], Engine] = open_read_only  # opens an engine only to look at it
+    peek: Callable[[Path], Engine] = open_read_only  # opens an engine read-only
     responses: ResponseBudget = field(default_factory=ResponseBudget)  # the RPC server has the same one
 
 
@@ -105,7 +105,7 @@ class Totals:
 
 
 def history_state(row: bytes | None) -> HistoryState:
-    """Without a row, the cluster was founded when there was no budget yet, and keeps everything."""
+    """Parse the history row. A cluster without one predates retention policies, and keeps all history."""
     return HistoryState(budget=HistoryBudget()) if row is None else HistoryState.FromString(row)
 
 
@@ -151,7 +151,7 @@ class Reader(ABC):
     def budget(self) -> Budget: ...
 
     def count_latest(self, low: bytes, high: bytes | None) -> int | None:
-        """How many live keys there are in [low, high); None if only a long walk could tell."""
+        """Return the number of live keys in [low, high), or None if that would need a long scan."""
         return None
 
     def begin_counts(self, low: bytes, high: bytes | None) -> KeyCounts | None:
@@ -162,7 +162,7 @@ class Reader(ABC):
 class EngineReader(Reader):
     """A Reader that finds all rows in the engine."""
 
-    first_revision: int  # the oldest one whose state history knows; 0: nothing is forgotten
+    first_revision: int  # the oldest revision whose state the history has; 0 if nothing is pruned
     horizon: Horizon  # the same by key; never below `first_revision`
     indexed_revision: int  # from here on, every change has its row of `versions`
 
@@ -241,7 +241,7 @@ class ReadView(EngineReader):
     def get(self, row: bytes) -> bytes | None:
         found = super().get(row)
         if found is None and self._iterator is not None and self._store.writes != self._writes:
-            return value_in(self._iterator, row)  # it was forgotten since
+            return value_in(self._iterator, row)  # the row was pruned after the view was made
         return found
 
     def scan(self, low: bytes, high: bytes) -> Scan:
@@ -285,7 +285,7 @@ class MvccStore(EngineReader):
         # Must not raise.
         self.on_swap: list[Callable[[], None]] = []
         self.totals = Totals()
-        self.task_bytes = 0  # the size of what clients have written into tasks (kvstore/state/queues/tasks.py)
+        self.task_bytes = 0  # the size of what clients have written into tasks (kvstore/state/queues/)
         self._counts: list[KeyCounts] = []  # newest first
         self._counting: KeyCounts | None = None  # what the walk that is under way notes
         self._load()
@@ -329,12 +329,12 @@ class MvccStore(EngineReader):
             raise engine.unreadable(error) from error
 
     def load_history(self) -> None:
-        """What is forgotten has changed, or since when `versions` is complete."""
+        """Reload the retention policy, what is pruned, and from which revision `versions` is complete."""
         compacted = self.engine.get(schema.META_COMPACTED)
         self.history = history_state(self.engine.get(schema.HISTORY))
         self.first_revision = self.history.first_revision
         self.horizon = Horizon.decode(self.history.horizon, self.first_revision)
-        # If this is not 0, there are only the states since the compact revision (compaction.py).
+        # If this is not 0, only the states since the compact revision can be read (history/pruning.py).
         self.compacted_revision = 0 if compacted is None else schema.unpack_u64(compacted)
         self.indexed_revision = max(self.first_revision, self.compacted_revision and self.compacted_revision + 1)
 
@@ -412,7 +412,7 @@ class MvccStore(EngineReader):
             counts.commit(self.engine, changes)
 
     def drop_counts(self) -> None:
-        """For changes of `latest` that `update_counts` is not told."""
+        """Discard the counts. Call this for changes of `latest` that bypass `update_counts`."""
         self._counts = []
         self._counting = None
 

@@ -49,7 +49,7 @@ class WriteGroup(Reader):
     """Use one at a time. A group that is not committed changes nothing visible."""
 
     def __init__(self, store: MvccStore, *, emit_events: bool = True) -> None:
-        """emit_events: whether to collect `events`, for watchers."""
+        """`emit_events` says whether to collect `events` for watchers."""
         self._store = store
         self._emit_events = emit_events
         self._engine_get_latest = store.engine.get_latest
@@ -76,8 +76,8 @@ class WriteGroup(Reader):
         self.auth = AuthChanges(store.auth)
         self.ended = store.ended
         self._cluster: dict[bytes, bytes | None] = {}  # changed rows of the member table; None: deleted
-        self.tasks: dict[bytes, bytes | None] = {}  # the same of tasks
-        self.has_subscriptions = False  # the tasks have
+        self.tasks: dict[bytes, bytes | None] = {}  # changed rows of tasks; None: deleted
+        self.has_subscriptions = False  # whether the tasks include a subscription
         self._seen: dict[int, tuple[int, int]] = {}
         self.current_revision = store.current_revision
         self.compact_revision = store.compact_revision
@@ -106,7 +106,7 @@ class WriteGroup(Reader):
         return self._get_stored(key)
 
     def read_ahead(self, keys: list[bytes]) -> None:
-        """These will be needed next. It only saves time."""
+        """Prefetch keys that will be needed next. This only saves time."""
         self._ahead = self._store.read_ahead(keys)
 
     def _get_stored(self, key: bytes) -> bytes | None:
@@ -150,7 +150,7 @@ class WriteGroup(Reader):
     # -- writing -------------------------------------------------------------------------------------
 
     def begin_entry(self, time: int) -> None:
-        """The requests of another entry follow. time: of that entry, in nanoseconds since 1970."""
+        """Start the requests of another entry. `time` is that entry's time, in nanoseconds since 1970."""
         self.entry_time = max(self.entry_time, time)
         self._cost = None
 
@@ -190,7 +190,7 @@ class WriteGroup(Reader):
             self.events, self._changes, self._before = [], [], {}
 
     def put(self, key: bytes, value: bytes, lease: int, prev: bytes | None) -> None:
-        """prev: what get_latest(key) returns now."""
+        """Put a key. `prev` is what get_latest(key) returns now."""
         mod = self._mod
         if prev is None:
             kv = key_value(key, mod, mod, 1, value, lease)
@@ -217,8 +217,7 @@ class WriteGroup(Reader):
         self._sub = sub + 1
 
     def put_plain(self, key: bytes, value: bytes) -> int:
-        """For a request that is one put without lease and options, as nearly all are: get_latest, put and end_request
-        in one step. Returns its revision."""
+        """The fast path for a plain put: get_latest, put and end_request in one step. Returns the revision."""
         overlay = self._overlay
         prev = overlay[key] if key in overlay else self._get_stored(key)
         mod = self._mod
@@ -253,7 +252,7 @@ class WriteGroup(Reader):
         return revision
 
     def _delete_rows(self, key: bytes, kv: bytes) -> bytes:
-        """kv: the KeyValue that is deleted."""
+        """Write the rows for the deletion of a key whose KeyValue is `kv`."""
         event = delete_event(key, self._mod)
         revision, sub = self.current_revision + 1, self._sub
         self._rows.put(schema.version_key(key, revision, sub), schema.TOMBSTONE)
@@ -329,7 +328,7 @@ class WriteGroup(Reader):
         del written[first:end]
 
     async def revoke(self, lease: int) -> None:
-        """End a lease and delete the keys bound to it, in key order. Like delete_range, this works in slices."""
+        """Revoke a lease and delete its keys, in key order. Like delete_range, this works in slices."""
         budget = self.budget()
         waiting: list[bytes] = []  # KeyValues found so far, while the revoke may still turn out to be small
         # If an earlier revoke of this id has left hidden rows, they must stay hidden.
@@ -387,7 +386,7 @@ class WriteGroup(Reader):
 
     @property
     def has_keys_only(self) -> bool:
-        """Whether this group changes keys, and neither leases, tasks, rights nor members."""
+        """Whether this group changes only keys, and no leases, tasks, permissions or members."""
         auth = self.auth
         return not (self.leases.changes or self.tasks or self._cluster or auth.rows or auth.tokens)
 
@@ -422,7 +421,7 @@ class WriteGroup(Reader):
         return True
 
     def put_record(self, record: bytes) -> None:
-        """record: the EntryRecord of the entry that made the current revision, and maybe some before it."""
+        """Store the EntryRecord of the entry that made the current revision, and possibly earlier ones."""
         self._rows.put(schema.record_row(self.current_revision), record)
 
     # -- to the engine -------------------------------------------------------------------------------
@@ -464,7 +463,7 @@ class WriteGroup(Reader):
         totals.rows_bytes += self._written - self._store.live.written
 
     def _put_format(self, batch: WriteBatch) -> None:
-        """Versions that do not know what is in the store from now on must not open it."""
+        """Raise the store's format if necessary, so that versions that cannot read the new rows refuse to open it."""
         needed = schema.FORMAT_LARGE_VALUES if self._large else schema.FORMAT_INITIAL
         if self.tasks:
             needed = schema.FORMAT_TASKS
@@ -493,7 +492,7 @@ class WriteGroup(Reader):
         self._count(self._store.totals)
         for at in range(0, len(self._cleared), 2):
             batch.delete_range(self._cleared[at], self._cleared[at + 1])
-        # After the intervals: what the overlay holds of them is newer.
+        # This must follow the range deletions, because the overlay's keys in these intervals are newer.
         put, large_bytes = batch.put, self._large_bytes
         for key, kv in self._overlay.items():
             if kv is None:

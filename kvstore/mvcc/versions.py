@@ -1,7 +1,7 @@
-"""Versions: a walk over the rows of `versions` that leaves out what nobody asked for.
+"""Versions: a scan over the rows of `versions` that skips the versions that are not needed.
 
-A key can have any number of old versions. So what is not wanted is passed by a seek, and what a walk costs depends on
-the keys and the changes that it returns, not on the history behind them.
+A key can have any number of old versions. The scan seeks past them, so its cost depends on the keys and changes that it
+returns, not on the length of their history.
 """
 
 from typing import Final, NamedTuple, final

@@ -2,5 +2,5 @@
 
 format.py   what is in a file
 writer.py   writes a file from sorted rows, in little memory
-reader.py   reads the rows of a file, which may be damaged or malicious
+reader.py   reads the rows of a file, which may be corrupt or malicious
 """

@@ -1,6 +1,6 @@
-"""Reads the rows of a bbolt file, which may be damaged or malicious.
+"""Reads the rows of a bbolt file, which may be corrupt or malicious.
 
-Every page is checked before it is used: its place, its kind, and that its elements are within it and do not overlap.
+Every page is checked before it is used: its position, its kind, and that its elements are within it and do not overlap.
 The keys of a bucket must ascend, and only a root may be empty. So no leaf is read twice, and pages that refer to each
 other in a circle are soon noticed. Only one page is in memory at a time.
 
@@ -28,7 +28,7 @@ _META_BYTES: Final = PAGE.size + fmt.META.size + fmt.CHECKSUM.size
 
 
 class BboltError(Exception):
-    """The file is not a bbolt file, or damaged. The message says where."""
+    """The file is not a bbolt file, or is corrupt. The message says where."""
 
 
 class _Meta(NamedTuple):
@@ -97,10 +97,10 @@ class BboltReader:
                     raise BboltError(f"bucket {bucket!r} contains another bucket, {key[:64]!r}")
             yield [(key, row) for _, key, row in elements]
 
-    # ---- the front of the file
+    # ---- the meta pages and the root
 
     def _read_meta(self) -> _Meta:
-        """The newest valid one of the two. If the first is damaged, the page size is unknown, so each is tried."""
+        """Return the newer valid meta page. If the first is corrupt, every possible page size is tried."""
         found: list[_Meta] = []
         for offset in (0, *PAGE_SIZES):
             with suppress(BboltError):
@@ -108,7 +108,7 @@ class BboltReader:
                 if offset in {0, meta.page_size}:
                     found.append(meta)
         if not found:
-            raise BboltError("no valid meta page: this is not a bbolt file, or its beginning is damaged")
+            raise BboltError("no valid meta page: this is not a bbolt file, or its beginning is corrupt")
         newest = max(found, key=lambda meta: meta.txid)
         if newest.pages * newest.page_size > self._size:
             raise BboltError(

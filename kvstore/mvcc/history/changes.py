@@ -18,9 +18,9 @@ _STEP: Final = 64  # changes that are made without a pause
 
 
 async def read_history(reader: EngineReader, request: ReadHistoryRequest) -> AsyncGenerator[list[Change], None]:
-    """Changes in order, in lists that each fit into a message. No list is empty. The request's times are not read.
+    """Yield changes in order, in non-empty lists that each fit into a message. The request's times are ignored.
 
-    The last revision is the reader's current one, even if the request asks for later ones.
+    The last revision is the reader's current one, even if the request names later ones.
     """
     last = min(request.to_revision if request.to_revision > 0 else reader.current_revision, reader.current_revision)
     # Revision 1 is the empty store, so it means the same as 0: everything that is known.
@@ -30,7 +30,7 @@ async def read_history(reader: EngineReader, request: ReadHistoryRequest) -> Asy
         first, end = _behind(request.after, first, end, backwards=request.backwards)
     records = Records(reader)
     left = request.limit
-    # Whoever follows the writes reads a few new revisions at a time, and must not rest as a long search does.
+    # A client that follows the writes reads a few revisions at a time, and must not be throttled like a long search.
     budget = reader.budget() if last - request.from_revision < _FEW else reader.background_budget()
     range_ = range_bounds(request.key, request.range_end)
     found = events_of(reader, *range_, first, end, backwards=request.backwards)
@@ -67,7 +67,7 @@ def change_of(records: Records, stored: StoredEvent) -> Change:
 
 
 def about(records: Records, revision: int, sub: int) -> Change:
-    """A change without its event: who made it, and when."""
+    """Return a Change without its event: only who made it, and when."""
     record, origin = records.of(revision)
     return Change(
         time=record.time,

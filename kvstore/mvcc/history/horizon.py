@@ -4,8 +4,8 @@
                10 |---------+       +--------
                   ""      logs/   logs0          key
 
-Prefixes with an age of their own make the steps. What is forgotten is stored as such steps and not by prefix, so it
-stays true however the budget changes.
+Prefixes with their own maximum age cause the steps. What is pruned is stored as such steps and not by prefix, so it
+stays correct when the retention policy changes.
 """
 
 from bisect import bisect_left, bisect_right
@@ -25,7 +25,7 @@ class Horizon:
 
     @staticmethod
     def of(steps: Iterable[tuple[bytes, int]]) -> "Horizon":
-        """Keys before the first step have revision 0. Equal neighbours become one step."""
+        """Build a horizon from (key, revision) steps. Earlier keys get revision 0, and equal neighbours are merged."""
         keys: list[bytes] = []
         revisions: list[int] = []
         for key, revision in sorted(({b"": 0} | dict(steps)).items()):
@@ -51,13 +51,13 @@ class Horizon:
         return self.revisions[bisect_right(self.keys, key) - 1]
 
     def highest(self, low: bytes = b"", high: bytes | None = None) -> int:
-        """Among the keys of [low, high)."""
+        """Return the highest revision among the keys of [low, high)."""
         first = bisect_right(self.keys, low) - 1
         end = len(self.keys) if high is None else max(bisect_left(self.keys, high), first + 1)
         return max(self.revisions[first:end])
 
     def beside(self, other: "Horizon") -> list[tuple[bytes, int, int]]:
-        """The steps of both: where each begins, our revision there, and the other's."""
+        """Return the steps of both horizons as (first key, this horizon's revision, the other's revision)."""
         return [(key, self.at(key), other.at(key)) for key in sorted({*self.keys, *other.keys})]
 
     def raised(self, other: "Horizon") -> "Horizon":

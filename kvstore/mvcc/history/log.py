@@ -15,10 +15,10 @@ from typing import Final
 from kvstore.common.key_ranges import contains
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
-from kvstore.mvcc.history.records import forgotten
+from kvstore.mvcc.history.records import pruned_error
 from kvstore.mvcc.store import EngineReader
 
-StoredEvent = tuple[bytes, bytes]  # the row's key, which is the event's place, and the encoded event
+StoredEvent = tuple[bytes, bytes]  # the row key (the event's offset) and the encoded event
 
 INDEXED_MAX: Final = 10_000  # rows of `versions` that are looked at, which takes 5 ms
 LIST_EVENTS: Final = 1024
@@ -37,9 +37,10 @@ async def events_of(
     *,
     backwards: bool = False,
 ) -> AsyncGenerator[list[StoredEvent], None]:
-    """Events on the keys of [low, high) whose rows are in [first, end), in lists of limited size. No list is empty.
+    """Yield the events on the keys [low, high) whose rows are in [first, end), in non-empty lists of limited size.
 
-    first: `event_from(0)` is where all these keys have a history. Raises KvError if some of them are forgotten.
+    If `first` is `event_from(0)`, reading starts where all these keys have a history. Raises KvError if some of the
+    events are pruned.
     """
     first = _known(reader, low, high, first)
     middle = min(max(first, schema.event_from(reader.indexed_revision)), end)
@@ -137,22 +138,22 @@ async def _logged(
 
 
 def _known(reader: EngineReader, low: bytes, high: bytes | None, first: bytes) -> bytes:
-    """Where to begin to read. Raises KvError if events from there on are forgotten."""
+    """Return the row at which to start reading. Raises KvError if events from there on are pruned."""
     revision = reader.horizon.highest(low, high)
     begin = schema.event_from(revision)
     if first in (begin, schema.event_from(0)):
         return begin
     if first < begin:
-        raise forgotten(reader, f"revision {schema.split_event(first + bytes(4))[0]}", revision)
+        raise pruned_error(reader, f"revision {schema.split_event(first + bytes(4))[0]}", revision)
     return first
 
 
 def _revisions(first: bytes, end: bytes) -> int:
-    """How many there are between two places."""
+    """Return the number of revisions between two event rows."""
     return schema.split_event(end + bytes(4))[0] - schema.split_event(first + bytes(4))[0]
 
 
 def _part(low: bytes, high: bytes | None) -> bytes:
-    """What every key of [low, high) contains. To look for it in an event is faster than to read the event's key."""
+    """Return bytes that every key of [low, high) contains. Searching an event for them is faster than parsing it."""
     is_prefix = low.strip(b"\xff") and high == schema.after(low)
     return low if is_prefix or high == low + b"\0" else b""

@@ -1,19 +1,20 @@
-"""Physical compaction: removes the changes that history forgets, in the background.
+"""Deletes pruned history in the background. This is the store's physical compaction.
 
-Compact(C) only changes a number, and so does forgetting what is before F, which is at most C. The rows are removed
-here, in slices. What stays is all that a question since F needs: every change since F, and of each key the newest one
-before it, if that is a put. Only keys that have changed since the last time can have rows to remove. The events since
-then name these keys, so the work depends on the number of changes, not of keys. Where prefixes have ages of their own,
-F differs by key (horizon.py), and those keys are handled together that have the same way to go.
+Compact(C) only changes a number, and so does pruning the history before a revision F, which is at most C (retention.py
+decides on F). This module deletes the rows, in time slices. It keeps all that a query at or after F needs: every change
+since F, and each key's newest change before F if that is a put. Only keys that have changed since the last run can have
+rows to delete, and the events since then name these keys. So the work depends on the number of changes, not of keys. If
+prefixes have their own maximum ages, F differs by key (horizon.py), and keys with the same revisions to cover are
+handled together.
 
-A row says how far this has got. It is written together with the removals, so a crash costs one slice at most. Nothing
-that clients or other members can see depends on it.
+A row records the progress. It is written together with the deletions, so a crash costs one slice at most. Nothing that
+clients or other members can see depends on it.
 
-Earlier versions removed rows of `versions` up to C and kept all events. Where one of them had the store, these rows
-are first written again from the events, the newest first (`_index`). A row says how far down this has got. It is the
-one that the earlier versions know: if one of them opens the store in between, it removes them again from there on.
+Earlier versions deleted the rows of `versions` up to C and kept all events. In a store that such a version has used,
+these rows are first rebuilt from the events, newest first (`_index`). The progress of that is kept in the row that the
+earlier versions know, so if one of them opens the store in between, it deletes the rows again from there on.
 
-After MvccStore.swap the run starts again from the progress of the new state.
+After MvccStore.swap, the run restarts from the progress of the new state.
 """
 
 from contextlib import suppress
@@ -26,7 +27,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, event_kv, is_delete
 from kvstore.mvcc.engine import Engine
 from kvstore.mvcc.history.horizon import Horizon
-from kvstore.mvcc.live import MARK_BYTES, forget_marks, put_mark
+from kvstore.mvcc.live import MARK_BYTES, delete_marks, put_mark
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import HistoryHorizon
@@ -44,7 +45,7 @@ class _Swapped(Exception):
 
 @final
 class Compactor:
-    """One per store. `run` it when `pending`: at the start, and after each commit that made history forget more."""
+    """One per store. Call `run` when `pending` is true: at startup, and after each commit that pruned history."""
 
     def __init__(self, store: MvccStore) -> None:
         self._store = store
@@ -54,13 +55,13 @@ class Compactor:
         store.on_swap.append(self.reload)
 
     def reload(self) -> None:
-        row = self._store.get(schema.META_FORGOTTEN)
+        row = self._store.get(schema.META_PRUNED)
         by_key = HistoryHorizon.FromString(self._store.get(schema.META_HORIZON) or b"")
         self._done = Horizon.decode(by_key, 0 if row is None else schema.unpack_u64(row))
 
     @property
     def done_revision(self) -> int:
-        """The revision up to which everything is removed that history has forgotten."""
+        """The revision up to which all pruned history has been deleted."""
         return min(self._done.revisions)
 
     @property
@@ -72,11 +73,11 @@ class Compactor:
         store = self._store
         if store.compacted_revision:
             return True
-        # Rows that a large revoke has left behind may name events that are forgotten, so these rows go first.
+        # Rows that a large revoke has left behind may point to pruned events, so LeaseSweeper must delete them first.
         return self._done != store.horizon and not any(0 < at <= store.horizon.highest() for at in store.ended.values())
 
     async def run(self) -> None:
-        """Return when everything is removed, including what is forgotten meanwhile, or if LeaseSweeper has to go on."""
+        """Delete all pruned history, including what is pruned meanwhile. Returns early if LeaseSweeper must run."""
         assert not self.running, "one run at a time"
         self.running = True
         try:
@@ -128,13 +129,13 @@ class Compactor:
                 handled.add(key)
             # The last revision may have more events, so it does not count as done yet.
             reached = goal.capped(schema.split_event(rows[-1][0])[0] - 1)
-            await self._forgotten(engine, batch, self._done.raised(reached), budget)
+            await self._save_progress(engine, batch, self._done.raised(reached), budget)
         await fail_async("compactBeforeFinish")
         batch, reached = engine.batch(), self._done.raised(goal)
         if (first := min(reached.revisions)) > begin:
             batch.delete_range(schema.record_row(0), schema.record_row(first))
-            forget_marks(batch, engine, first)
-        await self._forgotten(engine, batch, reached, budget)
+            delete_marks(batch, engine, first)
+        await self._save_progress(engine, batch, reached, budget)
 
     async def _remove(self, engine: Engine, key: bytes, target: int, batch: WriteBatch, budget: Budget) -> WriteBatch:
         """Add the removals for one key to the batch. Returns the batch to use next."""
@@ -146,18 +147,18 @@ class Compactor:
         newest, mark = rows.pop(0)
         while rows:
             for row, _ in rows:
-                self._forget(batch, row, target)
+                self._delete_change(batch, row, target)
             if batch.size_in_bytes() >= _BATCH_BYTES:
-                await self._forgotten(engine, batch, self._done, budget)
+                await self._save_progress(engine, batch, self._done, budget)
                 batch = engine.batch()
             await budget.pause_if_spent()
             rows = scan.rows(_VERSIONS)
         if mark == schema.TOMBSTONE:
             # The deletion goes last: without it, an older version that is not removed yet would be the newest.
-            self._forget(batch, newest, target)
+            self._delete_change(batch, newest, target)
         return batch
 
-    def _forget(self, batch: WriteBatch, version: bytes, target: int) -> None:
+    def _delete_change(self, batch: WriteBatch, version: bytes, target: int) -> None:
         """Remove one change, unless it was made by `target` itself."""
         _, revision, sub = schema.split_version(version)
         if revision < target:
@@ -165,13 +166,13 @@ class Compactor:
             batch.delete(schema.event_row(revision, sub))
             self.removed += 1
 
-    async def _forgotten(self, engine: Engine, batch: WriteBatch, done: Horizon, budget: Budget) -> None:
+    async def _save_progress(self, engine: Engine, batch: WriteBatch, done: Horizon, budget: Budget) -> None:
         await fail_async("compactBeforeBatch")
         if len(done.keys) > 1:
             batch.put(schema.META_HORIZON, done.encode().SerializeToString())
-        await self._write(engine, batch, schema.META_FORGOTTEN, min(done.revisions), budget)
+        await self._write(engine, batch, schema.META_PRUNED, min(done.revisions), budget)
         if engine is not self._store.engine:
-            raise _Swapped  # during the pause behind the write
+            raise _Swapped  # the store was swapped during the pause after the write
         self._done = done
         await fail_async("compactAfterBatch")
         await budget.pause_if_spent()

@@ -1,14 +1,12 @@
-"""Who made a revision and when, and which revision was the newest at a time.
+"""Who made a revision and when, and which revision was the newest at a given time.
 
 A record covers all revisions of its log entry and is stored under the last of them. So the record of a revision is the
-first one at or after it, and a walk in either direction reads each record once.
+first one at or after it, and a scan in either direction reads each record once.
 
-If the cluster began with a snapshot file, one record without origins covers everything that the file had. Of these
-revisions nobody knows who made them and when, and of those before the newest one only what the file had kept.
+If the cluster was restored from a snapshot file, one record without origins covers everything in that file. The authors
+and times of these revisions are unknown, and only the changes that the file had kept are available.
 
-All times here are cluster times (time_corrections.py).
-
-What history has forgotten is in none of the answers. A question about it is refused.
+All times here are cluster times (time_corrections.py). A query about pruned history is refused.
 """
 
 from datetime import UTC, datetime
@@ -34,7 +32,7 @@ class Records:
         self._origins: dict[int, Origin] = {}
 
     def of(self, revision: int) -> tuple[EntryRecord, Origin]:
-        """revision: one that exists."""
+        """Return the record and the origin of an existing revision."""
         if not self._first <= revision <= self._last:
             rows = self._reader.scan(schema.record_row(revision), b"s").rows(1)
             assert rows, f"no record for revision {revision}"
@@ -48,7 +46,7 @@ class Records:
 
 
 def time_of(reader: EngineReader, revision: int) -> int:
-    """When it was made; 0: nobody knows, or not yet."""
+    """Return when a revision was made, or 0 if that is unknown or the revision does not exist yet."""
     return Records(reader).of(revision)[0].time if 1 < revision <= reader.current_revision else 0
 
 
@@ -58,8 +56,7 @@ def last_time(store: MvccStore) -> int:
 
 
 def first_known(reader: EngineReader) -> int:
-    """From this revision on, the history has every change. It is 1 if there was no snapshot file and nothing is
-    forgotten."""
+    """Return the revision from which the history is complete. It is 1 unless the store was restored or pruned."""
     rows = reader.scan(schema.record_row(reader.first_revision), b"s").rows(1)
     if not rows or EntryRecord.FromString(rows[0][1]).origins:
         return max(reader.first_revision, 1)
@@ -69,24 +66,24 @@ def first_known(reader: EngineReader) -> int:
 def revision_at(store: MvccStore, time: int) -> int:
     """The newest revision that was made at or before this time; 1, the empty store, if there is none.
 
-    Raises KvError if it is forgotten, or if only a snapshot file could tell.
+    Raises KvError if that revision is pruned, or predates the snapshot file that the cluster was restored from.
     """
     found = newest_at(store, time)
     if found == first_known(store) > 1 and time < (time_of(store, found) or last_time(store)):
         if found == store.first_revision:
-            raise forgotten(store, _moment(time))
-        raise _before_file(found, "when its changes were made is not known")
+            raise pruned_error(store, _moment(time))
+        raise _before_file(found, "the times of its changes are unknown")
     return found
 
 
 def revision_since(store: MvccStore, time: int) -> int:
     """The first revision that was made at or after this time. It may be one that does not exist yet.
 
-    Raises KvError if it may be forgotten.
+    Raises KvError if it may have been pruned.
     """
     found = newest_at(store, time - 1)
     if found == store.first_revision > 0 and time <= time_of(store, found):
-        raise forgotten(store, _moment(time))
+        raise pruned_error(store, _moment(time))
     return found + 1
 
 
@@ -104,30 +101,30 @@ def newest_at(store: MvccStore, time: int) -> int:
 
 
 def check_known(reader: EngineReader, revision: int, keys: tuple[bytes, bytes | None] | None = None) -> None:
-    """Raises KvError if the state at this revision cannot be told. Revision 1 always is the empty store.
+    """Raise KvError if the state at this revision is not available. Revision 1 is always the empty store.
 
-    keys: [low, high), which must all be known; without it, some key must be.
+    keys: a range [low, high) that must be available in full. Without it, one available key is enough.
     """
     if revision <= 1:
         return
     begin = reader.first_revision if keys is None else reader.horizon.highest(*keys)
     if revision < begin:
-        raise forgotten(reader, f"revision {revision}", begin)
+        raise pruned_error(reader, f"revision {revision}", begin)
     first = first_known(reader)
     if revision < min(first, reader.compact_revision):
         raise _before_file(first, f"revision {revision} is older")
 
 
-def forgotten(reader: EngineReader, what: str, first: int = 0) -> KvError:
-    """first: where the history of the keys in question begins, if that is later than of others."""
+def pruned_error(reader: EngineReader, what: str, first: int = 0) -> KvError:
+    """Return the error for pruned history. `first` is where these keys' history begins, if later than the rest."""
     first = max(first, reader.first_revision)
     whose = "the history" if first == reader.first_revision else "the history of some of these keys"
-    made = _moment(time_of(reader, first) + 999_999_999)  # so that it is known from the second that is shown
-    return KvError(Code.OUT_OF_RANGE, f"{whose} begins at revision {first}, made {made}: {what} is forgotten")
+    made = _moment(time_of(reader, first) + 999_999_999)  # rounded up, so that the time shown is retained
+    return KvError(Code.OUT_OF_RANGE, f"{whose} begins at revision {first}, made {made}: {what} has been pruned")
 
 
 def _moment(time: int) -> str:
-    return f"{datetime.fromtimestamp(time // 10**9, UTC):%Y-%m-%d %H:%M:%S} UTC" if time else "nobody knows when"
+    return f"{datetime.fromtimestamp(time // 10**9, UTC):%Y-%m-%d %H:%M:%S} UTC" if time else "at an unknown time"
 
 
 def _before_file(first: int, what: str) -> KvError:

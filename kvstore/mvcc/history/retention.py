@@ -1,8 +1,8 @@
-"""How much history takes, and what it has to forget to fit into its budget.
+"""The retention policy: how large the history is, and how much of it must be pruned. pruning.py deletes the rows.
 
-It takes what was written between its first revision and the compact revision: everything later is counted by the quota.
-The marks of live.py say how much had been written at a revision. So space that RocksDB has not given back yet never
-counts, and nothing is read to find out.
+The history's size is what was written between its first revision and the compact revision; the quota counts everything
+later. The marks of live.py say how much had been written at a revision. So space that RocksDB has not yet reclaimed
+never counts, and no events have to be read.
 """
 
 from functools import cache
@@ -15,7 +15,7 @@ from kvstore.mvcc.live import NO_MARK, mark_at
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.history_pb2 import HistoryBudget
 
-# Nothing is forgotten until a bound is exceeded by this part of it, so that there are few steps.
+# Nothing is pruned until a limit is exceeded by 1/SLACK of it, so that pruning happens in few steps.
 SLACK: Final = 64
 SECOND_NS: Final = 1_000_000_000
 _FOR_EVER: Final = 2**64  # seconds
@@ -33,7 +33,7 @@ def history_bytes(store: MvccStore) -> int:
 
 
 def due_revision(store: MvccStore, budget: HistoryBudget, now: int) -> int:
-    """What is before this revision has to be forgotten; 0: nothing. now: nanoseconds since 1970."""
+    """Return the revision before which history must be pruned, or 0. `now` is in nanoseconds since 1970."""
     first, compact = store.first_revision, store.compact_revision
     due = first
     if budget.HasField("bytes") and not budget.bytes:
@@ -56,12 +56,12 @@ def due_horizon(store: MvccStore, budget: HistoryBudget, now: int) -> Horizon:
     """The store's horizon, raised where keys have changes that are older than their prefix allows."""
     ages = {b"": budget.age_seconds if budget.HasField("age_seconds") else _FOR_EVER}
     by_key = Horizon.of_prefixes(ages | {one.prefix: one.age_seconds for one in budget.prefixes})
-    aged = cache(lambda age, first: _aged(store, age, first, now))  # most steps are like others
+    aged = cache(lambda age, first: _aged(store, age, first, now))  # most steps have the same arguments
     return Horizon.of((key, aged(age, first)) for key, age, first in by_key.beside(store.horizon))
 
 
 def _aged(store: MvccStore, seconds: int, first: int, now: int) -> int:
-    """Where a history of this age has to begin, which begins at `first` now."""
+    """Return where a history that now begins at `first` must begin so that it is at most `seconds` old."""
     age = seconds * SECOND_NS
     if store.compact_revision > max(first, 1) and time_of(store, max(first, 2)) < now - age - age // SLACK:
         return max(first, min(newest_at(store, now - age), store.compact_revision))
@@ -69,7 +69,7 @@ def _aged(store: MvccStore, seconds: int, first: int, now: int) -> int:
 
 
 def daily_bytes(store: MvccStore, now: int) -> int:
-    """How much is written in a day, judged by the last one, or by less if there was nothing before."""
+    """Estimate the bytes written per day from the last day, or from a shorter time if the history is younger."""
     day = 86_400 * SECOND_NS
     since = max(newest_at(store, now - day), store.first_revision)
     seconds = (now - max(now - day, time_of(store, since + 1 if since == 1 else since))) // SECOND_NS

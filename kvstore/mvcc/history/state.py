@@ -27,9 +27,9 @@ _POLL_SECONDS: Final = 0.05
 
 
 async def _known_view(store: MvccStore, low: bytes, high: bytes | None, revision: int) -> ReadView:
-    """A view that has the state at this revision. Raises KvError if it is forgotten.
+    """Return a view that has the state at this revision. Raises KvError if the revision is pruned.
 
-    Waits while the rows of `versions` are written that an earlier version of kvstore has removed.
+    Waits while rows of `versions` that an earlier version of kvstore deleted are being rebuilt.
     """
     while store.compacted_revision and revision < store.compact_revision:  # noqa: ASYNC110
         await asyncio.sleep(_POLL_SECONDS)
@@ -64,7 +64,7 @@ Difference = tuple[bytes | None, bytes | None]  # the KeyValue before and after
 async def differences(
     store: MvccStore, low: bytes, high: bytes | None, old: int, new: int
 ) -> AsyncGenerator[list[Difference], None]:
-    """Keys whose value is another one, or that exist only at one of two revisions, old <= new; in key order."""
+    """Yield, in key order, the keys whose value or existence differs between two revisions, old <= new."""
     if old <= 1:  # all keys are new, whatever is known of the changes that made them
         async for kvs in state_at(store, low, high, new):
             yield [(None, kv) for kv in kvs]

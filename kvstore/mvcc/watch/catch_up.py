@@ -113,7 +113,7 @@ class StoredEvents:
         return found
 
     async def _read_stored(self, watcher: Position, revision: int, meter: Meter) -> tuple[list[wire.Encoded], int]:
-        """Encodes in slices too, since a single revision may be large."""
+        """Read and encode events in time slices, since a single revision may be large."""
         high = min(revision, watcher.next_revision + self._limits.catch_up_revisions - 1)
         found = await read_events(
             self._store,

@@ -1,4 +1,4 @@
-"""Watch: who watches which keys, and which events has each watcher got?
+"""The watch hub: tracks which watchers watch which keys, and which events each has received.
 
     apply --notify(batch)--> synced watchers: each gets its events of the batch in one response
                                  |  if its stream has too many bytes queued, or the batch concerns too many watchers
@@ -8,8 +8,9 @@
                                  v
                              synced again, once nothing is missing
 
-A watcher is synced if it has every event up to `hub.revision`. Only then does it get events from `notify`. So it loses
-or repeats none when it changes sides: `next_revision` says all. A slow client only delays itself; apply never waits.
+A watcher is synced if it has every event up to `hub.revision`. Only then does it get events from `notify`.
+`next_revision` records its position, so it loses or repeats no event when it becomes synced or unsynced. A slow client
+only delays itself; apply never waits.
 
 After a snapshot has replaced the state (`reload`), the revisions in between were never applied here. Watchers that lack
 them become unsynced and read them from the store. Nobody gets an event twice, and no revision goes back (etcd#15271).
@@ -18,7 +19,7 @@ Apply encodes each event once. A response is put together from these bytes once 
 adds its id. header.revision never promises more than was delivered: in a response with events it is the last revision
 that is complete, in a progress report the one up to which the watcher is synced, and in `created` the store's.
 
-Events are held back in the same way while the member's memory budget for responses has no room for them (memory.py).
+Events are held back in the same way while the member's memory budget for responses is exhausted.
 
 Responses go to a sink, and the caller passes the time in: this file knows neither connections nor a clock.
 """
@@ -42,9 +43,7 @@ from kvstore.pb.rpc_pb2 import WatchCreateRequest
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 TOO_MANY: Final = "etcdserver: too many watches on the stream"
-NO_MEMORY: Final = (
-    "kvstore: the watches on this member take half of --max-response-memory-bytes, and no more are allowed"
-)
+NO_MEMORY: Final = "kvstore: too many watches on this member: they use half of --max-response-memory-bytes"
 
 
 class WatchSink(Protocol):
@@ -57,12 +56,12 @@ class WatchSink(Protocol):
 
 
 def _footprint(key: bytes, range_end: bytes) -> int:
-    """About how much memory a watcher takes, with its place in the index."""
+    """Estimate the memory that a watcher takes, including its entry in the index."""
     return 1024 + 2 * (len(key) + len(range_end))
 
 
-def _nobody() -> None:
-    """What a hub wakes as long as nobody runs its sync_unsynced."""
+def _ignore_wake() -> None:
+    """The default for `WatchHub.wake`, until something runs `sync_unsynced`."""
 
 
 @final
@@ -99,7 +98,7 @@ class Watcher:
         self.id_field = id_field  # the encoded id: all that differs between the responses to a group
         self.key = key
         self.range_end = range_end
-        self.next_revision = next_revision  # it has all earlier events, or did not ask for them
+        self.next_revision = next_revision  # the watcher has all earlier events, or did not request them
         self.variant = variant
         self.progress_notify = progress_notify
         self.synced = False
@@ -108,7 +107,7 @@ class Watcher:
 
     @property
     def is_ahead(self) -> bool:
-        """Whether it begins at a future revision: then progress means nothing to it."""
+        """Whether the watcher starts at a future revision, so that progress reports do not apply to it."""
         return self.next_revision > self.stream.hub.revision + 1
 
     @property
@@ -125,13 +124,13 @@ class WatchHub:
         self.store = store
         self.header = header
         self.revision = store.current_revision  # synced watchers have everything up to here
-        self.wake: Callable[[], None] = _nobody  # called when sync_unsynced has something to do
+        self.wake: Callable[[], None] = _ignore_wake  # called when sync_unsynced has something to do
         self.streams: set[WatchStream] = set()
         self._index: WatchIndex[Watcher] = WatchIndex()
         self._unsynced: dict[Watcher, None] = {}  # first come, first served
         self._recent = RecentEvents(store, limits)
         self._stored = StoredEvents(store, limits)
-        self.watcher_bytes = 0  # of memory, about
+        self.watcher_bytes = 0  # the approximate memory of all watchers
         self.sent_events = 0  # to all watchers
         self._deliveries = 0
         self._unflushed_bytes = 0  # of large responses that streams have not passed to their sinks, which count them
@@ -241,7 +240,7 @@ class WatchHub:
         return responses, sum([len(events) for _, events in encoded])
 
     def reload(self) -> None:
-        """The store has moved on without a `notify` for each revision."""
+        """Resynchronise after the store has advanced without a `notify` for each revision."""
         first_missing, self.revision = self.revision + 1, self.store.current_revision
         self._recent.clear(self.revision)
         for group in self._index.groups():
@@ -418,7 +417,7 @@ class WatchStream:
             self.hub.wake()
 
     def create(self, request: WatchCreateRequest, forbidden: str = "") -> None:
-        """Create a watch. Always answers `created`, before any event. forbidden: why the caller may not watch this."""
+        """Create a watch. Always sends `created` before any event. `forbidden` is the reason if access is denied."""
         header = self.hub.header(self.hub.store.current_revision)
         reason = self._reason_to_refuse(request, forbidden)
         if reason:
@@ -471,7 +470,7 @@ class WatchStream:
         )
 
     def cancel(self, watch_id: int, reason: str = "") -> None:
-        """Answers `canceled`. As at etcd, there is no answer for an unknown id."""
+        """Cancel a watch and send `canceled`. As in etcd, an unknown id gets no response."""
         watcher = self.watchers.pop(watch_id, None)
         if watcher is not None:
             self.hub.remove(watcher)
@@ -479,14 +478,14 @@ class WatchStream:
             self._sink.send([self.hub.header(self.hub.store.current_revision) + watcher.id_field + canceled])
 
     def cancel_compacted(self, watcher: Watcher) -> None:
-        """The watcher's next event is compacted. Answers with the compact revision; the client must list again."""
+        """Cancel a watcher whose next event is compacted. The response has the compact revision."""
         del self.watchers[watcher.watch_id]
         self.hub.remove(watcher)
         compacted = wire.compact_revision_field(self.hub.store.compact_revision)
         self._sink.send([self.hub.header(0) + watcher.id_field + wire.CANCELED + compacted])
 
     def progress(self) -> None:
-        """Answer the client's request for progress, but only if every watcher of the stream is synced (etcd#15220).
+        """Respond to the client's request for progress, but only if every watcher of the stream is synced (etcd#15220).
 
         Nor if one of them begins at a future revision: the client would think that it has got that far (etcd#20221).
         """

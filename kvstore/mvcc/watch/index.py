@@ -1,8 +1,8 @@
-"""Which watchers does a key concern?
+"""An index from a key to its watchers.
 
-Watchers of the same range form a group: they get the same events, which are encoded once for all of them.
-Finding a key's groups takes one look-up among the single keys, one for each length of prefix in use (there are few),
-and one comparison for each range that is neither (rare: clients make them only when a user asks for one).
+Watchers of the same range form a group: they get the same events, which are encoded once for all of them. Finding a
+key's groups takes one look-up among the single keys, one for each length of prefix in use (there are few), and one
+comparison for each range that is neither (rare: clients make them only when a user asks for one).
 """
 
 from typing import Generic, TypeVar, final

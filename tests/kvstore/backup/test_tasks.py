@@ -91,5 +91,5 @@ async def test_rows_that_make_no_sense_are_refused(tmp_path: Path) -> None:
     buckets = decode(tmp_path / "file", (tmp_path / "file").stat().st_size - 32)
     buckets[TASKS][b"hnobody"] = b""
     (tmp_path / "bad").write_bytes(encode(buckets))
-    with pytest.raises(BboltError, match="the tasks make no sense"):
+    with pytest.raises(BboltError, match="the rows of tasks are invalid"):
         load_file(tmp_path / "bad", tmp_path / "loaded")

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from kvstore.mvcc.disk_threads import DiskThreads
-from kvstore.mvcc.engine import Engine, StoreDamaged
+from kvstore.mvcc.engine import Engine, StoreCorrupt
 
 KEYS = [b"%04d" % (number * 7 % 1001) for number in range(1000)]
 
@@ -24,7 +24,7 @@ async def test_rows_come_in_order_and_damage_is_no_missing_key(tmp_path, monkeyp
     with table.open("r+b") as file:
         file.seek(200_000)
         file.write(bytes(20_000))
-    with pytest.raises(StoreDamaged):
+    with pytest.raises(StoreCorrupt):
         engine.latest_rows(KEYS)
     engine.close()
 

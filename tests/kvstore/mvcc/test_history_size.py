@@ -69,7 +69,7 @@ async def test_what_is_forgotten_is_refused_by_name(tmp_path: Path) -> None:
     state = await filled(tmp_path / "s")
     store = state.store
     await state.apply(HistoryCommand(forget=50))
-    begins = r"the history begins at revision 50, made 1972-09-29 00:00:00 UTC: {} is forgotten"
+    begins = r"the history begins at revision 50, made 1972-09-29 00:00:00 UTC: {} has been pruned"
     for _ in range(2):  # before and after it is removed
         made = time_of(store, 50)
         assert (first_known(store), revision_at(store, made), revision_since(store, made + 1)) == (50, 50, 51)

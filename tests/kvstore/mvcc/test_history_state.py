@@ -118,7 +118,7 @@ async def test_a_state_is_whole_though_it_is_forgotten_meanwhile(
         await Compactor(state.store).run()
     assert await anext(lists) == expected[:2] != []
     await state.forget(50)
-    with pytest.raises(KvError, match=r"the history begins at revision 50, made .* revision 40 is forgotten"):
+    with pytest.raises(KvError, match=r"the history begins at revision 50, made .* revision 40 has been pruned"):
         await anext(lists)
     state.close()
 
@@ -201,7 +201,7 @@ async def test_what_only_a_snapshot_file_could_tell_is_refused(tmp_path: Path) -
         with pytest.raises(KvError, match="begins with a snapshot file, at revision 4"):
             records.check_known(state.store, revision)
     records.check_known(state.store, 4)
-    with pytest.raises(KvError, match="when its changes were made is not known"):
+    with pytest.raises(KvError, match="the times of its changes are unknown"):
         records.revision_at(state.store, 99)
     assert records.revision_at(state.store, 100) == state.store.current_revision
     state.close()

@@ -71,7 +71,7 @@ async def test_what_is_kept_equals_a_model(tmp_path: Path, seed: int, monkeypatc
             assert await joined(events_of(store, key, key + b"\0", *EVENTS)) == known
             then = await joined(state_at(store, key, key + b"\0", first))
             assert then == [kv for name, kv in states[first].items() if name == key]
-            with pytest.raises(KvError, match="is forgotten"):
+            with pytest.raises(KvError, match="has been pruned"):
                 await joined(state_at(store, key, key + b"\0", first - 1))
 
     monkeypatch.setattr(pruning, "fail_async", crash)

@@ -8,9 +8,9 @@ import pytest
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.engine import Engine
-from kvstore.mvcc.hash import damaged_key
+from kvstore.mvcc.hash import corrupt_key
 from kvstore.mvcc.range import range_
-from kvstore.mvcc.store import MvccStore, Reader, StoreDamaged, StoreOptions
+from kvstore.mvcc.store import MvccStore, Reader, StoreCorrupt, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.kv_pb2 import KeyValue
 from tests.kvstore.state.support import State, live_bytes
@@ -49,7 +49,7 @@ async def test_a_large_value_is_found_through_its_event(state: State) -> None:
     assert store.live.keys == live_bytes(store) > 2 * len(large)
     with store.view() as view:
         assert [KeyValue.FromString(kv).value for kv in (await range_(view, ALL)).kvs] == [large, b"1", large]
-        assert await damaged_key(view) is None
+        assert await corrupt_key(view) is None
 
 
 @pytest.mark.parametrize("together", [False, True])
@@ -96,9 +96,9 @@ async def test_a_missing_event_is_damage(state: State) -> None:
     batch = state.store.engine.batch()
     batch.delete(schema.event_row(revision, 0))
     state.store.write(batch)
-    with pytest.raises(StoreDamaged, match="event of a live key is missing"):
+    with pytest.raises(StoreCorrupt, match="event of a live key is missing"):
         state.store.get_latest(b"k")
-    with pytest.raises(StoreDamaged, match="event of a live key is missing"):
+    with pytest.raises(StoreCorrupt, match="event of a live key is missing"):
         state.store.scan(*schema.latest_rows(b"", None)).rows(1)
 
 

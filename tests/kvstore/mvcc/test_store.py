@@ -12,7 +12,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.events import kv_at
 from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.range import range_
-from kvstore.mvcc.store import PAGE_BYTES, MvccStore, StoreDamaged, StoreInUse, UnknownStoreFormat
+from kvstore.mvcc.store import PAGE_BYTES, MvccStore, StoreCorrupt, StoreInUse, UnknownStoreFormat
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.state.support import State
 
@@ -105,7 +105,7 @@ async def test_damage_is_told_with_what_to_do(tmp_path: Path) -> None:
         finally:
             store.close()
 
-    with pytest.raises(StoreDamaged, match="move its data directory away"):
+    with pytest.raises(StoreCorrupt, match="move its data directory away"):
         await read_all()
 
 
@@ -114,7 +114,7 @@ def test_a_lost_or_damaged_file_is_refused(tmp_path: Path, what: str) -> None:
     MvccStore.open(tmp_path / "s").close()
     (path,) = (tmp_path / "s").glob(what)
     path.write_bytes(b"\xff" * path.stat().st_size)
-    with pytest.raises(StoreDamaged, match="move its data directory away"):
+    with pytest.raises(StoreCorrupt, match="move its data directory away"):
         MvccStore.open(tmp_path / "s")
 
 

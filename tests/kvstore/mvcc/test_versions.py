@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from kvstore.mvcc import schema, versions
-from kvstore.mvcc.hash import damaged_key, hash_kv
+from kvstore.mvcc.hash import corrupt_key, hash_kv
 from kvstore.mvcc.scans import Scan
 from kvstore.mvcc.versions import Versions
 from kvstore.pb import rpc_pb2 as pb
@@ -53,6 +53,6 @@ async def test_a_hash_does_not_read_the_history(tmp_path: Path, monkeypatch: pyt
 
     monkeypatch.setattr(Scan, "rows", rows)
     await hash_kv(state.store, 0)
-    assert await damaged_key(state.store) is None
+    assert await corrupt_key(state.store) is None
     assert read < 20 * 100, "of 6000 rows"
     state.close()

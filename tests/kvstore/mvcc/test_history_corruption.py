@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.mvcc.history.changes import read_history
-from kvstore.mvcc.store import MvccStore, StoreDamaged
+from kvstore.mvcc.store import MvccStore, StoreCorrupt
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.history_pb2 import ReadHistoryRequest
 from tests.kvstore.state.support import State
@@ -39,7 +39,7 @@ async def test_a_changed_byte_is_found_and_named(tmp_path: Path) -> None:
             data = bytearray((copy / name).read_bytes())
             data[place] ^= 1
             (copy / name).write_bytes(data)
-            with pytest.raises(StoreDamaged, match=re.escape(name)):
+            with pytest.raises(StoreCorrupt, match=re.escape(name)):
                 await changes(copy)
             shutil.rmtree(copy)
     assert await changes(tmp_path / "s") == 150
