@@ -176,11 +176,11 @@ def _store_options(
 ) -> "StoreOptions":
     from kvstore.common.memory_budget import ResponseBudget
     from kvstore.mvcc.engine import Engine
-    from kvstore.mvcc.store import StoreDamaged, StoreError, StoreOptions
+    from kvstore.mvcc.store import StoreCorrupt, StoreError, StoreOptions
     from kvstore.server.data.repair import mark
 
     def unreadable(error: StoreError) -> None:
-        if config.repair_from_peers and isinstance(error, StoreDamaged):
+        if config.repair_from_peers and isinstance(error, StoreCorrupt):
             if not others:
                 return  # it is being opened, and open_member repairs it
             mark(config.data_dir, str(error), others)  # for the next start

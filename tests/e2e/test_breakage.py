@@ -195,7 +195,7 @@ def test_a_member_exits_if_its_open_store_is_corrupted(make_cluster: MakeCluster
     with pytest.raises(grpc.RpcError) as error:
         _read_all(cluster, read)
     assert error.value.code() is grpc.StatusCode.UNAVAILABLE
-    assert_refused(member, "member is exiting after a fatal error", "is damaged", "move its data directory away")
+    assert_refused(member, "member is exiting after a fatal error", "is corrupt", "move its data directory away")
 
 
 def _read_all(cluster: Cluster, read: str) -> None:

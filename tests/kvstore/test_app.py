@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.member.app import explain
-from kvstore.mvcc.engine import Engine, StoreDamaged, StoreError, damaged
+from kvstore.mvcc.engine import Engine, StoreCorrupt, StoreError, corrupt_store
 from raft.errors import StorageError
 from raft.storage.segment import damaged as damaged_log
 
@@ -21,7 +21,7 @@ ADVICE = "free space or replace it, then start this member again"
         (OSError(errno.EIO, os.strerror(errno.EIO)), ADVICE),
         (StorageError("/data/log: append failed: [Errno 28] No space left on device"), ADVICE),
         (damaged_log(Path("/data/log/1"), 17, "a record is damaged"), "add it again with an empty directory"),
-        (damaged("/data/state", "a row"), "move its data directory away"),
+        (corrupt_store("/data/state", "a row"), "move its data directory away"),
     ],
 )
 def test_the_last_line_tells_the_next_step(error: Exception, advice: str) -> None:
@@ -42,10 +42,10 @@ def test_what_a_failing_store_says(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("error", "kind", "advice"),
     [
-        ("IO error: While pread offset 20375 len 2057: /data/7.sst: Input/output error", StoreError, "see to the disk"),
-        ("IO error: While opendir: /data: Permission denied", StoreError, "see to the disk"),
-        ("IO error: No such file or directory: /data/7.sst", StoreDamaged, "move its data directory away"),
-        ("Corruption: block checksum mismatch in /data/7.sst", StoreDamaged, "move its data directory away"),
+        ("IO error: While pread offset 20375 len 2057: /data/7.sst: Input/output error", StoreError, "check the disk"),
+        ("IO error: While opendir: /data: Permission denied", StoreError, "check the disk"),
+        ("IO error: No such file or directory: /data/7.sst", StoreCorrupt, "move its data directory away"),
+        ("Corruption: block checksum mismatch in /data/7.sst", StoreCorrupt, "move its data directory away"),
     ],
 )
 def test_only_what_is_damaged_is_to_be_moved_away(tmp_path: Path, error: str, kind: type, advice: str) -> None:

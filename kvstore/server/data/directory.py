@@ -37,7 +37,7 @@ from typing import Final
 
 from kvstore.common.failpoints import fail
 from kvstore.common.histogram import FSYNCS, WRITES
-from kvstore.mvcc.store import MvccStore, StoreDamaged, StoreError, StoreOptions
+from kvstore.mvcc.store import MvccStore, StoreCorrupt, StoreError, StoreOptions
 from kvstore.rpc import make_peer_channel, make_peer_server
 from kvstore.server.data.folders import CURRENT_FILE, OLD_STATE, FolderError, StateFolders
 from kvstore.server.data.repair import Repair, is_damaged, mark
@@ -187,7 +187,7 @@ async def _open_healthy(
         await repair.run()
     try:
         return await open_()
-    except StoreDamaged as error:
+    except StoreCorrupt as error:
         if not config.repair_from_peers:
             raise
         mark(config.data_dir, str(error), [])

@@ -18,7 +18,7 @@ from typing import Final
 
 from kvstore.backup import file, load
 from kvstore.backup.bbolt.reader import BboltError
-from kvstore.backup.file import SnapshotFileError, Told
+from kvstore.backup.file import OnProgress, SnapshotFileError
 from kvstore.mvcc.store import MvccStore, StoreError
 from kvstore.server.data.directory import (
     FEATURES_FILE,
@@ -61,7 +61,7 @@ def restore(
     *,
     skip_hash_check: bool = False,
     bump: int = 0,
-    told: Told = lambda _: None,
+    told: OnProgress = lambda _: None,
     new_instance: Callable[[], int] = random_instance,
 ) -> Restored:
     """Create config.data_dir from the file at `path`. Blocks. Raises RestoreError.
@@ -127,7 +127,7 @@ def _remove_rest(part: Path) -> None:
 
 
 def _build(
-    config: ServerConfig, part: Path, path: Path, bump: int, told: Told, new_instance: Callable[[], int]
+    config: ServerConfig, part: Path, path: Path, bump: int, told: OnProgress, new_instance: Callable[[], int]
 ) -> Restored:
     members = first_members(config)
     own = next(member.id for member in members if member.name == config.name)
@@ -157,7 +157,7 @@ def _build(
     return Restored(cluster, own, loaded)
 
 
-def _build_store(folder: Path, members: list[Member], path: Path, bump: int, told: Told) -> load.Loaded:
+def _build_store(folder: Path, members: list[Member], path: Path, bump: int, told: OnProgress) -> load.Loaded:
     with file.open_database(path) as reader:
         store = MvccStore.open(folder)
         try:

@@ -1,7 +1,7 @@
 """Corruption: checks that all members hold the same data, before a member serves and regularly while it leads.
 
     leader: its own hash at revision R --> HashKV(R) of all others --> a CORRUPT alarm for each member that differs
-    each member, before it hashes: do its own rows agree with each other (damaged_key in mvcc/hash.py)?
+    each member, before it hashes: do its own rows agree with each other (corrupt_key in mvcc/hash.py)?
 
 Only hashes of the same revision and the same compact revision are compared; a member at another one is checked next
 time. What the majority has is right. Without a majority nobody can tell which member is damaged, and the alarm names
@@ -21,8 +21,8 @@ from google.protobuf.message import DecodeError
 
 from kvstore.common.histogram import HASHES_BY_REVISION
 from kvstore.errors import CORRUPT, MALFORMED, KvError
-from kvstore.mvcc.hash import damaged_key, hash_kv
-from kvstore.mvcc.store import StoreDamaged
+from kvstore.mvcc.hash import corrupt_key, hash_kv
+from kvstore.mvcc.store import StoreCorrupt
 from kvstore.pb.peer_pb2 import RepairRequest
 from kvstore.pb.rpc_pb2 import AlarmMember, AlarmRequest, AlarmType, HashKVRequest, HashKVResponse
 from kvstore.server.data import repair
@@ -57,13 +57,13 @@ class Corruption:
         calls.methods[REPAIR] = self._answer_repair
 
     async def start(self, spawn: Callable[[Coroutine[Any, Any, None]], None]) -> None:
-        """Start the checks that the settings ask for. Raises StoreDamaged when this member must not serve."""
+        """Start the checks that the settings ask for. Raises StoreCorrupt when this member must not serve."""
         config = self._replica.config
         was_repaired = repair.is_repaired(config.data_dir)
         if config.initial_corrupt_check or was_repaired:
             try:
                 await self.check_at_start()
-            except StoreDamaged as error:
+            except StoreCorrupt as error:
                 if was_repaired or not config.repair_from_peers:
                     raise
                 repair.mark(config.data_dir, str(error), self._peers.table())
@@ -93,7 +93,7 @@ class Corruption:
     async def _own(self, revision: int) -> HashKVResponse:
         async with self._one:
             with self._replica.store.view() as view:
-                key = await damaged_key(view)
+                key = await corrupt_key(view)
                 if key is not None:
                     log.error(
                         "the store is internally inconsistent", key_bytes=len(key), revision=view.current_revision
@@ -155,7 +155,7 @@ class Corruption:
     # At the start
 
     async def check_at_start(self) -> None:
-        """Raises StoreDamaged when this member must not serve. Members that do not answer in time are left out."""
+        """Raises StoreCorrupt when this member must not serve. Members that do not answer in time are left out."""
         try:
             own = await self._own(0)
         except KvError as error:
@@ -169,8 +169,8 @@ class Corruption:
             names = ", ".join(sorted(differing))
             raise self._damaged(f"at revision {own.hash_revision} it differs from that of {names}")
 
-    def _damaged(self, what: str) -> StoreDamaged:
-        return StoreDamaged(
+    def _damaged(self, what: str) -> StoreCorrupt:
+        return StoreCorrupt(
             f"found data inconsistency with peers: the store in {self._replica.store.engine.path}: {what}. Start it "
             "with --repair-from-peers: it will copy its peers' data and keep its own log"
         )

@@ -82,4 +82,4 @@ def test_a_damaged_snapshot_file_is_refused_before_it_is_restored(tmp_path: Path
     assert b", 2, 1, " in run("kvctl", "snapshot", "status", str(file)).ok()
     database[database.rindex(b"value")] ^= 1
     file.write_bytes(database + digest)
-    run("kvctl", "snapshot", "status", str(file)).failed(1, "is damaged", "SHA-256")
+    run("kvctl", "snapshot", "status", str(file)).failed(1, "is corrupt", "SHA-256")

@@ -44,4 +44,4 @@ async def test_what_cannot_be_read_is_seen_and_read_again(member: RunningMember)
         )
     assert (await kvctl(member, "subscription", "delete", "mail")).code == 0
     assert (await kvctl(member, "subscription", "list")).out == b""
-    assert "the name of a topic has" in (await kvctl(member, "topic", "publish", "a b", "x")).error
+    assert "a topic name must have" in (await kvctl(member, "topic", "publish", "a b", "x")).error

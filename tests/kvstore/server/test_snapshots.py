@@ -373,7 +373,7 @@ async def test_compaction_begins_anew_on_the_new_state(leader: Side, tmp_path: P
     while compactor.removed == removed:
         await asyncio.sleep(0)
     other = MvccStore.open(writer.folder, follower.store.options)
-    assert other.get(schema.META_FORGOTTEN) is None
+    assert other.get(schema.META_PRUNED) is None
     follower.store.swap(other)
     assert (compactor.done_revision, running.done()) == (0, False)
     await running

@@ -144,7 +144,7 @@ async def test_the_memory_of_watches_is_limited(tmp_path) -> None:
     async with RunningMember(tmp_path / "state") as member, Client(member.url) as client:
         member.server.store.responses.limit = 6_000_000
         async with client.watch(b"a" * 1_000_000):
-            with pytest.raises(WatchCanceled, match="no more are allowed"):
+            with pytest.raises(WatchCanceled, match="too many watches"):
                 async with client.watch(b"b" * 1_000_000) as refused:
                     await anext(refused.events())
         async with client.watch(b"b" * 1_000_000):

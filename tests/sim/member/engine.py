@@ -17,7 +17,7 @@ from pathlib import Path
 from struct import Struct
 from typing import Any, Final, TypeAlias, final
 
-from kvstore.mvcc.engine import StoreError, StoreInUse, damaged
+from kvstore.mvcc.engine import StoreError, StoreInUse, corrupt_store
 from kvstore.mvcc.scans import LARGE, Scan, large_kv
 from kvstore.mvcc.slices import Budget, in_thread
 from raft.testing.sim.rng import SimRng
@@ -205,7 +205,7 @@ class MemoryEngine:
         pass
 
     def unreadable(self, what: object, row: bytes = b"") -> StoreError:
-        return damaged(self.path, what)
+        return corrupt_store(self.path, what)
 
     def batch(self) -> MemoryBatch:
         return MemoryBatch()

@@ -16,7 +16,7 @@ import structlog
 from structlog.typing import EventDict
 
 from kvstore.errors import COMPACTED, FUTURE_REVISION, LEADER_CHANGED, TIMEOUT, KvError
-from kvstore.mvcc.hash import damaged_key, hash_kv
+from kvstore.mvcc.hash import corrupt_key, hash_kv
 from kvstore.pb import history_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.server.members import static_join
@@ -255,7 +255,7 @@ class Phases:
         if store.live.keys != live_bytes(store):
             world.complain(f"{member.name} counts {store.live.keys} live bytes, its rows have {live_bytes(store)}")
         with store.view() as view:
-            if await damaged_key(view) is not None:
+            if await corrupt_key(view) is not None:
                 world.complain(f"the rows of {member.name} contradict each other")
         if (store.current_revision, store.compact_revision) != (model.revision, model.compacted):
             world.complain(
