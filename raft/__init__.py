@@ -1,4 +1,4 @@
-"""A Raft library: it keeps one log of bytes equal on several machines, whatever the bytes mean.
+"""A Raft library that replicates a log of opaque bytes across several machines.
 
 Quick start. This is one member; the others run the same with their own ids:
 
@@ -20,7 +20,7 @@ Quick start. This is one member; the others run the same with their own ids:
 
     storage = SegmentedStorage(Path("log"))
     loaded = storage.load()
-    if not loaded.configuration.voters:                 # the first start: found the cluster
+    if not loaded.configuration.voters:                 # first start: bootstrap the cluster
         storage.reset(0, 0, Configuration((1, 2, 3)))
         loaded = Loaded(HardState(0, 0, 0), Configuration((1, 2, 3)))
     node = Node(NodeConfig(core=Config(node_id=1)), storage, Counter(), transport, loaded=loaded)

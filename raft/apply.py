@@ -1,11 +1,11 @@
-"""Committed entries on their way to the state machine, which may be slower than the log.
+"""Apply committed entries to the state machine, which may be slower than the log.
 
-A long apply must not hold back heartbeats and acknowledgements, so it runs in a task of its own behind
-this queue. The queue is bounded by the core: it hands out no more than Config.apply_bytes_max ahead of
-what `RawNode.applied` has reported, and reads the rest from the log once the state machine has caught up.
+A long apply must not delay heartbeats and acknowledgements, so it runs in its own task behind a queue. The core bounds
+the queue: it delivers at most Config.apply_bytes_max beyond what `RawNode.applied` has reported, and reads the rest
+from the log once the state machine has caught up.
 
-Applying one small entry costs nearly as much as applying ten. So where no client waits for them, entries that follow
-each other closely are gathered for a moment. The first one after a quiet time never waits.
+Applying one small entry costs nearly as much as applying ten. If no client is waiting for them, entries that arrive in
+quick succession are therefore batched for a moment. The first entry after an idle period never waits.
 """
 
 import asyncio
@@ -49,7 +49,7 @@ class CommittedQueue:
             asyncio.get_running_loop().call_later(self._gather_seconds, self._hand_over)
 
     async def take(self) -> list[Entry]:
-        """Wait for entries and return all there are; [] once the queue is closed."""
+        """Wait for entries and return all of them, or [] once the queue is closed."""
         while not self._entries and not self._closed:
             self._waiter = asyncio.get_running_loop().create_future()
             await self._waiter
@@ -59,7 +59,7 @@ class CommittedQueue:
         return entries
 
     def done(self, entries: list[Entry]) -> None:
-        """These are applied."""
+        """Record that these entries have been applied."""
         self.bytes_ahead -= _size(entries)
         self._entries_ahead -= len(entries)
 
@@ -69,12 +69,12 @@ class CommittedQueue:
         return self._entries_ahead == 0
 
     def close(self) -> None:
-        """Let take() return []."""
+        """Make `take` return []."""
         self._closed = True
         self.hurry()
 
     def hurry(self) -> None:
-        """Let take() return what there is."""
+        """Make `take` return the queued entries now."""
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 

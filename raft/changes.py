@@ -1,8 +1,8 @@
-"""Changes: tells listeners who the members of the cluster are, and callers when their change of members is done.
+"""Membership changes: notifies listeners of new configurations, and callers when their change is complete.
 
-A configuration is in force as soon as it is in the log (thesis 4.1), so listeners hear of it at once, and again if it
-is taken back. A caller that asked for a change waits until the new configuration is committed and applied here.
-`on_removed` is called once, when a committed and applied configuration no longer has this node.
+A configuration is in force as soon as it is in the log (thesis 4.1), so listeners are notified immediately, and again
+if it is rolled back. A caller that requested a change waits until the new configuration is committed and applied
+locally. `on_removed` is called once, when a committed and applied configuration no longer includes this node.
 """
 
 import asyncio
@@ -23,13 +23,13 @@ class Changes:
         self._node_id = node_id
         self._asked: list[tuple[ConfigurationChange, asyncio.Future[None]]] = []
         self._begun: list[tuple[tuple[Index, Configuration, bytes], asyncio.Future[None]]] = []
-        self._told: Configurations = []
+        self._notified: Configurations = []
         self._settled = False  # nobody waits, and the newest configuration is applied
         self._was_member = False
         self._removed = False
 
     async def wait(self, change: ConfigurationChange) -> None:
-        """Returns once the change is done. If the caller gives up, the change goes on."""
+        """Request a change and wait until it is complete. Cancelling does not undo a change that was proposed."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         asked = (change, future)
         self._asked.append(asked)
@@ -41,7 +41,7 @@ class Changes:
             self._begun = [begun for begun in self._begun if begun[1] is not future]
 
     def propose(self, raw: RawNode) -> None:
-        """Give the core the changes that were asked for."""
+        """Propose the requested changes to the core."""
         asked, self._asked = self._asked, []
         for change, future in asked:
             if future.done():
@@ -54,11 +54,11 @@ class Changes:
                 first = [entry for entry in raw.configurations if entry[0] == index]
                 self._begun.append((first[0], future))
 
-    def tell(self, raw: RawNode, applied: Index) -> None:
-        """Tell everybody what has changed. Called once in each turn."""
+    def notify(self, raw: RawNode, applied: Index) -> None:
+        """Notify listeners and waiting callers. Called once per iteration of the driver."""
         configurations = raw.configurations
-        if configurations != self._told:
-            self._told = configurations
+        if configurations != self._notified:
+            self._notified = configurations
             for listener in list(self.on_configuration):
                 listener(configurations)
         elif self._settled and not self._begun:
@@ -66,10 +66,10 @@ class Changes:
         for first, future in list(self._begun):
             _resolve(first, future, configurations, applied)
         self._settled = not self._begun and configurations[-1][0] <= applied
-        self._look_for_ourselves(configurations, applied)
+        self._detect_removal(configurations, applied)
 
-    def _look_for_ourselves(self, configurations: Configurations, applied: Index) -> None:
-        """Only a node that was a member can be removed: one that joins also sees older configurations without it."""
+    def _detect_removal(self, configurations: Configurations, applied: Index) -> None:
+        """Detect this node's removal. It must have been a member: a joining node also sees older configurations."""
         ours = [
             self._node_id in configuration.members() for index, configuration, _ in configurations if index <= applied
         ]
@@ -82,7 +82,7 @@ class Changes:
 
     @property
     def wait_for_apply(self) -> bool:
-        """Whether somebody has to be told once more is applied."""
+        """Whether a notification is waiting for more entries to be applied."""
         return not self._settled or bool(self._begun)
 
     def fail(self, error: Stopped) -> None:

@@ -1,7 +1,7 @@
-"""Encodes and decodes messages. One frame is one MessageBatch of raft.v1.
+"""Encode and decode peer messages. One frame is one raft.v1.MessageBatch.
 
-A frame may come from a process that is broken, of another version, or no member at all. So `decode_batch` checks that
-every message is well formed. Whether it can be true, the core checks.
+A frame may come from a faulty process, another version, or a non-member, so `decode_batch` checks that every message is
+well formed. The core checks that it is plausible.
 
 Most of the traffic is entries, and the generated classes would copy their data twice. So entries are encoded by hand,
 and their data is copied only once, into the frame. That is possible because a serialized message is just its fields
@@ -44,7 +44,7 @@ ENDS: Final = Struct("<BQBQ")  # Message.to and .sender with their tags
 
 
 def size_of(message: Message) -> int:
-    """An upper bound for the bytes of `message` in a frame. For large messages it is close."""
+    """Return an upper bound on the encoded size of `message`. It is close for large messages."""
     if isinstance(message, AppendEntries) and message.entries:
         return MESSAGE_OVERHEAD + sum([ENTRY_OVERHEAD + len(entry.data) for entry in message.entries])
     if isinstance(message, Forward):
@@ -56,7 +56,7 @@ def size_of(message: Message) -> int:
 
 
 def encode_batch(messages: list[Message]) -> bytes:
-    """One frame. The caller keeps it below FRAME_BYTES_MAX with `size_of`."""
+    """Encode one frame. The caller uses `size_of` to keep it below FRAME_BYTES_MAX."""
     pieces: list[bytes] = []
     small = pb.MessageBatch()  # messages without entries that follow each other
     for message in messages:
@@ -101,7 +101,7 @@ def _append_pieces(pieces: list[bytes], message: AppendEntries) -> None:
 
 
 def _number(tag: bytes, value: int) -> bytes:
-    """An integer field of a message, which is left out if it is 0."""
+    """Encode an integer field, or nothing if it is 0."""
     return tag + varint(value) if value else b""
 
 
@@ -198,7 +198,7 @@ ENCODERS: Final[dict[type, Callable[..., None]]] = {
 
 
 def decode_batch(frame: bytes) -> list[Message]:
-    """Raises MalformedMessage for everything that a correct peer would not send."""
+    """Decode a frame. Raises MalformedMessage for anything that a correct peer would not send."""
     if len(frame) > FRAME_BYTES_MAX:
         raise MalformedMessage(f"a frame of {len(frame)} bytes is too large")
     try:
@@ -316,7 +316,7 @@ def encode_hello(cluster_id: int, node_id: NodeId, instance: int) -> bytes:
 
 
 def decode_hello(data: bytes) -> tuple[int, int, NodeId, int]:
-    """format, cluster_id, node_id, instance. Raises MalformedMessage."""
+    """Return (format, cluster_id, node_id, instance). Raises MalformedMessage."""
     try:
         hello = pb.Hello.FromString(data)
     except DecodeError as error:

@@ -1,11 +1,11 @@
-"""CommitNews holds back heartbeats that only tell a follower of a new commit index.
+"""Delay heartbeats whose only purpose is to notify a follower of a new commit index.
 
-Under load the next append tells the follower the same, and the heartbeat would cost it a turn for nothing. So a
-heartbeat waits until our own state machine has applied what was committed, and for NEWS_SECONDS more, in which a
-client that was answered may send its next request. If no append has left by then, the heartbeat does. It never
-waits longer than a tick. This is safe, as any network may delay a message or lose it.
+Under load the next append carries the same commit index, and the heartbeat would only cost the follower a loop
+iteration. Such a heartbeat therefore waits until the local state machine has applied the committed entries, and for
+DELAY_SECONDS, in which a client that got its response may send the next request. If no append has been sent by then,
+the heartbeat is. It never waits longer than a tick. This is safe, because any network may delay or lose a message.
 
-A follower that has forwarded requests hears of the commit at once, because its clients wait for it.
+A follower that has forwarded requests is notified immediately, because its clients are waiting.
 """
 
 from asyncio import TimerHandle, get_running_loop
@@ -15,31 +15,31 @@ from typing import Final, final
 from raft.messages import AppendEntries, Heartbeat, Message
 from raft.types import NodeId
 
-NEWS_SECONDS: Final = 0.002  # up to twice as long while new commits keep coming
+DELAY_SECONDS: Final = 0.002  # up to twice as long while new commits keep coming
 
 
 @final
-class CommitNews:
+class CommitNotifier:
     def __init__(self, wake: Callable[[], None]) -> None:
-        """`wake` is called when `due` may have something."""
+        """`wake` is called when `due` may have messages to return."""
         self._wake = wake
         self._waiting: dict[NodeId, Message] = {}
         self._forwarded: dict[NodeId, int] = {}  # the tick at which each member last forwarded requests
         self._since = 0  # the tick at which the oldest began to wait
-        self._is_old = False  # the oldest has waited for NEWS_SECONDS
+        self._is_old = False  # the oldest has waited for DELAY_SECONDS
         self._is_new = False  # it began to wait after the timer
         self._timer: TimerHandle | None = None
 
     def forwarded(self, node_id: NodeId, tick: int) -> None:
-        """The member has forwarded requests: its clients wait for the commit."""
+        """Record that a member has forwarded requests, so its clients are waiting for the commit."""
         self._forwarded[node_id] = tick
 
     def hold(self, messages: list[Message], tick: int) -> list[Message]:
-        """Returns the messages that leave now, and keeps the others."""
+        """Return the messages to send now, and hold back the others."""
         now: list[Message] = []
         for message in messages:
-            is_news = isinstance(message, Heartbeat) and message.quiet
-            if is_news and tick > self._forwarded.get(message.to, -2) + 1:
+            is_notification = isinstance(message, Heartbeat) and message.quiet
+            if is_notification and tick > self._forwarded.get(message.to, -2) + 1:
                 if not self._waiting:
                     self._begin(tick)
                 self._waiting[message.to] = message
@@ -50,7 +50,7 @@ class CommitNews:
         return now
 
     def due(self, applied: bool, tick: int) -> list[Message]:
-        """What has waited long enough. `applied`: our own state machine has nothing left to do."""
+        """Return the heartbeats that have waited long enough. `applied` says that the state machine is idle."""
         if not self._waiting or not ((applied and self._is_old) or tick > self._since):
             return []
         messages, self._waiting = list(self._waiting.values()), {}
@@ -58,7 +58,7 @@ class CommitNews:
 
     @property
     def wait_for_apply(self) -> bool:
-        """Whether heartbeats leave as soon as our own state machine has nothing left to do."""
+        """Whether heartbeats are waiting only for the state machine to become idle."""
         return self._is_old and bool(self._waiting)
 
     def _begin(self, tick: int) -> None:
@@ -70,7 +70,7 @@ class CommitNews:
 
     def _start_timer(self) -> None:
         self._is_new = False
-        self._timer = get_running_loop().call_later(NEWS_SECONDS, self._on_timer)
+        self._timer = get_running_loop().call_later(DELAY_SECONDS, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None

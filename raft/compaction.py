@@ -1,4 +1,4 @@
-"""Compactions: decides how much of the log can be removed, and removes it."""
+"""Log compaction: decides how much of the log can be removed, and removes it."""
 
 import asyncio
 
@@ -26,7 +26,7 @@ class Compactions:
         await done
 
     async def run(self, raw: RawNode, runtime: Runtime, applied: Index, pinned: Index | None) -> None:
-        """Compact for all callers that wait now. `pinned`: a member that gets a snapshot needs the log from here on."""
+        """Compact for all waiting callers. A member that is receiving a snapshot needs the log after `pinned`."""
         count = len(self._asked)
         index = self._target(raw, applied, pinned)
         if index >= self._storage.first_index:
@@ -38,10 +38,10 @@ class Compactions:
         del self._asked[:count]
 
     def _target(self, raw: RawNode, applied: Index, pinned: Index | None) -> Index:
-        """The last index that can be removed; below first_index when there is none.
+        """Return the last index that can be removed, or an index below first_index if there is none.
 
-        Entries that every member has can go. Some of the others stay for members that are a little behind: to send
-        them entries is cheaper than a snapshot, and does not throw them back while they catch up (S-21).
+        Entries that every member has can be removed. Some others are kept for slightly lagging members: sending entries
+        is cheaper than a snapshot, and does not set them back while they catch up (scenario S-21).
         """
         storage = self._storage
         index = min(max([index for index, _ in self._asked]), applied, storage.last_index)

@@ -11,23 +11,23 @@ MIB = 1024 * 1024
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
-    """Settings of the core. Times are in ticks; the driver decides how long a tick is.
+    """Settings of the core. Times are in ticks, and the driver defines the length of a tick.
 
-    `lease_reads` trades safety for speed: a leader answers reads without asking the others first, and trusts the
-    clocks instead. Should a member's clock run faster than `lease_read_drift` allows, a leader that has already been
-    replaced can return old data. It needs `pre_vote` and `check_quorum`, and the same settings on every member.
+    `lease_reads` trades safety for speed: a leader serves reads without confirming its leadership with a quorum, and
+    relies on clocks instead. If a member's clock runs faster than `lease_read_drift` allows, a deposed leader can
+    return stale data. It requires `pre_vote` and `check_quorum`, and the same settings on every member.
     """
 
     node_id: NodeId
-    election_ticks: int = 10  # n: a follower that hears no leader campaigns after n to 2n - 1 ticks
+    election_ticks: int = 10  # n: a follower without a leader campaigns after n to 2n - 1 ticks
     heartbeat_ticks: int = 1
-    pre_vote: bool = True  # ask whether an election can be won before starting a new term (thesis 9.6)
-    check_quorum: bool = True  # a leader that hears no quorum for an election timeout steps down (6.2)
+    pre_vote: bool = True  # check that an election can be won before starting a new term (thesis 9.6)
+    check_quorum: bool = True  # a leader without contact to a quorum for an election timeout steps down (6.2)
     lease_reads: bool = False  # see above; how it works is in raft/core/reads.py (6.4.1)
     lease_read_drift: float = 0.1  # d: no clock may run faster than 1 / (1 - d) times the leader's
     append_bytes_max: int = 1024 * 1024  # of entries in one AppendEntries; a larger entry is sent alone
-    inflight_appends_max: int = 256  # sent to one follower and not yet answered
-    inflight_bytes_max: int = 32 * 1024 * 1024  # likewise
+    inflight_appends_max: int = 256  # unacknowledged appends per follower
+    inflight_bytes_max: int = 32 * 1024 * 1024  # unacknowledged bytes per follower
     uncommitted_bytes_max: int = 64 * 1024 * 1024  # a leader that cannot commit refuses proposals beyond this
     apply_bytes_max: int = 4 * 1024 * 1024  # of committed entries that the state machine has not applied yet
 
@@ -61,14 +61,14 @@ class NodeConfig:
     # Where to fsync: inline is faster as long as an fsync takes less than half a millisecond, a thread keeps the
     # loop free.
     sync: Literal["inline", "thread"] = "inline"
-    # Members that no majority needs get their entries together, so much later at most; 0: at once.
-    # See raft/thrifty_replication.py.
-    # For as long, followers may gather entries before they apply them (raft/apply.py).
+    # Thrifty replication (raft/thrifty_replication.py): members outside the fastest majority get their entries in
+    # batches, delayed by at most this long. Followers may also batch entries for this long before they apply them
+    # (raft/apply.py). 0 disables both.
     thrift_seconds: float = 0.0
-    proposal_bytes_max: int = 512 * 1024  # of proposals taken in one turn; a larger one is taken alone
+    proposal_bytes_max: int = 512 * 1024  # of proposals per iteration; a larger proposal is taken alone
     inbox_bytes_max: int = 64 * MIB  # of messages that wait to be handled; more are dropped, and Raft sends them again
-    # A compaction keeps this much of the log, whichever is less, for members that are a little behind: they get
-    # entries, which is cheaper than a snapshot.
+    # A compaction keeps this much of the log (whichever is less) for slightly lagging members, because sending entries
+    # is cheaper than sending a snapshot.
     catch_up_bytes: int = 64 * MIB
     catch_up_entries: int = 10_000
     snapshot_pin_bytes: int = 1024 * MIB  # at most this much of the log is kept for a member that gets a snapshot

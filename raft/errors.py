@@ -3,13 +3,13 @@
     RaftError
     +-- ConfigError          settings that contradict each other
     +-- ProposalDropped      nothing was appended to the log
-    |   +-- NotLeader        this node does not lead
-    |   +-- TooManyProposals too much is not committed yet: wait and try again
-    |   +-- ChangeRefused    another change of members is under way, or this one makes no sense
+    |   +-- NotLeader        this node is not the leader
+    |   +-- TooManyProposals too much is uncommitted: wait and retry
+    |   +-- ChangeRefused    another membership change is in progress, or this one is invalid
     +-- Compacted            the entries asked for are no longer in the log
     +-- Stopped              the node was stopped while the caller waited
     +-- StorageError         the disk or its content cannot be trusted: the process must stop
-        +-- Corrupt          data is damaged in a way that no crash can explain
+        +-- Corrupt          the data is corrupt in a way that no crash can explain
         +-- UnknownFormat    the data was written by a later version
         +-- InUse            another process has the directory open
     +-- MalformedMessage     a peer sent what no correct peer sends: its stream is closed

@@ -38,7 +38,7 @@ POINTS: Final[dict[str, str]] = {}  # every declared name, and what has just hap
 
 
 class FailpointError(ValueError):
-    """There is no such failpoint, or no such action. The message suggests similar names."""
+    """The failpoint or action does not exist. The message suggests similar names."""
 
 
 class InjectedError(OSError):
@@ -65,7 +65,7 @@ class _Armed:
     fired: int = field(default=0)  # how many of the hits did something
 
     def next_term(self) -> _Term | None:
-        """What to do this time, or None."""
+        """Count a hit and return the action to take, or None."""
         self.hits += 1
         for term in self.terms:
             if term.left == 0:
@@ -154,7 +154,7 @@ def arm_all(text: str) -> None:
 
 
 def disarm(name: str) -> None:
-    """Let nothing happen at `name` any more. Raises FailpointError when there is no such failpoint."""
+    """Disarm the failpoint `name`. Raises FailpointError if it does not exist."""
     global _armed  # noqa: PLW0603
     _known(name)
     _armed = {other: armed for other, armed in (_armed or {}).items() if other != name} or None
@@ -168,11 +168,11 @@ class PointState:
     when: str
     actions: str  # "" when it is off
     hits: int  # how often it was passed since it was armed
-    fired: int  # and did something
+    fired: int  # how many of those hits triggered an action
 
 
 def listing() -> list[PointState]:
-    """All failpoints, by name."""
+    """Return all failpoints, sorted by name."""
     armed = _armed or {}
     off = _Armed("", [])
     return [
@@ -186,7 +186,7 @@ def _known(name: str) -> None:
     if name not in POINTS:
         by_lower = {point.lower(): point for point in POINTS}
         near = [by_lower[match] for match in difflib.get_close_matches(name.lower(), by_lower, n=_NEAR, cutoff=0.4)]
-        hint = f"; near are {', '.join(near)}" if near else ""
+        hint = f"; similar names: {', '.join(near)}" if near else ""
         raise FailpointError(f"there is no failpoint {name!r}{hint}")
 
 
@@ -210,31 +210,31 @@ def _parse(name: str, actions: str) -> list[_Term]:
 declare(
     {
         # The driver
-        "raftBeforeLeaderSend": "a leader's messages are about to leave, beside its own fsync",
+        "raftBeforeLeaderSend": "a leader is about to send its messages, in parallel with its own fsync",
         "raftBeforeSave": "term, vote or entries are about to be stored",
-        "raftAfterSave": "they are durable; nothing that promises them has left yet",
-        "raftBeforeFollowerSend": "votes and acknowledgements of what is durable are about to leave",
-        "raftBeforeReads": "a quorum has confirmed a read round; its readers do not know yet",
+        "raftAfterSave": "term, vote and entries are durable; no acknowledgement has been sent yet",
+        "raftBeforeFollowerSend": "votes and acknowledgements of durable state are about to be sent",
+        "raftBeforeReads": "a quorum has confirmed a read round; the readers have not been notified yet",
         "raftBeforeApply": "committed entries are about to be given to the state machine",
-        "raftAfterApply": "they are applied; the core does not know yet",
-        "raftBeforeCompact": "the log is about to forget what is durable in the state",
+        "raftAfterApply": "committed entries are applied; the core has not been notified yet",
+        "raftBeforeCompact": "the log is about to be compacted",
         # The log on disk
         "walBeforeWrite": "a batch of records is about to be written",
-        "walBeforeSync": "a batch is written, its fsync is to come",
+        "walBeforeSync": "a batch is written but not yet synced",
         "walAfterSync": "a batch is durable",
         "walBeforeSegment": "a new segment's origin is durable under a temporary name",
         "walAfterSegment": "a new segment has its name; nothing is in it yet",
-        "walBeforeRemove": "old segments are not needed any more, and still there",
+        "walBeforeRemove": "compacted segments are about to be removed or recycled",
         "walAfterReset": "a reset is durable; the segments before it are still there",
-        # The streams of the peers
+        # The peer streams
         "peerBeforeWrite": "a frame is about to be written to a peer",
-        "peerAfterRead": "a frame of a peer has come and is not stepped yet",
+        "peerAfterRead": "a frame from a peer has arrived but has not been processed",
         # Snapshots
         "snapshotBeforeSendPiece": "a piece of a snapshot is about to be read and sent",
         "snapshotBeforeWrite": "a piece has arrived and is about to be written",
         "snapshotBeforeFinish": "all pieces have arrived; nothing is verified yet",
-        "raftBeforeSnapshotInstall": "a whole, verified snapshot is about to become the state",
-        "raftBeforeLogReset": "the state is the snapshot's, the log is still the old one",
-        "raftAfterSnapshotInstall": "state and log are the snapshot's; the leader does not know yet",
+        "raftBeforeSnapshotInstall": "a complete, verified snapshot is about to be installed",
+        "raftBeforeLogReset": "the snapshot is installed in the state machine; the log has not been reset yet",
+        "raftAfterSnapshotInstall": "the snapshot is installed and the log is reset; the leader has not been notified",
     }
 )

@@ -1,7 +1,7 @@
 """The messages between members: those of the thesis, and a few more.
 
-`to` and `sender` are node ids, `term` is the sender's. `codec.decode_batch` makes them from the bytes of a peer and
-checks that they are well formed; whether they can be true, the core checks.
+`to` and `sender` are node IDs, and `term` is the sender's term. `codec.decode_batch` creates messages from a peer's
+bytes and checks that they are well formed. The core checks that they are plausible.
 """
 
 from typing import TypeAlias, final
@@ -29,7 +29,7 @@ class RequestVote:
         self.last_index = last_index
         self.last_term = last_term
         self.pre_vote = pre_vote
-        self.transfer = transfer  # the leader itself wants this election (3.10), so it needs no protection from it
+        self.transfer = transfer  # requested by the leader (3.10), so voters do not protect that leader
 
 
 @final
@@ -99,14 +99,14 @@ class AppendEntriesResponse:
         self.to, self.sender, self.term = to, sender, term
         self.match_index = match_index  # accepted: the logs agree up to here, on disk; rejected: probe here next
         self.rejected = rejected
-        self.rejected_index = rejected_index  # the prev_index that was refused, to recognise a late answer
+        self.rejected_index = rejected_index  # the rejected prev_index, to recognize a late response
         self.hint_term = hint_term  # the follower's term at match_index: lets the leader skip a whole term
         self.read_round = read_round
 
 
 @final
 class Heartbeat:
-    """Tells that the leader lives and what is committed, and confirms reads. It proves nothing about the logs."""
+    """Asserts leadership, carries the commit index and confirms reads. It proves nothing about the logs."""
 
     __slots__ = ("commit", "quiet", "read_round", "replicated_index", "sender", "term", "to")
 
@@ -124,7 +124,7 @@ class Heartbeat:
         self.commit = commit  # at most the receiver's match_index, up to which its log is known to agree
         self.read_round = read_round
         self.replicated_index = replicated_index
-        self.quiet = quiet  # it only tells a new commit index and needs no answer
+        self.quiet = quiet  # it only carries a new commit index and needs no response
 
 
 @final
@@ -138,7 +138,7 @@ class HeartbeatResponse:
 
 @final
 class ReadIndex:
-    """A follower asks the leader where linearizable reads may start (thesis 6.4)."""
+    """A follower's request for the index of a linearizable read (thesis 6.4)."""
 
     __slots__ = ("context", "sender", "term", "to")
 
@@ -159,7 +159,7 @@ class ReadIndexResponse:
 
 @final
 class TimeoutNow:
-    """The leader hands over: the receiver is to campaign at once (thesis 3.10)."""
+    """Tells the target of a leadership transfer to campaign immediately (thesis 3.10)."""
 
     __slots__ = ("sender", "term", "to")
 
@@ -169,7 +169,7 @@ class TimeoutNow:
 
 @final
 class Forward:
-    """Proposals that a follower forwards to the leader, once. A receiver that does not lead drops them."""
+    """Proposals that a follower forwards to the leader, without retries. A non-leader drops them."""
 
     __slots__ = ("data", "sender", "term", "to")
 
@@ -180,8 +180,10 @@ class Forward:
 
 @final
 class InstallSnapshot:
-    """A snapshot of the leader has arrived (thesis 5.3). This message is never sent: the driver of the receiver
-    gives it to its own core, once the whole snapshot is there and verified."""
+    """Reports a received snapshot (thesis 5.3). This message is never sent over the network.
+
+    The receiver's driver passes it to its own core once the whole snapshot has arrived and is verified.
+    """
 
     __slots__ = ("configuration", "context", "index", "sender", "snapshot_term", "term", "to")
 

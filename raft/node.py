@@ -1,22 +1,22 @@
-"""Node: the asyncio driver, and the only loop around a RawNode.
+"""Node: the public API of a Raft member, and the asyncio driver loop around its RawNode.
 
-One turn of the loop:
+One iteration of the loop:
 
-    feed    messages that came in -> ticks that are due -> changes of members -> one batch of proposals ->
-            one read round
-    handle  send Ready.messages (commit_news.py) -> answer confirmed reads -> save (one write, one fsync) ->
-            RawNode.saved -> send messages_after_save -> committed entries to the apply task
+    feed    received messages -> due ticks (ticker.py) -> membership changes (changes.py) ->
+            one batch of proposals (proposal_routing.py) -> one read round
+    handle  send Ready.messages (commit_notifier.py) -> resolve confirmed reads -> save (one write, one fsync) ->
+            RawNode.saved -> send messages_after_save -> pass committed entries to the apply task (apply.py)
 
-One Ready is in flight at a time: whatever arrives during the fsync becomes the next batch. Messages
-that promise nothing about our disk leave before the fsync, so that the followers' fsyncs run at the same
-time (thesis 10.2.1). Only this task touches RawNode, except that the apply task tells it how far it is.
+One Ready is in flight at a time, and whatever arrives during the fsync becomes the next batch. Messages that promise
+nothing about the local disk are sent before the fsync, so that the followers' fsyncs run in parallel (thesis 10.2.1).
+Only the driver task changes RawNode, except that the apply task reports its progress.
 
-Snapshots are sent and received by tasks of their own (raft/sending.py, raft/receiving.py). Only the installation
-is a step of this loop: once everything committed is applied, the core hears of the snapshot, the state machine
-installs it, and the log starts anew behind it.
+Snapshots are sent and received by separate tasks (sending.py, receiving.py). Only the installation is a step of this
+loop: once all committed entries are applied, the core is given the snapshot, the state machine installs it, and the log
+is reset to start after it.
 
-A node ends with `stop()`, or with an error of save or apply. After an error it sends, applies and answers
-nothing more, `wait_failed()` returns, and all waiting callers get Stopped.
+A node stops when `stop()` is called, or when saving or applying fails. After a failure it sends and applies nothing
+more, `wait_failed()` returns, and all waiting callers get Stopped.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ from typing import Final
 from raft.apply import Applier
 from raft.changes import Changes, Configurations
 from raft.codec import size_of
-from raft.commit_notifier import CommitNews
+from raft.commit_notifier import CommitNotifier
 from raft.compaction import Compactions
 from raft.config import NodeConfig
 from raft.core.ports import Tracer
@@ -39,13 +39,13 @@ from raft.messages import Forward, Message, ReadIndex
 from raft.proposal_routing import ProposalRouter
 from raft.proposals import ProposalQueue, ProposalSource
 from raft.ready import Ready
-from raft.receiving import Receiving
+from raft.receiving import SnapshotInstaller
 from raft.runtime import Runtime
-from raft.sending import Deputy, Sending
+from raft.sending import Deputy, SnapshotSender
 from raft.snapshot import SnapshotReceiver, repair_log
 from raft.state_machine import StateMachine
 from raft.storage.base import Loaded, LogStorage
-from raft.thrifty_replication import Thrift
+from raft.thrifty_replication import ThriftyReplication
 from raft.ticker import Ticker
 from raft.transport.base import Transport
 from raft.types import NO_NODE, ConfigurationChange, HardState, Index, NodeId, Role, Term
@@ -55,12 +55,12 @@ __all__ = ["Node", "NodeConfig", "ProposalQueue", "ProposalSource", "StateMachin
 
 logger = logging.getLogger("raft.node")
 
-READ_RETRY_HEARTBEATS: Final = 5  # after so many heartbeat intervals an unanswered read round is asked again ...
+READ_RETRY_HEARTBEATS: Final = 5  # an unanswered read round is retried after this many heartbeat intervals ...
 READ_RETRY_SECONDS: Final = 0.1  # ... but not sooner than this
 
 
 class Node:
-    """One member. It may be created outside the event loop, and is then used on one loop only."""
+    """A member of a Raft cluster. It may be created outside the event loop, but must be used on a single loop."""
 
     def __init__(
         self,
@@ -74,12 +74,13 @@ class Node:
         tracer: Tracer | None = None,
         loaded: Loaded | None = None,
     ) -> None:
-        """`loaded`: the result of storage.load(), if the caller has already called it to bootstrap the cluster."""
+        """Pass the result of `storage.load()` as `loaded` if you have already called it to bootstrap the cluster."""
         self.on_change: list[Callable[[Status], None]] = []  # called when role, term or leader have changed
         self._changes = Changes(config.core.node_id)
         # Called at start and after each change with the configurations in the log, oldest first; the last is in force.
         self.on_configuration: list[Callable[[Configurations], None]] = self._changes.on_configuration
-        self.on_removed: list[Callable[[], None]] = self._changes.on_removed  # called once we have been removed
+        # Called once when this node has been removed.
+        self.on_removed: list[Callable[[], None]] = self._changes.on_removed
         self._config = config
         self._storage = storage
         self._state_machine = state_machine
@@ -98,11 +99,11 @@ class Node:
         self._inbox_bytes = 0
         self._reads = ReadWaiters()
         self._transfers: list[NodeId] = []
-        self._commit_news = CommitNews(self.wake)
-        self._thrift = Thrift(config.thrift_seconds, self.wake)
+        self._commit_notifier = CommitNotifier(self.wake)
+        self._thrifty = ThriftyReplication(config.thrift_seconds, self.wake)
         self._compactions = Compactions(config, storage)
-        self._sending = Sending(config, state_machine, transport, self._runtime, self.wake)
-        self._receiving = Receiving(
+        self._sending = SnapshotSender(config, state_machine, transport, self._runtime, self.wake)
+        self._receiving = SnapshotInstaller(
             config.core.node_id,
             state_machine,
             self._runtime,
@@ -115,7 +116,7 @@ class Node:
         self._read_retry_ticks = max(
             READ_RETRY_HEARTBEATS * config.core.heartbeat_ticks, ceil(READ_RETRY_SECONDS / config.tick_seconds)
         )
-        self._seen: tuple[Role, Term, NodeId] = (Role.FOLLOWER, 0, NO_NODE)  # what on_change was told last
+        self._seen: tuple[Role, Term, NodeId] = (Role.FOLLOWER, 0, NO_NODE)  # as last reported to on_change
 
         self._woken = False
         self._waiter: asyncio.Future[None] | None = None  # the driver sleeps on it
@@ -123,10 +124,13 @@ class Node:
         self._stopping = False
         self._ended: asyncio.Future[BaseException | None] | None = None  # the error, or None after stop()
 
-    # Life
+    # Lifecycle
 
     async def start(self) -> None:
-        """Read the log and take part. Raises StorageError, or OSError when an address is taken; then it has ended."""
+        """Load the log and join the cluster.
+
+        Raises StorageError, or OSError if an address is in use. The node cannot be started again.
+        """
         assert self._raw is None, "a node starts once"
         loop = asyncio.get_running_loop()
         config = self._config
@@ -141,7 +145,7 @@ class Node:
             self._ended = loop.create_future()
         self._raw = RawNode(config.core, self._storage, loaded, self._applier.index, self._runtime.rng, self._tracer)
         self._receiving.start(self._raw)
-        self._changes.tell(self._raw, self._applier.index)
+        self._changes.notify(self._raw, self._applier.index)
         self._transport.on_unreachable = self._on_unreachable
         self._transport.snapshot_bytes_per_second = config.snapshot_bytes_per_second
         try:
@@ -154,7 +158,7 @@ class Node:
         self._ticker.start()
 
     async def stop(self) -> None:
-        """Finish the current turn and apply, then stop the transport and close the storage. May be called twice."""
+        """Finish the current iteration and apply, then stop the transport and close the storage. Idempotent."""
         if self._raw is None:
             return
         self._end(None)
@@ -168,7 +172,7 @@ class Node:
         self._runtime.close()
 
     async def wait_failed(self) -> BaseException:
-        """The error that ended this node: the process must exit. Raises Stopped after a plain stop()."""
+        """Wait for a fatal error and return it; the process must then exit. Raises Stopped after a normal `stop()`."""
         if self._ended is None:
             self._ended = asyncio.get_running_loop().create_future()
         error = await asyncio.shield(self._ended)
@@ -177,7 +181,7 @@ class Node:
         return error
 
     def _end(self, error: BaseException | None) -> None:
-        """Let nothing more be sent, applied or answered."""
+        """Stop sending and applying, and fail all waiting callers."""
         assert self._ended is not None
         if not self._ended.done():
             self._ended.set_result(error)
@@ -194,19 +198,19 @@ class Node:
 
     def _running(self) -> RawNode:
         if self._raw is None or self._stopping:
-            raise Stopped("the node does not run")
+            raise Stopped("the node is not running")
         return self._raw
 
-    # What users of the node call
+    # Public API
 
     def wake(self) -> None:
-        """Call this when something waits in the ProposalSource."""
+        """Wake the driver. Call this after adding something to the ProposalSource."""
         self._woken = True
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
     def propose(self, data: bytes) -> None:
-        """Queue one command. If it is committed, the state machine applies it; nothing else tells.
+        """Queue a command. There is no result: if the command is committed, the state machine applies it.
 
         Raises Stopped, TooManyProposals.
         """
@@ -217,17 +221,17 @@ class Node:
         self.wake()
 
     async def read_index(self) -> Index:
-        """Ask where a linearizable read may start (thesis 6.4): once the returned index is applied here, the local
-        state holds everything that was committed before this call.
+        """Return the index for a linearizable read (thesis 6.4).
 
-        Waits as long as no quorum answers: use a timeout. Raises Stopped.
+        Once that index is applied locally, the state includes everything that was committed before this call. The call
+        waits indefinitely without a quorum, so use a timeout. Raises Stopped.
         """
         self._running()
         self.wake()
         return await self._reads.wait()
 
     async def wait_applied(self, index: Index) -> None:
-        """Return once the state machine has applied `index`. Raises Stopped."""
+        """Wait until the state machine has applied `index`. Raises Stopped."""
         self._running()
         if index > self._applier.index:
             self._applier.awaited_until = self._ticker.count + 1
@@ -235,9 +239,10 @@ class Node:
             await self._applier.waiters.wait(index)
 
     async def transfer_leadership(self, to: NodeId = NO_NODE) -> bool:
-        """Hand over to `to`, or to the most up to date voter (thesis 3.10). Returns True once another node leads.
+        """Transfer leadership to `to`, or by default to the most up-to-date voter (thesis 3.10).
 
-        Returns False when this node does not lead, or when nobody took over within an election timeout.
+        Returns True once another node is the leader. Returns False if this node is not the leader, or if no other node
+        took over within an election timeout.
         """
         raw = self._running()
         if raw.role is not Role.LEADER:
@@ -256,20 +261,20 @@ class Node:
         return True
 
     async def change_configuration(self, change: ConfigurationChange) -> None:
-        """Change the members (thesis 4). Returns once the new configuration is in force alone, committed and applied.
+        """Change the membership (thesis 4), and wait until the final configuration is committed and applied.
 
-        Waits as long as no quorum answers: use a timeout, after which the change may still happen. Raises NotLeader
-        (also when a new leader has overwritten the change), ChangeRefused, Stopped.
+        The call waits indefinitely without a quorum, so use a timeout; the change may still happen after it. Raises
+        NotLeader (also if a new leader has overwritten the change), ChangeRefused or Stopped.
         """
         self._running()
         self.wake()
         await self._changes.wait(change)
 
     async def compact(self, index: Index) -> None:
-        """Remove the log up to `index`. Call it only when the state machine has durably stored its state up to there.
+        """Compact the log up to `index`. The state machine must have durably stored its state up to that index.
 
-        Some of the log stays for members that are behind: up to NodeConfig.catch_up_bytes, and what follows a snapshot
-        until its receivers have caught up. Raises Stopped; an error of the storage ends the node.
+        Part of the log is kept for lagging members: up to NodeConfig.catch_up_bytes, and the entries after a snapshot
+        until its receivers have caught up. Raises Stopped. A storage error is fatal to the node.
         """
         self._running()
         self.wake()
@@ -277,7 +282,7 @@ class Node:
 
     @property
     def term(self) -> Term:
-        """Raises Stopped."""
+        """The current term. Raises Stopped."""
         return self._running().term
 
     @property
@@ -291,18 +296,18 @@ class Node:
         return self._ticker.late_heartbeats
 
     def status(self) -> Status:
-        """A snapshot of the core's state. Raises Stopped before start()."""
+        """Return a copy of the core's current state. Raises Stopped before `start()`."""
         if self._raw is None:
-            raise Stopped("the node does not run")
+            raise Stopped("the node is not running")
         return self._raw.status()
 
     @property
     def receiver(self) -> SnapshotReceiver:
-        """Takes a snapshot that this node's user has fetched from another member than the leader."""
+        """The receiver for a snapshot that the application has fetched from a member other than the leader."""
         return self._receiving
 
     def depute(self, deputy: Deputy) -> None:
-        """While this node leads, `deputy` is asked before it sends a snapshot (raft/sending.py)."""
+        """Set a callback that the leader tries first, to have other members send a snapshot (see sending.py)."""
         self._sending.deputy = deputy
 
     # The loop
@@ -313,22 +318,22 @@ class Node:
             while not self._stopping:
                 self._feed(raw)
                 installing = self._feed_snapshot(raw)
-                self._thrift.turn(raw, self._ticker.count)
+                self._thrifty.turn(raw, self._ticker.count)
                 ready = raw.ready() if raw.has_ready() else None
                 if ready is not None:
                     await self._handle(raw, ready)
                 if installing and not self._stopping:
                     await self._receiving.settle(ready is not None and ready.snapshot is not None)
                 self._sending.turn(raw, [] if ready is None else ready.snapshots_to_send)
-                news = self._commit_news.due(self._applier.queue.idle, self._ticker.count)
-                if news:
-                    self._transport.send(news)
+                heartbeats = self._commit_notifier.due(self._applier.queue.idle, self._ticker.count)
+                if heartbeats:
+                    self._transport.send(heartbeats)
                 if self._router.forwards:  # after the save: they name a term
                     self._transport.send(self._router.forwards)
                     self._router.forwards = []
                 if self._compactions:
                     await self._compactions.run(raw, self._runtime, self._applier.index, self._sending.pinned)
-                self._tell(raw)
+                self._notify(raw)
                 await self._next_turn(raw)
         except Exception as error:
             logger.critical("node %x dies: %r", self._config.core.node_id, error)
@@ -337,7 +342,7 @@ class Node:
         await self._transport.stop()
 
     async def _next_turn(self, raw: RawNode) -> None:
-        """Let other tasks run; if there is nothing to do, sleep until there is."""
+        """Yield to other tasks, and sleep until there is work."""
         if self._woken or raw.has_ready():
             await asyncio.sleep(0)
         else:
@@ -347,7 +352,7 @@ class Node:
         self._woken = False
 
     def _feed(self, raw: RawNode) -> None:
-        """Give the core everything that came in during the last fsync."""
+        """Pass everything that arrived during the last fsync to the core."""
         ticker = self._ticker
         due = (self._runtime.clock() - ticker.due_ns) // ticker.interval_ns + 1
         if due >= self._config.core.election_ticks:
@@ -356,11 +361,11 @@ class Node:
             inbox, self._inbox, self._inbox_bytes = self._inbox, [], 0
             for message in inbox:
                 if isinstance(message, (Forward, ReadIndex)):
-                    self._thrift.asked(message.sender, ticker.count)
+                    self._thrifty.asked(message.sender, ticker.count)
                 if isinstance(message, Forward):
                     if raw.role is Role.LEADER:
                         self._proposals.receive(message.sender, message.data)
-                        self._commit_news.forwarded(message.sender, ticker.count)
+                        self._commit_notifier.forwarded(message.sender, ticker.count)
                 else:
                     raw.step(message)
         if due > 0:
@@ -379,7 +384,7 @@ class Node:
                 self._reads.began(context, ticker.count)
 
     def _feed_snapshot(self, raw: RawNode) -> bool:
-        """Tell the core of a snapshot that has arrived, once everything that was committed is applied."""
+        """Pass a received snapshot to the core once all committed entries are applied. Return whether it did."""
         whole = self._receiving.whole
         if whole is None or not self._applier.queue.idle:
             return False
@@ -387,7 +392,7 @@ class Node:
         return True
 
     async def _handle(self, raw: RawNode, ready: Ready) -> None:
-        messages = self._commit_news.hold(ready.messages, self._ticker.count)
+        messages = self._commit_notifier.hold(ready.messages, self._ticker.count)
         if messages:
             if raw.role is Role.LEADER:
                 await fail_async("raftBeforeLeaderSend")
@@ -428,17 +433,17 @@ class Node:
             await asyncio.sleep(0)
         self._storage.save(hard_state, ready.entries, True)
 
-    def _tell(self, raw: RawNode) -> None:
+    def _notify(self, raw: RawNode) -> None:
         seen = (raw.role, raw.term, raw.leader_id)
         if seen != self._seen:
             self._seen = seen
             status = raw.status()
             for listener in list(self.on_change):
                 listener(status)
-        self._changes.tell(raw, self._applier.index)
+        self._changes.notify(raw, self._applier.index)
 
     async def _apply(self) -> None:
-        """The task that lets the state machine apply at its own pace."""
+        """Run the apply task."""
         raw = self._running()
         try:
             await self._applier.run(raw, self._on_applied)
@@ -452,12 +457,12 @@ class Node:
             raw.has_ready()
             or self._proposals.has_more
             or self._changes.wait_for_apply
-            or self._commit_news.wait_for_apply
+            or self._commit_notifier.wait_for_apply
             or self._receiving.whole is not None
         ):
             self.wake()
 
-    # What comes in
+    # Transport callbacks
 
     def _receive(self, messages: list[Message]) -> None:
         size = sum([size_of(message) for message in messages])

@@ -1,7 +1,7 @@
 """The queue of proposals, from which the node takes one batch at a time: group commit without a timer.
 
-Proposals gather here during an fsync, and when it is done the node takes them all. So batches grow with the
-load, and a single proposal does not wait for others.
+Proposals accumulate during an fsync, and the node takes them all when it is done. Batches therefore grow with the load,
+and a single proposal does not wait for others.
 """
 
 import logging
@@ -15,13 +15,13 @@ logger = logging.getLogger("raft.proposals")
 
 
 class ProposalSource(ABC):
-    """One node calls it, on its loop. Call `Node.wake()` after you have added something."""
+    """Supplies the proposals of one node, which calls it on its loop. Call `Node.wake()` after adding a proposal."""
 
     @abstractmethod
     def take(self, bytes_max: int, leading: bool) -> list[bytes]:
-        """Take what is to be appended now or, when this node does not lead, forwarded to the leader once.
+        """Remove and return the next batch, which the leader appends or a follower forwards once.
 
-        At most `bytes_max` in all, except that a single larger item is taken alone. [] when nothing waits.
+        The batch has at most `bytes_max` bytes, except that a single larger item is returned alone. It may be empty.
         """
 
     @property
@@ -31,15 +31,15 @@ class ProposalSource(ABC):
 
     @abstractmethod
     def receive(self, sender: NodeId, data: list[bytes]) -> None:
-        """A follower has forwarded these to us, the leader. They are unchecked: validate them."""
+        """Accept proposals that a follower has forwarded to this leader. They have not been validated."""
 
     @abstractmethod
     def returned(self, data: list[bytes], error: RaftError) -> None:
-        """The result of the last `take` was neither appended nor forwarded."""
+        """Take back the result of the last `take`, which was neither appended nor forwarded."""
 
 
 class ProposalQueue(ProposalSource):
-    """First in, first out, bounded in bytes. Only the state machine shows whether a proposal was committed."""
+    """A FIFO queue, bounded in bytes. Only the state machine shows whether a proposal was committed."""
 
     def __init__(self, bytes_max: int = 16 * 1024 * 1024) -> None:
         self._bytes_max = bytes_max
@@ -54,7 +54,7 @@ class ProposalQueue(ProposalSource):
         return bool(self._items)
 
     def put(self, data: bytes) -> bool:
-        """Queue one proposal; False when the queue is full."""
+        """Queue one proposal. Return False if the queue is full."""
         if self._bytes >= self._bytes_max:
             return False
         self._items.append(data)

@@ -42,7 +42,7 @@ class Ready:
     ) -> None:
         self.hard_state = hard_state  # None when unchanged
         self.entries = entries  # to append, after removing whatever the log holds from the first of them on
-        self.messages = messages  # may leave now, before our own fsync
+        self.messages = messages  # may be sent before the local fsync
         self.messages_after_save = messages_after_save  # votes and acknowledgements: they promise what is on our disk
         self.committed = committed  # to apply, in order; each is stored on a quorum, which need not include us
         self.reads = reads  # confirmed; need no fsync

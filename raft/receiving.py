@@ -1,12 +1,12 @@
-"""Receiving: how a node receives a snapshot and installs it.
+"""Receive a snapshot and install it.
 
     begin, write ... write, finish (verified and durable)   in a thread, at the pace of the sender and the disk
-    InstallSnapshot -> core -> Ready.snapshot               in the driver's turn, once everything committed is applied
+    InstallSnapshot -> core -> Ready.snapshot               in the driver loop, once all committed entries are applied
     state machine, then log                                 when the driver handles Ready.snapshot
 
-There is one transfer at a time, and a newer one ends the older. The bytes that have arrived stay until another
-snapshot begins, so a transfer that was cut off can go on. An error while a snapshot arrives only ends the transfer;
-an error while it is installed ends the node.
+There is one transfer at a time, and a newer one aborts the older. Received bytes are kept until another snapshot
+begins, so an interrupted transfer can resume. An error during the transfer only aborts the transfer; an error during
+the installation is fatal to the node.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ logger = logging.getLogger("raft.node")
 
 
 @final
-class Receiving(SnapshotReceiver):
+class SnapshotInstaller(SnapshotReceiver):
     def __init__(
         self,
         node_id: NodeId,
@@ -47,7 +47,7 @@ class Receiving(SnapshotReceiver):
         bytes_per_second: int = 0,
     ) -> None:
         """`receive` puts messages into the node's inbox."""
-        self.whole: Whole | None = None  # it has arrived and is not installed yet
+        self.whole: PendingSnapshot | None = None  # received completely, but not installed yet
         self._node_id = node_id
         self._state_machine = state_machine
         self._runtime = runtime
@@ -55,14 +55,14 @@ class Receiving(SnapshotReceiver):
         self._wake = wake
         self._raw: RawNode | None = None
         self._arrival: _Arrival | None = None  # the newest transfer; older ones are refused
-        self._writing = asyncio.Lock()  # the calls to a writer come one after the other
+        self._writing = asyncio.Lock()  # serializes the calls to a writer
         self._pace = Pace(bytes_per_second)
         self._stopped = False
 
     def start(self, raw: RawNode) -> None:
         self._raw = raw
 
-    # What the transport calls
+    # Called by the transport
 
     async def begin(self, header: SnapshotHeader) -> SnapshotArrival:
         raw = self._raw
@@ -73,7 +73,7 @@ class Receiving(SnapshotReceiver):
         if self.whole is not None:
             raise SnapshotFailed(f"{self._node_id:x} is already installing a snapshot")
         if header.meta.index <= raw.commit_index:
-            self._receive([self._message(header)])  # the core's answer tells the leader what we have
+            self._receive([self._message(header)])  # the core's response tells the leader what we have
             raise SnapshotFailed(f"{self._node_id:x} has everything up to {raw.commit_index}")
         arrival = self._arrival = _Arrival(self, header)
         async with self._writing:
@@ -82,11 +82,11 @@ class Receiving(SnapshotReceiver):
                 writer = self._state_machine.incoming()
                 here = await self._runtime.run_aside(writer.begin, header.meta, header.files)
             except (OSError, ConfigError) as error:
-                logger.error("%x cannot take a snapshot: %s", self._node_id, error)
-                raise SnapshotFailed(f"{self._node_id:x} cannot receive it: {error}") from error
+                logger.error("%x cannot receive a snapshot: %s", self._node_id, error)
+                raise SnapshotFailed(f"{self._node_id:x} cannot receive the snapshot: {error}") from error
         arrival.writer = writer
         arrival.offsets = [here.get(file.name, 0) for file in header.files]
-        logger.info("%x takes the snapshot at %s of %x", self._node_id, header.meta, header.sender)
+        logger.info("%x is receiving the snapshot at %s from %x", self._node_id, header.meta, header.sender)
         return arrival
 
     def check(self, arrival: "_Arrival") -> None:
@@ -103,7 +103,7 @@ class Receiving(SnapshotReceiver):
                 await fail_async("snapshotBeforeWrite")
                 await self._runtime.run_aside(arrival.writer.write, name, offset, data)
             except OSError as error:
-                raise SnapshotFailed(f"{self._node_id:x} cannot store it: {error}") from error
+                raise SnapshotFailed(f"{self._node_id:x} cannot store the snapshot: {error}") from error
 
     async def finish(self, arrival: "_Arrival") -> None:
         async with self._writing:
@@ -114,14 +114,14 @@ class Receiving(SnapshotReceiver):
                 await fail_async("snapshotBeforeFinish")
                 await self._runtime.run_aside(writer.finish)
             except (OSError, SnapshotFailed) as error:
-                # What is wrong stays wrong, and after a failed fsync nobody knows what the disk holds: start over.
+                # Corrupt data cannot be fixed by resuming, and after a failed fsync the disk's content is unknown.
                 await self._runtime.run_aside(writer.discard)
-                raise SnapshotFailed(f"{self._node_id:x} has discarded it: {error}") from error
+                raise SnapshotFailed(f"{self._node_id:x} has discarded the snapshot: {error}") from error
             self.check(arrival)
             self._arrival = None
             done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             received = ReceivedSnapshot(arrival.header.meta, writer)
-            self.whole = Whole(self._message(arrival.header), received, done)
+            self.whole = PendingSnapshot(self._message(arrival.header), received, done)
         self._wake()
         # If the caller goes away, the snapshot is installed all the same.
         await asyncio.shield(done)
@@ -136,13 +136,13 @@ class Receiving(SnapshotReceiver):
             self._node_id, header.sender, header.term, meta.index, meta.term, meta.configuration, meta.context
         )
 
-    # What the driver calls
+    # Called by the driver
 
     async def install(self, snapshot: SnapshotMeta, storage: LogStorage) -> None:
-        """Install `whole`, as the core has decided: first in the state machine, then in the log. Any error is final.
+        """Install the received snapshot: first in the state machine, then in the log. Any error is fatal.
 
         After a crash in between, the next start finds a state that is ahead of its log and repairs that (repair_log).
-        The other way round, the log would be replayed from the wrong place.
+        In the opposite order, the log would be replayed from the wrong index.
         """
         whole = self.whole
         assert whole is not None, f"{snapshot} has not arrived"
@@ -158,7 +158,7 @@ class Receiving(SnapshotReceiver):
         logger.info("%x has installed the snapshot at %s", self._node_id, snapshot)
 
     async def settle(self, installed: bool) -> None:
-        """The core knows of `whole`, and it was either installed or not needed."""
+        """Complete the transfer after the core has either installed the snapshot or found it unnecessary."""
         whole, self.whole = self.whole, None
         assert whole is not None, "settle() without a snapshot"
         if not installed:
@@ -168,7 +168,7 @@ class Receiving(SnapshotReceiver):
         if installed:
             whole.done.set_result(None)
         else:
-            whole.fail(f"{self._node_id:x} did not need it")
+            whole.fail(f"{self._node_id:x} did not need the snapshot")
 
     def stop(self, reason: str) -> None:
         self._stopped = True
@@ -178,8 +178,8 @@ class Receiving(SnapshotReceiver):
 
 
 @final
-class Whole:
-    """A snapshot that has arrived."""
+class PendingSnapshot:
+    """A completely received snapshot."""
 
     def __init__(self, message: InstallSnapshot, received: ReceivedSnapshot, done: "asyncio.Future[None]") -> None:
         self.message = message
@@ -193,7 +193,7 @@ class Whole:
 
 @final
 class _Arrival(SnapshotArrival):
-    def __init__(self, receiving: Receiving, header: SnapshotHeader) -> None:
+    def __init__(self, receiving: SnapshotInstaller, header: SnapshotHeader) -> None:
         self.header = header
         self.offsets: list[int] = []
         self.writer: SnapshotWriter | None = None

@@ -1,7 +1,6 @@
-"""Runtime: the clock, the random numbers and the threads of a node. No other file of raft/ uses its own.
+"""The clock, random numbers and threads of a node. The rest of raft/ gets them from here.
 
-A test can pass a Runtime with a clock that it moves by hand, seeded random numbers, and an executor that delays
-or fails what it is given.
+A test can pass a Runtime with a manual clock, seeded random numbers, and an executor that delays or fails its work.
 """
 
 import asyncio
@@ -18,7 +17,7 @@ Clock = Callable[[], int]
 
 
 class SeededRng(Rng):
-    """The same seed gives the same numbers. Without one, the operating system provides it."""
+    """Reproducible random numbers. Without a seed, the operating system provides one."""
 
     def __init__(self, seed: int | None = None) -> None:
         self._random = random.Random(seed)
@@ -28,7 +27,7 @@ class SeededRng(Rng):
 
 
 class Runtime:
-    """What a node needs from the world besides its loop, its disk and its network."""
+    """The clock, random numbers and threads that a node uses."""
 
     def __init__(
         self, *, clock: Clock = time.monotonic_ns, rng: Rng | None = None, executor: Executor | None = None
@@ -49,7 +48,7 @@ class Runtime:
         return await asyncio.get_running_loop().run_in_executor(executor, function, *args)
 
     async def run_aside(self, function: Callable[..., Result], *args: object) -> Result:
-        """The same in another thread, for reading and writing snapshots: that takes long and must not delay `run`."""
+        """Run `function` in a second thread, for snapshot I/O, which is slow and must not delay `run`."""
         executor = self._executor
         if executor is None:
             if self._aside is None:
@@ -58,7 +57,7 @@ class Runtime:
         return await asyncio.get_running_loop().run_in_executor(executor, function, *args)
 
     def close(self) -> None:
-        """Once the last `run` is done, end the threads that this Runtime has started."""
+        """Wait for the last `run`, and shut down the threads that this Runtime has started."""
         if self._own_executor is not None:
             self._own_executor.shutdown(wait=True)
             self._own_executor = None

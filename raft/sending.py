@@ -1,17 +1,17 @@
-"""Sending: how a leader sends snapshots to members that need one.
+"""Send snapshots from the leader to members that need one.
 
-The core names the members (Ready.snapshots_to_send). Each transfer is a task, `snapshots_at_once` of them at a
-time. They all read the same snapshot, so that the state is not taken again for each member or attempt, and a
-transfer that was cut off can go on.
+The core names the members (Ready.snapshots_to_send). Each transfer is a task, and up to `snapshots_at_once` run
+concurrently. They share one snapshot, so that it is not taken again for each member or attempt, and an interrupted
+transfer can resume.
 
-The log behind the snapshot is kept until the receivers have caught up. Without it, each would need another
-snapshot as soon as it has installed the first, and under load that would never end. NodeConfig.snapshot_pin_bytes
-limits how much disk a slow member may cost.
+The log after the snapshot is kept until the receivers have caught up. Otherwise each would need another snapshot as
+soon as it had installed the first, and under load that would repeat forever. NodeConfig.snapshot_pin_bytes limits the
+disk space that a slow member can hold.
 
-Where the driver's user gives a `deputy`, it is asked first: it may have other members give theirs, so that the leader
-has time for its followers. Whenever it cannot, the leader sends one as ever.
+If the application has set a `deputy`, the leader calls it first. It may have other members send their snapshots, which
+offloads the leader. If it cannot, the leader sends its own.
 
-An error here does not harm the node: it is logged, and the core asks again later.
+Errors here are not fatal: they are logged, and the core requests another transfer later.
 """
 
 import asyncio
@@ -30,17 +30,17 @@ from raft.types import Index, NodeId, Role, SnapshotMeta, Term
 
 logger = logging.getLogger("raft.node")
 
-# Has other members give `peer` a snapshot with everything that is committed now, in the name of this leader. Returns
-# whether `peer` has installed it; if not, this leader sends one. Raises SnapshotFailed if `peer` should be asked later.
+# Has other members send `peer` a snapshot of everything that is committed now, on behalf of this leader. Returns
+# whether `peer` has installed it; if not, the leader sends its own. Raises SnapshotFailed to retry later.
 Deputy: TypeAlias = Callable[[NodeId, Term], Awaitable[bool]]
 
-KEEP_SECONDS: Final = 60.0  # how long a snapshot is kept for a transfer to resume, and the log for a silent receiver
+KEEP_SECONDS: Final = 60.0  # how long a snapshot is kept for resuming, and the log for an unreachable receiver
 RETRY_SECONDS: Final = 0.1  # the wait after a first failure; it doubles with each further one ...
-RETRY_SECONDS_MAX: Final = 30.0  # ... up to this, as a full disk, for example, does not go away soon
+RETRY_SECONDS_MAX: Final = 30.0  # ... up to this, since causes such as a full disk do not go away quickly
 
 
 @final
-class Sending:
+class SnapshotSender:
     def __init__(
         self,
         config: NodeConfig,
@@ -55,7 +55,7 @@ class Sending:
         self._transport = transport
         self._runtime = runtime
         self._wake = wake
-        self._term = 0  # the one we lead
+        self._term = 0  # the term in which this node is the leader
         self._waiting: dict[NodeId, None] = {}  # a dict, because it keeps its order
         self._tasks: dict[NodeId, asyncio.Task[None]] = {}
         self._ended: list[NodeId] = []
@@ -63,19 +63,20 @@ class Sending:
         self._kept: _Kept | None = None
         self._taking: asyncio.Task[_Kept] | None = None
         self._pin: Index | None = None  # the index from which the log stays while a snapshot is being taken
-        self._deputed: list[Index] = []  # of snapshots that others give: none will be older than this
-        self._catching_up: dict[NodeId, tuple[Index, int]] = {}  # after a snapshot: up to where, and since when (ns)
+        self._deputed: list[Index] = []  # lower bounds on the indexes of snapshots that other members send
+        # After a snapshot: the match index, and since when (ns).
+        self._catching_up: dict[NodeId, tuple[Index, int]] = {}
         self._closing: set[asyncio.Task[None]] = set()
 
     @property
     def pinned(self) -> Index | None:
-        """The log after this index should stay."""
+        """The index after which the log should be kept, or None."""
         sent = self._kept.meta.index if self._kept is not None else self._pin
         wanted = [*self._deputed, *[index for index, _ in self._catching_up.values()]]
         return min(wanted if sent is None else [*wanted, sent], default=None)
 
     def turn(self, raw: RawNode, peers: list[NodeId]) -> None:
-        """Called once in each turn of the driver. `peers` now need a snapshot, too."""
+        """Start and clean up transfers. Called once per iteration of the driver; `peers` newly need a snapshot."""
         if raw.role is not Role.LEADER or raw.term != self._term:
             if self._tasks or self._kept is not None:
                 self._give_up()
@@ -93,7 +94,7 @@ class Sending:
             self._waiting[peer] = None
         kept = self._kept
         if kept is not None and kept.is_useless(raw, self._runtime.clock(), bool(self._tasks or self._waiting)):
-            self._ended += list(self._tasks)  # the core asks for another
+            self._ended += list(self._tasks)  # the core will request another transfer
             self._give_up()
         while self._waiting and len(self._tasks) < self._config.snapshots_at_once:
             peer = next(iter(self._waiting))
@@ -151,7 +152,7 @@ class Sending:
             kept = await self._take(raw)
             kept.used_ns = self._runtime.clock()
             header = SnapshotHeader(kept.meta, own, term, kept.reader.files)
-            logger.info("%x sends %x the snapshot at %s, %d bytes", own, peer, kept.meta, header.size)
+            logger.info("%x is sending %x the snapshot at %s, %d bytes", own, peer, kept.meta, header.size)
             await self._transport.send_snapshot(peer, header, kept.reader)
             kept.wanted = False  # unless another transfer fails
             self._retry_seconds.pop(peer, None)
@@ -197,7 +198,7 @@ class Sending:
         self._wake()
 
     async def _take(self, raw: RawNode) -> "_Kept":
-        """The snapshot that all transfers share, or a new one. Taking it goes on even if this transfer is cancelled."""
+        """Return the shared snapshot, taking it if necessary. Cancelling this transfer does not cancel that."""
         if self._kept is not None:
             return self._kept
         if self._taking is None:
@@ -217,7 +218,7 @@ class Sending:
             self._taking = None
 
     async def _until_it_says_so(self, raw: RawNode, peer: NodeId) -> None:
-        """Wait for its acknowledgement. It is an ordinary message and may be lost: then the core asks for it again."""
+        """Wait for the peer's acknowledgement. It is an ordinary message; if it is lost, the core requests it again."""
         for _ in range(self._config.core.election_ticks):
             progress = raw.status().progress.get(peer)
             if progress is None or progress.state is not ProgressState.SNAPSHOT:
@@ -237,5 +238,5 @@ class _Kept:
 
     def is_useless(self, raw: RawNode, now_ns: int, busy: bool) -> bool:
         if self.meta.index < raw.raft.log.first_index - 1:
-            return True  # the log does not continue it any more: its receiver would need another snapshot
+            return True  # the log no longer continues it, so its receiver would need another snapshot
         return not busy and (not self.wanted or now_ns - self.used_ns > KEEP_SECONDS * 1e9)

@@ -1,19 +1,18 @@
-"""Snapshots: the state of a state machine at one index, sent to a member that needs entries the log no longer has.
+"""Snapshots: the state of a state machine at one index, sent to a member that needs compacted entries.
 
     leader                                                      follower
     StateMachine.take_snapshot() -> SnapshotReader
       | header: position, configuration, files with checksums ->  StateMachine.incoming() -> SnapshotWriter
-      |  <- how much of each file is there already                  begin
-      | pieces of the files, in order ------------------------->    write, write, ... finish (verified, durable)
-      |                                                             StateMachine.install_snapshot
-      |  <- done                                                    the log starts anew behind it
+      |        <- how much of each file is there already          begin
+      | pieces of the files, in order ------------------------->  write, write, ... finish (verified, durable)
+      |                                                           StateMachine.install_snapshot
+      |        <- done                                            the log is reset to start after it
 
-A snapshot is a list of files: a checkpoint of a database, or a single file of bytes. They travel on a connection of
-their own, so that no heartbeat waits behind them, and are read and written in threads, so that the loop does not
-wait for the disk.
+A snapshot is a list of files, such as a database checkpoint or a single file of bytes. The files use a separate
+connection, so that heartbeats do not queue behind them, and are read and written in threads.
 
-A transfer that was cut off can resume: the receiver keeps what it has, the leader keeps the snapshot open for a
-while, and `begin` says where to go on. When another snapshot begins, the rest of the older one is thrown away.
+An interrupted transfer can resume: the receiver keeps what it has, the leader keeps the snapshot open for a while, and
+`begin` returns the offsets to resume from. When another snapshot begins, the incomplete one is discarded.
 """
 
 import hashlib
@@ -44,7 +43,7 @@ class SnapshotFile:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotHeader:
-    """What a leader sends first."""
+    """The first message of a transfer."""
 
     meta: SnapshotMeta
     sender: NodeId
@@ -57,14 +56,14 @@ class SnapshotHeader:
 
 
 def pieces(files: list[SnapshotFile], offsets: list[int], size: int) -> Iterator[tuple[int, int, int]]:
-    """The pieces that are still to be sent: (position of the file, offset, number of bytes), `size` at most."""
+    """Yield the remaining pieces as (index of the file, offset, length), each at most `size` bytes long."""
     for position, (file, start) in enumerate(zip(files, offsets, strict=True)):
         for offset in range(start, file.size, size):
             yield position, offset, min(size, file.size - offset)
 
 
 class SnapshotReader(ABC):
-    """A snapshot that can be sent. It does not change until it is closed, whatever is applied meanwhile."""
+    """A snapshot that is open for sending. It does not change until it is closed, whatever is applied meanwhile."""
 
     index: Index
     term: Term
@@ -72,23 +71,23 @@ class SnapshotReader(ABC):
 
     @abstractmethod
     def read(self, name: str, offset: int, size: int) -> bytes:
-        """Exactly these bytes, which lie within the file. Called in a thread and may block. Raises OSError."""
+        """Return exactly this range, which lies within the file. Called in a thread; may block or raise OSError."""
 
     @abstractmethod
     def close(self) -> None:
-        """Release what it holds. Called once, after the last `read`."""
+        """Release the snapshot. Called once, after the last `read`."""
 
 
 class SnapshotWriter(ABC):
-    """Stores an arriving snapshot. Its methods are called in a thread, one after the other, and may block.
+    """Stores an incoming snapshot. Its methods are called sequentially in a thread, and may block.
 
-    The caller has checked that names are no paths, that sizes and offsets fit, and that a file's bytes come without a
-    gap, but not whether the disk has room for them. All methods may raise OSError and SnapshotFailed.
+    The caller has checked that names are not paths, that sizes and offsets are consistent, and that each file arrives
+    without gaps. It has not checked the free disk space. All methods may raise OSError and SnapshotFailed.
     """
 
     @abstractmethod
     def begin(self, meta: SnapshotMeta, files: list[SnapshotFile]) -> dict[str, int]:
-        """How many bytes of each file an earlier attempt of this snapshot has left. Removes any other snapshot."""
+        """Return how many bytes of each file an earlier attempt has stored, and remove any other snapshot."""
 
     @abstractmethod
     def write(self, name: str, offset: int, data: bytes) -> None: ...
@@ -99,7 +98,7 @@ class SnapshotWriter(ABC):
 
     @abstractmethod
     def discard(self) -> None:
-        """Remove the snapshot: it is not needed."""
+        """Remove the snapshot, which is no longer needed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,11 +116,11 @@ class SnapshotArrival(ABC):
 
     @abstractmethod
     async def write(self, file: int, offset: int, data: bytes) -> None:
-        """Store a piece of the `file`-th file. Raises SnapshotFailed: then the transfer is over."""
+        """Store a piece of the file with this index. Raises SnapshotFailed, which aborts the transfer."""
 
     @abstractmethod
     async def finish(self) -> None:
-        """After the last piece. Returns once the snapshot is installed. Raises SnapshotFailed."""
+        """Called after the last piece. Returns once the snapshot is installed. Raises SnapshotFailed."""
 
     @abstractmethod
     def abandon(self) -> None:
@@ -129,11 +128,11 @@ class SnapshotArrival(ABC):
 
 
 class SnapshotReceiver(ABC):
-    """The node, as a transport sees it that receives a snapshot."""
+    """The interface through which a transport passes an incoming snapshot to the node."""
 
     @abstractmethod
     async def begin(self, header: SnapshotHeader) -> SnapshotArrival:
-        """A transfer begins, and ends any older one. Raises SnapshotFailed when the snapshot is not needed."""
+        """Begin a transfer and abort any older one. Raises SnapshotFailed if the snapshot is not needed."""
 
 
 @final
@@ -191,10 +190,10 @@ class MemoryWriter(SnapshotWriter):
 
 
 def repair_log(storage: LogStorage, loaded: Loaded, installed: SnapshotMeta) -> Loaded:
-    """Start the log anew behind `installed`, if a crash came between the installation and the reset of the log.
+    """Reset the log to start after `installed`, if a crash happened between the installation and the log reset.
 
-    One sees it by a state that is ahead of the log, or has another history (S-22, S-25). `loaded` is the result of
-    storage.load(), and the return value takes its place. Raises StorageError.
+    In that case the state is ahead of the log or has a different history (scenarios S-22, S-25). `loaded` is the result
+    of storage.load(), and the return value replaces it. Raises StorageError.
     """
     index = installed.index
     if index < storage.first_index - 1:

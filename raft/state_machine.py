@@ -1,4 +1,4 @@
-"""StateMachine, which users implement, and SmallStateMachine, which does most of it for a small state."""
+"""StateMachine, which applications implement, and SmallStateMachine, a base class for states that fit in memory."""
 
 import hashlib
 from abc import ABC, abstractmethod
@@ -25,13 +25,13 @@ class StateMachine(ABC):
     @property
     @abstractmethod
     def applied_index(self) -> Index:
-        """The last entry that is part of the state; 0 at first. Read at start and after each apply."""
+        """The index of the last applied entry, initially 0. It is read at startup and after each apply."""
 
     @abstractmethod
     async def apply(self, entries: list[Entry]) -> None:
-        """Apply these entries. They come in order, without gaps; those that are no COMMAND only move applied_index.
+        """Apply entries, which arrive in order and without gaps. Entries other than COMMAND only advance applied_index.
 
-        May yield to the loop. After an exception the state is unknown, so the node stops.
+        This may yield to the event loop. After an exception the state is unknown, so the node stops.
         """
 
     # Snapshots are needed when the log is compacted before every member has it, or when members join later.
@@ -39,35 +39,36 @@ class StateMachine(ABC):
 
     @property
     def installed(self) -> SnapshotMeta | None:
-        """The snapshot that was installed last. A state that survives a restart must remember it.
+        """The snapshot that was installed last. A state that survives restarts must persist this.
 
-        A crash may come after `install_snapshot` and before the log starts anew; then the next start needs this to
-        finish the work (raft.snapshot.repair_log).
+        After a crash between `install_snapshot` and the log reset, the next start needs it to finish the installation
+        (raft.snapshot.repair_log).
         """
         return None
 
     async def take_snapshot(self) -> SnapshotReader:
         """Take a snapshot of the state, at `applied_index` or later.
 
-        May be called while an `apply` waits for something, and must not hold it up for long. An error is logged,
-        and the call is repeated later.
+        This may be called while an `apply` is suspended, and must not delay it for long. If it raises, the error is
+        logged and the call is retried later.
         """
         raise ConfigError(f"{type(self).__name__} has no snapshots, but a member needs one")
 
     def incoming(self) -> SnapshotWriter:
-        """Where to write an arriving snapshot. Called on the loop for each transfer; only one is used at a time."""
+        """Return the writer for an incoming snapshot. Called on the loop for each transfer, one at a time."""
         raise ConfigError(f"{type(self).__name__} accepts no snapshots, but this member needs one")
 
     async def install_snapshot(self, snapshot: ReceivedSnapshot) -> None:
-        """Replace the whole state by the snapshot, durably and in one step: a crash must not leave a mixture.
+        """Replace the whole state with the snapshot, durably and atomically.
 
-        Afterwards applied_index == snapshot.meta.index. No apply is under way. After an exception the node stops.
+        Afterwards applied_index must equal snapshot.meta.index. No apply runs concurrently. An exception stops the
+        node.
         """
         raise ConfigError(f"{type(self).__name__} accepts no snapshots, but this member needs one")
 
 
 class SmallStateMachine(StateMachine):
-    """A state machine whose whole state is some bytes, with snapshots.
+    """A state machine whose whole state can be serialized to bytes, with snapshot support.
 
         class Counter(SmallStateMachine):
             value = 0
@@ -81,12 +82,12 @@ class SmallStateMachine(StateMachine):
             def restore(self, state: bytes) -> None:
                 self.value = int(state)
 
-    The state lives in memory. `save` writes it to the file `path`, whole or not at all, and returns the index up to
-    which the log is no longer needed: `await node.compact(machine.save())` now and then keeps the log short. A start
-    reads the file, and then applies the rest of the log.
+    The state lives in memory. `save` writes it atomically to the file `path` and returns the index up to which the log
+    is no longer needed, so an occasional `await node.compact(machine.save())` keeps the log short. At startup the file
+    is read and the rest of the log is applied.
 
-    Write a StateMachine of your own for a state of many megabytes: `save` and each snapshot write all of it while the
-    loop waits. The directory of `path` must exist. Raises StorageError.
+    Implement StateMachine yourself for a state of many megabytes, because `save` and each snapshot block the event loop
+    while they write all of it. The directory of `path` must exist. Raises StorageError.
     """
 
     def __init__(self, path: Path, *, state_bytes_max: int = 64 * 1024 * 1024, file_system: FileSystem | None = None):
@@ -104,11 +105,11 @@ class SmallStateMachine(StateMachine):
 
     @abstractmethod
     def dump(self) -> bytes:
-        """The whole state."""
+        """Serialize the whole state."""
 
     @abstractmethod
     def restore(self, state: bytes) -> None:
-        """Replace the state by what `dump` returned, here or on another member."""
+        """Replace the state with the result of a `dump` on this or another member."""
 
     def save(self) -> Index:
         """Write the state to its file, durably. Returns the index to call Node.compact with."""
@@ -175,7 +176,7 @@ class SmallStateMachine(StateMachine):
         file.close()
         end = len(data) - _DIGEST().digest_size
         if end < _HEAD.size or _DIGEST(data[:end]).digest() != data[end:]:
-            raise Corrupt(f"{self._path} is damaged: restore it, or remove this member and add it again")
+            raise Corrupt(f"{self._path} is corrupt: restore it, or remove this member and add it again")
         magic, number, length, self._applied, self._term, index, term = _HEAD.unpack_from(data)
         if magic != MAGIC or number != FORMAT:
             raise UnknownFormat(f"{self._path} has format {number}; this version knows {FORMAT}")

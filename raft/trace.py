@@ -1,6 +1,6 @@
-"""Three tracers: they keep, log or write the facts that the core reports.
+"""Tracers that keep, log or write the events that the core reports.
 
-The core never logs. It emits one fact at each change of its state, to a tracer if it was given one.
+The core never logs. It emits one event ("fact") at each state change to its tracer, if it has one.
 """
 
 import json
@@ -13,13 +13,13 @@ from raft.types import NodeId, Term
 
 
 class Log(Protocol):
-    """A method of a structured logger: an event, and what belongs to it."""
+    """A method of a structured logger."""
 
     def __call__(self, event: str, *, node: str, term: int) -> object: ...
 
 
 class ListTracer(Tracer):
-    """Keeps every fact as one line, for tests and scripts to compare."""
+    """Keeps each event as one line, for tests and scripts to compare."""
 
     def __init__(self) -> None:
         self.lines: list[str] = []
@@ -29,7 +29,7 @@ class ListTracer(Tracer):
 
 
 class LogTracer(Tracer):
-    """Hands every fact to a logger: `LogTracer(structlog.get_logger().info)`."""
+    """Passes each event to a logger: `LogTracer(structlog.get_logger().info)`."""
 
     def __init__(self, log: Log) -> None:
         self._log = log
@@ -39,7 +39,7 @@ class LogTracer(Tracer):
 
 
 class JsonlTracer(Tracer):
-    """Writes every fact as one line of JSON with its time: {"ns":..,"node":"1","term":3,"fact":".."}."""
+    """Writes each event as one line of JSON with its time: {"ns":..,"node":"1","term":3,"fact":".."}."""
 
     def __init__(self, write: Callable[[str], object], clock: Clock) -> None:
         """`write` gets one line with its newline, as a file's `write` does; `clock` is Runtime.clock."""

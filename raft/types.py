@@ -14,7 +14,7 @@ Index: TypeAlias = int
 
 NO_NODE: Final = 0  # "no vote", "no leader"
 INDEX_MAX: Final = 2**63 - 1
-MEMBERS_MAX: Final = 100_000  # voters, or learners, of one Configuration: anything larger is damage
+MEMBERS_MAX: Final = 100_000  # of voters, or of learners; a larger count indicates corruption
 
 _COUNTS: Final = Struct("<III")  # voters, learners, outgoing voters of a Configuration
 
@@ -29,7 +29,7 @@ class Role(IntEnum):
 
 
 class EntryKind(IntEnum):
-    """What an entry's data is: a command for the state machine, nothing, or a Configuration."""
+    """The type of an entry's data: a command for the state machine, nothing, or a Configuration."""
 
     COMMAND = 0
     NOOP = 1
@@ -38,7 +38,7 @@ class EntryKind(IntEnum):
 
 @final
 class Entry:
-    """One entry of the replicated log. It is never changed, as log, network and state machine share it."""
+    """An entry of the replicated log. It must not be modified, as the log, transport and state machine share it."""
 
     __slots__ = ("data", "index", "kind", "term")
 
@@ -66,7 +66,7 @@ class Entry:
 
 @final
 class HardState:
-    """What must survive a crash besides the log (Figure 3.1, "persistent state")."""
+    """The state besides the log that must survive a crash (Figure 3.1, "persistent state")."""
 
     __slots__ = ("commit", "term", "vote")
 
@@ -92,7 +92,7 @@ class HardState:
 
 @final
 class Configuration:
-    """The members (thesis 4). `voters_outgoing` are the old voters while a change of them is under way (4.3)."""
+    """The members of a cluster (thesis 4). `voters_outgoing` holds the old voters during joint consensus (4.3)."""
 
     __slots__ = ("_members", "learners", "voters", "voters_outgoing")
 
@@ -108,18 +108,18 @@ class Configuration:
         self._members = tuple(sorted({*self.voters, *self.learners, *self.voters_outgoing}))
 
     def members(self) -> tuple[NodeId, ...]:
-        """Everybody who receives entries, by id."""
+        """Return the sorted IDs of all voters and learners."""
         return self._members
 
     def pack(self) -> bytes:
-        """Its bytes: three counts, then the ids. The caller adds a format number."""
+        """Serialize the configuration as three counts followed by the IDs. The caller adds a format number."""
         groups = (self.voters, self.learners, self.voters_outgoing)
         ids = [node_id for group in groups for node_id in group]
         return _COUNTS.pack(*[len(group) for group in groups]) + Struct(f"<{len(ids)}Q").pack(*ids)
 
     @staticmethod
     def unpack(data: bytes) -> "tuple[Configuration, bytes]":
-        """The configuration, and the bytes that follow it. Raises ValueError. The ids are not checked."""
+        """Return the configuration and the bytes after it. Raises ValueError. The IDs are not validated."""
         if len(data) < _COUNTS.size:
             raise ValueError(f"a configuration of {len(data)} bytes")
         voters, learners, outgoing = _COUNTS.unpack_from(data)
@@ -147,7 +147,7 @@ class Configuration:
 
 @final
 class ConfigurationChange:
-    """A change that an operator asks for (thesis 4.1). If voters change, a joint configuration comes first (4.3)."""
+    """A requested membership change (thesis 4.1). If the voters change, a joint configuration comes first (4.3)."""
 
     __slots__ = ("context", "learners", "removed", "voters")
 
@@ -161,7 +161,7 @@ class ConfigurationChange:
         self.voters = voters  # become voters: new members, or learners that are promoted
         self.learners = learners  # become learners: new members, or voters that lose their vote
         self.removed = removed  # leave, voters and learners alike
-        self.context = context  # bytes of the user's own, stored with the entry: peer addresses, for example
+        self.context = context  # application data stored with the entry, such as peer addresses
 
     def __repr__(self) -> str:
         return f"ConfigurationChange(voters={self.voters} learners={self.learners} removed={self.removed})"
@@ -169,7 +169,7 @@ class ConfigurationChange:
 
 @final
 class SnapshotMeta:
-    """Which part of the log a snapshot contains: everything up to index@term (thesis 5.1)."""
+    """The part of the log that a snapshot covers: everything up to index@term (thesis 5.1)."""
 
     __slots__ = ("configuration", "context", "index", "term")
 

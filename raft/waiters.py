@@ -16,9 +16,9 @@ IndexFuture = asyncio.Future[Index]
 class ReadWaiters:
     """Callers of Node.read_index, grouped into rounds (thesis 6.4).
 
-    One round is under way at a time. Callers that arrive meanwhile share the next one, as a round proves something
-    only to those who came before it began. A round that is not answered, because its messages were lost or the
-    leader changed, begins anew under a new context. Contexts grow, and an answer also confirms the older ones.
+    One round is in flight at a time. Callers that arrive meanwhile share the next one, because a round proves
+    leadership only for reads that arrived before it began. A round without a response, due to lost messages or a leader
+    change, is retried under a new context. Contexts increase, and a response also confirms older ones.
     """
 
     def __init__(self) -> None:
@@ -45,14 +45,14 @@ class ReadWaiters:
         return bool(self._arrived)
 
     def began(self, context: int, tick: int) -> None:
-        """Everybody who has arrived is part of the round `context`."""
+        """Add all callers that have arrived to the round `context`."""
         for future in self._arrived:
             self._asked[future] = context
         self._arrived = {}
         self._asked_tick = tick
 
     def resolve(self, reads: list[ReadState]) -> None:
-        """Answer all who joined a confirmed round or an older one."""
+        """Resolve the callers that joined a confirmed round or an older one."""
         for read in reads:
             for future in [future for future, joined in self._asked.items() if joined <= read.context]:
                 del self._asked[future]

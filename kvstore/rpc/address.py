@@ -1,11 +1,9 @@
-"""From a URL to an address, listening there, and connecting to it.
+"""Parse URLs into addresses, and connect to them.
 
-An address is written as gRPC has it: "host:port", or "unix:PATH".
+Addresses use gRPC's notation: "host:port" or "unix:PATH".
 """
 
 import asyncio
-import errno
-import socket
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
@@ -13,21 +11,13 @@ from urllib.parse import urlsplit
 
 from kvstore.common.urls import unix_path
 
-NOT_HERE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)  # this machine does not have the address
-
 UNIX: Final = "unix:"
-
-# Our own pings are hours apart, so the kernel finds out when the machine behind an idle connection has vanished. When
-# something was sent that the machine has not acknowledged, presence.py does.
-IDLE_SECONDS: Final = 10  # after so much silence the kernel asks ...
-PROBE_SECONDS: Final = 3  # ... and asks again after this ...
-PROBES: Final = 4  # ... so many times, since one packet may get lost
 
 
 def host_port(target: str) -> str:
-    """ "http[s]://host:port" or "host:port" -> "host:port"; "unix[s]://PATH" or "unix:PATH" -> "unix:PATH".
+    """Convert "http[s]://host:port" to "host:port", and "unix[s]://PATH" to "unix:PATH". Addresses pass unchanged.
 
-    Raises ValueError with a text for the user.
+    Raises ValueError with a message for the user.
     """
     if path := unix_path(target):
         return UNIX + path
@@ -37,9 +27,9 @@ def host_port(target: str) -> str:
         target = "http://" + target
     parts = urlsplit(target)
     if parts.scheme not in ("http", "https"):
-        raise ValueError(f"{target}: only http://, https://, unix:// and unixs:// are served")
+        raise ValueError(f"{target}: only http://, https://, unix:// and unixs:// URLs are supported")
     if parts.hostname is None or parts.port is None or parts.path not in ("", "/"):
-        raise ValueError(f"{target}: want {parts.scheme}://host:port")
+        raise ValueError(f"{target}: expected {parts.scheme}://host:port")
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
     return f"{host}:{parts.port}"
 
@@ -49,137 +39,20 @@ def is_unix(address: str) -> bool:
 
 
 def split(address: str) -> tuple[str, int]:
-    """ "host:port" -> host without brackets, port."""
+    """Split "host:port" into the host, without brackets, and the port."""
     host, _, port = address.rpartition(":")
     return host.strip("[]"), int(port)
 
 
 def host_of(address: str) -> str:
-    """The name that the certificate there must have. For a Unix socket that is the file's, as for gRPC and etcd."""
+    """Return the name that the server's certificate must have. For a Unix socket it is the file name, as in etcd."""
     return Path(address.removeprefix(UNIX)).name.partition(":")[0] if is_unix(address) else split(address)[0]
 
 
-async def can_listen(address: str) -> None:
-    """Try it first, since grpc does not say why it could not. Raises OSError with the address."""
-    try:
-        for listening in await asyncio.to_thread(listen, address):
-            remove_file(listening)
-            listening.close()
-    except OSError as error:
-        raise OSError(error.errno, f"cannot listen on {address}: {error.strerror or error}") from None
-
-
-def listen(address: str, backlog: int = 1) -> list[socket.socket]:
-    """One socket for each address of the host, all on the same port. An address that this machine does not have, such
-    as IPv6's localhost, is left out.
-
-    Raises OSError when an address is taken, or none is left.
-    """
-    if is_unix(address):
-        return [_listen_unix(address.removeprefix(UNIX), backlog)]
-    host, port = split(address)
-    sockets: list[socket.socket] = []
-    absent: OSError | None = None
-    try:
-        for family, kind, protocol, _, found in socket.getaddrinfo(
-            host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-        ):
-            try:
-                listening = _bound(family, kind, protocol, (found[0], port, *found[2:]))
-            except OSError as error:
-                if error.errno not in NOT_HERE:
-                    raise
-                absent = error
-                continue
-            sockets.append(listening)
-            listening.listen(backlog)
-            port = listening.getsockname()[1]
-        if absent is not None and not sockets:
-            raise absent
-    except OSError:
-        for listening in sockets:
-            listening.close()
-        raise
-    return sockets
-
-
-def _listen_unix(path: str, backlog: int) -> socket.socket:
-    """Removes the socket that a killed member has left there. A socket where somebody still listens stays, unlike at
-    etcd, and so does any other file."""
-    listening = socket.socket(socket.AF_UNIX)
-    try:
-        if Path(path).is_socket():
-            with socket.socket(socket.AF_UNIX) as asking:
-                asking.setblocking(False)  # a full queue of connections means that somebody is there
-                if asking.connect_ex(path) == errno.ECONNREFUSED:
-                    Path(path).unlink(missing_ok=True)
-        listening.bind(path)
-        listening.listen(backlog)
-    except OSError:
-        listening.close()
-        raise
-    return listening
-
-
-def remove_file(listening: Any) -> None:
-    """The file of a Unix socket, before it is closed: afterwards it may already be another one's."""
-    if listening.family == socket.AF_UNIX:
-        Path(listening.getsockname()).unlink(missing_ok=True)
-
-
-def bound_url(url: str, port: int) -> str:
-    """The URL with its real port, where it says 0."""
-    if unix_path(url):
-        return url
-    return f"{url.partition('://')[0]}://{host_port(url).rpartition(':')[0]}:{port}"
-
-
-def port_of(listening: socket.socket) -> int:
-    """1 for a Unix socket, as with gRPC."""
-    return 1 if listening.family == socket.AF_UNIX else int(listening.getsockname()[1])
-
-
-async def serve(
-    listening: socket.socket, protocol: Callable[[], asyncio.BaseProtocol], **options: Any
-) -> asyncio.Server:
-    """options: of loop.create_server."""
-    loop = asyncio.get_running_loop()
-    create: Any = loop.create_unix_server if listening.family == socket.AF_UNIX else loop.create_server
-    server: asyncio.Server = await create(protocol, sock=listening, **options)
-    return server
-
-
 async def connect(address: str, protocol: Callable[[], asyncio.BaseProtocol], **options: Any) -> None:
-    """options: of loop.create_connection."""
+    """Open a connection. `options` are passed to `loop.create_connection`."""
     loop = asyncio.get_running_loop()
     if is_unix(address):
         await loop.create_unix_connection(protocol, address.removeprefix(UNIX), **options)
     else:
         await loop.create_connection(protocol, *split(address), **options)
-
-
-def _bound(family: int, kind: int, protocol: int, address: tuple[str | int, ...]) -> socket.socket:
-    listening = socket.socket(family, kind, protocol)
-    try:
-        # No SO_REUSEPORT: a second process on the port must fail and not share it.
-        listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        if family == socket.AF_INET6:
-            listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        _keep_alive(listening)
-        listening.bind(address)
-    except OSError:
-        listening.close()
-        raise
-    return listening
-
-
-def _keep_alive(listening: socket.socket) -> None:
-    """Accepted connections inherit these options."""
-    listening.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in (
-        ("TCP_KEEPIDLE", IDLE_SECONDS),
-        ("TCP_KEEPINTVL", PROBE_SECONDS),
-        ("TCP_KEEPCNT", PROBES),
-    ):
-        if hasattr(socket, option):
-            listening.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)

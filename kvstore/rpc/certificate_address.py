@@ -1,12 +1,13 @@
-"""Whether a certificate belongs to the machine that shows it. As etcd, members ask this of whoever connects as a peer.
+"""Check that a certificate matches the address that it is presented from. Like etcd, members do this for peers.
 
-It does, if one of these is true:
-    the certificate has neither host names nor addresses
-    the machine's address is in the certificate
-    the system's name for that address is in the certificate, where *.x stands for every name that ends in .x
-    one of the host names in the certificate has that address
+A certificate matches if any of the following is true:
 
-The system may take seconds to look up names and addresses. It does so in a thread, and only this connection waits.
+- It has neither host names nor IP addresses.
+- It contains the client's address.
+- It contains the reverse DNS name of that address, where *.x matches every name that ends in .x.
+- One of its host names resolves to that address.
+
+DNS lookups can take seconds. They run in a thread, so only the connection being checked waits.
 """
 
 import asyncio
@@ -16,11 +17,12 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
-_THREADS: Final = ThreadPoolExecutor(4, thread_name_prefix="lookup")  # its queue is bounded by the connections
+# Its queue is bounded by the number of connections.
+_THREADS: Final = ThreadPoolExecutor(4, thread_name_prefix="lookup")
 
 
 async def refusal(certificate: Any, host: str) -> str:
-    """Why it is not let in; "" when it is. certificate: from SSLSocket.getpeercert; host: the machine's address."""
+    """Return why `certificate` (from SSLSocket.getpeercert) does not match the address `host`, or "" if it does."""
     alternatives = (certificate or {}).get("subjectAltName", ())
     addresses = [text for kind, text in alternatives if kind == "IP Address"]
     names = [text for kind, text in alternatives if kind == "DNS"]
@@ -28,7 +30,7 @@ async def refusal(certificate: Any, host: str) -> str:
         return ""
     if names and await _is_named(host, names):
         return ""
-    return f"its certificate is of {', '.join([*map(str.strip, addresses), *names])}, and none of these is {host}"
+    return f"its certificate is for {', '.join([*map(str.strip, addresses), *names])}, not for {host}"
 
 
 def is_address(host: str) -> bool:
@@ -36,7 +38,7 @@ def is_address(host: str) -> bool:
 
 
 def is_among(host: str, addresses: list[str]) -> bool:
-    """Whether the host is one of them, however they are written."""
+    """Return whether `host` is one of the addresses, regardless of notation."""
     wanted = _address(host)
     return wanted is not None and any(_address(text.strip()) == wanted for text in addresses)
 
@@ -45,7 +47,7 @@ def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     try:
         return ipaddress.ip_address(text)
     except ValueError:
-        return None  # a name, or nonsense in a broken certificate
+        return None  # a host name, or garbage in a malformed certificate
 
 
 async def _is_named(host: str, names: list[str]) -> bool:
@@ -63,7 +65,7 @@ async def _is_named(host: str, names: list[str]) -> bool:
 async def _looked_up(function: Callable[[str], list[str]], text: str) -> list[str]:
     try:
         return await asyncio.get_running_loop().run_in_executor(_THREADS, function, text)
-    except (OSError, ValueError):  # ValueError: no name at all
+    except (OSError, ValueError):  # ValueError means that the name is malformed
         return []
 
 
@@ -73,5 +75,5 @@ def names_of(host: str) -> list[str]:
 
 
 def addresses_of(name: str) -> list[str]:
-    # As bytes: Python would encode a str by IDNA, and the name in a certificate already is.
+    # Pass bytes, because Python would IDNA-encode a str and the name in a certificate is already encoded.
     return [str(found[4][0]) for found in socket.getaddrinfo(name.encode(), None, type=socket.SOCK_STREAM)]

@@ -1,8 +1,8 @@
-"""Which certificates are let in, among those that an authority has signed: not revoked, and with an allowed name.
+"""Checks on certificates that a trusted CA has signed: revocation and allowed names.
 
-TLS itself does not check this, so it is done after the handshake, by every listener and by whoever connects to a peer.
-A certificate is revoked when its serial number is in the list, whatever the list's date is, as at etcd. At the peers'
-port the certificate must also belong to the machine that shows it, which may have to be looked up (client_address.py).
+TLS itself does not check these, so every listener and every peer channel does so after the handshake. As in etcd, a
+certificate is revoked if its serial number is in the CRL, regardless of the CRL's dates. On the peer port the
+certificate must also match the client's address (certificate_address.py).
 
 Open connections are checked again when the files change. Python 3.11 does not tell which CA a connection's chain ends
 at, so the removal of any CA closes all connections that were verified before it. Trusted clients reconnect.
@@ -25,17 +25,17 @@ PEM_BEGIN: Final = b"-----BEGIN"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Allowed:
-    """The certificate must have one of these names. When there are none, any name will do."""
+    """The names of which a certificate must have at least one. If there are none, every name is allowed."""
 
     names: tuple[str, ...] = ()  # common names
-    hosts: tuple[str, ...] = ()  # host names or addresses for which a server could use the certificate
+    hosts: tuple[str, ...] = ()  # host names or addresses that the certificate must be valid for
 
     def refusal(self, certificate: Any) -> str:
-        """Why it is not let in; "" when it is. certificate: from SSLSocket.getpeercert."""
+        """Return why `certificate` (from SSLSocket.getpeercert) is refused, or "" if it is allowed."""
         if not (self.names or self.hosts):
             return ""
         if not certificate:
-            return "no certificate was shown"
+            return "no certificate was presented"
         found = [value for entry in certificate.get("subject", ()) for name, value in entry if name == "commonName"]
         if any(name in self.names for name in found):
             return ""
@@ -46,7 +46,7 @@ class Allowed:
 
 
 def _is_named(certificate: Any, host: str) -> bool:
-    """As a client that connects to `host` checks it (RFC 6125): only the alternative names count."""
+    """Return whether the certificate is valid for `host`. Only subject alternative names count (RFC 6125)."""
     alternatives = certificate.get("subjectAltName", ())
     if certificate_address.is_address(host):
         return certificate_address.is_among(host, [name for kind, name in alternatives if kind == "IP Address"])
@@ -56,7 +56,7 @@ def _is_named(certificate: Any, host: str) -> bool:
 
 
 def read_revoked(file: Path) -> frozenset[int]:
-    """Serial numbers. Raises OSError, or ValueError when it is no list of revoked certificates."""
+    """Return the serial numbers in a CRL. Raises OSError, or ValueError if the file is not a CRL."""
     from cryptography import x509  # takes 8 MB, which only a member with such a list needs
 
     content = file.read_bytes()
@@ -66,15 +66,15 @@ def read_revoked(file: Path) -> frozenset[int]:
 
 @final
 class Admission:
-    """Decides for one listener or channel, and closes the connections that it no longer trusts."""
+    """Admits the connections of one listener or channel, and closes those that are no longer trusted."""
 
     def __init__(self, allowed: Allowed, *, of_its_address: bool = False) -> None:
-        """of_its_address: after `admits`, a connection must pass `admits_address` too."""
+        """With `of_its_address`, a connection must pass `admits_address` after `admits`."""
         self._allowed = allowed
         self.of_its_address = of_its_address
         self._revoked: frozenset[int] = frozenset()
         self._trusted: frozenset[bytes] = frozenset()
-        self._contexts: WeakSet[ssl.SSLContext] = WeakSet()  # those that were made since a CA was last removed
+        self._contexts: WeakSet[ssl.SSLContext] = WeakSet()  # the contexts created since a CA was last removed
         self._watched: list[Any] = []  # transports
 
     def update(self, context: ssl.SSLContext, trusted: frozenset[bytes], revoked: frozenset[int]) -> None:
@@ -97,17 +97,17 @@ class Admission:
         self._watched = [transport for transport in self._watched if not transport.is_closing()]
 
     def admits(self, transport: Any) -> bool:
-        """Whether the connection may stay; it is watched from now on. A refusal is logged, since our CA signed it."""
+        """Return whether the connection is admitted, and start watching it. Refusals are logged."""
         self.watch(transport)
         return _is_admitted(transport, self.refusal(transport))
 
     async def admits_address(self, transport: Any) -> bool:
-        """Whether the certificate belongs to the machine that has shown it. This may take seconds."""
+        """Return whether the certificate matches the client's address. This can take seconds."""
         host = transport.get_extra_info("peername")[0]
         return _is_admitted(transport, await certificate_address.refusal(_certificate(transport), host))
 
     def refusal(self, transport: Any) -> str:
-        """Why a connection is not let in after its handshake; "" when it is."""
+        """Return why a connection is refused after its handshake, or "" if it is admitted."""
         certificate = _certificate(transport)
         if certificate and self._revoked and int(str(certificate["serialNumber"]), 16) in self._revoked:
             return f"its certificate {certificate['serialNumber']} is revoked"
@@ -123,5 +123,5 @@ def _certificate(transport: Any) -> Any:
 
 def _is_admitted(transport: Any, reason: str) -> bool:
     if reason:
-        log.warning("a connection is refused", peer=str(transport.get_extra_info("peername")), reason=reason)
+        log.warning("refused a connection", peer=str(transport.get_extra_info("peername")), reason=reason)
     return not reason

@@ -1,6 +1,6 @@
-"""Limits of both ends of a connection, each with its unit and reason. Defaults are etcd's where etcd has one.
+"""Limits and timeouts of servers and channels. The defaults are etcd's wherever etcd has one.
 
-The transport of peers works with any gRPC, so it names its limits as gRPC does; `of_grpc` takes them from there.
+The peer transport works with any gRPC implementation, so it uses gRPC's argument names; `of_grpc` converts them.
 """
 
 from dataclasses import dataclass, field, fields
@@ -11,10 +11,10 @@ from kvstore.rpc.tls import ChannelTls, ServerTls
 if TYPE_CHECKING:
     from kvstore.common.memory_budget import ResponseBudget
 
-MESSAGE_BYTES_MAX: Final = 2**31 - 1  # what a gRPC length can say; etcd's send limit
+MESSAGE_BYTES_MAX: Final = 2**31 - 1  # the largest length that gRPC can encode; also etcd's send limit
 REQUEST_OVERHEAD_BYTES: Final = 512 * 1024  # etcd's grpcOverheadBytes
 
-# gRPC's names of fields below, and the defaults of gRPC that are not ours.
+# gRPC's names for the fields below, and the gRPC defaults that differ from ours.
 _GRPC_NAMES: Final = {
     "receive_bytes_max": "grpc.max_receive_message_length",
     "max_concurrent_streams": "grpc.max_concurrent_streams",
@@ -40,38 +40,38 @@ def _unlimited_budget() -> "ResponseBudget":
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerOptions:
-    max_request_bytes: int = 1536 * 1024  # of one request in the log; a message may have REQUEST_OVERHEAD_BYTES more
-    max_concurrent_streams: int = 2**31 - 1  # calls at once on one connection; etcd's default is "no limit"
-    metadata_bytes_max: int = 64 * 1024  # a token may be long; a call with more ends as RESOURCE_EXHAUSTED
+    max_request_bytes: int = 1536 * 1024  # per request in the log; a message may be REQUEST_OVERHEAD_BYTES larger
+    max_concurrent_streams: int = 2**31 - 1  # concurrent calls per connection; etcd's default is unlimited
+    metadata_bytes_max: int = 64 * 1024  # tokens can be long; a larger call fails with RESOURCE_EXHAUSTED
     ping_interval_min_ms: int = 5_000  # etcd's; clients such as aetcd ping every 6 s without calls
-    keepalive_time_ms: int = 2 * 3600 * 1000  # a client that has been silent for so long is pinged ...
-    keepalive_timeout_ms: int = 20_000  # ... and dropped if it does not answer
+    keepalive_time_ms: int = 2 * 3600 * 1000  # a client that has been idle this long is pinged ...
+    keepalive_timeout_ms: int = 20_000  # ... and disconnected if it does not respond in this time
     handshake_timeout_ms: int = 10_000  # from accept to the HTTP/2 preface; bounds idle half-open sockets
-    pending_calls_max: int = 20_000  # begun and not answered, on the whole server; more are UNAVAILABLE
-    connections_max: int = 20_000  # of the whole server; more are closed at once
-    stream_window_bytes: int = 1024 * 1024  # how far ahead of us a client may send on one stream ...
-    connection_window_bytes: int = 16 * 1024 * 1024  # ... and on all streams of its connection
-    stream_unread_bytes_max: int = 64 * 1024 * 1024  # received and not taken by a handler; more ends the call
-    # Sent by a service and not read by the client: more on one stream ends it. More on all streams of a connection
-    # refuses new calls, and twice as much ends the connection.
+    pending_calls_max: int = 20_000  # calls in progress on the whole server; more fail with UNAVAILABLE
+    connections_max: int = 20_000  # on the whole server; further connections are closed immediately
+    stream_window_bytes: int = 1024 * 1024  # the flow-control window of one stream
+    connection_window_bytes: int = 16 * 1024 * 1024  # the flow-control window of one connection
+    stream_unread_bytes_max: int = 64 * 1024 * 1024  # received but not yet read by a handler; more fails the call
+    # Limits on data that a service has sent but the client has not read. A stream that exceeds its limit is reset. A
+    # connection that exceeds its limit refuses new calls, and is closed at twice the limit.
     stream_queue_bytes_max: int = 256 * 1024 * 1024
     connection_queue_bytes_max: int = 512 * 1024 * 1024
     tls: ServerTls | None = None  # for https:// addresses
-    relays: int = 0  # processes that have the sockets and do TLS
-    measure_calls: bool = False  # how long unary calls take, for /metrics
-    # Counts what clients have not read. The peers' port has no limit, since Raft bounds its own messages.
+    relays: int = 0  # the number of processes that own the sockets and terminate TLS
+    measure_calls: bool = False  # measure the duration of unary calls for /metrics
+    # The memory budget for unread responses. The peer port has no limit, since Raft bounds its own messages.
     responses: "ResponseBudget" = field(default_factory=_unlimited_budget, compare=False)
-    # Counts requests that have arrived only in part. The peers' port has no limit here either.
+    # The memory budget for partly received requests. The peer port has no limit here either.
     uploads: "ResponseBudget" = field(default_factory=_unlimited_budget, compare=False)
 
     @property
     def receive_bytes_max(self) -> int:
-        """Of one message. Larger ones are answered RESOURCE_EXHAUSTED before they are read."""
+        """The maximum size of a message. Larger ones are refused with RESOURCE_EXHAUSTED before they are read."""
         return self.max_request_bytes + REQUEST_OVERHEAD_BYTES
 
     @classmethod
     def of_grpc(cls, arguments: list[tuple[str, Any]], tls: ServerTls | None = None) -> "ServerOptions":
-        """From gRPC's own names. Those that mean nothing here are left out."""
+        """Create options from gRPC channel arguments. Unknown arguments are ignored."""
         message = dict(arguments).get(_GRPC_NAMES["receive_bytes_max"], _GRPC_RECEIVE_BYTES_MAX)
         found = {
             "max_request_bytes": message - REQUEST_OVERHEAD_BYTES,
@@ -85,30 +85,30 @@ class ServerOptions:
 class ChannelOptions:
     receive_bytes_max: int = MESSAGE_BYTES_MAX
     metadata_bytes_max: int = 64 * 1024
-    keepalive_time_ms: int = 10_000  # a member that vanished without a word is noticed after this and the timeout
+    keepalive_time_ms: int = 10_000  # an unreachable member is detected after this time plus the timeout
     keepalive_timeout_ms: int = 5_000
-    keepalive_without_calls: bool = False  # ping also while no call is under way
-    connect_timeout_ms: int = 1_000  # of one attempt, TLS included
+    keepalive_without_calls: bool = False  # also ping while no call is in progress
+    connect_timeout_ms: int = 1_000  # per attempt, including the TLS handshake
     reconnect_backoff_ms_min: int = 100
     reconnect_backoff_ms_max: int = 1_000  # a restarted member is found within a second
-    stream_window_bytes: int = 1024 * 1024  # how far ahead of its reader a server may send on one stream ...
-    connection_window_bytes: int = 16 * 1024 * 1024  # ... and on all streams of a connection
+    stream_window_bytes: int = 1024 * 1024  # the flow-control window of one stream
+    connection_window_bytes: int = 16 * 1024 * 1024  # the flow-control window of one connection
     tls: ChannelTls | None = None  # for https:// targets
 
     @classmethod
     def of_grpc(cls, arguments: list[tuple[str, Any]], tls: ChannelTls | None = None) -> "ChannelOptions":
-        """From gRPC's own names. Those that mean nothing here are left out."""
+        """Create options from gRPC channel arguments. Unknown arguments are ignored."""
         found = {"receive_bytes_max": _GRPC_RECEIVE_BYTES_MAX}
         return cls(**found | _fields(cls, arguments), tls=tls)
 
 
 def _fields(options: type[ServerOptions | ChannelOptions], arguments: list[tuple[str, Any]]) -> dict[str, Any]:
-    """What gRPC's arguments say about fields of the options."""
+    """Return the option fields that the gRPC arguments set."""
     known = {_GRPC_NAMES[one.name]: one for one in fields(options) if one.name in _GRPC_NAMES}
     given = [(known[name], value) for name, value in arguments if name in known]
     return {one.name: bool(value) if one.type is bool else value for one, value in given}
 
 
 def grpc_arguments(options: ServerOptions | ChannelOptions) -> list[tuple[str, int]]:
-    """The options that gRPC knows, by its names."""
+    """Return the options that gRPC supports as gRPC channel arguments."""
     return [(name, int(getattr(options, field))) for field, name in _GRPC_NAMES.items() if hasattr(options, field)]

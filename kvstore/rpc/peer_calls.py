@@ -1,7 +1,7 @@
-"""Unary calls between members: bytes in, bytes out, over anything with the methods of grpc.aio's server and channels.
+"""Unary calls between members, as raw bytes, over any server and channel with the interface of grpc.aio.
 
-A KvError that the other member raises arrives unchanged. Trailing metadata marks it: a status without that mark comes
-from grpc, is about the connection, and does not say what the other member has done.
+A KvError that the remote member raises arrives unchanged, marked by trailing metadata. A status without that mark comes
+from gRPC itself: it describes the connection and says nothing about what the remote member did.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -19,7 +19,7 @@ from kvstore.rpc.server.generated import abort
 log = structlog.get_logger(__name__)
 
 Metadata: TypeAlias = Mapping[str, str | bytes]
-Answer: TypeAlias = Callable[[str, bytes, Metadata], Awaitable[bytes]]  # to (method, request, who asks); raises KvError
+Answer: TypeAlias = Callable[[str, bytes, Metadata], Awaitable[bytes]]  # (method, request, metadata); raises KvError
 
 KV_ERROR: Final = "kvstore-error"
 
@@ -32,7 +32,7 @@ def serve(server: Any, service: str, methods: tuple[str, ...], answer: Answer) -
 
 @final
 class _Method:
-    """What grpc calls for one method."""
+    """The gRPC handler of one method."""
 
     def __init__(self, name: str, answer: Answer) -> None:
         self._name = name
@@ -46,14 +46,14 @@ class _Method:
         except DecodeError:
             error = MALFORMED
         except Exception:  # a bug here must not leave the caller waiting
-            log.exception("call of a member failed", method=self._name)
+            log.exception("peer call handler failed", method=self._name)
             error = UNEXPECTED
         context.set_trailing_metadata(((KV_ERROR, "1"),))
         await abort(context, error)
 
 
 async def call(channel: Any, path: str, request: bytes, timeout: float, metadata: list[tuple[str, str]]) -> bytes:
-    """Raises KvError. With TIMEOUT and TIMEOUT_CONNECTION_LOST nobody knows whether the request was carried out."""
+    """Call a peer. Raises KvError; after TIMEOUT or TIMEOUT_CONNECTION_LOST the outcome of the request is unknown."""
     try:
         answer: bytes = await channel.unary_unary(path, None, None)(request, timeout=timeout, metadata=metadata)
     except grpc.aio.AioRpcError as error:

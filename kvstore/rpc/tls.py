@@ -1,4 +1,4 @@
-"""TLS at both ends of a connection: the files, and what each front makes of them.
+"""TLS settings of servers and channels, and their conversion for each RPC implementation.
 
 Servers and channels reload their files when they change, so certificates and CAs can be replaced without a restart.
 """
@@ -25,7 +25,7 @@ _PEM_BODY: Final = re.compile(rb"CERTIFICATE-----([^-]+)-----END")
 
 
 def client_context(cafile: Path | None = None) -> ssl.SSLContext:
-    """A context that verifies servers in the same way on every version of Python. cafile: None for the system's CAs."""
+    """Return a context that verifies servers the same way on every Python version. The default is the system's CAs."""
     context = ssl.create_default_context(cafile=cafile)
     # Python 3.13 sets both flags. The first refuses certificates that etcd accepts, such as those that `openssl req`
     # makes by default. The second accepts chains that do not end at a root CA.
@@ -34,20 +34,20 @@ def client_context(cafile: Path | None = None) -> ssl.SSLContext:
 
 
 def _stamp(paths: Iterable[Path | None]) -> tuple[tuple[int, ...], ...]:
-    """A value that changes when a file does. It uses ctime because a copy may preserve mtime."""
+    """Return a value that changes when any of the files does. It uses ctime because a copy may preserve mtime."""
     stats = [os.stat(path) for path in paths if path is not None]
     return tuple([(stat.st_ctime_ns, stat.st_size, stat.st_ino) for stat in stats])
 
 
 def _read_trusted(ca_file: Path | None) -> frozenset[bytes]:
-    """The certificates in the file. SSLContext.get_ca_certs would leave out self-signed ones that are not CAs."""
+    """Return the certificates in the file. SSLContext.get_ca_certs would omit self-signed ones that are not CAs."""
     bodies = _PEM_BODY.findall(ca_file.read_bytes()) if ca_file is not None else []
     return frozenset(b"".join(body.split()) for body in bodies)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsVersions:
-    """What both ends may agree on. ciphers: those of TLS 1.2, by OpenSSL's names; empty: OpenSSL's choice."""
+    """The allowed TLS versions and TLS 1.2 cipher suites (OpenSSL names; empty means OpenSSL's defaults)."""
 
     minimum: ssl.TLSVersion = ssl.TLSVersion.TLSv1_2
     maximum: ssl.TLSVersion = ssl.TLSVersion.MAXIMUM_SUPPORTED
@@ -66,15 +66,15 @@ class TlsVersions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerTls:
-    """What a server shows, and which clients it accepts. Files are PEM."""
+    """A server's certificate and its rules for client certificates. All files are in PEM format."""
 
     cert_file: Path
     key_file: Path
-    client_ca_file: Path | None = None  # the authorities whose certificates a client may show
-    client_auth: bool = False  # every client must show one
-    crl_file: Path | None = None  # revoked certificates
-    allowed: Allowed = field(default_factory=Allowed)  # names of which a client's certificate must have one
-    of_its_address: bool = False  # a client's certificate must belong to the machine that shows it
+    client_ca_file: Path | None = None  # the CAs that may sign client certificates
+    client_auth: bool = False  # require a client certificate
+    crl_file: Path | None = None  # a certificate revocation list (CRL)
+    allowed: Allowed = field(default_factory=Allowed)  # a client certificate must have one of these names
+    of_its_address: bool = False  # a client certificate must match the address that the client connects from
     versions: TlsVersions = field(default_factory=TlsVersions)
 
     def files(self) -> list[Path]:
@@ -82,11 +82,11 @@ class ServerTls:
         return [path for path in found if path is not None]
 
     def stamp(self) -> tuple[tuple[int, ...], ...]:
-        """Changes when a file does."""
+        """Return a value that changes when any of the files does."""
         return _stamp(self.files())
 
     def context(self, protocols: tuple[str, ...] = ALPN) -> ssl.SSLContext:
-        """Raises OSError or ssl.SSLError."""
+        """Create an SSL context from the files. Raises OSError or ssl.SSLError."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self.versions.apply(context)
         context.set_alpn_protocols(list(protocols))
@@ -101,21 +101,21 @@ class ServerTls:
             context.verify_mode = ssl.CERT_REQUIRED if self.client_auth else ssl.CERT_OPTIONAL
 
     def revoked(self) -> frozenset[int]:
-        """Raises OSError or ValueError."""
+        """Return the serial numbers in the CRL. Raises OSError or ValueError."""
         return read_revoked(self.crl_file) if self.crl_file is not None else frozenset()
 
     def beyond_grpcio(self) -> str:
-        """What grpcio's server cannot do of this; "" when it can do all."""
+        """Describe a setting that grpcio's server does not support, or return "" if it supports all of them."""
         if self.crl_file is not None:
-            return "a list of revoked certificates"
+            return "certificate revocation lists"
         if self.allowed != Allowed():
-            return "allowed names of certificates"
+            return "allowed certificate names"
         if self.of_its_address:
-            return "check of a peer's address (--peer-skip-client-san-verification leaves it out)"
-        return "" if self.versions.is_default else "versions of TLS and cipher suites"
+            return "peer address verification (--peer-skip-client-san-verification turns it off)"
+        return "" if self.versions.is_default else "custom TLS versions or cipher suites"
 
     def grpc_credentials(self) -> Any:
-        """They look at the files again at each handshake, and use new ones when key and certificate belong together."""
+        """Return grpcio credentials that check the files at each handshake and switch to a new, valid key pair."""
         import grpc
 
         stamp = self.stamp()
@@ -126,10 +126,10 @@ class ServerTls:
                 found = self.stamp()
                 if found == stamp:
                     return None
-                self.context()  # raises when key and certificate do not belong together
+                self.context()  # raises if the key does not match the certificate
                 configuration = self._grpc_configuration()
             except (OSError, ssl.SSLError) as error:
-                log.warning("new certificates cannot be read: the old ones stay", reason=str(error))
+                log.warning("new certificates cannot be read; keeping the previous ones", reason=str(error))
                 return None
             stamp = found
             return configuration
@@ -140,25 +140,25 @@ class ServerTls:
         import grpc
 
         pair = (self.key_file.read_bytes(), self.cert_file.read_bytes())
-        authority = self.client_ca_file.read_bytes() if self.client_ca_file is not None else None
-        return grpc.ssl_server_certificate_configuration([pair], authority)
+        ca = self.client_ca_file.read_bytes() if self.client_ca_file is not None else None
+        return grpc.ssl_server_certificate_configuration([pair], ca)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChannelTls:
-    """What a client shows, and which servers it accepts. Files are PEM."""
+    """A client's certificate and its rules for server certificates. All files are in PEM format."""
 
-    ca_file: Path | None = None  # the authorities that may have signed a server's certificate; None: the system's
-    cert_file: Path | None = None  # shown to servers that ask for it
+    ca_file: Path | None = None  # the CAs that may sign server certificates; None means the system's CAs
+    cert_file: Path | None = None  # presented to servers that request a client certificate
     key_file: Path | None = None
-    server_name: str | None = None  # the name that the certificate must have, when it is not the target's host
-    verify: bool = True  # off for tests by hand, and among members that have made their certificates themselves
-    allowed: Allowed = field(default_factory=Allowed)  # names of which the certificate must have one as well
+    server_name: str | None = None  # the name that the server certificate must have, if not the target's host
+    verify: bool = True  # turned off for manual tests, and between members with self-signed certificates
+    allowed: Allowed = field(default_factory=Allowed)  # the certificate must also have one of these names
     versions: TlsVersions = field(default_factory=TlsVersions)
-    crl_file: Path | None = None  # revoked certificates; only the nghttp2 front checks them
+    crl_file: Path | None = None  # a certificate revocation list; only the native implementation checks it
 
     def context(self) -> ssl.SSLContext:
-        """Raises OSError or ssl.SSLError."""
+        """Create an SSL context from the files. Raises OSError or ssl.SSLError."""
         context = client_context(self.ca_file)
         self.versions.apply(context)
         context.set_alpn_protocols(["h2"])
@@ -170,11 +170,13 @@ class ChannelTls:
         return context
 
     def grpc_credentials(self) -> Any:
-        """Raises ValueError without `verify`."""
+        """Return grpcio credentials. Raises ValueError if `verify` is off."""
         import grpc
 
         if not self.verify:
-            raise ValueError("grpcio always checks a server's certificate; only the nghttp2 front can leave that out")
+            raise ValueError(
+                "grpcio always verifies the server certificate; use the native RPC implementation to skip that"
+            )
         read = [
             path.read_bytes() if path is not None else None for path in (self.ca_file, self.key_file, self.cert_file)
         ]
@@ -199,18 +201,18 @@ class LiveTls:
     """A server's or channel's TLS, kept up to date with its files. `context` and `admission` stay the same objects."""
 
     def __init__(self, tls: ServerTls | ChannelTls, protocols: tuple[str, ...] = ALPN) -> None:
-        """protocols: those that a server offers. Raises OSError, ssl.SSLError or ValueError."""
+        """`protocols` are the ALPN protocols that a server offers. Raises OSError, ssl.SSLError or ValueError."""
         self.tls = tls
         self._ca_file = tls.client_ca_file if isinstance(tls, ServerTls) else tls.ca_file
         self._files = (tls.cert_file, tls.key_file, self._ca_file, tls.crl_file)
         self._make_context = partial(tls.context, protocols) if isinstance(tls, ServerTls) else tls.context
-        self._told = ""  # the last problem in the log
+        self._logged_error = ""  # the last error that was logged
         self.context = _ReplaceableContext(ssl.PROTOCOL_TLS_SERVER)
         self.admission = Admission(tls.allowed, of_its_address=isinstance(tls, ServerTls) and tls.of_its_address)
         self.load()
 
     def load(self) -> None:
-        """Use the files as they are now. Raises OSError, ssl.SSLError or ValueError, and changes nothing then."""
+        """Reload the files. Raises OSError, ssl.SSLError or ValueError, in which case nothing changes."""
         stamp = _stamp(self._files)
         trusted = _read_trusted(self._ca_file)
         context = self._make_context()
@@ -219,7 +221,7 @@ class LiveTls:
         self.admission.update(context, trusted, revoked)
 
     def load_if_changed(self) -> bool:
-        """Whether the files had changed. Call it regularly. Raises as `load` does."""
+        """Reload the files if they have changed, and return whether they had. Raises the same errors as `load`."""
         self.admission.forget_closed()
         if _stamp(self._files) == self._stamp:
             return False
@@ -227,19 +229,19 @@ class LiveTls:
         return True
 
     def refresh(self) -> None:
-        """Use the files that have changed. If they cannot be used, that is logged once and the old ones stay in use."""
+        """Reload changed files. If they are unusable, log that once and keep the previous certificates."""
         try:
             if self.load_if_changed():
-                self._told = ""
-                log.info("certificates read again", certificate=str(self.tls.cert_file))
+                self._logged_error = ""
+                log.info("reloaded certificates", certificate=str(self.tls.cert_file))
         except (OSError, ValueError) as error:
-            if str(error) != self._told:
-                self._told = str(error)
-                log.warning("new certificates cannot be read: the old ones stay", reason=self._told)
+            if str(error) != self._logged_error:
+                self._logged_error = str(error)
+                log.warning("new certificates cannot be read; keeping the previous ones", reason=self._logged_error)
 
 
 def tls_for(target: str, tls: ChannelTls | None) -> ChannelTls | None:
-    """The TLS of a channel to the target. The scheme decides whether there is any; without a scheme, `tls` does."""
+    """Return the TLS settings for a target. Its scheme decides whether TLS is used; without a scheme, `tls` does."""
     if is_secure(target):
         return tls or ChannelTls()
     return None if "://" in target else tls

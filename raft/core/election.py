@@ -125,13 +125,13 @@ def refuse(r: Raft, m: RequestVote) -> None:
 def handle_request_vote_response(r: Raft, m: RequestVoteResponse) -> None:
     wanted = Role.PRE_CANDIDATE if m.pre_vote else Role.CANDIDATE
     if r.role is not wanted or (m.granted and m.term != r.term + (1 if m.pre_vote else 0)):
-        return  # an answer to an earlier campaign
+        return  # a response to an earlier campaign
     record_vote(r, m.sender, m.granted)
 
 
 def record_vote(r: Raft, voter: NodeId, granted: bool) -> None:
     if voter in r.votes:
-        return  # an answer that arrives twice counts once (S-03)
+        return  # a response that arrives twice counts once (S-03)
     r.votes[voter] = granted
     # Wait for our own vote to be on disk: else we could lead a term that a crash makes us forget.
     if r.node_id not in r.votes:

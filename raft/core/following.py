@@ -2,7 +2,7 @@
 
 An append is accepted if the entry before it is in our log, because then everything before that agrees too (Log
 Matching). Our log is cut only where an entry really differs: a late or repeated append must not remove what a later
-one has brought (S-16). The answer leaves after the save, as it is about our disk.
+one has brought (S-16). The response is sent after the save, as it is about our disk.
 """
 
 from raft.core import membership

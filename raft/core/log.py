@@ -45,10 +45,10 @@ class RaftLog:
         # The commit index is saved without an fsync of its own: it may be too old, and after a crash even beyond the
         # log (S-49).
         self.commit_index = min(max(commit_index, applied_index), self.last_index)
-        self.applying_index = applied_index  # handed out to be applied
+        self.applying_index = applied_index  # delivered to the state machine
         self.applied_index = applied_index  # in the state machine
         self.applying_bytes = 0  # of applied_index + 1 .. applying_index
-        self._applying: deque[tuple[Index, int]] = deque()  # (last index, bytes) of each batch handed out
+        self._applying: deque[tuple[Index, int]] = deque()  # (last index, bytes) of each delivered batch
 
     @property
     def first_index(self) -> Index:
@@ -137,7 +137,7 @@ class RaftLog:
         return self.applying_index < self.commit_index and self.applying_bytes < bytes_max
 
     def take_committed(self, bytes_max: int) -> list[Entry]:
-        """Hand out the next committed entries, in order."""
+        """Return the next committed entries, in order."""
         found = self.entries(self.applying_index + 1, self.commit_index, bytes_max)
         size = _size(found)
         self.applying_index = found[-1].index

@@ -66,14 +66,14 @@ def is_valid(entry: Entry) -> bool:
 def propose(r: Raft, change: ConfigurationChange) -> Index:
     """Begin a change; returns the index of its first entry. Raises NotLeader, ChangeRefused: nothing was appended."""
     if r.role is not Role.LEADER:
-        raise NotLeader(f"n{r.node_id:x} does not lead; leader: n{r.leader_id:x}")
+        raise NotLeader(f"n{r.node_id:x} is not the leader; leader: n{r.leader_id:x}")
     if r.transfer_target != NO_NODE:
-        raise NotLeader(f"n{r.node_id:x} hands leadership over to n{r.transfer_target:x}")
+        raise NotLeader(f"n{r.node_id:x} is transferring leadership to n{r.transfer_target:x}")
     # A change of an older leader may be committed without our knowing, and ours might not overlap with it (S-29).
     if r.log.commit_index < r.noop_index:
         raise ChangeRefused(f"n{r.node_id:x} has not committed an entry of its term yet")
     if is_pending(r):
-        raise ChangeRefused(f"the change at {r.configurations[-1][0]} is under way")
+        raise ChangeRefused(f"the change at {r.configurations[-1][0]} is still in progress")
     return _append(r, changed(r.configuration, change), change.context)
 
 
@@ -81,15 +81,15 @@ def changed(old: Configuration, change: ConfigurationChange) -> Configuration:
     """The configuration of the first entry of `change`: a joint one if the voters differ. Raises ChangeRefused."""
     named = (*change.voters, *change.learners, *change.removed)
     if not named or len(set(named)) < len(named) or not all(0 < node_id < 2**64 for node_id in named):
-        raise ChangeRefused(f"{change}: names nobody, or somebody twice")
+        raise ChangeRefused(f"{change}: has no valid node IDs, or a duplicate")
     members = old.members()
     for node_id in change.removed:
         if node_id not in members:
-            raise ChangeRefused(f"n{node_id:x} is no member")
+            raise ChangeRefused(f"n{node_id:x} is not a member")
     for wanted, present in ((change.voters, old.voters), (change.learners, old.learners)):
         for node_id in wanted:
             if node_id in present:
-                raise ChangeRefused(f"n{node_id:x} is a member already")
+                raise ChangeRefused(f"n{node_id:x} is already a member")
     gone = (*change.removed, *change.voters, *change.learners)
     voters = tuple([v for v in old.voters if v not in gone]) + change.voters
     learners = tuple([v for v in old.learners if v not in gone]) + change.learners

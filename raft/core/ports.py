@@ -1,4 +1,4 @@
-"""The interfaces that the core calls. Given the same input they answer the same, so a seed replays a whole run."""
+"""The interfaces that the core calls. They must be deterministic, so that a seed replays a whole run."""
 
 from abc import ABC, abstractmethod
 
@@ -19,7 +19,7 @@ class LogReader(ABC):
 
     @abstractmethod
     def term_at(self, index: Index) -> Term:
-        """The term at first_index - 1 .. last_index; 0 at index 0. Raises Compacted below."""
+        """Return the term of an index in first_index - 1 .. last_index (0 for index 0). Raises Compacted below."""
 
     @abstractmethod
     def entries(self, low: Index, high: Index, bytes_max: int) -> list[Entry]:
@@ -30,15 +30,15 @@ class LogReader(ABC):
 
 
 class Rng(ABC):
-    """Random numbers that a seed can repeat."""
+    """A source of reproducible random numbers."""
 
     @abstractmethod
     def below(self, bound: int) -> int:
-        """A uniform integer in 0..bound-1."""
+        """Return a uniformly distributed integer in 0..bound-1."""
 
 
 class Tracer(ABC):
-    """Hears one fact at each change of the state. It must not influence the core."""
+    """Receives one event ("fact") at each state change. It must not influence the core."""
 
     @abstractmethod
     def emit(self, node_id: NodeId, term: Term, fact: str) -> None: ...

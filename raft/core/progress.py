@@ -1,7 +1,7 @@
 """Progress: what a leader knows about one member, and how much it may send to it.
 
     PROBE      one append at a time: the leader looks for the last point where the logs agree
-    REPLICATE  the point is known: appends leave without waiting for answers, within bounds of count and bytes
+    REPLICATE  the point is known: appends leave without waiting for responses, within bounds of count and bytes
     SNAPSHOT   the log no longer has what the member needs: the driver sends a snapshot, the core only heartbeats
 
            accepted                needed entries are gone               has what a snapshot holds
@@ -77,13 +77,13 @@ class Progress:
         self.inflight_bytes += size
 
     def release_inflight(self, match_index: Index) -> None:
-        """An answer covers everything that was sent before, so it may release several appends."""
+        """A response covers everything that was sent before, so it may release several appends."""
         inflight = self._inflight
         while inflight and inflight[0][0] <= match_index:
             self.inflight_bytes -= inflight.popleft()[1]
 
     def accept(self, match_index: Index) -> None:
-        """The member's log equals ours up to `match_index` and is on its disk. Late answers change nothing (S-14)."""
+        """The member's log equals ours up to `match_index` and is on its disk. Late responses change nothing (S-14)."""
         self.match_index = max(self.match_index, match_index)
         if match_index >= self.next_index:
             self.next_index = match_index + 1

@@ -1,12 +1,12 @@
-"""RawNode: all of Raft behind a few methods, without a clock, a disk or a network.
+"""RawNode: the interface of the Raft core, which has no clock, disk or network.
 
     step, tick, propose, read_index, ...    what happens to the node
     has_ready -> ready -> ... -> saved      what the driver has to do, one batch at a time
     applied                                 the state machine has caught up
 
-raft/ready.py says what to do with a Ready, and in which order. All other methods may be called between `ready` and
-`saved`; their results are part of the next Ready. After a stall, step the messages that have arrived before you tick:
-a leader must not be replaced only because its messages had to wait.
+raft/ready.py describes how to handle a Ready, and in which order. All other methods may be called between `ready` and
+`saved`; their results are part of the next Ready. After a stall, step the received messages before you tick, so that a
+leader is not replaced only because its messages were waiting.
 """
 
 from dataclasses import dataclass
@@ -33,14 +33,14 @@ class ProgressStatus:
     next_index: Index
     state: ProgressState
     recent_active: bool
-    inflight_count: int  # appends sent and not yet answered
+    inflight_count: int  # unacknowledged appends
     inflight_bytes: int  # the data of their entries
     snapshot_index: Index  # it needs a snapshot of at least this index; 0: it needs none
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """The state of one node, for people and metrics."""
+    """The state of one node, for display and metrics."""
 
     node_id: NodeId
     term: Term
@@ -58,7 +58,7 @@ class Status:
     uncommitted_bytes: int
     configuration: Configuration  # the newest in the log, committed or not
     pending_change: bool  # `configuration` is joint, or not known to be committed
-    lease: bool  # with lease_reads, on a leader: reads are answered without a round at present
+    lease: bool  # with lease_reads: this leader currently serves reads without a round
 
 
 @final
@@ -66,13 +66,13 @@ class RawNode:
     def __init__(
         self, config: Config, log: LogReader, loaded: Loaded, applied: Index, rng: Rng, tracer: Tracer | None = None
     ) -> None:
-        """`applied`: the last index that the state machine has applied; the next one is handed out first."""
+        """`applied` is the last index that the state machine has applied. Delivery starts after it."""
         raft_log = RaftLog(log, loaded.hard_state.commit, applied)
         configurations = [(log.first_index - 1, loaded.configuration, loaded.context)]
         for entry in loaded.configuration_entries:
             configurations.append((entry.index, *membership.decode_configuration(entry.data)))
         self._raft = Raft(config, raft_log, loaded.hard_state, configurations, rng, tracer)
-        self._given = loaded.hard_state  # the one that the driver was last told to save
+        self._given = loaded.hard_state  # the last hard state given to the driver
         self._in_flight: Ready | None = None
         roles.become_follower(self._raft, loaded.hard_state.term, self._raft.leader_id)
 
@@ -126,15 +126,15 @@ class RawNode:
         return self._raft
 
     def tick(self, passed: int = 1) -> None:
-        """A tick has passed. It counts as one for elections and heartbeats, whatever `passed` says.
+        """Advance the clock. Elections and heartbeats count one tick, regardless of `passed`.
 
-        `passed` is how many ticks have really passed, which lease reads need to know. It is more than 1 after a stall,
-        and 0 when the driver only wants to hurry an election.
+        `passed` is the number of ticks that have really elapsed, which lease reads need. It is more than 1 after a
+        stall, and 0 when the driver only wants to speed up an election.
         """
         steps.tick(self._raft, passed)
 
     def step(self, message: Message) -> None:
-        """A message has arrived. If it cannot be true it is dropped with a trace; nothing is raised."""
+        """Handle a received message. An implausible one is dropped with a trace, and nothing is raised."""
         steps.step(self._raft, message)
 
     def propose(self, data: list[bytes]) -> None:
@@ -142,39 +142,39 @@ class RawNode:
         replication.propose(self._raft, data)
 
     def propose_configuration(self, change: ConfigurationChange) -> Index:
-        """Begin a change of members. Returns the index of its first entry. Raises NotLeader or ChangeRefused.
+        """Begin a membership change and return the index of its first entry. Raises NotLeader or ChangeRefused.
 
-        It is done when `pending_change` is False again and `configuration` is the new one. Like any entry that is not
-        committed, the next leader may also undo it.
+        The change is complete when `pending_change` is False again and `configuration` is the new one. Like any
+        uncommitted entry, it may be overwritten by the next leader.
         """
         return membership.propose(self._raft, change)
 
     def snapshot_failed(self, peer: NodeId) -> None:
-        """A transfer that Ready.snapshots_to_send has asked for is over, and `peer` does not have the snapshot.
+        """Report that a transfer requested in Ready.snapshots_to_send has finished without `peer` having the snapshot.
 
-        Call this also when the transfer seemed to succeed and `peer` is still in SNAPSHOT some time later: it may have
-        crashed before it acknowledged. Another transfer is asked for once `peer` has answered a heartbeat.
+        Also call this if the transfer seemed to succeed but `peer` is still in SNAPSHOT some time later, since it may
+        have crashed before acknowledging. Another transfer is requested once `peer` has responded to a heartbeat.
         """
         snapshots.failed(self._raft, peer)
 
     def leader_unreachable(self) -> None:
-        """The leader's process is gone: its stream was reset, and a new one refused. Starts an election soon."""
+        """Report that the leader's process has exited (stream reset, new one refused). An election starts soon."""
         election.leader_unreachable(self._raft)
 
     def read_index(self) -> int | None:
-        """Ask where a linearizable read may start. The answer comes in Ready.reads, under the context that is returned.
+        """Request the index for a linearizable read. The result appears in Ready.reads under the returned context.
 
-        All calls before the next Ready get the same context. If the leader changes or a message is lost, no answer ever
-        comes: ask again. Returns None when no leader is known.
+        All calls before the next Ready get the same context. If the leader changes or a message is lost, no result ever
+        appears, and the caller must retry. Returns None if no leader is known.
         """
         return reads.read_index(self._raft)
 
     def transfer_leadership(self, to: NodeId) -> None:
-        """Hand over to `to`, or with 0 to the most up to date voter. Does nothing if that is impossible."""
+        """Transfer leadership to `to`, or for 0 to the most up-to-date voter. Does nothing if that is impossible."""
         transfer.transfer_leadership(self._raft, to)
 
     def defer(self, members: list[NodeId]) -> None:
-        """Until the next call, a leader sends these members something only once in a heartbeat interval."""
+        """Until the next call, send to these members only once per heartbeat interval (thrifty replication)."""
         r = self._raft
         if r.role is Role.LEADER and members != r.deferred:
             r.deferred = members
@@ -198,7 +198,7 @@ class RawNode:
         )
 
     def ready(self) -> Ready:
-        """Everything that the driver has to do now. Call `saved` before you ask for the next one."""
+        """Return everything that the driver has to do now. Call `saved` before requesting the next Ready."""
         assert self._in_flight is None, "a Ready is in flight"
         r = self._raft
         log = r.log
@@ -238,13 +238,13 @@ class RawNode:
         return ready
 
     def saved(self, ready: Ready) -> None:
-        """The hard state and the entries of `ready` are on disk, or its snapshot is installed."""
+        """Report that the hard state and entries of `ready` are on disk, or that its snapshot is installed."""
         assert ready is self._in_flight, "not the Ready in flight"
         self._in_flight = None
         steps.saved(self._raft, ready.hard_state, ready.entries, ready.snapshot)
 
     def applied(self, index: Index) -> None:
-        """The state machine has applied everything up to `index`, so more may be handed out."""
+        """Report that the state machine has applied everything up to `index`, so that more may be delivered."""
         self._raft.log.applied(index)
 
     def status(self) -> Status:

@@ -2,13 +2,13 @@
 
 A leader may have been replaced without knowing it. So before it answers a read, a quorum must echo a message that it
 sent after the read arrived: then no newer leader had committed anything when the read arrived. Every append and
-heartbeat carries the number of the newest round, and every answer echoes it, rejections too.
+heartbeat carries the number of the newest round, and every response echoes it, rejections too.
 
     read arrives -> waits -> `begin` (one round for all waiting reads, just before the next messages leave)
                  -> a quorum has echoed that number or a later one -> `confirm` answers (context, index)
 
 A read never joins a round that has already begun, as an echo proves nothing about the time after it was sent.
-A follower asks its leader for the index and answers its own readers.
+A follower requests the index from its leader and serves its own readers.
 
 Lease reads (6.4.1, `Config.lease_reads`) save the round. A node that has heard a leader votes for nobody else for
 election_ticks of its own clock. So a leader may answer at once if a quorum has echoed a round that began n ticks ago,

@@ -20,10 +20,10 @@ from raft.types import NO_NODE, Entry, Index, Role
 def propose(r: Raft, data: Sequence[bytes]) -> None:
     """Append one COMMAND entry for each item. Raises NotLeader, TooManyProposals: then nothing was appended."""
     if r.role is not Role.LEADER:
-        raise NotLeader(f"n{r.node_id:x} does not lead; leader: n{r.leader_id:x}")
+        raise NotLeader(f"n{r.node_id:x} is not the leader; leader: n{r.leader_id:x}")
     if r.transfer_target != NO_NODE:
         # The target must catch up, so the log may not grow (3.10).
-        raise NotLeader(f"n{r.node_id:x} hands leadership over to n{r.transfer_target:x}")
+        raise NotLeader(f"n{r.node_id:x} is transferring leadership to n{r.transfer_target:x}")
     if not data:
         return
     size = 0
@@ -31,7 +31,7 @@ def propose(r: Raft, data: Sequence[bytes]) -> None:
         size += len(item)
     # When nothing waits, a proposal of any size is taken: otherwise a very large one could never be stored.
     if r.uncommitted and r.uncommitted_bytes + size > r.config.uncommitted_bytes_max:
-        raise TooManyProposals(f"{r.uncommitted_bytes} bytes wait for a quorum")
+        raise TooManyProposals(f"{r.uncommitted_bytes} bytes are waiting for a quorum")
     index = r.log.last_index
     term = r.term
     entries = []
@@ -117,13 +117,13 @@ def _advance(r: Raft, match_index: Index) -> bool:
 
 def _handle_rejection(r: Raft, peer: Progress, m: AppendEntriesResponse) -> None:
     if m.rejected_index <= peer.match_index or peer.state is ProgressState.SNAPSHOT:
-        return  # a late answer: the logs are known to agree there, or a snapshot is on its way
+        return  # a late response: the logs are known to agree there, or a snapshot is on its way
     if peer.state is ProgressState.REPLICATE:
         # An earlier append was lost or overtaken. We know where the logs agree.
         trace(r, f"probes n{peer.node_id:x} from {peer.match_index + 1}: it refused {m.rejected_index}")
         peer.become_probe(peer.match_index + 1)
     elif m.rejected_index != peer.next_index - 1:
-        return  # the answer to an earlier probe
+        return  # the response to an earlier probe
     else:
         hint = min(m.match_index, m.rejected_index - 1)
         floor = max(peer.match_index, r.log.first_index - 1)

@@ -90,7 +90,7 @@ def _reset(r: Raft, term: Term) -> None:
     r.heartbeat_due = False
     r.send_due = False
     r.deferred = []
-    # Reads that a former leader has not answered are dropped: their callers ask again with a new context.
+    # Reads that a former leader has not answered are dropped: their callers retry with a new context.
     r.read_round = 0
     r.read_rounds.clear()
     r.round_clocks.clear()

@@ -15,7 +15,7 @@ from raft.core.progress import Progress
 from raft.messages import AppendEntriesResponse, Message, RequestVote, RequestVoteResponse
 from raft.types import NO_NODE, Configuration, Entry, HardState, Index, NodeId, ReadState, Role, SnapshotMeta, Term
 
-READS_WAITING_MAX = 4096  # reads without a round; beyond this the oldest is dropped, and its caller asks again
+READS_WAITING_MAX = 4096  # reads without a round; beyond this the oldest is dropped, and its caller retries
 READ_ROUNDS_MAX = 1024  # rounds that are not confirmed yet; likewise
 
 
@@ -28,7 +28,7 @@ class ReadRound:
     def __init__(self, number: int, index: Index, requests: list[tuple[NodeId, int]]) -> None:
         self.number = number
         self.index = index  # the commit index when the round began
-        self.requests = requests  # (who asked, context)
+        self.requests = requests  # (requesting node, context)
 
 
 @final
@@ -109,7 +109,7 @@ class Raft:
         self.replicated_index: Index = 0  # every member has the log up to here on its disk; only grows in a term
 
         self.clock = 0  # ticks since the start, including those of a stall
-        self.election_elapsed = 0  # ticks since a leader was heard; on a leader, since it last checked for a quorum
+        self.election_elapsed = 0  # ticks since contact with a leader; on a leader, since its last quorum check
         self.election_timeout = 0  # ticks; a new random number each time
         self.heartbeat_elapsed = 0
         self.leader_lost = False  # its process is gone, so elections need not be held off any more (6.2)
@@ -139,11 +139,11 @@ class Raft:
         self.read_rounds: deque[ReadRound] = deque(maxlen=READ_ROUNDS_MAX)  # not confirmed yet, oldest first
         self.reads_waiting: deque[tuple[NodeId, int]] = deque(maxlen=READS_WAITING_MAX)  # for the next round
 
-        # A late answer must not confirm a newer read (S-38). So a context is never used twice, not even after a
-        # restart, and answers to contexts that this process has not asked for are dropped.
+        # A late response must not confirm a newer read (S-38). So a context is never reused, not even after a restart,
+        # and responses to contexts that this process has not requested are dropped.
         self.first_context = rng.below(2**62)
         self.next_context = self.first_context
-        self.read_context: int | None = None  # of the reads that are asked since the last Ready
+        self.read_context: int | None = None  # of the reads requested since the last Ready
 
         # For the next Ready.
         self.messages: list[Message] = []
@@ -156,7 +156,7 @@ def send(r: Raft, message: Message) -> None:
     assert message.to != r.node_id, "a message to ourselves"
     if (
         isinstance(message, (AppendEntriesResponse, RequestVote, RequestVoteResponse))
-        # Our term is not on disk yet, and a crash could make us forget it: nothing may be said in its name.
+        # Our term is not on disk yet and could be lost in a crash, so nothing may be sent in it.
         or r.saved_state.term != r.term
     ):
         r.messages_after_save.append(message)

@@ -38,7 +38,7 @@ def step(r: Raft, m: Message) -> None:
     if isinstance(m, RequestVote) and election.protects_leader(r, m):
         trace(r, f"ignored RequestVote from n{m.sender:x}: n{r.leader_id:x} leads")
         return
-    # A pre-vote, and the answer that grants it, name a term that nobody has begun yet (9.6).
+    # A pre-vote, and the response that grants it, name a term that nobody has begun yet (9.6).
     if m.term > r.term and not (
         (isinstance(m, RequestVote) and m.pre_vote) or (isinstance(m, RequestVoteResponse) and m.pre_vote and m.granted)
     ):
@@ -111,7 +111,7 @@ def _step_leader(r: Raft, m: Message) -> None:
 
 
 def _step_follower(r: Raft, m: Message) -> None:
-    """For followers and both kinds of candidates: they differ only in the answers they wait for."""
+    """For followers and both kinds of candidates: they differ only in the responses they wait for."""
     if isinstance(m, FROM_LEADER):
         if r.leader_id != m.sender:
             if r.leader_id != NO_NODE:
@@ -138,7 +138,7 @@ def _step_follower(r: Raft, m: Message) -> None:
 
 def _answer_old_term(r: Raft, m: Message) -> None:
     """Tell a sender in an older term what ours is (3.3). If it leads, it steps down, which also frees a candidate
-    that everybody else ignores (S-06). Answers of an older term are late and are dropped."""
+    that everybody else ignores (S-06). Responses of an older term are late and are dropped."""
     if isinstance(m, RequestVote):
         election.refuse(r, m)
     elif isinstance(m, AppendEntries):
@@ -150,10 +150,10 @@ def _answer_old_term(r: Raft, m: Message) -> None:
 
 
 def _fault(r: Raft, m: Message) -> str:  # noqa: PLR0911
-    """Why the message cannot be true, or "". Messages that are merely late pass.
+    """Return why the message is implausible, or "". Messages that are merely late pass.
 
     A leader or candidate may belong to a configuration that has not reached us yet, so it need not be a member in
-    ours (4.2.1). Answers and questions are accepted from members only.
+    ours (4.2.1). Responses and requests are accepted from members only.
     """
     if m.to != r.node_id:
         return f"it is for n{m.to:x}"

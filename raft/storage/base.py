@@ -1,8 +1,8 @@
-"""LogStorage: where a node keeps its log, term and vote.
+"""LogStorage: the interface for storing a node's log, term and vote.
 
-The driver calls `save` once per Ready, which is one write and at most one fsync. The data is stored only when `save`
-has returned. Every error of it is final and the process must stop: after a failed fsync nobody knows what the disk
-holds, and a second fsync may succeed without writing what the first one lost.
+The driver calls `save` once per Ready, which is one write and at most one fsync. The data is stored only once `save`
+has returned. Every error is fatal and the process must exit: after a failed fsync the disk's content is unknown, and a
+second fsync may succeed without writing what the first one lost.
 
 `save` may run in a thread while the loop reads. The loop then reads only entries that earlier saves have stored and
 this one does not replace, as the core keeps everything newer in memory. `save`, `reset` and `compact` may be called
@@ -18,7 +18,7 @@ from raft.types import NO_NODE, Configuration, Entry, HardState, Index, Term
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """What a node finds at its start."""
+    """The stored state that a node starts from."""
 
     hard_state: HardState
     configuration: Configuration  # as of first_index - 1; CONFIGURATION entries after it change it
@@ -33,7 +33,7 @@ class LogStorage(LogReader):
 
     @abstractmethod
     def load(self) -> Loaded:
-        """Open the log, repair a torn end, and return what is stored. Called once, before anything else.
+        """Open the log, repair a torn tail, and return the stored state. Call this once, before anything else.
 
         If the configuration has no voters, there is no log yet: `reset` starts one. The commit index is at most
         last_index. Raises Corrupt, UnknownFormat, InUse, StorageError.
@@ -64,18 +64,18 @@ class LogStorage(LogReader):
 
     @abstractmethod
     def bytes_after(self, index: Index) -> int:
-        """About how many bytes the entries after `index` take; first_index - 1 <= index <= last_index."""
+        """Return the approximate size of the entries after `index`; first_index - 1 <= index <= last_index."""
 
     @abstractmethod
     def bytes_stored(self) -> int:
-        """How many bytes the log takes on disk."""
+        """Return the size of the log on disk."""
 
     @abstractmethod
     def close(self) -> None: ...
 
 
 def state_after_reset(state: HardState, index: Index, term: Term) -> HardState:
-    """The hard state after a `reset`."""
+    """Return the hard state after a `reset`."""
     if state.term < term:
         return HardState(term, NO_NODE, index)
     return HardState(state.term, state.vote, index)

@@ -1,4 +1,4 @@
-"""EntryCache: the newest entries, up to a number of bytes. Most reads, for followers and for apply, want these."""
+"""A size-bounded cache of the newest entries, which most reads for followers and for apply request."""
 
 from typing import Final, final
 
@@ -9,7 +9,7 @@ _OVERHEAD: Final = 150  # bytes that an entry takes besides its data
 
 @final
 class EntryCache:
-    """Entries without a gap. One may read them while a thread writes, except for those that the thread replaces."""
+    """Holds consecutive entries. Reads are safe while a thread writes, except for entries that it replaces."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -44,12 +44,12 @@ class EntryCache:
             self._low += 1
 
     def cut(self, index: Index) -> None:
-        """Forget everything after `index`."""
+        """Drop the entries after `index`."""
         for beyond in range(max(index + 1, self._low), self._low + len(self._entries)):
             self._forget(beyond)
 
     def compact(self, index: Index) -> None:
-        """Forget everything up to `index`."""
+        """Drop the entries up to `index`."""
         while self._entries and self._low <= index:
             self._forget(self._low)
             self._low += 1

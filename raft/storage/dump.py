@@ -1,8 +1,8 @@
-"""Reads a log directory for people to look at. Nothing is repaired, locked or written.
+"""Read a log directory for inspection, without repairing, locking or writing anything.
 
-SegmentedStorage.load reads the same records, but it cuts off a torn end and refuses damage, as a member must. Here
-both are lines of `problems`, so that one can see how far a broken log is good, and what follows. The data of an entry
-is read only when it is asked for.
+Recovery (recovery.py) reads the same records, but truncates a torn tail and refuses corruption, as a member must. Here
+both are reported in `problems`, so that an operator can see how much of a broken log is valid. The data of an entry is
+read only on request.
 """
 
 from collections.abc import Iterator
@@ -33,7 +33,7 @@ _TYPES: Final = frozenset(RecordType)
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One record and its place. The first of a segment is its origin: SEGMENT or RESET."""
+    """A record and its location. The first record of a segment is its origin: SEGMENT or RESET."""
 
     path: Path
     offset: int
@@ -83,7 +83,7 @@ class LogImage:
             yield from [_origin_record(path, data, read), *_records(path, data, read)]
 
     def _take(self, record: Record) -> None:
-        """Apply a record, as SegmentedStorage.load does."""
+        """Apply a record, as recovery does."""
         if record.type is RecordType.ENTRY:
             place = (record.path, record.offset + HEAD_SIZE, len(record.body), record.term, int(record.kind))
             self._places[record.index] = place
@@ -174,14 +174,14 @@ def _records(path: Path, data: bytes, read: OriginRead) -> Iterator[Record]:
 
 
 def _look_behind(image: LogImage, file: Path, data: bytes, end: int, read: OriginRead, *, is_last: bool) -> None:
-    """Look at what follows the last good record: zeros, the rest of a torn write, or damage.
+    """Classify what follows the last valid record: zeros, the rest of a torn write, or corruption.
 
-    Behind its zeros a reused file has the records of an earlier segment, with another tag.
+    After its zeros, a reused file holds the records of an earlier segment, which have a different tag.
     """
     if not any(data[end : end + HEAD_SIZE]) and data.find(read.origin.tag.to_bytes(8, "little"), end) < 0:
         return
     later = find_later_batch(data, end, read.origin.tag)
     if later is not None or not is_last:
-        image.problems.append(f"{file.name}: damaged at byte {end}: records of later writes follow")
+        image.problems.append(f"{file.name}: corrupt at byte {end}: records of later writes follow")
     else:
         image.problems.append(f"{file.name}: torn at byte {end}: a write that was never acknowledged")

@@ -17,9 +17,10 @@
     TRUNCATE  last entry that stays           -
     COMPACT   last entry not needed           configuration at index, its context
 
-`batch` tells a torn write from damage. The records of one fsync may reach the disk in any order and in part, so after a
-power cut a bad record may have good ones of its own batch behind it. But a good record whose batch begins behind the
-bad one was written after the fsync of the bad one had returned. So the bad one was on the disk, and was damaged later.
+`batch` distinguishes a torn write from corruption. The records of one fsync may reach the disk partially and in any
+order, so after a power failure an invalid record may be followed by valid ones of its own batch. But a valid record
+whose batch begins after the invalid one was written after that one's fsync had returned. The invalid record was
+therefore on disk, and was corrupted later.
 """
 
 from dataclasses import dataclass
@@ -42,7 +43,7 @@ _ORIGIN: Final = Struct("<QQQQQQ")
 
 HEAD_SIZE: Final = HEAD.size
 _TAG_OFFSET: Final = 8
-_ORIGIN_BYTES_MAX: Final = 1024 * 1024  # enough for 100,000 members: anything larger is damage
+_ORIGIN_BYTES_MAX: Final = 1024 * 1024  # enough for 100,000 members; a larger size indicates corruption
 
 
 class RecordType(IntEnum):
@@ -59,7 +60,7 @@ KINDS: Final = frozenset(int(kind) for kind in EntryKind)
 
 
 class Malformed(Exception):
-    """The bytes are not what should be there. The caller decides what that means."""
+    """The bytes are invalid. The caller decides whether that is a torn write or corruption."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +118,7 @@ def decode_format(data: bytes) -> int:
         raise Malformed("the file is too short")
     magic, format_, crc = PREFIX.unpack_from(data)
     if magic != MAGIC or crc != crc32(data[: PREFIX.size - 4]):
-        raise Malformed("the file is no segment of a log")
+        raise Malformed("the file is not a log segment")
     return int(format_)
 
 

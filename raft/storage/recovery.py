@@ -28,7 +28,7 @@ from raft.storage.record import (
     find_later_batch,
     origin_size,
 )
-from raft.storage.segment import Segment, cut_after, damaged
+from raft.storage.segment import Segment, corrupt_log, cut_after
 from raft.types import NO_NODE, Configuration, Entry, EntryKind, HardState, Index, Term
 
 
@@ -56,7 +56,7 @@ class Recovery:
         if self.segments:
             oldest = self.segments[0]
             if self.compacted[0] < oldest.start - 1:
-                raise damaged(oldest.path, 0, f"the segments with the entries before {oldest.start} are missing")
+                raise corrupt_log(oldest.path, 0, f"the segments with the entries before {oldest.start} are missing")
             self._repair(self.segments[-1], data)
 
     def _open_needed(self) -> list[tuple[Segment, OriginRead]]:
@@ -81,10 +81,10 @@ class Recovery:
                 raise UnknownFormat(f"{path} has format {format_}; this version knows {FORMATS}")
             read = decode_origin(file.pread(origin_size(start), 0))
         except Malformed as error:
-            raise damaged(path, 0, str(error)) from error
+            raise corrupt_log(path, 0, str(error)) from error
         origin = read.origin
         if path.name != file_name(origin.segment_id):
-            raise damaged(path, 0, f"this is segment {origin.segment_id}")
+            raise corrupt_log(path, 0, f"this is segment {origin.segment_id}")
         return Segment(origin.segment_id, origin.tag, path, file, origin.base_index + 1, read.end, file.size()), read
 
     def _replay(self, segment: Segment, read: OriginRead) -> bytes:
@@ -92,7 +92,7 @@ class Recovery:
         origin = read.origin
         if self.segments and read.previous != self.chain:
             before = self.segments[-1]
-            raise damaged(before.path, before.end, f"a bad record (segment {origin.segment_id} follows)")
+            raise corrupt_log(before.path, before.end, f"a bad record (segment {origin.segment_id} follows)")
         self.segments.append(segment)
         self.hard_state = origin.hard_state
         self.compacted = (origin.compacted_index, origin.compacted_term)
@@ -118,7 +118,7 @@ class Recovery:
                 self._replay_other(segment.path, offset, type_, index, term, data[offset + HEAD_SIZE : stop])
             elif kind in KINDS:
                 if index != self.last_index + 1:
-                    raise damaged(segment.path, offset, f"entry {index} behind entry {self.last_index}")
+                    raise corrupt_log(segment.path, offset, f"entry {index} behind entry {self.last_index}")
                 self.last_index = index
                 terms.append(term)
                 offsets.append(offset)
@@ -144,7 +144,7 @@ class Recovery:
             try:
                 self.configuration, self.context = decode_configuration(body)
             except Malformed as error:
-                raise damaged(path, offset, str(error)) from error
+                raise corrupt_log(path, offset, str(error)) from error
         else:
             raise UnknownFormat(f"{path}: record of type {type_} at byte {offset}: written by a later version")
 
@@ -152,7 +152,7 @@ class Recovery:
         """Truncate a torn write and make everything before it durable. Raises Corrupt if it is not a torn write."""
         later = find_later_batch(data, segment.end, segment.tag)
         if later is not None:
-            raise damaged(segment.path, segment.end, f"a bad record (byte {later} was written by a later fsync)")
+            raise corrupt_log(segment.path, segment.end, f"a bad record (byte {later} was written by a later fsync)")
         segment.file.truncate(segment.end)
         segment.filled = segment.end
         # After a failed fsync Linux marks the pages as clean although the disk never got them, and the next fsync

@@ -18,10 +18,10 @@ from raft.types import Entry, EntryKind, Index
 _GAP_MAX: Final = 4096  # dead bytes between two entries that are read along, to save a second read
 
 
-def damaged(path: Path, offset: int, what: str) -> Corrupt:
+def corrupt_log(path: Path, offset: int, what: str) -> Corrupt:
     return Corrupt(
-        f"{path}: {what} at byte {offset}. What this member has acknowledged can no longer be read, so it must not "
-        "take part. Restore it from the others: remove it from the cluster and add it again with an empty directory"
+        f"{path}: {what} at byte {offset}. The Raft log is corrupt: acknowledged entries cannot be read, so this "
+        "member must not rejoin. To repair it, remove it from the cluster and add it again with an empty directory"
     )
 
 
@@ -47,7 +47,7 @@ class Segment:
         return self.start + len(self.terms) - 1
 
     def cut(self, index: Index) -> None:
-        """Forget the entries after `index`."""
+        """Remove the entries after `index` from the index."""
         keep = max(index + 1 - self.start, 0)
         del self.terms[keep:], self.offsets[keep:], self.lengths[keep:]
         self.start = min(self.start, index + 1)
@@ -81,14 +81,14 @@ class Segment:
         start = offset - begin
         stop = start + HEAD_SIZE + self.lengths[i]
         if stop > len(data):
-            raise damaged(self.path, offset, f"entry {index} is cut off")
+            raise corrupt_log(self.path, offset, f"entry {index} is truncated")
         crc, _, tag, _, length, type_, kind, _, found_index, term = HEAD.unpack_from(data, start)
         if (
             crc32(memoryview(data)[start + 4 : stop]) != crc
             or (tag, length, type_, found_index) != (self.tag, self.lengths[i], ENTRY, index)
             or term != self.terms[i]
         ):
-            raise damaged(self.path, offset, f"entry {index} is not what was written")
+            raise corrupt_log(self.path, offset, f"entry {index} is not what was written")
         return Entry(index, term, data[start + HEAD_SIZE : stop], EntryKind(kind))
 
 

@@ -1,12 +1,12 @@
-"""SegmentedStorage: the log on disk. DESIGN.md in this directory explains it as a whole.
+"""The on-disk log. DESIGN.md in this directory describes the whole design.
 
     0000000000000007.log      0000000000000008.log                      (in a directory of their own, with LOCK)
     |origin|records ........| |origin|records ....|zeros|
                                                   ^ end: the next save goes here
 
-A save is one pwritev into the zeros and one fdatasync. Every change is a new record behind the last one, even a
-truncation. Nothing is changed in place, so a crash always leaves a prefix of what was written. recovery.py replays
-that prefix at startup, and directory.py manages the files.
+A save is one pwritev into the zeros and one fdatasync. Every change, even a truncation, is a new record after the last
+one. Nothing is changed in place, so a crash always leaves a prefix of what was written. recovery.py replays that prefix
+at startup, and directory.py manages the files.
 
 A save writes its records in this order: TRUNCATE, STATE, entries. If the commit index came before the truncation, a
 crash between the two would commit the entries that were about to be removed. If the entries came before the term, a
@@ -48,9 +48,9 @@ _PAGE: Final = 4096  # zeros end with a page, so the kernel need not read the re
 
 
 class SegmentedStorage(LogStorage):
-    """After the first error of the disk every call raises StorageError: an fsync is never repeated.
+    """A log in segment files. After the first disk error every call raises StorageError; an fsync is never retried.
 
-    Reads may run at the same time as a save, reset or compact; those three wait for each other.
+    Reads may run concurrently with a save, reset or compact. Those three exclude each other.
     """
 
     def __init__(
@@ -176,7 +176,7 @@ class SegmentedStorage(LogStorage):
         buffers.append(body)
 
     def _append_entries(self, buffers: list[Buffer], entries: list[Entry], offset: int) -> list[int]:
-        """Adds heads and data to `buffers`, without copying the data. Returns the offsets."""
+        """Add headers and data to `buffers` without copying the data, and return the offsets of the records."""
         chain, tag, batch = self._chain, self._segments[-1].tag, self._batch
         index = entries[0].index if entries else 0
         offsets: list[int] = []
@@ -211,7 +211,7 @@ class SegmentedStorage(LogStorage):
             fail("walAfterSync")
 
     def _zeros(self, begin: int, end: int) -> memoryview:
-        """To follow what is written from `begin` to `end`."""
+        """Return the zeros to write after the range from `begin` to `end`."""
         size = (2 * _PAGE if end - begin >= _LARGE_BYTES else len(_FILL)) - end % _PAGE
         return _FILL[: min(size, max(self._segment_bytes - end, HEAD_SIZE))]
 
@@ -238,7 +238,7 @@ class SegmentedStorage(LogStorage):
         self._segments.append(self._start_segment(is_reset=False, base=base))
 
     def _start_segment(self, *, is_reset: bool, base: tuple[Index, Term]) -> Segment:
-        """The file gets its name only when its origin is durable, so a bad origin is damage and never a torn write."""
+        """Create a segment. It is renamed only once its origin is durable, so an invalid origin means corruption."""
         segment_id = self._segments[-1].segment_id + 1 if self._segments else 1
         tag = self._directory.file_system.random_tag()
         origin = Origin(
@@ -285,7 +285,7 @@ class SegmentedStorage(LogStorage):
                 raise self._fail("reset", error) from error
 
     def compact(self, index: Index, configuration: Configuration, context: bytes = b"") -> None:
-        """Give up the segments that hold no entry after `index`, if there are any."""
+        """Release the segments that hold no entry after `index`, if there are any."""
         try:
             with self._writing:
                 self._check()
@@ -321,11 +321,11 @@ class SegmentedStorage(LogStorage):
             raise type(self._broken)(*self._broken.args)
 
     def _fail(self, what: str, error: OSError) -> StorageError:
-        """After a failed write or fsync nobody knows what the disk holds. Only a new start can find out."""
+        """Mark the storage as failed. After a failed write or fsync, only recovery can tell what the disk holds."""
         self._broken = StorageError(f"{self._path}: {what} failed: {error}")
         return self._broken
 
-    # Starting
+    # Startup
 
     def load(self) -> Loaded:
         recovery = Recovery(self._directory)
@@ -352,9 +352,9 @@ class SegmentedStorage(LogStorage):
         self._directory.remove_unused([segment.path for segment in self._segments])
 
     def _clamp_commit(self) -> None:
-        """A crash may keep the commit index of a save and lose its last entries (S-49).
+        """Lower a commit index that is beyond the log. A crash may keep it and lose the last entries (scenario S-49).
 
-        Save a lower one: otherwise the next start would take for committed whatever has been stored there since.
+        The lower index must be saved, or the next start would treat whatever was stored there since as committed.
         """
         state = self._hard_state
         if state.commit > self._last_index:

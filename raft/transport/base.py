@@ -1,6 +1,7 @@
-"""Transport: carries messages between nodes. It may lose, delay, reorder or repeat them, and never blocks.
+"""The Transport interface, which carries messages between nodes.
 
-Snapshots have a connection of their own, so that no message waits behind them (raft/snapshot.py).
+A transport may lose, delay, reorder or duplicate messages, but never blocks. Snapshots use a separate connection, so
+that messages do not queue behind them (raft/snapshot.py).
 """
 
 import asyncio
@@ -14,20 +15,20 @@ from raft.types import NodeId
 
 Receive = Callable[[list[Message]], None]
 
-# Of a transfer, in bytes per second. At most a quarter of the event loop's time goes into it.
+# The speed of a snapshot transfer in bytes per second. It takes at most a quarter of the event loop's time.
 SPEED_MIN: Final = 8 << 20
 SPEED_MAX: Final = 32 << 20
 LATE_SECONDS: Final = 0.005
-BEHIND_SECONDS: Final = 0.25  # what a late loop has cost is made up for, so that SPEED_MIN holds on a busy machine
-FASTER: Final = 1.01  # for each piece in time: one of 70 may be late, which clients see in their 99th percentile
+BEHIND_SECONDS: Final = 0.25  # time lost to a late loop is made up, so that SPEED_MIN holds on a busy machine
+FASTER: Final = 1.01  # per punctual piece; one in 70 may be late, which clients see in their 99th percentile
 
 
 class Transport(ABC):
-    """Each node has one. tests/raft/test_transport.py tests all implementations."""
+    """The network of one node. tests/raft/test_transport.py tests all implementations."""
 
-    # The node sets them before `start`.
-    on_unreachable: Callable[[NodeId], None] | None = None  # a peer's stream has ended, and its host refuses a new one
-    snapshot_bytes_per_second: int = 0  # for each snapshot that is sent, at most; 0: as Pace
+    # The node sets these before `start`.
+    on_unreachable: Callable[[NodeId], None] | None = None  # a peer's stream closed, and its host refuses a new one
+    snapshot_bytes_per_second: int = 0  # the limit for each outgoing snapshot; 0 means SPEED_MAX
 
     @abstractmethod
     async def start(self, receive: Receive, receive_snapshot: SnapshotReceiver | None = None) -> None:
@@ -42,9 +43,9 @@ class Transport(ABC):
 
     @abstractmethod
     async def send_snapshot(self, to: NodeId, header: SnapshotHeader, reader: SnapshotReader) -> None:
-        """Return once `to` has installed the snapshot. If an earlier attempt was cut off, go on from there.
+        """Send a snapshot and wait until `to` has installed it. An interrupted earlier attempt is resumed.
 
-        Raises SnapshotFailed and errors of `reader`. May be cancelled.
+        Raises SnapshotFailed, or whatever `reader` raises. It may be cancelled.
         """
 
     @abstractmethod
@@ -53,7 +54,7 @@ class Transport(ABC):
 
     @abstractmethod
     def connected(self) -> frozenset[NodeId]:
-        """The peers to which we have an open stream."""
+        """Return the peers to which a stream is open."""
 
     @abstractmethod
     async def stop(self) -> None: ...
@@ -61,14 +62,14 @@ class Transport(ABC):
 
 @final
 class Pace:
-    """Keeps a transfer at or below a number of bytes per second, and lets everything else go first.
+    """Rate-limits a snapshot transfer, and backs off in favour of other work.
 
-    Where the event loop wakes up late, clients wait too. Then the transfer goes on at half the speed, and gets faster
-    again with each piece.
+    When the event loop wakes up late, clients are waiting too. The transfer then halves its speed, and speeds up again
+    with each punctual piece.
     """
 
     def __init__(self, bytes_per_second: int = 0) -> None:
-        """0: SPEED_MAX."""
+        """A limit of 0 means SPEED_MAX."""
         self._most = bytes_per_second or SPEED_MAX
         self._least = min(self._most, SPEED_MIN)
         self._speed: float = self._least
@@ -90,7 +91,7 @@ class Pace:
 
 
 def by_peer(messages: list[Message]) -> dict[NodeId, list[Message]]:
-    """The messages for each peer, in order."""
+    """Group messages by recipient, keeping their order."""
     frames: dict[NodeId, list[Message]] = {}
     for message in messages:
         frames.setdefault(message.to, []).append(message)

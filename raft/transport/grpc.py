@@ -1,4 +1,4 @@
-"""Transport over gRPC: each pair of nodes has one long stream in each direction (raft.v1.Peer/Stream).
+"""The gRPC transport. Each pair of nodes has one long-lived stream in each direction (raft.v1.Peer/Stream).
 
     sender                                   receiver
       | -- call; metadata: who, to whom -->    |   checks: format, cluster, "is it me?", check_peer
@@ -6,13 +6,13 @@
       |   checks the Hello likewise            |
       | -- frame, frame, frame ... -->         |   one MessageBatch each, in order
 
-Both ends check who the other is before the first frame (raft/transport/identity.py). A node that is refused hears the
-reason by `on_refused` and may give up; until then it tries again.
+Both sides verify the other's identity before the first frame (identity.py). A refused node gets the reason through
+`on_refused` and may give up; until then it keeps retrying.
 
-Each peer has a task, a channel and a queue of its own, so a dead peer delays nobody. Messages are lost while there is
-no stream or the queue is full; Raft sends them again if they still matter. All messages that wait when a write begins
-leave as one frame. Each attempt to connect uses a new channel, as gRPC would wait longer and longer on an old one,
-even after a partition has ended.
+Each peer has its own task, channel and queue, so an unreachable peer delays no other. Messages are dropped while there
+is no stream or the queue is full; Raft resends them if they still matter. All messages that are queued when a write
+begins are sent as one frame. Each connection attempt uses a new channel, because an old one would keep backing off even
+after a partition has healed.
 """
 
 import asyncio
@@ -47,9 +47,9 @@ SERVICE: Final = "raft.v1.Peer"
 METHOD: Final = "/raft.v1.Peer/Stream"
 QUEUE_BYTES_MAX: Final = 64 * 1024 * 1024  # per peer: twice as much as the core keeps in flight
 FRAME_BYTES_WANTED: Final = 4 * 1024 * 1024  # larger frames are split, so that a heartbeat does not wait for long
-HELLO_SECONDS: Final = 2.0  # from the attempt to connect to the answer
+HELLO_SECONDS: Final = 2.0  # from the connection attempt to the Hello
 BACKOFF_SECONDS_MIN: Final = 0.05  # before the first retry, as a restarted process is soon back
-BACKOFF_SECONDS_MAX: Final = 1.0  # so long it takes at most to reconnect after a partition
+BACKOFF_SECONDS_MAX: Final = 1.0  # bounds the time to reconnect after a partition
 BACKOFF_GRAIN: Final = 1024  # how many values the random part of a wait can have
 SCHEMES: Final = ("http", "https")
 
@@ -60,7 +60,7 @@ CHANNEL_OPTIONS: Final[Arguments] = [
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 1_000),  # the time for one attempt to connect, which is 20 s by default
     ("grpc.max_reconnect_backoff_ms", 1_000),
-    ("grpc.keepalive_time_ms", 2_000),  # with the timeout below, it takes 4 s to notice that a peer has vanished
+    ("grpc.keepalive_time_ms", 2_000),  # with the timeout below, an unreachable peer is detected in 4 s
     ("grpc.keepalive_timeout_ms", 2_000),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
@@ -99,23 +99,23 @@ def default_channel(url: str, arguments: Arguments) -> grpc.aio.Channel:
 
 
 def address_of(url: str) -> str:
-    """ "http[s]://host:port" -> "host:port". Raises ConfigError."""
+    """Convert "http[s]://host:port" to "host:port". Raises ConfigError."""
     parts = urlsplit(url)
     try:
         port = parts.port
     except ValueError as error:
         raise ConfigError(f"{url}: {error}") from error
     if parts.scheme not in SCHEMES or not parts.hostname or port is None or parts.path not in {"", "/"}:
-        raise ConfigError(f"{url}: a peer's address is http://host:port or https://host:port")
+        raise ConfigError(f"{url}: a peer URL must be http://host:port or https://host:port")
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
     return f"{host}:{port}"
 
 
 def _check_schemes(listen_urls: list[str], server_factory: ServerFactory) -> None:
-    """A port must speak TLS exactly when its URL says so: otherwise it may be more open than its owner thinks."""
+    """Check that a port uses TLS exactly if its URL says so, or it could be less protected than intended."""
     schemes = {urlsplit(url).scheme for url in listen_urls}
     if len(schemes) > 1:
-        raise ConfigError("the peers' port speaks TLS on all of its addresses or on none")
+        raise ConfigError("the peer port must use TLS on all of its addresses or on none")
     if "https" in schemes and server_factory is default_server:
         raise ConfigError("https:// needs a server_factory with a certificate")
 
@@ -134,17 +134,17 @@ class GrpcTransport(Transport):
         queue_bytes_max: int = QUEUE_BYTES_MAX,
         services: list[Callable[[Any], None]] | None = None,
     ) -> None:
-        """The factories choose the implementation of gRPC. `services` are called with the server before it starts, to
-        register more services on the same port.
+        """Create a transport. The factories choose the gRPC implementation.
 
-        `check_peer` is called for each peer that connects to us or that we connect to, once cluster and node id fit.
-        `on_refused` is called on the loop, once for each new reason.
+        `services` are called with the server before it starts, to register more services on the same port. `check_peer`
+        is called for each incoming and outgoing connection whose cluster and node IDs match. `on_refused` is called on
+        the loop, once for each new reason.
 
-        Raises ConfigError if listen_urls mix http:// and https://, or contain https:// without a server_factory.
+        Raises ConfigError if `listen_urls` mix http:// and https://, or contain https:// without a `server_factory`.
         """
         _check_schemes(listen_urls, server_factory)
         self.identity = identity
-        self.listening: list[str] = []  # after the start: the URLs with the ports that are really used
+        self.listening: list[str] = []  # after `start`: the URLs with their actual ports
         self.channel_factory = channel_factory
         self.check_peer = check_peer
         self.on_sent: Traffic | None = None  # called for each frame
@@ -163,7 +163,7 @@ class GrpcTransport(Transport):
         self._links: dict[NodeId, _Link] = {}
         self._inbound: dict[NodeId, object] = {}  # the newest stream from each peer; older ones are ignored
         self._connected: frozenset[NodeId] = frozenset()
-        self.unsent: Counter[NodeId] = Counter()  # messages that were lost for want of a stream or of room in the queue
+        self.unsent: Counter[NodeId] = Counter()  # messages dropped because there was no stream or the queue was full
 
     async def start(self, receive: Receive, receive_snapshot: SnapshotReceiver | None = None) -> None:
         """Raises OSError when an address is not available."""
@@ -199,7 +199,7 @@ class GrpcTransport(Transport):
     async def send_snapshot(self, to: NodeId, header: SnapshotHeader, reader: SnapshotReader) -> None:
         link = self._links.get(to)
         if link is None:
-            raise SnapshotFailed(f"{to:x} is no peer")
+            raise SnapshotFailed(f"{to:x} is not a peer")
         channel = self.channel_factory(link.url, CHANNEL_OPTIONS)
         try:
             sender = grpc_snapshots.Sender(self.identity, self.check_peer, self.runtime, header, reader)
@@ -234,7 +234,7 @@ class GrpcTransport(Transport):
         self.runtime.close()
 
     def _connect(self) -> None:
-        """Have one link for each peer, and a new one when its URLs have changed."""
+        """Keep one link for each peer, and replace it when the peer's URLs change."""
         for node_id, link in list(self._links.items()):
             if self._peers.get(node_id) != link.urls:
                 link.close()
@@ -248,7 +248,7 @@ class GrpcTransport(Transport):
         self.note_connected()
 
     def note_connected(self) -> None:
-        """A link has gone up or down."""
+        """Update the set of connected peers after a link has gone up or down."""
         self._connected = frozenset([node_id for node_id, link in self._links.items() if link.up])
 
     # Calls from peers
@@ -271,14 +271,14 @@ class GrpcTransport(Transport):
                 if not self._take(peer.node_id, stream, frame):
                     return
         except MalformedMessage as error:
-            logger.error("%x cuts the stream of %x: %s", own.node_id, peer.node_id, error)
+            logger.error("%x closed the stream from %x: %s", own.node_id, peer.node_id, error)
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
         finally:
             if self._inbound.get(peer.node_id) is stream:
                 del self._inbound[peer.node_id]
 
     def _take(self, peer: NodeId, stream: object, frame: bytes) -> bool:
-        """False when the stream is not wanted any more. Raises MalformedMessage."""
+        """Deliver a frame. Return False if the stream is obsolete. Raises MalformedMessage."""
         receive = self._receive
         if receive is None or self._inbound.get(peer) is not stream:
             return False
@@ -289,7 +289,7 @@ class GrpcTransport(Transport):
         return True
 
     def _take_at_once(self, peer: NodeId, stream: object, frame: bytes) -> bool:
-        """Saves a turn of the loop. Whatever is unusual is left to the stream's task."""
+        """Deliver a frame without waking the stream's task. Anything unusual is left to that task."""
         try:
             return not is_armed("peerAfterRead") and self._take(peer, stream, frame)
         except MalformedMessage:
@@ -299,16 +299,16 @@ class GrpcTransport(Transport):
         peer = await self._identify(context)
         receiver = self._receive_snapshot
         if receiver is None:
-            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "this node takes no snapshots")
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "this node does not accept snapshots")
             return
         async for answer in grpc_snapshots.serve(self.identity, peer, receiver, self.on_snapshot, chunks, context):
             yield answer
 
     async def _identify(self, context: Any) -> PeerIdentity:
-        """Who calls us. Ends the call if it is refused."""
+        """Return the caller's identity, or abort the call if the caller is refused."""
         peer, reason = identify(dict(context.invocation_metadata() or ()), self.identity, self.check_peer)
         if peer is None:
-            logger.warning("%x refuses a peer at %s: %s", self.identity.node_id, context.peer(), reason)
+            logger.warning("%x refused a peer at %s: %s", self.identity.node_id, context.peer(), reason)
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
             raise PeerRefused(reason)
         return peer
@@ -322,7 +322,7 @@ class GrpcTransport(Transport):
 
 
 class _Link:
-    """The connection to one peer: a task that connects, sends what is queued, and begins again when it fails."""
+    """The connection to one peer: a task that connects, sends queued messages, and reconnects after a failure."""
 
     def __init__(self, transport: GrpcTransport, node_id: NodeId, urls: list[str]) -> None:
         self.urls = urls
@@ -353,7 +353,7 @@ class _Link:
             else:
                 self._transport.unsent[self._node_id] += 1
         if was_empty and self._call is not None and not is_armed("peerBeforeWrite"):
-            # Write here: waking the task would take two turns of the loop, and the node's fsync blocks one of them.
+            # Write here: waking the task would take two loop iterations, and the node's fsync blocks one of them.
             while self._queue and self._call.is_writable:
                 self._call.write_nowait(self._next_frame())
         if self._queue:
@@ -376,18 +376,18 @@ class _Link:
             refused = False
             try:
                 await self._converse(url)
-                trouble = "the peer ended the stream"
+                trouble = "the peer closed the stream"
             except grpc.aio.AioRpcError as error:
                 refused = error.code() is grpc.StatusCode.FAILED_PRECONDITION
                 trouble = f"{error.code().name}: {error.details()}"
             except TimeoutError:
-                trouble = "no answer"
+                trouble = "no response"
             except (MalformedMessage, OSError, asyncio.InvalidStateError) as error:
                 trouble = str(error)
             if self._closed:
                 return  # gRPC may turn the cancellation into an error of the call
             self._report(url, trouble, refused)
-            await self._look_for_process(url)
+            await self._probe_process(url)
             if runtime.clock() - began > BACKOFF_SECONDS_MAX * 1e9:
                 failures = 0  # the stream was up for a while
             backoff = min(BACKOFF_SECONDS_MIN * 2**failures, BACKOFF_SECONDS_MAX)
@@ -400,10 +400,10 @@ class _Link:
             except TimeoutError:
                 continue
 
-    async def _look_for_process(self, url: str) -> None:
-        """After a stream has ended, find out whether the process is gone: then its host refuses a connection.
+    async def _probe_process(self, url: str) -> None:
+        """After a stream has closed, check whether the peer's process has exited, in which case its host refuses.
 
-        This uses a plain connection, as gRPC does not tell a refusal from no answer.
+        This uses a plain TCP connection, because gRPC does not distinguish a refusal from a timeout.
         """
         on_unreachable = self._transport.on_unreachable
         if not self._lost or on_unreachable is None:
@@ -416,11 +416,11 @@ class _Link:
         except ConnectionRefusedError:
             on_unreachable(self._node_id)
         except OSError:
-            return  # a timeout, for example: ask again with the next attempt
+            return  # a timeout, for example; check again after the next attempt
         self._lost = False
 
     async def _converse(self, url: str) -> None:
-        """Connect, and send until the stream ends. Raises the reason."""
+        """Connect, and send until the stream closes. Raises the error that closed it."""
         own = self._transport.identity
         metadata = metadata_of(own, self._node_id)
         channel = self._transport.channel_factory(url, CHANNEL_OPTIONS)
@@ -445,7 +445,7 @@ class _Link:
             await channel.close()
 
     async def _write_frames(self, call: Any, ended: "asyncio.Task[object]") -> None:
-        """Return when the stream has ended. The reason comes from reading, as a failed write does not know it."""
+        """Write until the stream closes. The reason comes from the reader, since a failed write does not report it."""
         while not ended.done():
             if not self._queue:
                 self._wakeup.clear()
@@ -497,7 +497,7 @@ class _Link:
             self._queue_bytes = 0
 
     def _report(self, url: str, trouble: str, refused: bool) -> None:
-        """Log a reason when it is new, and not for each attempt."""
+        """Log a failure, unless it is the same as the previous one."""
         if trouble == self._trouble:
             return
         self._trouble = trouble

@@ -61,8 +61,8 @@ Watch: TypeAlias = Callable[[str, NodeId], AbstractContextManager[None]]
 
 METHOD: Final = "/raft.v1.Peer/Snapshot"
 WINDOW_BYTES: Final = 16 * PIECE_BYTES  # sent and not yet stored
-SILENCE_SECONDS: Final = 60.0  # after so long without an answer the other side is given up
-BEAT_SECONDS: Final = 2.0  # how often the receiver sends a sign of life while it installs
+TIMEOUT_SECONDS: Final = 60.0  # the transfer fails after this long without a message from the other side
+BEAT_SECONDS: Final = 2.0  # how often the receiver sends a keepalive during the installation
 
 
 class Sender:
@@ -78,18 +78,18 @@ class Sender:
         self._reader = reader
         self._call: Any = None
         self._reading: asyncio.Task[None] | None = None
-        self._news = asyncio.Event()  # an answer has arrived, or the call has ended
+        self._changed = asyncio.Event()  # a response has arrived, or the call has finished
         self._greeting: Ack | None = None
         self._taken = 0
         self._installed = False
 
     async def send(self, channel: Any, to: NodeId, pace: Pace) -> None:
-        """Return once it is installed. Raises SnapshotFailed and errors of the reader."""
+        """Send the snapshot and wait until it is installed. Raises SnapshotFailed, or whatever the reader raises."""
         self._call = channel.stream_stream(METHOD, None, None)(metadata=metadata_of(self._own, to))
-        # Read all the time: only the answer says why a write has failed, and gRPC does not end a call before all its
-        # answers are read.
+        # Read continuously: only the response says why a write has failed, and gRPC does not finish a call before all
+        # of its responses are read.
         self._reading = asyncio.get_running_loop().create_task(self._read())
-        self._reading.add_done_callback(lambda _: self._news.set())
+        self._reading.add_done_callback(lambda _: self._changed.set())
         try:
             await self._write(encode_header(self._header))
             await self._until(lambda: self._greeting is not None)
@@ -134,7 +134,7 @@ class Sender:
                 self._greeting = ack
             self._taken = ack.taken
             self._installed = ack.installed
-            self._news.set()
+            self._changed.set()
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         """Wait for the condition. If the call ends first, raises the reason."""
@@ -143,8 +143,8 @@ class Sender:
             if self._reading.done():
                 self._reading.result()
                 raise MalformedMessage("the receiver ended the call too early")
-            self._news.clear()
-            await self._waited_for(self._news.wait())
+            self._changed.clear()
+            await self._waited_for(self._changed.wait())
 
     async def _write(self, frame: bytes) -> None:
         try:
@@ -154,10 +154,10 @@ class Sender:
 
     async def _waited_for(self, call: Awaitable[object]) -> None:
         try:
-            async with asyncio.timeout(SILENCE_SECONDS):
+            async with asyncio.timeout(TIMEOUT_SECONDS):
                 await call
         except TimeoutError as error:
-            raise SnapshotFailed("the receiver no longer answers") from error
+            raise SnapshotFailed("the receiver stopped responding") from error
 
 
 def _reason(error: BaseException) -> str:
@@ -195,16 +195,16 @@ async def serve(
             await finishing
         yield encode_ack(order.taken, installed=True)
     except MalformedMessage as error:
-        logger.error("%x ends a snapshot of %x: %s", own.node_id, peer.node_id, error)
+        logger.error("%x aborted a snapshot transfer from %x: %s", own.node_id, peer.node_id, error)
         await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
     except SnapshotFailed as error:
-        logger.info("%x ends a snapshot of %x: %s", own.node_id, peer.node_id, error)
+        logger.info("%x aborted a snapshot transfer from %x: %s", own.node_id, peer.node_id, error)
         failure = error
     finally:
         if arrival is not None:
             arrival.abandon()
     if failure is not None:
-        # Send the reason as an answer, and keep the call open until the sender has read it: if the call had ended, its
+        # Send the reason as a response, and keep the call open until the sender has read it. Otherwise the sender's
         # next write would fail without a reason.
         yield encode_failure(str(failure))
         with suppress(SnapshotFailed):
@@ -214,7 +214,7 @@ async def serve(
 
 async def _next(chunks: AsyncIterator[bytes]) -> bytes:
     try:
-        async with asyncio.timeout(SILENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             return await anext(chunks)
     except TimeoutError as error:
         raise SnapshotFailed("the sender has stopped sending") from error

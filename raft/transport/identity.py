@@ -1,7 +1,8 @@
-"""Identities: both ends of every call between members check who the other is, before anything else.
+"""Peer identities, which both sides of every call between members verify first.
 
-The caller sends its identity in the metadata of the call, the receiver in its Hello. So a data directory of another
-cluster, an address that now belongs to another member, and a member that has lost its disk are refused with a reason.
+The caller sends its identity in the call's metadata, and the receiver in its Hello. A data directory of another
+cluster, an address that now belongs to another member, and a member that has lost its disk are thus refused with a
+reason.
 """
 
 from collections.abc import Callable
@@ -12,7 +13,7 @@ from raft.codec import FORMAT, decode_hello
 from raft.errors import MalformedMessage
 from raft.types import NodeId
 
-# How the reason begins if the caller has an old address of somebody else. The caller itself is not refused.
+# The start of the reason when the caller has an outdated address for another node. The caller itself is not refused.
 SOMEBODY_ELSE: Final = "this node is"
 METADATA_KEYS: Final = ("raft-format", "raft-cluster", "raft-from", "raft-to", "raft-instance")
 
@@ -23,10 +24,10 @@ class PeerIdentity:
 
     cluster_id: int
     node_id: NodeId
-    instance: int  # drawn with the data directory, so a member that has lost its disk has a new one
+    instance: int  # random per data directory, so a member that has lost its disk has a new one
 
 
-CheckPeer = Callable[[PeerIdentity], str | None]  # returns why this peer may not talk to us, or None
+CheckPeer = Callable[[PeerIdentity], str | None]  # returns why the peer is refused, or None
 
 
 def metadata_of(own: PeerIdentity, to: NodeId) -> list[tuple[str, str]]:
@@ -38,11 +39,11 @@ def metadata_of(own: PeerIdentity, to: NodeId) -> list[tuple[str, str]]:
 def identify(
     metadata: dict[str, str | bytes], own: PeerIdentity, check_peer: CheckPeer
 ) -> tuple[PeerIdentity | None, str]:
-    """Who calls us, or None and the reason why it may not."""
+    """Return the caller's identity, or None and the reason why the caller is refused."""
     try:
         form, cluster_id, sender, to, instance = [int(metadata[key], 16) for key in METADATA_KEYS]
     except (KeyError, ValueError):
-        return None, "the call does not say who it comes from"
+        return None, "the call does not identify its sender"
     peer = PeerIdentity(cluster_id, sender, instance)
     if form != FORMAT:
         return None, f"this node speaks format {FORMAT} of the peer protocol, not {form}"
@@ -57,9 +58,9 @@ def identify(
 
 
 def check_hello(data: object, own: PeerIdentity, to: NodeId, check_peer: CheckPeer) -> None:
-    """Check that the answer comes from `to`. Raises MalformedMessage."""
+    """Check that the Hello comes from `to`. Raises MalformedMessage."""
     if not isinstance(data, bytes):
-        raise MalformedMessage("the peer ended the stream without a Hello")
+        raise MalformedMessage("the peer closed the stream without a Hello")
     form, cluster_id, node_id, instance = decode_hello(data)
     if form != FORMAT or cluster_id != own.cluster_id or node_id != to:
         raise MalformedMessage(

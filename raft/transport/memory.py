@@ -1,7 +1,7 @@
-"""A network within one process, for tests and embedded clusters.
+"""An in-process network, for tests and embedded clusters.
 
-Messages arrive in a later turn of the loop, in order for each link, and are not copied, as nobody changes them. Tests
-make it fail with `cut`, `heal`, `hold` and `delay`. A snapshot is sent in pieces, so a cut can come between them.
+Messages arrive in a later event loop iteration, in order on each link. They are immutable and therefore not copied.
+Tests inject faults with `cut`, `heal`, `hold` and `delay`. A snapshot is sent in pieces, so a cut can interrupt it.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ Link = tuple[NodeId, NodeId]  # from, to
 
 
 class MemoryNetwork:
-    """The nodes, and what happens on the links between them."""
+    """The nodes of a network and the faults on the links between them."""
 
     def __init__(self) -> None:
         self.delay: Callable[[Message], float | None] | None = None  # seconds until it arrives; None: it is lost
@@ -31,7 +31,7 @@ class MemoryNetwork:
         self._held_bytes: dict[Link, int] = {}
 
     def cut(self, one: NodeId, other: NodeId, *, one_way: bool = False) -> None:
-        """Lose what `one` sends to `other` and, unless `one_way`, what `other` sends to `one`."""
+        """Drop messages from `one` to `other` and, unless `one_way`, from `other` to `one`."""
         self._cut.add((one, other))
         if not one_way:
             self._cut.add((other, one))
@@ -68,7 +68,7 @@ class MemoryNetwork:
         self._nodes[transport.node_id] = transport
 
     def leave(self, transport: "MemoryTransport") -> None:
-        """The process of this node has ended, so its address refuses new streams."""
+        """Remove a node as if its process had exited, so that its address refuses new streams."""
         if self._nodes.get(transport.node_id) is not transport:
             return
         del self._nodes[transport.node_id]
@@ -155,7 +155,7 @@ class MemoryTransport(Transport):
 
     async def send_snapshot(self, to: NodeId, header: SnapshotHeader, reader: SnapshotReader) -> None:
         if to not in self._peers:
-            raise SnapshotFailed(f"{to:x} is no peer")
+            raise SnapshotFailed(f"{to:x} is not a peer")
         await self._network.carry_snapshot(to, header, reader, Pace(self.snapshot_bytes_per_second))
 
     def set_peers(self, peers: dict[NodeId, list[str]]) -> None:

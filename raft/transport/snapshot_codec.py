@@ -1,7 +1,7 @@
-"""Encodes and decodes the messages with which snapshots are sent. Decoders raise if anything is malformed.
+"""Encode and decode the messages of a snapshot transfer. Decoders raise MalformedMessage for invalid input.
 
-Everything from a peer has an upper bound: the number of files, their names and sizes, the size of a piece. A name is
-never a path.
+Everything from a peer is bounded: the number of files, their names and sizes, and the size of a piece. A name is never
+a path.
 """
 
 import re
@@ -39,8 +39,8 @@ class Piece:
 
 @dataclass(frozen=True, slots=True)
 class Ack:
-    hello: bytes  # in the first answer: the identity of the receiver
-    offsets: list[int]  # in the first answer: how much of each file it has
+    hello: bytes  # in the first response: the receiver's identity
+    offsets: list[int]  # in the first response: how much of each file the receiver has
     taken: int  # bytes that it has stored
     installed: bool
     failed: str  # the reason if it has failed, else ""
@@ -100,7 +100,7 @@ def decode_piece(data: bytes) -> Piece:
     if chunk.WhichOneof("body") != "piece" or not piece.data:
         raise MalformedMessage("a snapshot's piece without data")
     if crc32(piece.data) != piece.crc:
-        raise MalformedMessage("a snapshot's piece was damaged on the way")
+        raise MalformedMessage("a snapshot piece was corrupted in transit")
     return Piece(piece.file, piece.offset, piece.data)
 
 
@@ -120,7 +120,7 @@ def encode_failure(reason: str) -> bytes:
 def decode_ack(data: object) -> Ack:
     """Raises MalformedMessage, also at the end of the stream."""
     if not isinstance(data, bytes) or len(data) > HEADER_BYTES_MAX:
-        raise MalformedMessage("the receiver ended the stream without an answer")
+        raise MalformedMessage("the receiver closed the stream without a response")
     ack = _parse(pb.SnapshotAck, data)
     return Ack(ack.hello.SerializeToString(), list(ack.offsets), ack.taken, ack.installed, ack.failed)
 

@@ -6,18 +6,18 @@ from unittest.mock import create_autospec
 
 import pytest
 
-from raft.commit_notifier import CommitNews
+from raft.commit_notifier import CommitNotifier
 from raft.messages import AppendEntries, Heartbeat, HeartbeatResponse, Message
 from raft.types import Entry
 
 
 class World:
-    """CommitNews with an event loop whose timer the test controls."""
+    """CommitNotifier with an event loop whose timer the test controls."""
 
     def __init__(self) -> None:
         self.timer: Callable[[], None] | None = None
         self.woken = 0
-        self.news = CommitNews(self._wake)
+        self.notifier = CommitNotifier(self._wake)
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
         assert self.timer is None, "one timer is enough"
@@ -49,7 +49,7 @@ def append(to: int) -> AppendEntries:
 
 
 def test_it_leaves_once_everything_is_applied_and_no_append_has_told_it(world: World) -> None:
-    news = world.news
+    news = world.notifier
     others: list[Message] = [append(3), HeartbeatResponse(4, 1, 2), Heartbeat(5, 1, 2, 5)]
     assert news.hold([quiet(2), *others], 7) == others
     assert news.due(applied=False, tick=7) == []
@@ -64,7 +64,7 @@ def test_it_leaves_once_everything_is_applied_and_no_append_has_told_it(world: W
 
 
 def test_the_time_counts_for_the_oldest_that_still_waits(world: World) -> None:
-    news = world.news
+    news = world.notifier
     news.hold([quiet(2)], 7)
     news.hold([append(2)], 7)
     newer = quiet(2, 6)
@@ -82,7 +82,7 @@ def test_the_time_counts_for_the_oldest_that_still_waits(world: World) -> None:
 
 
 def test_it_waits_no_longer_than_a_tick(world: World) -> None:
-    news = world.news
+    news = world.notifier
     first = quiet(2)
     news.hold([first], 7)
     second = quiet(3)
@@ -91,7 +91,7 @@ def test_it_waits_no_longer_than_a_tick(world: World) -> None:
 
 
 def test_an_append_or_a_heartbeat_says_it_too(world: World) -> None:
-    news = world.news
+    news = world.notifier
     third = quiet(4)
     news.hold([quiet(2), quiet(3), third], 7)
     answered: list[Message] = [append(2), Heartbeat(3, 1, 2, 5)]
@@ -101,7 +101,7 @@ def test_an_append_or_a_heartbeat_says_it_too(world: World) -> None:
 
 
 def test_who_forwarded_requests_gets_it_at_once(world: World) -> None:
-    news = world.news
+    news = world.notifier
     news.forwarded(2, 7)
     first, second, third, other = quiet(2), quiet(2, 6), quiet(2, 7), quiet(3)
     assert news.hold([first, other], 7) == [first]

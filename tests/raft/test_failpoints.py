@@ -121,7 +121,7 @@ def test_several_at_once_and_off_again() -> None:
 
 
 def test_an_unknown_name_is_refused_with_near_ones() -> None:
-    with pytest.raises(FailpointError, match=r"raftBeforeSav'.*near are raftBeforeSave"):
+    with pytest.raises(FailpointError, match=r"raftBeforeSav'.*similar names: raftBeforeSave"):
         arm("raftBeforeSav", "panic")
     with pytest.raises(FailpointError, match="no failpoint"):
         disarm("raftBeforeSav")

@@ -1,6 +1,7 @@
 """Snapshots and compaction through the driver: real nodes over memory and over gRPC."""
 
 import asyncio
+import re
 import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -419,5 +420,5 @@ async def test_nothing_of_a_transfer_is_left_after_a_stop() -> None:
         executor.holding = False
         executor.release()
         await cluster.stop(ident(lost))
-        tasks = [task for task in asyncio.all_tasks() if "Sending" in repr(task) or "Receiving" in repr(task)]
+        tasks = [task for task in asyncio.all_tasks() if re.search("SnapshotSender|SnapshotInstaller", repr(task))]
         assert not tasks

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.thrifty_replication import RACE_TICKS, Thrift
+from raft.thrifty_replication import RACE_TICKS, ThriftyReplication
 from tests.raft.paper.bench import ack, beat, leader
 from tests.raft.test_commit_notifier import World
 
@@ -16,7 +16,7 @@ class Leader:
         self.bench = leader(voters=tuple(range(1, size + 1)))
         self.bench.step(*[ack(one, 1, 1) for one in range(2, size + 1)])
         self.bench.work()
-        self.thrift = Thrift(0.005, lambda: None)
+        self.thrift = ThriftyReplication(0.005, lambda: None)
 
     def sent(self, *proposals: bytes, tick: int = 1) -> dict[int, int]:
         """Who gets a message in the next turn, with how many entries."""

@@ -257,7 +257,7 @@ async def test_grpc_a_malformed_frame_cuts_the_stream(frame: bytes, caplog: pyte
         assert error.code() is grpc.StatusCode.INVALID_ARGUMENT
         await until(lambda: pair.caller.connected() == {1})  # others are not concerned
     assert [m.commit for m in pair.received if isinstance(m, Heartbeat)] == [7]
-    assert len([record for record in caplog.records if "cuts the stream" in record.message]) == 1
+    assert len([record for record in caplog.records if "closed the stream" in record.message]) == 1
 
 
 async def test_grpc_a_newer_stream_of_a_peer_replaces_the_older() -> None:

@@ -1,8 +1,9 @@
-"""The gRPC client, built on libnghttp2. Generated stubs work with it unchanged.
+"""gRPC channels. The native ones are built on libnghttp2, and generated stubs work with them unchanged.
 
-nghttp2.py     the only importer of ngh2: connections, their limits, and sends that cannot raise
 channel.py     the interface of grpc.aio's Channel
 connector.py   connects and reconnects
-session.py     one connection; sending.py is what it sends
+session.py     the receiving half of a connection; sending.py is the sending half
 calls.py       the call objects that callers hold; stream.py and status.py implement them
+nghttp2.py     the only importer of ngh2
+grpcio.py      the alternative implementation: grpc.aio channels
 """

@@ -1,7 +1,7 @@
-"""grpc.aio's call objects, which callers hold.
+"""The call objects of the grpc.aio interface.
 
-A call with a stream of responses is cancelled when its caller drops it, since leaving `async for` early is the ordinary
-way to stop reading. So nothing else may hold the call: the session knows only its stream.
+A call with a response stream is cancelled when its caller drops it, since leaving `async for` early is the usual way to
+stop reading. Nothing else may therefore refer to the call: the session knows only its stream.
 """
 
 import asyncio
@@ -26,9 +26,9 @@ DROPPED: Final = "Cancelled upon garbage collection!"
 
 
 class Call(Generic[S]):
-    """What all kinds of calls have in common."""
+    """The base class of all calls."""
 
-    # The slots of all kinds: Python cannot combine two base classes that each have their own.
+    # The slots of all subclasses, because Python cannot combine two base classes that both have slots.
     __slots__ = ("__weakref__", "_is_fed", "_is_iterated", "_stream")
 
     _is_fed: bool  # the requests come from an iterator
@@ -96,12 +96,12 @@ class Call(Generic[S]):
     def __repr__(self) -> str:
         stream = self._stream
         if stream.code is None:
-            return f"<{type(self).__name__} of {stream.method.path}, under way>"
+            return f"<{type(self).__name__} of {stream.method.path}, in progress>"
         return f"<{type(self).__name__} of {stream.method.path}: {stream.code}, {stream.details!r}>"
 
 
 class _Writing(Call[S]):
-    """Its requests are a stream: from an iterator, or by `write`."""
+    """A call with a request stream, fed from an iterator or by `write`."""
 
     __slots__ = ()
 
@@ -134,7 +134,7 @@ class _Writing(Call[S]):
         return not session.is_full(stream.stream_id)
 
     def write_nowait(self, request: Any) -> None:
-        """Not in grpc.aio. Hands the message to the socket before it returns, so that no task is needed to send it."""
+        """Write a message to the socket synchronously, so that no task is needed. This is an extension of grpc.aio."""
         stream = self._stream
         session = stream.session
         body = stream.framed(request)
@@ -151,7 +151,7 @@ class _Writing(Call[S]):
 
 
 async def _send_all(stream: Stream, requests: Requests) -> None:
-    """Sends what the iterator yields. If that raises, the call is cancelled."""
+    """Send what the iterator yields. If the iterator raises, the call is cancelled."""
     try:
         if isinstance(requests, AsyncIterable):
             async for request in requests:
@@ -162,7 +162,7 @@ async def _send_all(stream: Stream, requests: Requests) -> None:
     except (Exception, asyncio.CancelledError) as error:
         stream.poller = None
         if not stream.is_over:
-            if isinstance(error, Exception):  # a program that ends cancels all of its tasks
+            if isinstance(error, Exception):  # an exiting program cancels all of its tasks
                 log.debug("request iterator failed", method=stream.method.path, exc_info=True)
             stream.cancel()
     else:
@@ -171,7 +171,7 @@ async def _send_all(stream: Stream, requests: Requests) -> None:
 
 
 class _Awaiting(Call[UnaryResponse]):
-    """Its response is one message: awaiting the call gives it."""
+    """A call with a single response, which awaiting the call returns."""
 
     __slots__ = ()
 
@@ -189,7 +189,7 @@ class _Awaiting(Call[UnaryResponse]):
 
 
 class _Reading(Call[ResponseStream]):
-    """Its responses are a stream: by `async for`, or by `read`."""
+    """A call with a response stream, consumed by `async for` or `read`."""
 
     __slots__ = ()
 
@@ -212,7 +212,7 @@ class _Reading(Call[ResponseStream]):
         return await self.next()
 
     async def next(self) -> Any:
-        """The next response, or EOF after a good end."""
+        """Return the next response, or EOF if the call has finished successfully."""
         stream = self._stream
         while not stream.inbox:
             if stream.code is not None:

@@ -1,10 +1,10 @@
-"""grpc.aio's Channel over libnghttp2: the surface that generated stubs use.
+"""The interface of grpc.aio's Channel, as generated stubs use it, implemented on libnghttp2.
 
-    Channel --> Connector (client_connector.py) --> ClientSession (client_session.py): one HTTP/2 connection
-       |                                                 |  events
-    multicallables --> calls (client_calls.py) --> streams (client_stream.py)
+    Channel --> Connector (connector.py) --> ClientSession (session.py): one HTTP/2 connection
+       |                                        |  events
+    multicallables --> calls (calls.py) --> streams (stream.py)
 
-A call costs no task and no timer: it is a stream of the session, and a future where somebody waits for it.
+A call needs no task and no timer: it is a stream of the session, plus a future for each waiter.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -52,11 +52,11 @@ class _MultiCallable:
         wait_for_ready: bool | None,
         compression: "grpc.Compression | None",
     ) -> R:
-        """Not started."""
+        """Create a stream without starting it."""
         if self._connector.state is grpc.ChannelConnectivity.SHUTDOWN:
             raise grpc.aio.UsageError(CLOSED)
         if credentials is not None:
-            raise ValueError("a call has no credentials of its own: send them as metadata")
+            raise ValueError("per-call credentials are not supported; send them as metadata")
         extra: list[tuple[bytes, bytes]] = headers.encode(metadata) if metadata else []
         encoding = IDENTITY
         if compression is not None:
@@ -146,10 +146,10 @@ class StreamStream(_MultiCallable):
 
 @final
 class Channel:
-    """One server. Connects on the first call; use it on the loop it was made on."""
+    """A channel to one server. It connects on the first call. Use it only on the loop that created it."""
 
     def __init__(self, target: str, options: ChannelOptions) -> None:
-        """target: "http://host:port", "https://host:port" or "host:port". Raises ValueError."""
+        """`target` is "http://host:port", "https://host:port" or "host:port". Raises ValueError."""
         self._connector = Connector(target, options)
 
     async def __aenter__(self) -> Self:
@@ -198,7 +198,7 @@ class Channel:
     ) -> StreamStream:
         return StreamStream(self._connector, method, request_serializer, response_deserializer)
 
-    # Its connection
+    # Connectivity
 
     def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:
         state = self._connector.state
@@ -207,7 +207,7 @@ class Channel:
         return state
 
     async def wait_for_state_change(self, last_observed_state: grpc.ChannelConnectivity) -> None:
-        """Returns once the state is another one."""
+        """Wait until the state differs from `last_observed_state`."""
         while self._connector.state is last_observed_state:
             if last_observed_state is grpc.ChannelConnectivity.SHUTDOWN:
                 raise grpc.aio.UsageError(CLOSED)
@@ -218,5 +218,5 @@ class Channel:
             await self.wait_for_state_change(state)
 
     async def close(self, grace: float | None = None) -> None:
-        """Calls under way get `grace` seconds; then they are cancelled."""
+        """Close the channel. Calls in progress get `grace` seconds and are then cancelled."""
         await self._connector.close(grace)

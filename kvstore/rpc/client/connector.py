@@ -1,4 +1,4 @@
-"""One connection at a time to one server: made when it is needed, and made again, as gRPC's channels do it.
+"""Maintain one connection to one server: connect on demand and reconnect with backoff, as gRPC channels do.
 
     IDLE ----call----> CONNECTING --settings have come--> READY --lost, GOAWAY, drained--> IDLE
                            |                                ^
@@ -6,8 +6,8 @@
                            v                                |
                    TRANSIENT_FAILURE  -- attempts go on, with back-off
 
-Calls wait for the first attempt. In TRANSIENT_FAILURE they fail at once with the reason of the last attempt, unless
-they were made with `wait_for_ready`. A connection that takes no more calls goes on until its last one ends.
+Calls wait for the first attempt. In TRANSIENT_FAILURE they fail immediately with the error of the last attempt, unless
+they were made with `wait_for_ready`. A draining connection stays open until its last call finishes.
 """
 
 import asyncio
@@ -34,7 +34,7 @@ from kvstore.rpc.wire.session import Flusher
 
 BACKOFF_FACTOR: Final = 1.6  # gRPC's connection back-off
 BACKOFF_JITTER: Final = 0.2
-TLS_END_SECONDS: Final = 1.0  # gRPC's servers answer no close_notify, and HTTP/2 has said goodbye before it
+TLS_END_SECONDS: Final = 1.0  # gRPC servers do not answer close_notify, and HTTP/2 has sent GOAWAY by then
 USER_AGENT: Final = b"grpc-python-kvstore/1"
 
 State = grpc.ChannelConnectivity
@@ -53,14 +53,14 @@ class Connector:
         self._address = host_port(target)
         self._authority = "localhost" if is_unix(self._address) else self._address  # as gRPC's clients do
         self._tls = tls_for(target, options.tls)
-        self._live: LiveTls | None = None  # from the first attempt on
+        self._live: LiveTls | None = None  # loaded at the first attempt
         self._reload_timer: asyncio.TimerHandle | None = None
-        self._session: ClientSession | None = None  # the one that takes calls
-        self._sessions: set[ClientSession] = set()  # all, also those that take no more
-        self._watchers: list[asyncio.Future[None]] = []  # of the state
+        self._session: ClientSession | None = None  # the session that accepts new calls
+        self._sessions: set[ClientSession] = set()  # including draining ones
+        self._watchers: list[asyncio.Future[None]] = []  # waiting for a change of state
         self._dialing: asyncio.Task[None] | None = None
         self._retry: asyncio.TimerHandle | None = None
-        self._failures = 0  # attempts in a row
+        self._failures = 0  # consecutive failed attempts
         self._reason = ""  # why the last one failed
 
     # For calls
@@ -111,13 +111,13 @@ class Connector:
         self.connect()
 
     def _streams(self) -> list[Stream]:
-        """All that have not ended."""
+        """Return all unfinished streams."""
         return [*self._waiting, *[stream for session in self._sessions for stream in session.streams.values()]]
 
     # For the channel
 
     def connect(self) -> None:
-        """Unless there is a connection, or an attempt at one."""
+        """Start connecting, unless a connection or an attempt already exists."""
         if self.state is State.IDLE:
             self._set(State.CONNECTING)
             self._dial()
@@ -149,17 +149,17 @@ class Connector:
             session.close("Channel closed!")
         self._deadlines.close()
 
-    # Inside
+    # Internals
 
     def _retired(self, session: ClientSession) -> None:
-        """It takes no more calls, and may be gone."""
+        """Called when a session starts draining or is closed."""
         self._keepalive_seconds = max(self._keepalive_seconds, session.next_keepalive_seconds)
         if session.is_closed:
             self._sessions.discard(session)
         if session is self._session:
             self._session = None
             self._set(State.IDLE)
-            if self._waiting or session.is_worn_out:  # the next call need not wait for another one then
+            if self._waiting or session.is_worn_out:  # reconnect now, so that the next call need not wait
                 self.connect()
 
     def _set(self, state: grpc.ChannelConnectivity) -> None:
@@ -182,7 +182,7 @@ class Connector:
             async with asyncio.timeout(self._options.connect_timeout_ms / 1000):
                 session = await self._connected()
                 await session.ready
-        except Exception as error:  # whatever it is, calls wait to hear of it
+        except Exception as error:  # waiting calls must learn of any error
             self._failed(began, error, session)
             return
         except asyncio.CancelledError:
@@ -212,9 +212,9 @@ class Connector:
                 ssl_shutdown_timeout=None if tls is None else TLS_END_SECONDS,
             )
         except BaseException:
-            # uvloop closes the transport of a cancelled attempt and never tells the protocol.
+            # uvloop closes the transport of a cancelled attempt without notifying the protocol.
             for session in made:
-                session.abort("the attempt to connect is over")
+                session.abort("the connection attempt was abandoned")
             raise
         session = made[-1]
         if live is not None:
@@ -222,11 +222,11 @@ class Connector:
             secure = cast(ssl.SSLObject, session.transport.get_extra_info("ssl_object"))
             if secure.selected_alpn_protocol() != "h2":
                 session.abort("no HTTP/2")
-                raise ConnectionError("the server did not agree to speak HTTP/2 (ALPN h2)")
+                raise ConnectionError("the server did not negotiate HTTP/2 (ALPN h2)")
             refusal = live.admission.refusal(session.transport)
             if refusal:
                 session.abort(refusal)
-                raise ConnectionError(f"the server is not let in: {refusal}")
+                raise ConnectionError(f"refused the server: {refusal}")
             live.admission.watch(session.transport)
             if self._reload_timer is None:
                 self._reload_timer = self._loop.call_later(RELOAD_SECONDS, self._reload, live)
@@ -250,7 +250,7 @@ class Connector:
 
     def _succeeded(self, session: ClientSession) -> None:
         if session.is_closed or session.is_draining:
-            self._failed(self._loop.time(), ConnectionError("the server went away at once"), session)
+            self._failed(self._loop.time(), ConnectionError("the server closed the connection immediately"), session)
             return
         self._failures = 0
         self._sessions.add(session)
@@ -260,7 +260,7 @@ class Connector:
         self._waiting.clear()
         for stream in waiting:
             self._start(stream)
-            stream.wake()  # its writers
+            stream.wake()  # wake its writers
 
     def _failed(self, began: float, error: Exception, session: ClientSession | None) -> None:
         if session is not None:

@@ -1,8 +1,8 @@
-"""A client's end of HTTP/2: libnghttp2, through its binding ngh2. No other module imports that.
+"""The client side of HTTP/2: libnghttp2, through the binding ngh2. No other module imports ngh2.
 
-A `Connection` does no IO: bytes in, events out; calls in, bytes out. When an event is handled, its stream may already
-be reset and the connection closing, so any send may come too late. That is no error: the functions here then return
-False, and whoever owns the stream learns of its end by an event.
+A `Connection` does no I/O: it turns bytes into events and calls into bytes. By the time an event is handled, its stream
+may be reset and the connection closing, so any send may come too late. That is not an error: the functions here return
+False, and the owner of the stream is notified by an event.
 """
 
 from typing import Final
@@ -58,12 +58,12 @@ __all__ = [
 # The stream or the connection is gone, or closing.
 _GONE: Final = (StreamProtocolError, ConnectionStateError, ConnectionClosingError, ValueError)
 
-# Larger headers end the whole connection without a word, so this is far above the limit that refuses a single call.
+# Larger headers close the whole connection without an error message, so this is far above the per-call limit.
 _HEADER_BYTES_FATAL: Final = 1024 * 1024
 
 
 def client_connection(*, header_bytes_max: int, stream_window: int, connection_window: int) -> Connection:
-    """A client's end. Every byte received must be given back with `acknowledge_received_data`."""
+    """Create a client connection. Every received byte must be acknowledged with `acknowledge`."""
     connection = Connection(
         Role.CLIENT,
         Configuration(
@@ -85,7 +85,7 @@ def client_connection(*, header_bytes_max: int, stream_window: int, connection_w
 
 
 def open_stream(connection: Connection, head: Headers) -> int:
-    """The new stream's id; 0 when this connection takes no more calls."""
+    """Open a stream and return its ID, or 0 if the connection accepts no more streams."""
     try:
         return connection.send_request(head)
     except (*_GONE, NoAvailableStreamIDError):
@@ -93,7 +93,7 @@ def open_stream(connection: Connection, head: Headers) -> int:
 
 
 def end(connection: Connection, stream_id: int) -> bool:
-    """No more data; what is queued is sent before."""
+    """Half-close a stream after its queued data."""
     try:
         connection.end_stream(stream_id)
     except _GONE:
@@ -102,7 +102,7 @@ def end(connection: Connection, stream_id: int) -> bool:
 
 
 def acknowledge(connection: Connection, stream_id: int, size: int) -> bool:
-    """Give received bytes back to the peer's windows, even if their stream is closed by now."""
+    """Return received bytes to the flow-control windows, even if their stream is already closed."""
     try:
         connection.acknowledge_received_data(size, stream_id)
     except _GONE:
@@ -119,7 +119,7 @@ def data(connection: Connection, stream_id: int, body: bytes) -> bool:
 
 
 def message(connection: Connection, stream_id: int, body: bytes) -> bool:
-    """The last data of a stream."""
+    """Send the last data of a stream."""
     try:
         connection.send_data(stream_id, body, end_stream=True)
     except _GONE:
@@ -128,7 +128,7 @@ def message(connection: Connection, stream_id: int, body: bytes) -> bool:
 
 
 def reset(connection: Connection, stream_id: int, code: int) -> bool:
-    """Overtakes what is queued on the stream."""
+    """Reset a stream. The reset overtakes its queued data."""
     try:
         connection.reset_stream(stream_id, code)
     except _GONE:

@@ -1,7 +1,8 @@
-"""What a client sends on one HTTP/2 connection, by the ids of its streams.
+"""The sending half of a client's HTTP/2 connection, addressed by stream ID.
 
-Receive windows are opened by hand, as messages are read: with the library's own way, bytes of the connection's window
-are lost when a stream is reset in the middle of a frame. So the bytes that the peer has not got back are counted here.
+Receive windows are reopened manually, as messages are read. With the library's automatic updates, bytes of the
+connection window are lost when a stream is reset in the middle of a frame. Unacknowledged bytes are therefore counted
+here.
 """
 
 from collections.abc import Callable
@@ -17,7 +18,7 @@ QUEUED_BYTES_MAX: Final = 64 * 1024  # a write waits while more than this of its
 
 
 class ClientSending(Session, Generic[S]):
-    """S: what stands for a stream. The session above knows it, and this half does not have to."""
+    """`S` is the stream type, which only the subclass needs to know."""
 
     def __init__(self, flusher: Flusher, options: ChannelOptions, keepalive_seconds: float) -> None:
         super().__init__(flusher, keepalive_seconds, options.keepalive_timeout_ms / 1000)
@@ -27,10 +28,10 @@ class ClientSending(Session, Generic[S]):
             connection_window=options.connection_window_bytes,
         )
         self.streams: dict[int, S] = {}
-        self.blocked: dict[int, Callable[[], None]] = {}  # by stream: what wakes its writers when there is room again
-        self.outstanding = 0  # bytes received and not given back
-        self._has_reset = False  # any stream
-        self._started: set[int] = set()  # streams of which messages were sent that nobody keeps
+        self.blocked: dict[int, Callable[[], None]] = {}  # by stream ID: wakes its writers when there is room
+        self.outstanding = 0  # bytes received but not yet acknowledged
+        self._has_reset = False  # whether any stream has been reset
+        self._started: set[int] = set()  # streams that have sent messages that cannot be replayed
 
     def send(self, stream_id: int, body: bytes) -> bool:
         self._started.add(stream_id)
@@ -50,7 +51,7 @@ class ClientSending(Session, Generic[S]):
         self.touch()
 
     def reset(self, stream_id: int, code: int) -> None:
-        """What still comes on the stream is given back as it comes."""
+        """Reset a stream. Data that still arrives on it is acknowledged immediately."""
         if self.streams.pop(stream_id, None) is None:
             return
         self._forget(stream_id)

@@ -1,7 +1,7 @@
-"""The client's side of one HTTP/2 connection: what the server says, and to which stream it goes.
+"""The receiving half of a client's HTTP/2 connection: dispatches the server's frames to streams.
 
-When the peer has got back every received byte and the connection's window is small all the same, the window has drifted
-(client_sending.py). The connection then takes no more calls, and another one is made.
+If every received byte has been acknowledged and the connection window is still small, the window has drifted (see
+sending.py). The connection is then drained and replaced.
 """
 
 import asyncio
@@ -34,9 +34,9 @@ from kvstore.rpc.wire.headers import size_of
 from kvstore.rpc.wire.session import Flusher
 
 HEADER_LIST_SETTING: Final = 6  # SETTINGS_MAX_HEADER_LIST_SIZE
-HEADER_BYTES_MAX: Final = 1024 * 1024  # more would end the connection
+HEADER_BYTES_MAX: Final = 1024 * 1024  # more would close the connection
 WRITE_BYTES: Final = 256 * 1024  # what is taken out of the Connection at a time
-FRAME_BYTES: Final = 16 * 1024  # a frame that has come in part counts against the window before it is seen here
+FRAME_BYTES: Final = 16 * 1024  # a partly received frame counts against the window before it is seen here
 
 
 @final
@@ -48,7 +48,7 @@ class ClientSession(ClientSending[Stream]):
         keepalive_seconds: float,
         retired: Callable[["ClientSession"], None],
     ) -> None:
-        """retired: called when it takes no more calls, and again when the connection is gone."""
+        """`retired` is called when the session starts draining, and again when it is closed."""
         super().__init__(flusher, options, keepalive_seconds)
         self.ready: asyncio.Future[None] = self._loop.create_future()  # the server's settings have come; or OSError
         self.is_draining = False  # it takes no new calls
@@ -58,8 +58,9 @@ class ClientSession(ClientSending[Stream]):
         self._options = options
         self._window_min = options.connection_window_bytes // 2 - FRAME_BYTES
         self._peer_header_bytes_max = HEADER_BYTES_MAX
-        self._farewell = ""  # the text of the peer's GOAWAY
-        # Most answers begin and end alike. Headers that equal the last good ones need no second look.
+        self._goaway_text = ""  # the text of the peer's GOAWAY
+        # Most responses have identical headers and trailers. Those that equal the last valid ones are not checked
+        # again.
         self._plain_head: Headers = ()
         self._plain_end: Headers = ()
         self._plain_ending: Ending = NO_TRAILERS
@@ -77,7 +78,7 @@ class ClientSession(ClientSending[Stream]):
     # For the connector
 
     def open(self, stream: Stream) -> bool:
-        """False when this connection takes no more."""
+        """Start a call. Return False if this connection accepts no more calls."""
         head = stream.request_headers()
         if stream.extra and size_of(head) > self._peer_header_bytes_max:
             size, most = size_of(head), self._peer_header_bytes_max
@@ -101,7 +102,7 @@ class ClientSession(ClientSending[Stream]):
         return True
 
     def drain(self) -> None:
-        """Take no new calls. The connection ends with the last one under way."""
+        """Accept no new calls, and close the connection when the last call has finished."""
         if not self.is_draining:
             self._retire()
         if not self.streams:
@@ -143,7 +144,7 @@ class ClientSession(ClientSending[Stream]):
             self.connection.ping(opaque)
 
     def fail(self, reason: str) -> None:
-        """The peer broke the protocol. Try to send what is queued, perhaps a GOAWAY, and close."""
+        """Handle a protocol error of the peer: try to send what is queued, which may include a GOAWAY, and close."""
         with suppress(nghttp2.NGH2Error):  # the library may have ended the connection already
             self.write(self.connection.data_to_send())
         self.close(reason)
@@ -180,7 +181,7 @@ class ClientSession(ClientSending[Stream]):
             self.ready.exception()  # nobody may be waiting any more
         streams, self.streams = self.streams, {}
         self.blocked.clear()
-        text = f"Socket closed: {self._farewell or reason}"
+        text = f"Socket closed: {self._goaway_text or reason}"
         self._retire()
         for stream in streams.values():
             stream.end(grpc.StatusCode.UNAVAILABLE, text)
@@ -198,9 +199,9 @@ class ClientSession(ClientSending[Stream]):
         elif headers == self._plain_head:
             stream.on_head(headers, IDENTITY)
         else:
-            self._look_at_head(stream, headers)
+            self._check_head(stream, headers)
 
-    def _look_at_head(self, stream: Stream, headers: Headers) -> None:
+    def _check_head(self, stream: Stream, headers: Headers) -> None:
         bad = of_head(headers)
         size = size_of(headers)
         encoding = ENCODINGS.get(dict(headers).get(b"grpc-encoding", b"identity"))
@@ -209,7 +210,7 @@ class ClientSession(ClientSending[Stream]):
         elif size > self._options.metadata_bytes_max:
             stream.abandon(*self._too_large(size))
         elif encoding is None:
-            stream.abandon(grpc.StatusCode.INTERNAL, "the server compresses in a way that was not offered")
+            stream.abandon(grpc.StatusCode.INTERNAL, "the server used an unsupported compression")
         else:
             if encoding == IDENTITY:
                 self._plain_head = headers
@@ -255,7 +256,7 @@ class ClientSession(ClientSending[Stream]):
         self._finish(stream, ending, headers)
 
     def _finish(self, stream: Stream, ending: Ending, headers: Headers) -> None:
-        """The server has ended the call. It hears no more of us either."""
+        """Finish a call that the server has completed, and stop sending on it."""
         if not stream.is_half_closed or self.connection.queued_body_size(stream.stream_id):
             self.reset(stream.stream_id, ErrorCode.NO_ERROR)
         else:
@@ -273,7 +274,7 @@ class ClientSession(ClientSending[Stream]):
             self.close("drained")
 
     def _closed(self, stream: Stream, event: StreamClosed) -> None:
-        """It ended without a status."""
+        """Handle a stream that was closed without a status."""
         is_retried = event.error_code == ErrorCode.REFUSED_STREAM and self._can_send(event) and stream.may_retry
         self._forget(stream.stream_id)
         if is_retried:
@@ -301,25 +302,28 @@ class ClientSession(ClientSending[Stream]):
     def _on_goaway(self, event: GoAwayReceived) -> None:
         if event.error_code:
             text = event.debug_data.decode("utf-8", "replace")
-            self._farewell = f"GOAWAY received; Error code: {event.error_code}; Debug Text: {text}"
+            self._goaway_text = f"GOAWAY received; Error code: {event.error_code}; Debug Text: {text}"
         if event.error_code == ErrorCode.ENHANCE_YOUR_CALM and event.debug_data == b"too_many_pings":
             self.next_keepalive_seconds *= 2  # as gRPC asks of its clients
         self._retire()
         for stream_id in [stream_id for stream_id in self.streams if stream_id > event.last_stream_id]:
             stream = self.streams.pop(stream_id, None)
             if stream is None:
-                continue  # the end of another one has cancelled it
+                continue  # the callback of another stream has cancelled it
             nghttp2.reset(self.connection, stream_id, ErrorCode.CANCEL)
             is_retried = stream.may_retry
             self._forget(stream_id)
             if is_retried:
                 stream.retry()
             else:
-                stream.end(grpc.StatusCode.UNAVAILABLE, self._farewell or "the server goes away: not processed")
+                stream.end(
+                    grpc.StatusCode.UNAVAILABLE,
+                    self._goaway_text or "the server is closing the connection and did not process the call",
+                )
         self.drain()
 
     def _on_pong(self, event: PingAcknowledged) -> None:
         self.pong(event.opaque_data)
 
     def _on_connection_closed(self, event: ConnectionClosed) -> None:
-        self.fail(self._farewell or f"HTTP/2 error {event.error_code}")
+        self.fail(self._goaway_text or f"HTTP/2 error {event.error_code}")

@@ -1,4 +1,4 @@
-"""How a stream ended, as a gRPC status: from trailers, HTTP statuses and reset codes."""
+"""Convert trailers, HTTP statuses and reset codes to gRPC statuses."""
 
 from typing import Final, TypeAlias
 
@@ -62,7 +62,7 @@ def of_reset(code: int) -> Ending:
 
 
 def of_head(headers: Headers) -> Ending | None:
-    """None when a gRPC answer begins like this."""
+    """Return the status for invalid response headers, or None if they are those of a gRPC response."""
     found = dict(headers)
     status = found.get(b":status", b"")
     if status != b"200":

@@ -1,10 +1,10 @@
-"""A call as its connection sees it: one stream, from its headers to its status.
+"""The state of one call on a connection, from its headers to its status.
 
-A stream waits for a connection, and may be given a second one when the first refused it unprocessed. It ends once: by
-the server's status, by a reset or a lost connection, by its deadline, or by its caller.
+A stream waits for a connection, and is retried once if the server refuses it unprocessed. It finishes exactly once: by
+the server's status, a reset, a lost connection, its deadline, or cancellation.
 
-Several tasks may wait for the same stream, and one of them may be cancelled without the others noticing. So each waits
-for a future of its own, in a list that is woken as a whole.
+Several tasks may wait for the same stream, and cancelling one must not affect the others. Each therefore waits for its
+own future, and all of these are resolved together.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ log = structlog.get_logger(__name__)
 
 FINISHED: Final = "RPC already finished."
 LOCALLY_CANCELLED: Final = "Locally cancelled by application!"
-TAKEN_BYTES_MAX: Final = 64 * 1024  # read by the caller and not yet given back to the peer's window
+TAKEN_BYTES_MAX: Final = 64 * 1024  # read by the caller but not yet acknowledged to the peer
 
 # Callers nearly always use the same few timeouts.
 encode_timeout: Final = functools.lru_cache(maxsize=256)(metadata.encode_timeout)
@@ -50,7 +50,7 @@ class Method:
     loop: asyncio.AbstractEventLoop
     deadlines: Deadlines
     connect: Callable[["Stream"], None]  # put the stream on a connection, or let it wait for one
-    waiting: dict["Stream", None]  # all of the channel's that wait for a connection
+    waiting: dict["Stream", None]  # the channel's streams that are waiting for a connection
 
 
 class Stream(ABC):
@@ -85,7 +85,9 @@ class Stream(ABC):
     def __init__(
         self, method: Method, timeout: float | None, extra: Headers, wait_for_ready: bool, compression: str
     ) -> None:
-        """extra: the caller's metadata, encoded. wait_for_ready: it survives failed attempts to connect."""
+        """`extra` is the caller's encoded metadata. With `wait_for_ready`, the call survives failed connection
+        attempts.
+        """
         self.method = method
         self.timeout = timeout
         self.extra = extra
@@ -98,7 +100,7 @@ class Stream(ABC):
         self.deadline = 0.0
         self.head: Headers | None = None  # of the response
         self.trailers: Headers = ()
-        self.code: grpc.StatusCode | None = None  # once it has ended for its caller
+        self.code: grpc.StatusCode | None = None  # set when the call has finished for its caller
         self.details = ""
         self.is_over = False  # nothing more is sent or received
         self.is_half_closed = False
@@ -126,7 +128,7 @@ class Stream(ABC):
         method.connect(self)
 
     def waiter(self) -> "asyncio.Future[None]":
-        """Done at the next news: it is on a connection, a message has come, there is room to write, it has ended."""
+        """Return a future for the next event: connected, message received, writable, or finished."""
         future = self.method.loop.create_future()
         if self.waiters is None:
             self.waiters = [future]
@@ -147,7 +149,7 @@ class Stream(ABC):
         return True
 
     def error(self) -> BaseException:
-        """What is raised to callers that wait for this call, which has failed."""
+        """Return the exception for callers that wait for this failed call."""
         if self.is_locally_cancelled:
             return asyncio.CancelledError()
         assert self.code is not None
@@ -167,7 +169,7 @@ class Stream(ABC):
         return f'UNKNOWN:Error {whose} {{grpc_status:{self.code.value[0]}, grpc_message:"{self.details}"}}'
 
     def framed(self, request: Any) -> bytes | None:
-        """None when the serializer has failed, which ends the call."""
+        """Serialize and frame a request. If the serializer raises, fail the call and return None."""
         serialize = self.method.serialize
         if serialize is not None:
             try:
@@ -181,7 +183,7 @@ class Stream(ABC):
         return framing.compressed_frame(request, self.compression)
 
     async def write(self, request: Any) -> None:
-        """Returns when little is queued. Raises what has ended the call."""
+        """Send a request and wait until the queue is short. Raises the call's error if it has failed."""
         while self.session is None and not self.is_over:
             await self.waiter()
         if self.is_over:
@@ -191,7 +193,7 @@ class Stream(ABC):
         if body is None or session is None:
             raise self._write_error()
         if not session.send(self.stream_id, body):
-            return  # the peer has ended the stream; reading tells how
+            return  # the peer has closed the stream; reading reports the status
         while not self.is_over and session.is_full(self.stream_id):
             session.blocked[self.stream_id] = self.wake
             await self.waiter()
@@ -223,7 +225,7 @@ class Stream(ABC):
         return [*self.method.head, (b"grpc-timeout", encoded), *self.extra]
 
     def retry(self) -> None:
-        """Start again on another connection: this one has refused it unprocessed."""
+        """Restart the call, which the server has refused unprocessed."""
         self.session = None
         self.has_retried = self.has_waited = True
         if self.body is not None:
@@ -232,12 +234,12 @@ class Stream(ABC):
 
     @property
     def may_retry(self) -> bool:
-        """The caller has heard nothing of it yet, and all of it can be sent again."""
+        """Whether the caller has seen no response yet and the whole request can be replayed."""
         return not self.has_retried and self.head is None and (self.body is not None or not self.is_started)
 
     @property
     def is_started(self) -> bool:
-        """Messages were sent that nobody has kept."""
+        """Whether messages have been sent that cannot be replayed."""
         return self.body is None and self.session is not None and self.session.has_sent(self.stream_id)
 
     def on_head(self, headers: Headers, encoding: str) -> None:
@@ -248,11 +250,11 @@ class Stream(ABC):
 
     @abstractmethod
     def on_data(self, data: bytes) -> int:
-        """Returns how many bytes of it can be given back to the peer at once. Raises KvError."""
+        """Consume data and return how many bytes can be acknowledged immediately. Raises KvError."""
 
     @abstractmethod
     def on_trailers(self, ending: Ending, headers: Headers) -> None:
-        """The peer has ended it."""
+        """Handle the server's final status."""
 
     def messages(self, data: bytes) -> list[bytes]:
         deframer = self.deframer
@@ -268,7 +270,7 @@ class Stream(ABC):
                 if not waiter.done():
                     waiter.set_result(None)
 
-    # Its end
+    # Finishing
 
     def expire(self) -> None:
         self.abandon(*DEADLINE)
@@ -277,7 +279,7 @@ class Stream(ABC):
         self.abandon(STATUS[error.code], error.message)
 
     def abandon(self, code: grpc.StatusCode, details: str) -> None:
-        """End it from our side."""
+        """Fail the call locally and reset its stream."""
         if self.code is not None:
             return
         if self.session is not None:
@@ -287,7 +289,7 @@ class Stream(ABC):
         self.end(code, details)
 
     def end(self, code: grpc.StatusCode, details: str, trailers: Headers = ()) -> None:
-        """Tell the caller. Only the first call has an effect."""
+        """Report the status to the caller. Only the first status counts."""
         if self.code is not None:
             return
         self.code = code
@@ -322,7 +324,7 @@ def _wake(waiters: "list[asyncio.Future[None]]") -> None:
 
 @final
 class UnaryResponse(Stream):
-    """A stream whose caller waits for one message and the status. What comes is acknowledged at once."""
+    """A stream with one response message. Received data is acknowledged immediately."""
 
     __slots__ = ("message", "response")
 
@@ -368,10 +370,10 @@ class UnaryResponse(Stream):
 
 @final
 class ResponseStream(Stream):
-    """A stream whose caller reads messages. They count against the server's window until they are read.
+    """A stream of response messages, which count against the flow-control window until the caller reads them.
 
-    The bytes of an incomplete message are given back at once while there is nothing else to read, since a message
-    larger than the window could not arrive otherwise. Behind unread messages they count like the rest.
+    The bytes of an incomplete message are acknowledged immediately while there is nothing else to read, since a message
+    larger than the window could not arrive otherwise. Behind unread messages they count like any other bytes.
     """
 
     __slots__ = ("held", "inbox", "last", "taken")
@@ -380,9 +382,9 @@ class ResponseStream(Stream):
         self, method: Method, timeout: float | None, extra: Headers, wait_for_ready: bool, compression: str
     ) -> None:
         super().__init__(method, timeout, extra, wait_for_ready, compression)
-        self.inbox: deque[tuple[bytes, int]] = deque()  # messages, and the bytes that each gives back
-        self.held = 0  # bytes of the incomplete message that were not given back
-        self.taken = 0  # bytes of messages that have been read, not given back either
+        self.inbox: deque[tuple[bytes, int]] = deque()  # messages, with the bytes to acknowledge for each
+        self.held = 0  # unacknowledged bytes of the incomplete message
+        self.taken = 0  # unacknowledged bytes of messages that have been read
         self.last: tuple[Ending, Headers] | None = None  # the peer's status, while messages before it are unread
 
     def on_data(self, data: bytes) -> int:
@@ -411,7 +413,7 @@ class ResponseStream(Stream):
         self.wake()  # writers
 
     def take(self) -> bytes:
-        """The oldest message; there is one."""
+        """Remove and return the oldest message. The inbox must not be empty."""
         message, size = self.inbox.popleft()
         self.taken += size
         if not self.inbox:

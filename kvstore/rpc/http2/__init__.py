@@ -1,8 +1,8 @@
-"""The server's end of HTTP/2 (RFC 9113), without IO. ../DESIGN.md says why this is no library's.
+"""The server side of HTTP/2 (RFC 9113), without I/O. ../DESIGN.md explains why it does not use a library.
 
-connection.py    what the client's frames mean
-outbox.py        what is sent, as flow control allows
-heads.py         the headers of a request, checked once however often they come
-compression.py   HPACK
-frames.py        the numbers of the protocol
+connection.py    parses and validates the client's frames
+outbox.py        queues outgoing frames under flow control
+headers.py       validates and caches request headers
+hpack.py         header compression
+frames.py        protocol constants
 """

@@ -1,9 +1,9 @@
-"""A server's connection after the preface: reads the client's frames, and keeps to the rules (RFC 9113 sections 5, 6).
+"""Parse and validate the frames that a client sends after the preface (RFC 9113 sections 5 and 6).
 
-A stream is over when we have ended it or either side has reset it. Frames that still come for it are ignored, since the
-client may not have known. There are no priorities and no push.
+A stream is closed when the server has finished it or either side has reset it. Later frames on it are ignored, since
+the client may not know yet. Priorities and server push are not supported.
 
-Our receive windows are opened as data is read: the receiver bounds what it keeps.
+Receive windows are reopened as soon as data is read, so the receiver must bound what it buffers.
 """
 
 from collections.abc import Callable
@@ -41,7 +41,7 @@ from kvstore.rpc.http2.headers import ANY_LENGTH, Head, Heads
 from kvstore.rpc.http2.outbox import Outbox
 from kvstore.rpc.options import ServerOptions
 
-# Frames that only make work, such as resets. Many are allowed, since each missed deadline of a call is one.
+# The allowance for frames that only cause work, such as resets. It is large because every missed deadline causes one.
 WASTE_MAX: Final = 20_000.0
 WASTE_PER_SECOND: Final = 2_000.0
 CONTINUATIONS_MAX: Final = 64
@@ -56,7 +56,7 @@ _head_at: Final[Callable[[bytes, int], tuple[int, int, int]]] = HEAD.unpack_from
 
 
 class Receiver(Protocol):
-    """Its methods may send, and may raise Violation."""
+    """Receives the events of a connection. Its methods may send, and may raise Violation."""
 
     def on_request(self, stream_id: int, head: Head) -> None: ...
     def on_data(self, stream_id: int, data: bytes, is_last: bool) -> None: ...
@@ -69,26 +69,26 @@ class Connection:
     def __init__(
         self, options: ServerOptions, now: Callable[[], float], touch: Callable[[], None] | None = None
     ) -> None:
-        """touch: is called when there is something to send that neither the owner nor the client has caused."""
+        """`touch` is called when there is output that neither the owner nor the client has caused."""
         self.outbox = Outbox(options.responses, self._abort)
         self._touch = touch
-        self.closed: list[int] = []  # streams that are over, each once; the owner takes them from here
+        self.closed: list[int] = []  # closed streams, each listed once; the owner empties the list
         self._now = now
         self._streams_max = options.max_concurrent_streams
         self._header_bytes_max = options.metadata_bytes_max
-        self._stream_step = options.stream_window_bytes // 2  # after so many bytes a window is opened again
+        self._stream_step = options.stream_window_bytes // 2  # a window is reopened after this many bytes
         self._step = options.connection_window_bytes // 2
         self._heads = Heads()
-        self._rest = b""  # the beginning of a frame
+        self._rest = b""  # an incomplete frame
         self._expected = SETTINGS  # the only kind of frame that may come next
         self._fragments: list[bytes] = []  # of a header block
-        self._begun = (0, 0)  # its stream and flags
+        self._begun = (0, 0)  # the stream and flags of that block
         self._last_id = 0
-        self._last_served = NUMBER_MAX  # as our GOAWAY has said
+        self._last_served = NUMBER_MAX  # the last stream ID in our GOAWAY
         self._is_ending = False
-        self._received = 0  # since the window was opened
-        self._receiving: dict[int, int] = {}  # the same of each stream that the client has not ended
-        self._missing: dict[int, int] = {}  # bytes, of those with a content-length
+        self._received = 0  # bytes since the window was last reopened
+        self._receiving: dict[int, int] = {}  # the same for each stream that the client has not half-closed
+        self._missing: dict[int, int] = {}  # bytes still expected on streams with a content-length
         self._waste = 0.0
         self._wasted_at = now()
         settings = [
@@ -101,9 +101,9 @@ class Connection:
             self.outbox.send(WINDOW_UPDATE, 0, 0, number(options.connection_window_bytes - FIRST_WINDOW))
 
     def receive(self, data: bytes, receiver: Receiver) -> None:
-        """Raises Violation, after which nothing more may be received."""
+        """Process received bytes. Raises Violation, after which it must not be called again."""
         if self.outbox.framed_bytes > UNREAD_BYTES_MAX:
-            raise Violation("the client does not read what it is sent", Reason.ENHANCE_YOUR_CALM)
+            raise Violation("the client is not reading its responses", Reason.ENHANCE_YOUR_CALM)
         if self._rest:
             data = self._rest + data
         at, end = 0, len(data)
@@ -131,7 +131,7 @@ class Connection:
         self._rest = data[at:] if at < end else b""
 
     def take(self) -> bytes:
-        """The next bytes for the socket, while the outbox has more."""
+        """Return the next bytes for the socket. Call this while the outbox has more."""
         outbox = self.outbox
         data = outbox.take()
         if outbox.ended:
@@ -145,11 +145,11 @@ class Connection:
 
     @property
     def is_over(self) -> bool:
-        """One side has said goodbye, and nothing is left to do."""
+        """Whether either side has sent GOAWAY and nothing is left to do."""
         return self._is_ending and not self.outbox.windows and not self.outbox.has_more
 
     def reset(self, stream_id: int, reason: Reason) -> None:
-        """Drops what is queued on the stream."""
+        """Reset a stream and drop its queued data."""
         if stream_id in self._receiving or stream_id in self.outbox.windows:
             self._close(stream_id)
             self.outbox.send_reset(stream_id, reason)
@@ -168,11 +168,11 @@ class Connection:
         self.outbox.send(PING, 0, 0, opaque)
 
     def give_notice(self) -> None:
-        """Ask for no more streams. Those on their way are still served."""
+        """Tell the client to open no more streams. Streams that are already in transit are still served."""
         self.outbox.send(GOAWAY, 0, 0, number(self._last_served) + number(0))
 
     def go_away(self, reason: Reason = Reason.NO_ERROR, text: str = "") -> None:
-        """Serve no more streams than have come."""
+        """Send GOAWAY and refuse all streams that have not arrived yet."""
         self._is_ending = True
         self._last_served = min(self._last_served, self._last_id)
         self.outbox.send(GOAWAY, 0, 0, number(self._last_served) + number(int(reason)) + text.encode())
@@ -200,7 +200,7 @@ class Connection:
     def _block(self, stream_id: int, flags: int, block: bytes, receiver: Receiver) -> None:
         if not stream_id & 1:
             raise Violation(f"HEADERS on stream {stream_id}")
-        head = self._heads.read(block)  # in any case, since it may change the table
+        head = self._heads.read(block)  # always decode, since the block may change the HPACK table
         fields, outbox = head.fields, self.outbox
         if fields.size > _USUAL_BYTES and fields.size > min(self._header_bytes_max, _USUAL_BYTES + 4 * len(block)):
             self._wasted(fields.size // 128)  # too large, or a few bytes that name a large entry again and again
@@ -329,9 +329,9 @@ class Connection:
         self.outbox.send(SETTINGS, ACK, 0, b"")
 
     def _wasted(self, frames: int) -> None:
-        """The client has made as much work as so many frames, for nothing. Raises Violation."""
+        """Charge the client for useless frames. Raises Violation when its allowance is used up."""
         now = self._now()
         self._waste = max(0.0, self._waste - (now - self._wasted_at) * WASTE_PER_SECOND) + frames
         self._wasted_at = now
         if self._waste > WASTE_MAX:
-            raise Violation("too many resets, or frames without a use", Reason.ENHANCE_YOUR_CALM)
+            raise Violation("too many resets or useless frames", Reason.ENHANCE_YOUR_CALM)

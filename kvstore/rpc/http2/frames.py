@@ -25,8 +25,8 @@ HAS_PRIORITY: Final = 0x20
 
 HEAD: Final = Struct(">IBI")  # size << 8 | kind, flags, stream
 HEAD_BYTES: Final = 9
-PAYLOAD_BYTES_MAX: Final = 16_384  # what every peer takes, and we too
-NUMBER_MAX: Final = 2**31 - 1  # of streams and windows
+PAYLOAD_BYTES_MAX: Final = 16_384  # the frame size that every peer accepts, and our own limit
+NUMBER_MAX: Final = 2**31 - 1  # the largest stream ID and window size
 FIRST_WINDOW: Final = 65_535
 
 
@@ -40,7 +40,7 @@ class Setting(IntEnum):
 
 
 class Reason(IntEnum):
-    """Why a stream or a connection ends."""
+    """HTTP/2 error codes."""
 
     NO_ERROR = 0
     PROTOCOL_ERROR = 1
@@ -55,7 +55,7 @@ class Reason(IntEnum):
 
 
 class Violation(Exception):
-    """The client has broken a rule, and its connection cannot go on."""
+    """The client has violated the protocol, so its connection must be closed."""
 
     def __init__(self, text: str, reason: Reason = Reason.PROTOCOL_ERROR) -> None:
         super().__init__(text)

@@ -1,9 +1,9 @@
-"""The headers of requests (RFC 9113 section 8).
+"""Decode, validate and cache request headers (RFC 9113 section 8).
 
-A client sends the same few again and again, mostly as the same bytes; only gRPC's timeout differs from call to call. So
-that is set apart, and a connection remembers what it has made of the rest.
+A client sends the same few headers repeatedly, mostly as identical bytes; only gRPC's timeout differs between calls.
+The timeout is therefore split off, and each connection caches the result for the remaining headers.
 
-Any :authority will do. etcd's clients send "http://host:port" (3.4) or "#initially=[...]" (3.5.0) there.
+Any :authority is accepted, because etcd's clients send "http://host:port" (3.4) or "#initially=[...]" (3.5.0).
 """
 
 import re
@@ -13,8 +13,8 @@ from kvstore.rpc.http2.frames import Reason, Violation
 from kvstore.rpc.http2.hpack import Decoder
 from kvstore.rpc.wire.headers import ENTRY_BYTES, Header, Headers, size_of
 
-BYTES_MAX: Final = 1024 * 1024  # more ends the connection, so this is far above the limit that refuses a single call
-REMEMBERED_BYTES: Final = 8 * 1024  # by a connection
+BYTES_MAX: Final = 1024 * 1024  # more closes the connection, so this is far above the per-call limit
+REMEMBERED_BYTES: Final = 8 * 1024  # the cache size of a connection
 ANY_LENGTH: Final = -1
 
 _TIMEOUT: Final = b"grpc-timeout"
@@ -25,7 +25,7 @@ _OF_HTTP1: Final = frozenset([b"connection", b"keep-alive", b"proxy-connection",
 
 
 def _are_valid(headers: Headers, found: dict[bytes, bytes]) -> bool:
-    """Pseudo headers come first, each once."""
+    """Return whether the headers are valid. Pseudo-headers must come first and must not repeat."""
     pseudo = len(_PSEUDO.intersection(found))
     return (
         all(_NAME.fullmatch(name) for name, _ in headers[pseudo:])
@@ -37,14 +37,14 @@ def _are_valid(headers: Headers, found: dict[bytes, bytes]) -> bool:
 
 @final
 class Fields:
-    """All headers of a block but the timeout."""
+    """All headers of a block except the timeout."""
 
     __slots__ = ("found", "headers", "is_request", "is_trailer", "length", "size")
 
     def __init__(self, headers: Headers) -> None:
         """Raises Violation."""
         self.headers = headers
-        self.found = found = dict(headers)  # the last of equal names
+        self.found = found = dict(headers)  # the last value of a repeated header
         self.size = size_of(headers)
         if self.size > BYTES_MAX:
             raise Violation(f"more than {BYTES_MAX} bytes of headers", Reason.ENHANCE_YOUR_CALM)
@@ -68,7 +68,7 @@ class Head:
 
 @final
 class Heads:
-    """Those of one connection."""
+    """The header decoder and cache of one connection."""
 
     def __init__(self) -> None:
         self._decoder = Decoder()
@@ -76,10 +76,10 @@ class Heads:
         self._fields: dict[tuple[Header, ...], Fields] = {}
         self._bytes = 0
         self._last = Fields([])
-        self._timeout_at = 0  # where it was among the last headers
+        self._timeout_at = 0  # the position of the timeout in the previous header list
 
     def read(self, block: bytes) -> Head:
-        """Raises Violation."""
+        """Decode a header block. Raises Violation."""
         head = self._by_block.get(block)
         if head is not None:
             return head

@@ -1,5 +1,8 @@
-"""HPACK (RFC 7541). The static table and Huffman's code are those of the package hpack, whose own decoder takes longer
-for the headers of a call than a member for the whole call."""
+"""HPACK header compression (RFC 7541).
+
+The static table and the Huffman code come from the hpack package. Its decoder is not used, because it takes longer for
+the headers of a call than a member takes for the whole call.
+"""
 
 from typing import Final, final
 
@@ -15,7 +18,7 @@ HEADERS_MAX: Final = 1024  # in a block
 NO_TABLE: Final = b"\x20"  # at the beginning of a block: its sender uses no dynamic table
 
 _LONG_BYTES: Final = 32
-_STATIC: Final[list[Header]] = [(b"", b""), *HeaderTable.STATIC_TABLE]  # it counts from 1
+_STATIC: Final[list[Header]] = [(b"", b""), *HeaderTable.STATIC_TABLE]  # indexed from 1
 _NEWEST: Final = len(_STATIC)
 _INDEXES: Final = {header: index for index, header in enumerate(_STATIC)}
 _NAMES: Final = {header[0]: index for index, header in enumerate(_STATIC)}
@@ -23,7 +26,7 @@ _STEPS: Final[dict[int, tuple[int, bytes, bool]]] = {}  # results of _step, 65,5
 
 
 def encode(headers: Headers) -> bytes:
-    """Without the dynamic table, so a block fits any connection at any time."""
+    """Encode headers without the dynamic table, so that the block is valid on any connection at any time."""
     parts = []
     for name, value in headers:
         if index := _INDEXES.get((name, value)):
@@ -50,7 +53,7 @@ def _invalid(what: str) -> Violation:
 
 
 def _plain(coded: bytes) -> bytes:
-    """Undoes Huffman's code a byte at a time. Raises Violation."""
+    """Decode a Huffman-coded string, one byte at a time. Raises Violation."""
     state, may_end, parts = 0, True, []
     for byte in coded:
         key = state + byte
@@ -62,7 +65,7 @@ def _plain(coded: bytes) -> bytes:
 
 
 def _step(key: int) -> tuple[int, bytes, bool]:
-    """Two steps of hpack's automaton, which reads four bits at a time. key: its state times 256, plus a byte."""
+    """Take two steps of hpack's automaton, which reads four bits at a time. `key` is state * 256 + byte."""
     state, flags, part = key >> 8, 0, b""
     for bits in (key >> 4 & 15, key & 15):
         state, flags, symbol = HUFFMAN_TABLE[state * 16 + bits]
@@ -76,10 +79,10 @@ def _step(key: int) -> tuple[int, bytes, bool]:
 
 @final
 class Decoder:
-    """Reads all blocks of a connection, in order."""
+    """Decodes the header blocks of one connection, which must be passed in order."""
 
     def __init__(self) -> None:
-        self.changes = 0  # of the table. While there are none, equal blocks mean the same
+        self.changes = 0  # counts table changes; between changes, equal blocks decode equally
         self._table = list(_STATIC)  # followed by the dynamic table
         self._bytes = 0
         self._bytes_max = TABLE_BYTES_MAX
@@ -87,7 +90,7 @@ class Decoder:
         self._long = (b"", b"")  # the last long string, coded and plain: some clients send their token with each call
 
     def decode(self, block: bytes) -> list[Header]:
-        """Raises Violation."""
+        """Decode a header block. Raises Violation."""
         headers: list[Header] = []
         table, at, end = self._table, 0, len(block)
         try:

@@ -1,9 +1,9 @@
-"""What a server sends on one connection (RFC 9113 section 5.2).
+"""The server's outgoing frames on one connection, with flow control (RFC 9113 section 5.2).
 
-What is small and fits the client's windows becomes a frame at once. Other data waits in a queue of its stream, without
-being copied, and the queues take turns frame by frame. Trailers wait only for the data before them.
+Small data that fits the client's windows is framed immediately. Other data waits, uncopied, in a queue per stream, and
+the queues are served round-robin, one frame at a time. Trailers wait only for the data before them.
 
-A send may come after the end of its stream. That is no error, and does nothing.
+Sending on a closed stream is not an error and has no effect.
 """
 
 from collections import deque
@@ -35,7 +35,8 @@ FRAMED_BYTES_MAX: Final = 256 * 1024  # beyond this, data waits in queues
 RESPONSE: Final[Headers] = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 OK: Final[Headers] = ((b"grpc-status", b"0"),)
 
-# Around the message of a whole answer. In front: the frame with RESPONSE, the heads of a DATA frame and of the message.
+# Precomputed parts of a unary response. Before the message come the RESPONSE headers, the DATA frame header and the
+# gRPC length prefix; after it come the trailers.
 _RESPONSE: Final = encode(RESPONSE)
 _OK: Final = encode(OK)
 _RESPONSE_START: Final = frame(HEADERS, END_HEADERS, 0, _RESPONSE)[:5]
@@ -57,7 +58,7 @@ class _Queue:
     def __init__(self, backlog: Backlog) -> None:
         self.backlog = backlog  # counts whole bodies, since one stays in memory until its last byte has left
         self.bodies: deque[bytes] = deque()
-        self.at = 0  # how much of the first has left
+        self.at = 0  # bytes of the first body that have been sent
         self.size = 0
         self.is_whole = False  # the stream ends after this
         self.trailers: Headers = ()
@@ -81,25 +82,25 @@ class _Queue:
 @final
 class Outbox:
     def __init__(self, budget: ResponseBudget, abort: Callable[[int], None]) -> None:
-        """abort: resets a stream whose queue the budget drops."""
+        """`abort` resets a stream whose queue the memory budget drops."""
         self._budget = budget
         self._abort = abort
-        self.windows: dict[int, int] = {}  # of all streams whose last frame has not been made
+        self.windows: dict[int, int] = {}  # the send window of every stream that is still open
         self.first_window = FIRST_WINDOW  # of a new stream
-        self.ended: list[int] = []  # streams whose last frame has been made; the connection takes them from here
+        self.ended: list[int] = []  # streams whose last frame is built; the connection empties the list
         self.framed_bytes = 0
         self.queued_bytes = 0
-        self.owes_table_size = False  # the client has set a limit, which our next headers must confirm
+        self.owes_table_size = False  # the client has set an HPACK table size, which our next block must confirm
         self._frames: list[bytes] = []
         self._window = FIRST_WINDOW
         self._queues: dict[int, _Queue] = {}  # none is empty
-        self._turns: deque[int] = deque()  # each queue is here, or stalled
-        self._stalled: set[int] = set()  # by their own windows
+        self._turns: deque[int] = deque()  # the round-robin order of all queues that are not stalled
+        self._stalled: set[int] = set()  # streams blocked by their own window
 
     # For streams
 
     def answer(self, stream_id: int, message: bytes) -> None:
-        """All of a successful unary gRPC call."""
+        """Send the complete response of a successful unary gRPC call."""
         size = len(message) + _MESSAGE_HEAD_BYTES
         if self._fits(stream_id, size) and not self.owes_table_size:
             front = _in_front(_RESPONSE_START, stream_id, _RESPONSE, size, stream_id, len(message))
@@ -126,7 +127,7 @@ class Outbox:
             self._queue(stream_id, body)
 
     def end(self, stream_id: int, headers: Headers = ()) -> None:
-        """headers: the trailers, or all of an answer that has not begun."""
+        """Finish a stream. `headers` are the trailers, or the whole response if nothing has been sent yet."""
         queue = self._queues.get(stream_id)
         if queue is not None:
             if not queue.is_whole:
@@ -139,7 +140,7 @@ class Outbox:
             self.ended.append(stream_id)
 
     def queued(self, stream_id: int) -> int:
-        """How many bytes wait for the client to read."""
+        """Return the number of bytes that are queued on the stream."""
         queue = self._queues.get(stream_id)
         return 0 if queue is None else queue.size
 
@@ -154,7 +155,7 @@ class Outbox:
         self.send(RST_STREAM, 0, stream_id, number(int(reason)))
 
     def drop(self, stream_id: int) -> bool:
-        """Send no more of it. Returns whether it was open."""
+        """Drop a stream and its queued data. Return whether it was open."""
         queue = self._queues.pop(stream_id, None)
         if queue is not None:
             self.queued_bytes -= queue.size
@@ -172,7 +173,7 @@ class Outbox:
         self.windows.clear()
 
     def widen(self, stream_id: int, size: int) -> None:
-        """A window has changed; 0 is the connection. Raises Violation."""
+        """Change the window of a stream, or of the connection if `stream_id` is 0. Raises Violation."""
         window = 0
         if not stream_id:
             window = self._window = self._window + size
@@ -185,7 +186,7 @@ class Outbox:
             raise Violation("a window is too large", Reason.FLOW_CONTROL_ERROR)
 
     def set_first_window(self, size: int) -> None:
-        """It changes those of open streams too. Raises Violation."""
+        """Set the initial window size, which also adjusts the windows of open streams. Raises Violation."""
         for stream_id in list(self.windows):
             self.widen(stream_id, size - self.first_window)
         self.first_window = size
@@ -195,17 +196,17 @@ class Outbox:
         return self.framed_bytes > 0 or (len(self._queues) > len(self._stalled) and self._window > 0)
 
     def take(self) -> bytes:
-        """What can be sent now, or the first part of it."""
+        """Return the frames that can be sent now, or the first part of them."""
         while self._queues and self._turns and self._window > 0 and self.framed_bytes < FRAMED_BYTES_MAX:
             self._turn(self._turns.popleft())
         frames, self._frames = self._frames, []
         self.framed_bytes = 0
         return frames[0] if len(frames) == 1 else b"".join(frames)
 
-    # Inside
+    # Internals
 
     def _fits(self, stream_id: int, size: int) -> bool:
-        """Whether so much may leave at once, without taking the turn of another stream."""
+        """Return whether `size` bytes can be framed immediately without overtaking another stream."""
         return (
             size <= PAYLOAD_BYTES_MAX
             and size <= self._window

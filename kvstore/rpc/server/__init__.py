@@ -1,1 +1,1 @@
-"""The gRPC server: connections, request parsing and dispatch to handlers."""
+"""gRPC servers: connections, request parsing and dispatch to handlers. ../DESIGN.md has a map of the files."""

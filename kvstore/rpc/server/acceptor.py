@@ -1,4 +1,4 @@
-"""A new connection: whether it may stay, and whether it speaks HTTP/2, which begins with a preface, or HTTP/1.1."""
+"""Admit a new connection, and detect from its first bytes whether it speaks HTTP/2 or HTTP/1.1."""
 
 import asyncio
 from typing import Final, final
@@ -21,7 +21,7 @@ class Acceptor(asyncio.Protocol):
         self._checking: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = transport  # type: ignore[assignment]  # uvloop's is one without being a subclass
+        self._transport = transport  # type: ignore[assignment]  # uvloop's transport is not a subclass
         shared, admission = self._shared, self._admission
         if shared.is_stopping or len(shared.sessions) + len(shared.accepted) >= shared.options.connections_max:
             self._transport.abort()
@@ -53,7 +53,7 @@ class Acceptor(asyncio.Protocol):
         transport = self._transport
         tls = transport.get_extra_info("ssl_object")
         if tls is not None and tls.selected_alpn_protocol() != "h2":
-            transport.abort()  # over TLS, HTTP/2 must have been agreed on (RFC 9113 section 3.2)
+            transport.abort()  # over TLS, HTTP/2 must be negotiated with ALPN (RFC 9113 section 3.2)
             return
         self._leave()
         session = ServerSession(self._shared)
@@ -74,7 +74,7 @@ class Acceptor(asyncio.Protocol):
         self._leave()
 
     def _leave(self) -> None:
-        """The connection is gone, or another protocol has it."""
+        """Clean up after the connection has closed or has been passed to another protocol."""
         self._shared.accepted.discard(self._transport)
         if self._timer is not None:
             self._timer.cancel()

@@ -1,7 +1,7 @@
-"""Requests over HTTP/2 that are not gRPC go to the same ASGI application as those over HTTP/1.1. Only with TLS.
+"""Pass non-gRPC requests over HTTP/2 to the ASGI application that also serves HTTP/1.1. This requires TLS.
 
-With TLS, curl and Go's clients offer HTTP/2 and get it, so /health and /v3/ must work there too. Without TLS, HTTP/2
-always means gRPC. etcd does the same.
+Over TLS, curl and Go clients negotiate HTTP/2, so /health and /v3/ must work there too. Without TLS, HTTP/2 always
+means gRPC. etcd does the same.
 """
 
 import asyncio
@@ -19,26 +19,26 @@ from kvstore.rpc.wire.framing import PART_BYTES
 
 log = structlog.get_logger(__name__)
 
-UNREAD_BYTES_MAX: Final = 8 * 1024 * 1024  # of a body, received and not taken by the application
+UNREAD_BYTES_MAX: Final = 8 * 1024 * 1024  # of a request body that the application has not read yet
 WRITE_AHEAD_BYTES: Final = 64 * 1024  # the application waits while more than this is queued
-REQUEST_SECONDS: Final = 10.0  # a request is cancelled when nothing more of its body arrives for so long
+REQUEST_SECONDS: Final = 10.0  # a request is cancelled if its body makes no progress for this long
 
 
 @final
-class PageMethod(Method):
+class AsgiMethod(Method):
     def __init__(self, app: Any) -> None:
         self.app = app
 
     def open(self, session: ServerSession, stream_id: int, request: Request) -> ServerStream:
-        return PageStream(self.app, session, stream_id, request)
+        return AsgiStream(self.app, session, stream_id, request)
 
 
 @final
-class PageStream(ServerStream):
-    """One request."""
+class AsgiStream(ServerStream):
+    """One HTTP request and its response."""
 
     def __init__(self, app: Any, session: ServerSession, stream_id: int, head: Request) -> None:
-        self._session: ServerSession | None = session  # None: gone
+        self._session: ServerSession | None = session  # None once the stream is closed
         self._stream_id = stream_id
         self._is_head = head.found.get(b":method") == b"HEAD"
         self._body: deque[tuple[bytes, bool]] = deque()
@@ -46,10 +46,10 @@ class PageStream(ServerStream):
         self._changed = asyncio.Event()
         self._drained = asyncio.Event()
         self._start: tuple[tuple[bytes, bytes], ...] | None = (
-            None  # the head, which leaves with the first part of the body
+            None  # the response headers, sent with the first part of the body
         )
         self._has_begun = False
-        self._is_ended = False  # by us
+        self._is_ended = False  # the server has finished or reset the stream
         shared = session.shared
         shared.calls_open += 1
         self._grain = 0
@@ -67,7 +67,7 @@ class PageStream(ServerStream):
             self._hold()
         self._changed.set()
         self._on_time()
-        if not is_last and not self._has_begun:  # once it is answered, a stream may send more whenever it likes
+        if not is_last and not self._has_begun:  # after the response has begun, a streaming request has no timeout
             self._expect_more()
         if self._body_bytes > UNREAD_BYTES_MAX:
             self._reset(Reason.ENHANCE_YOUR_CALM)
@@ -94,7 +94,7 @@ class PageStream(ServerStream):
         self._reset(Reason.CANCEL)
 
     def _hold(self) -> None:
-        """The application counts what it has taken."""
+        """Charge the unread body to the upload budget. The application counts what it has read."""
         if self._session is not None:
             self._session.hold(self._stream_id, self._body_bytes + PART_BYTES * len(self._body))
 
@@ -122,7 +122,7 @@ class PageStream(ServerStream):
         try:
             await app(scope, self._receive, self._send)
         except Exception:
-            log.exception("the application failed")
+            log.exception("HTTP handler failed")
         if not self._is_ended:
             self._reset(Reason.INTERNAL_ERROR)
 

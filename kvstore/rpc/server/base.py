@@ -1,9 +1,9 @@
-"""Calls and streams as services see them, whichever gRPC front has brought them.
+"""Calls and streams as services see them, independent of the RPC implementation.
 
-Hot services (KV, Watch, Lease) work on bytes and on lists: all unary requests for one method that arrive in one turn of
-the event loop come as one list of `Call`s, and a `Call` is answered at any later time by a plain method call, so no
-request needs an asyncio task of its own. All other services are written once against the code that grpcio-tools
-generates (`async def Status(self, request, context)`): see generated.py.
+Fast-path services (KV, Watch, Lease, Tasks) work on bytes and batches. All unary requests for one method that arrive in
+one event loop iteration are delivered as one list of `Call`s. A `Call` is answered at any later time by a plain method
+call, so no request needs its own asyncio task. Other services are written against the code that grpcio-tools generates
+(`async def Status(self, request, context)`); see generated.py.
 """
 
 from abc import abstractmethod
@@ -12,13 +12,13 @@ from typing import Final, Protocol, final
 
 from kvstore.errors import Code, KvError
 
-# What a client sees of a bug of ours; the traceback is in the log.
+# What a client gets when a handler has a bug. The traceback goes to the log.
 UNEXPECTED: Final = KvError(Code.INTERNAL, "etcdserver: internal error; see the member's log")
 DEADLINE_EXCEEDED: Final = KvError(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
 
 
 class Caller(Protocol):
-    """What says who is calling: a Call, a Stream, or the context of generated code."""
+    """Identifies a caller. It is implemented by Call, Stream and ContextCaller."""
 
     def text(self, name: str) -> str: ...
     @property
@@ -26,18 +26,18 @@ class Caller(Protocol):
 
 
 class Call(Protocol):
-    """One unary request that waits for its answer. Only the first `reply` or `fail` has an effect."""
+    """A unary request that is waiting for its response. Only the first `reply` or `fail` has an effect."""
 
     request: bytes
 
     @property
     @abstractmethod
     def metadata(self) -> Mapping[str, str | bytes]:
-        """What the client sent beside the message; keys in lower case."""
+        """The request metadata, with lower-case keys."""
 
     @abstractmethod
     def text(self, name: str) -> str:
-        """One value of the metadata, or "" when there is none. Not for -bin names. Cheaper than `metadata`."""
+        """Return one metadata value, or "" if it is missing. Cheaper than `metadata`, but not for -bin keys."""
 
     @property
     @abstractmethod
@@ -45,18 +45,18 @@ class Call(Protocol):
 
     @property
     def common_name(self) -> str:
-        """From the client's certificate, when the port has verified one; else ""."""
+        """The common name of the verified client certificate, or "" if there is none."""
         return ""
 
     @property
     @abstractmethod
     def time_remaining(self) -> float | None:
-        """Seconds until the client's deadline; None without one."""
+        """The seconds until the client's deadline, or None if there is no deadline."""
 
     @property
     @abstractmethod
     def cancelled(self) -> bool:
-        """The client is gone: an answer would reach nobody."""
+        """Whether the client has gone, so that a response would be discarded."""
 
     @abstractmethod
     def reply(self, response: bytes) -> None: ...
@@ -67,12 +67,12 @@ class Call(Protocol):
 
 @final
 class WatchedCall(Call):
-    """A call that tells when it is answered."""
+    """Wraps a call and runs a callback when it is answered."""
 
     __slots__ = ("_answered", "_call", "request")
 
     def __init__(self, call: Call, answered: Callable[[KvError | None], None]) -> None:
-        """answered: called once, just before the client gets the answer; with the error if it is one."""
+        """`answered` is called once, just before the response is sent, with the error or None."""
         self.request = call.request
         self._call = call
         self._answered: Callable[[KvError | None], None] | None = answered
@@ -101,14 +101,14 @@ class WatchedCall(Call):
         return self._call.cancelled
 
     def reply(self, response: bytes) -> None:
-        self._tell(None)
+        self._notify(None)
         self._call.reply(response)
 
     def fail(self, error: KvError) -> None:
-        self._tell(error)
+        self._notify(error)
         self._call.fail(error)
 
-    def _tell(self, error: KvError | None) -> None:
+    def _notify(self, error: KvError | None) -> None:
         answered, self._answered = self._answered, None
         if answered is not None:
             answered(error)
@@ -118,20 +118,20 @@ CallHandler = Callable[[list[Call]], None]
 
 
 class Stream(Protocol):
-    """One bidirectional stream of messages, as a service sees it."""
+    """A bidirectional stream of messages, as a service sees it."""
 
     @property
     @abstractmethod
     def metadata(self) -> Mapping[str, str | bytes]: ...
 
     def text(self, name: str) -> str:
-        """As Call.text."""
+        """See `Call.text`."""
         value = self.metadata.get(name, "")
         return value if isinstance(value, str) else ""
 
     @property
     def common_name(self) -> str:
-        """As Call.common_name."""
+        """See `Call.common_name`."""
         return ""
 
     @property
@@ -141,35 +141,35 @@ class Stream(Protocol):
     @property
     @abstractmethod
     def queued_bytes(self) -> int:
-        """Given to `send` and not yet taken by the transport. It grows when the client reads slowly."""
+        """Bytes passed to `send` that the transport has not taken yet. They pile up if the client reads slowly."""
 
     @abstractmethod
     def send(self, messages: list[bytes]) -> None:
-        """Queue messages in order. Never blocks; the service watches `queued_bytes`."""
+        """Queue messages in order. This never blocks, so the service must watch `queued_bytes`."""
 
     def hurry(self) -> None:
-        """No more is sent in this turn of the loop, so what is queued need not wait for its end."""
+        """Write queued messages now, because the service sends no more in this event loop iteration."""
         return
 
     @abstractmethod
     def close(self, error: KvError | None = None) -> None:
-        """End the stream after what is queued, with the error's status or OK."""
+        """Close the stream after the queued messages, with the error's status or OK."""
 
 
 class StreamHandler(Protocol):
-    """What a service makes for each stream."""
+    """A service's handler for one stream."""
 
     def received(self, messages: list[bytes]) -> None:
-        """The messages that one read of the socket brought, in order."""
+        """Handle the messages from one read of the socket, in order."""
 
     def drained(self) -> None:
-        """`queued_bytes` is 0 again."""
+        """Called when `queued_bytes` has dropped to 0."""
 
     def half_closed(self) -> None:
-        """The client will send no more; it may still read."""
+        """Called when the client has finished sending. It may still read."""
 
     def closed(self) -> None:
-        """The stream is gone, for whatever reason. Nothing is called after this."""
+        """Called last, when the stream has closed for any reason."""
 
 
 StreamHandlerFactory = Callable[[Stream], StreamHandler]

@@ -1,11 +1,11 @@
-"""What a gRPC server tells its handlers about the client's certificate."""
+"""Describe a client certificate to handlers, in the form of gRPC's auth context."""
 
 import asyncio
 from collections.abc import Mapping
 
 
 def auth_context(transport: asyncio.Transport | None) -> Mapping[str, list[bytes]]:
-    """By gRPC's names, from the verified certificate; empty without TLS."""
+    """Return the properties of the verified certificate under gRPC's names. The result is empty without TLS."""
     if transport is None or transport.get_extra_info("ssl_object") is None:
         return {}
     certificate = transport.get_extra_info("peercert") or {}

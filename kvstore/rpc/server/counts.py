@@ -1,7 +1,7 @@
-"""What a front has served, by method: calls begun, messages each way, and how calls ended (grpc_server_* of /metrics).
+"""Per-method counts of calls, messages and status codes, for the grpc_server_* metrics.
 
-Hot methods count once for a list of requests wherever they can. So they do not count calls that end well at all: those
-are the calls begun, less the failed ones and those under way (`open`).
+Fast-path methods count once per batch wherever they can, and do not count successful calls at all. That number is
+derived from the started calls, minus the failed ones and those in progress (`open`).
 """
 
 from collections import Counter
@@ -12,18 +12,20 @@ from kvstore.common.histogram import Histogram
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import Code
 
-SECONDS: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)  # Prometheus' own bounds
+SECONDS: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)  # Prometheus's default buckets
 
 
 @final
 class MethodCounts:
-    """For one method and one way to it: by the network, or from inside this process."""
+    """The counts of one method for one kind of caller: over the network, or in-process."""
 
     __slots__ = ("codes", "kind", "open", "path", "received", "seconds", "sent", "started")
 
     def __init__(self, path: str, kind: str = "unary", open_: Callable[[], int] | None = None) -> None:
-        """kind: unary, client_stream, server_stream or bidi_stream. open_: how many calls are under way, for a method
-        that does not count calls that end well."""
+        """`kind` is unary, client_stream, server_stream or bidi_stream.
+
+        `open_` returns the number of calls in progress, for a method that does not count successful calls.
+        """
         self.path = path
         self.kind = kind
         self.open = open_
@@ -39,7 +41,7 @@ class MethodCounts:
 
 @final
 class Served:
-    """One method, by all ways."""
+    """The totals of one method over all kinds of callers."""
 
     def __init__(self, path: str, kind: str) -> None:
         self.path = path
@@ -62,12 +64,12 @@ class Served:
 
 @final
 class Counts:
-    """All methods of a front."""
+    """The counts of all methods of a server."""
 
     def __init__(
         self, *, measured: bool = False, responses: ResponseBudget | None = None, uploads: ResponseBudget | None = None
     ) -> None:
-        """measured: also measure how long each unary call takes (--metrics=extensive)."""
+        """With `measured`, the duration of each unary call is also recorded (--metrics=extensive)."""
         self._measured = measured
         self.responses = responses or ResponseBudget.unlimited()
         self.uploads = uploads or ResponseBudget.unlimited()

@@ -1,7 +1,7 @@
-"""Hot methods: unary calls that come as lists, and streams that are objects. None of them needs a task.
+"""Fast-path methods of the native server: batched unary calls and callback-based streams, both without tasks.
 
-All calls of a method that one turn of the event loop brought, on whatever connections, go to its handler as one list.
-What it answers at once leaves at the end of the same turn.
+All calls to a method that arrive in one event loop iteration, on any connection, go to its handler as one list.
+Responses that the handler gives immediately are written at the end of the same iteration.
 """
 
 from collections.abc import Mapping
@@ -29,7 +29,7 @@ _JOINED_BYTES: Final = 16 * 1024  # smaller messages are joined before they are 
 
 @final
 class UnaryCall(ServerStream):
-    """A `Call`. It does not inherit from it, since a compiled class can have only one base."""
+    """Implements `Call`, without inheriting from it, because a compiled class can have only one base."""
 
     __slots__ = (
         "_cancelled",
@@ -46,7 +46,7 @@ class UnaryCall(ServerStream):
 
     def __init__(self, method: "CallsMethod", session: ServerSession, stream_id: int, head: Request) -> None:
         self._method = method
-        self._session: ServerSession | None = session  # None: answered, or gone
+        self._session: ServerSession | None = session  # None once the call is answered or cancelled
         self._stream_id = stream_id
         self._head = head
         self._deframer: Deframer | None = None
@@ -117,12 +117,12 @@ class UnaryCall(ServerStream):
             self.fail(error)
 
     def _reject(self, error: KvError) -> None:
-        """What has come is no valid request."""
+        """Fail a call whose request is invalid."""
         self._method.counts.started += 1
         self.fail(error)
 
     def _count_if_early(self) -> None:
-        """Calls are counted when they are delivered, and this one has ended before."""
+        """Count a call that fails before delivery, where calls are normally counted."""
         if not self._half_closed:
             self._method.counts.started += 1
 
@@ -197,7 +197,7 @@ class UnaryCall(ServerStream):
 
 @final
 class CallsMethod(Method):
-    """One hot unary method. It gathers the calls of one turn of the loop."""
+    """A fast-path unary method. It batches the calls of one event loop iteration."""
 
     def __init__(self, shared: Shared, handler: CallHandler, gate: Gate, counts: MethodCounts) -> None:
         self.bytes_max = shared.options.receive_bytes_max
@@ -221,7 +221,7 @@ class CallsMethod(Method):
         deliver(calls, self._handler, self._gate, self.counts)
 
     def _under_way(self) -> int:
-        """Walks over all streams. That is for a scrape, which is rare, so that no call has to count itself."""
+        """Count the calls in progress by scanning all streams. Scrapes are rare, and calls need no counter this way."""
         return sum(
             isinstance(stream, UnaryCall) and stream.is_under_way and stream.is_of(self)
             for session in self._shared.sessions
@@ -230,8 +230,8 @@ class CallsMethod(Method):
 
 
 @final
-class HotStream(ServerStream):
-    """A `Stream`."""
+class FastPathStream(ServerStream):
+    """Implements `Stream`."""
 
     __slots__ = (
         "_counts",
@@ -247,14 +247,14 @@ class HotStream(ServerStream):
     )
 
     def __init__(self, method: "StreamMethod", session: ServerSession, stream_id: int, head: Request) -> None:
-        self._session: ServerSession | None = session  # None: gone
+        self._session: ServerSession | None = session  # None once the stream is closed
         self._counts = method.counts
         self._counts.started += 1
         self._stream_id = stream_id
         self._head = head
         self._deframer = Deframer(method.bytes_max, head.encoding)
         self._has_head = False
-        self._is_ended = False  # by us
+        self._is_ended = False  # the server has sent the status
         self._half_closed = False
         self._grain = 0
         if head.timeout != NO_TIMEOUT:
@@ -401,7 +401,7 @@ class HotStream(ServerStream):
 
 @final
 class StreamMethod(Method):
-    """One hot bidirectional method."""
+    """A fast-path bidirectional method."""
 
     def __init__(self, factory: StreamHandlerFactory, bytes_max: int, gate: Gate, counts: MethodCounts) -> None:
         self.bytes_max = bytes_max
@@ -416,12 +416,12 @@ class StreamMethod(Method):
             self.counts.started += 1
             self.counts.ended(refused.code)
             return Refused(session, stream_id, refused)
-        return HotStream(self, session, stream_id, request)
+        return FastPathStream(self, session, stream_id, request)
 
 
 @final
 class Refused(ServerStream):
-    """A call that was refused at once."""
+    """A stream that was refused when it was opened."""
 
     __slots__ = ()
 

@@ -1,4 +1,4 @@
-"""The gate in front of each method: which calls reach its handler."""
+"""Admission checks for each method: availability, leader requirement and permissions."""
 
 from collections.abc import Callable
 from typing import Protocol
@@ -23,41 +23,41 @@ log = structlog.get_logger(__name__)
 
 
 class Guard(Protocol):
-    """Checks the rights of callers while authentication is on."""
+    """Checks the permissions of callers while authentication is enabled."""
 
     @property
     def is_on(self) -> bool: ...
 
     def admit(self, method: str, calls: list[Call], handler: CallHandler) -> list[Call]:
-        """Returns the calls that may go on now. It fails the others, or hands them to the handler later."""
+        """Return the calls that may proceed now. The others fail, or are passed to the handler later."""
 
     async def check(self, method: str, caller: Caller, request: bytes) -> None:
-        """The same for a call of generated code. Raises KvError."""
+        """Check a call to a generated servicer. Raises KvError."""
 
     def open(self, stream: Stream, factory: StreamHandlerFactory) -> StreamHandler: ...
 
 
 class Rules:
-    """What decides whether a server lets a call through. Services set it; each method's Gate asks it."""
+    """The hooks that decide whether a server admits a call. Services set them, and each method's Gate calls them."""
 
-    # Why the method with this full path is not served now; None when it is.
+    # Returns why the method with this full path is currently unavailable, or None.
     refusal: Callable[[str], KvError | None] = staticmethod(lambda method: None)
 
-    # Whether to refuse callers that insist on a leader. Hot streams check that themselves.
+    # Returns whether to refuse callers that require a leader. Fast-path streams check this themselves.
     is_leaderless: Callable[[], bool] = staticmethod(lambda: False)
 
-    # Whether it is known which rights a method needs. Set before any method is added.
+    # Returns whether the permissions that a method needs are declared. Set this before adding any method.
     declares: Callable[[str], bool] = staticmethod(lambda method: True)
 
-    # None: every caller has every right. Set before the server starts.
+    # None means that every caller has every permission. Set this before the server starts.
     guard: Guard | None = None
 
-    # Puts something around calls that are to be traced. Set before the server starts.
+    # Wraps calls for tracing. Set this before the server starts.
     watched: Callable[[str, list[Call]], list[Call]] | None = None
 
 
 class Gate:
-    """The way in to one method."""
+    """The admission checks of one method."""
 
     __slots__ = ("_is_declared", "method", "rules")
 
@@ -67,11 +67,11 @@ class Gate:
         self._is_declared = rules.declares(method)
 
     def refusal(self) -> KvError | None:
-        """A method whose needed rights are not known is closed to everybody."""
+        """Return why the method is refused, or None. A method without declared permissions is always refused."""
         return self.rules.refusal(self.method) if self._is_declared else PERMISSION_DENIED
 
     def opening(self, factory: StreamHandlerFactory) -> StreamHandlerFactory:
-        """The factory behind the guard."""
+        """Wrap a stream handler factory in the permission check."""
 
         def open_(stream: Stream) -> StreamHandler:
             guard = self.rules.guard
@@ -81,7 +81,7 @@ class Gate:
 
 
 def deliver(calls: list[Call], handler: CallHandler, gate: Gate, counts: MethodCounts) -> None:
-    """Pass one turn's calls of a method through its gate to its handler."""
+    """Pass a batch of calls through a method's gate to its handler."""
     counts.started += len(calls)
     if counts.seconds is not None:
         answered = _measuring(counts.seconds)
@@ -94,7 +94,7 @@ def deliver(calls: list[Call], handler: CallHandler, gate: Gate, counts: MethodC
             call.fail(refused)
         return
     if gate.rules.is_leaderless():
-        calls = [call for call in calls if not _is_refused_for_it(call)]
+        calls = [call for call in calls if not _refuse_if_leader_required(call)]
     guard = gate.rules.guard
     if guard is not None and guard.is_on:
         calls = guard.admit(gate.method, calls, handler)
@@ -107,11 +107,11 @@ def _measuring(seconds: Histogram) -> Callable[[KvError | None], None]:
 
 
 def wants_leader(caller: Caller) -> bool:
-    """Whether the client would rather go to another member than wait at one that has no leader."""
+    """Return whether the client prefers an error to waiting at a member that has no leader."""
     return caller.text("hasleader") == "true"
 
 
-def _is_refused_for_it(call: Call) -> bool:
+def _refuse_if_leader_required(call: Call) -> bool:
     wants = wants_leader(call)
     if wants:
         call.fail(NO_LEADER)

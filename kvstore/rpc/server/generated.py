@@ -1,8 +1,8 @@
-"""Servicers of generated code, on any server that has grpc.aio's methods.
+"""Serve generated servicers on any server with the interface of grpc.aio.
 
-Each handler is wrapped when it is registered, so that parsing, counting and errors are the same everywhere. A KvError
-becomes its status with its exact text, malformed bytes are answered with INTERNAL as by Go's servers, and a method that
-nobody has implemented says so.
+Each handler is wrapped at registration, so that protobuf parsing, counting and error handling are the same everywhere.
+A KvError becomes its status with its exact text, a malformed message gets INTERNAL as on Go servers, and a method
+without an implementation gets UNIMPLEMENTED.
 """
 
 import inspect
@@ -34,7 +34,7 @@ STATUS = {Code(status.value[0]): status for status in grpc.StatusCode}
 
 
 async def abort(context: Any, error: KvError) -> NoReturn:
-    """End a call with the error's status."""
+    """Fail a call with the error's status."""
     await context.abort(STATUS[error.code], error.message)
     raise AssertionError("abort returned")
 
@@ -150,21 +150,21 @@ class GeneratedMethod:
 
 
 def _kind(handler: Any) -> str:
-    """The name of the method's kind in gRPC's metrics."""
+    """Return the method type as gRPC's metrics name it."""
     if handler.request_streaming:
         return "bidi_stream" if handler.response_streaming else "client_stream"
     return "server_stream" if handler.response_streaming else "unary"
 
 
 def _code_of(context: Any) -> Code:
-    """The status that a servicer has set itself."""
+    """Return the status that a servicer has set itself."""
     code = context.code() if hasattr(context, "code") else None
     return Code(code.value[0]) if isinstance(code, grpc.StatusCode) else Code.UNKNOWN
 
 
 @final
 class ContextCaller:
-    """The Caller behind a ServicerContext of either front."""
+    """Adapts a ServicerContext of either RPC implementation to `Caller`."""
 
     __slots__ = ("_context",)
 
@@ -183,14 +183,14 @@ class ContextCaller:
 
 
 def common_name(auth_context: Mapping[str, Any]) -> str:
-    """From gRPC's view of the client's verified certificate. The last of several names counts, as in Go."""
+    """Return the common name of the client's verified certificate. As in Go, the last of several names counts."""
     names = list(auth_context.get("x509_common_name") or ())
     return names[-1].decode("utf-8", "replace") if names else ""
 
 
 @final
 class WrappingRegistry:
-    """What generated `add_*Servicer_to_server` gets instead of a server, to register its handlers."""
+    """Stands in for the server in a generated `add_*Servicer_to_server` function and wraps its handlers."""
 
     def __init__(self, server: Any, services: set[str], gate: Callable[[str], Gate], local: LocalMethods) -> None:
         self._server = server
@@ -199,7 +199,7 @@ class WrappingRegistry:
         self._gate = gate
 
     def add_generic_rpc_handlers(self, handlers: Any) -> None:
-        """Ignored: generated code registers each method in the other way too, where methods have names."""
+        """Do nothing, because generated code also calls `add_registered_method_handlers`, which names the methods."""
 
     def add_registered_method_handlers(self, service: str, handlers: Mapping[str, Any]) -> None:
         methods = {}
@@ -212,7 +212,7 @@ class WrappingRegistry:
 
 
 def one_stream(service: str, method: str, parse: Callable[[bytes], Any]) -> Callable[[Any, Any], None]:
-    """For `RpcServer.add_servicer`: the one method of a hot service that streams its answers. It yields bytes."""
+    """Return an `add_to_server` function for a single server-streaming method that yields bytes."""
 
     def add(servicer: Any, server: Any) -> None:
         handler = grpc.unary_stream_rpc_method_handler(getattr(servicer, method), parse, bytes)
@@ -223,7 +223,7 @@ def one_stream(service: str, method: str, parse: Callable[[bytes], Any]) -> Call
 
 @final
 class UnknownMethods(GenericHandler):
-    """Asked last. Answers as Go's servers do, whose text says whether the method or the service is unknown."""
+    """The handler of last resort. Like Go servers, it says whether the method or the service is unknown."""
 
     def __init__(self) -> None:
         self.services: set[str] = set()

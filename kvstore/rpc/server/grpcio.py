@@ -1,14 +1,14 @@
-"""RpcServer over grpc.aio.
+"""The grpcio implementation of RpcServer, built on grpc.aio.
 
-grpc.aio has a task for each call, and nothing here adds another one. A hot unary call waits for a future, and all calls
-of a method that one turn of the event loop brought go to its handler as one list:
+grpc.aio runs a task for each call, and this module adds none for unary calls. A fast-path unary call waits for a
+future, and all calls to a method from one event loop iteration go to its handler as one list:
 
     socket -> grpc-core -> behaviour(request, context) ... behaviour(request, context)
                                     |  call_soon, once                |  await future
                               handler([call, call, ...])  ....  call.reply(bytes)
 
-A bidirectional stream has two tasks: one reads and one writes. `Stream.send` only queues. A write ends when flow
-control has let the message go, so `queued_bytes` is what the client has not made room for.
+A bidirectional stream has two tasks, a reader and a writer. `Stream.send` only queues. A write returns when flow
+control has released the message, so `queued_bytes` is what the client has not yet made room for.
 """
 
 import asyncio
@@ -50,7 +50,7 @@ EOF: Any = grpc.aio.EOF  # type: ignore[attr-defined]  # missing in the stubs
 def peer_server(arguments: list[tuple[str, Any]], tls: ServerTls | None = None) -> grpc.aio.Server:
     server = grpc.aio.server(options=arguments)
     if tls is not None:
-        # The transport only knows an address. Whether the port speaks TLS is decided here.
+        # The peer transport knows only an address, so TLS is decided here.
         server.add_insecure_port = partial(_add_secure_port, server, tls)  # type: ignore[method-assign]
     return server
 
@@ -74,7 +74,7 @@ def server_arguments(options: ServerOptions) -> list[tuple[str, int]]:
 
 
 class CallContext:
-    """What grpc knows about a call while it runs. Asking grpc afterwards would crash: the memory is gone."""
+    """Exposes grpcio's context while a call is running. Using it afterwards would crash, as its memory is freed."""
 
     __slots__ = ("_context",)
 
@@ -152,14 +152,14 @@ class GrpcioCall(CallContext, Call):
             self._future.set_result(response if fits else RESPONSE_DROPPED)
 
     def fail(self, error: KvError) -> None:
-        # Not as an exception: asyncio would complain if nobody is left to see it.
+        # Pass the error as a result, because asyncio logs exceptions that are never retrieved.
         if not self._future.done():
             self._future.set_result(error)
 
 
 @final
 class CallCollector:
-    """One hot unary method. It gathers the calls of one turn of the loop."""
+    """A fast-path unary method. It batches the calls of one event loop iteration."""
 
     __slots__ = ("_calls", "_counts", "_gate", "_handler", "_loop", "_unread")
 
@@ -224,7 +224,7 @@ class GrpcioStream(CallContext, Stream):
         self._budget.enforce_ceiling()
 
     def _abort(self) -> None:
-        """The message that is being written stays with grpc-core."""
+        """Drop the queued messages. The message that is being written stays with grpc-core."""
         self._queue.clear()
         self.close()
         self._error = STREAM_DROPPED
@@ -237,7 +237,7 @@ class GrpcioStream(CallContext, Stream):
         self._wakeup.set()
 
     async def serve(self) -> None:
-        """Returns when the service has closed the stream and all is written, or when the client is gone."""
+        """Run until the service has closed the stream and everything is written, or until the client has gone."""
         reading = asyncio.create_task(self._read())
         context = self._context
         try:
@@ -288,7 +288,7 @@ class GrpcioStream(CallContext, Stream):
 
 @final
 class StreamMethod:
-    """One hot bidirectional method, and its open streams."""
+    """A fast-path bidirectional method and its open streams."""
 
     def __init__(self, factory: StreamHandlerFactory, gate: Gate, counts: MethodCounts, budget: ResponseBudget) -> None:
         self._budget = budget
@@ -316,8 +316,8 @@ class StreamMethod:
 
 
 @final
-class HotMethods(GenericHandler):
-    """Hot methods by path."""
+class FastPathMethods(GenericHandler):
+    """The fast-path methods by path."""
 
     def __init__(self) -> None:
         self.handlers: dict[str, MethodHandler] = {}
@@ -331,30 +331,30 @@ class GrpcioServer(RpcServer):
     def __init__(self, options: ServerOptions) -> None:
         self._tls = options.tls
         self._server = grpc.aio.server(options=server_arguments(options))
-        self._hot = HotMethods()
+        self._fast_path = FastPathMethods()
         self._unread = Unread(options.responses)
         self._stream_methods: list[StreamMethod] = []
         self._unknown = UnknownMethods()
         self.counts = Counts(measured=options.measure_calls, responses=options.responses, uploads=options.uploads)
         self.local = LocalMethods(self.counts)
-        self._server.add_generic_rpc_handlers((self._hot,))
+        self._server.add_generic_rpc_handlers((self._fast_path,))
 
     def add_calls(self, method: str, handler: CallHandler) -> None:
         gate = Gate(self, method)
         collector = CallCollector(handler, gate, self.counts.new(method), self._unread)
         self.local.add_calls(method, handler, gate)
-        self._add_hot(method, grpc.unary_unary_rpc_method_handler(collector.serve))
+        self._add_fast_path(method, grpc.unary_unary_rpc_method_handler(collector.serve))
 
     def add_stream(self, method: str, factory: StreamHandlerFactory) -> None:
         gate = Gate(self, method)
         served = StreamMethod(factory, gate, self.counts.new(method, "bidi_stream"), self.counts.responses)
         self.local.add_stream(method, factory, gate)
         self._stream_methods.append(served)
-        self._add_hot(method, grpc.stream_stream_rpc_method_handler(served.serve))
+        self._add_fast_path(method, grpc.stream_stream_rpc_method_handler(served.serve))
 
-    def _add_hot(self, method: str, handler: MethodHandler) -> None:
-        assert method not in self._hot.handlers, f"{method} is served twice"
-        self._hot.handlers[method] = handler
+    def _add_fast_path(self, method: str, handler: MethodHandler) -> None:
+        assert method not in self._fast_path.handlers, f"{method} is served twice"
+        self._fast_path.handlers[method] = handler
         self._unknown.add(method)
 
     def add_servicer(self, add_to_server: Callable[[Any, Any], None], servicer: object) -> None:
@@ -384,7 +384,7 @@ class GrpcioServer(RpcServer):
         return self._tls.grpc_credentials()
 
     async def stop(self, grace: float) -> None:
-        # Streams do not end by themselves: waiting for them would always take the whole grace.
+        # Streams do not close by themselves, so waiting for them would always use up the grace period.
         for served in self._stream_methods:
             served.stop()
         await self._server.stop(grace)

@@ -1,7 +1,7 @@
-"""Methods of generated code: coroutines and asynchronous generators, with a task for each call.
+"""Run grpc.aio-style handlers (coroutines and async generators) on the native server, with one task per call.
 
-A handler sees its call as a ServicerContext, as with grpc.aio. Behind that stands a HandlerStream: the messages that
-have come, the status that will be sent, and who waits for which of them.
+As with grpc.aio, a handler sees its call as a ServicerContext. Behind it, a HandlerStream holds the received messages,
+the status and the waiting readers and writers.
 """
 
 import asyncio
@@ -54,7 +54,7 @@ class HandlerStream(ServerStream):
         self.head = head
         self.session = session
         self.has_head = False  # the response's headers have been sent
-        self.is_gone = False  # the client, or the connection
+        self.is_gone = False  # the client has reset the stream, or the connection is closed
         self.is_ended = False  # the status has been sent
         self.callbacks: list[Callable[[], None]] = []  # called at the end
         self.taker: Callable[[bytes], bool] | None = None
@@ -104,7 +104,7 @@ class HandlerStream(ServerStream):
             self._reader.set_result(None)
 
     def _is_taken_at_once(self, message: bytes) -> bool:
-        """Only while the handler waits for a message, so that this one overtakes none."""
+        """Offer a message to `taker`, but only while the handler is waiting, so that it cannot overtake another."""
         return self.taker is not None and self._reader is not None and not self._reader.done() and self.taker(message)
 
     def _take(self, messages: list[bytes]) -> None:
@@ -113,7 +113,7 @@ class HandlerStream(ServerStream):
         if len(self._messages) > 1 and not self.method.handler.request_streaming:
             raise SECOND_MESSAGE.fresh()
         if self._messages_bytes > self.session.shared.options.stream_unread_bytes_max:
-            raise KvError(Code.RESOURCE_EXHAUSTED, "grpc: the handler does not keep up with what the client sends")
+            raise KvError(Code.RESOURCE_EXHAUSTED, "grpc: the client is sending faster than the handler reads")
 
     def drained(self) -> None:
         if self._writer is not None and not self._writer.done():
@@ -138,7 +138,7 @@ class HandlerStream(ServerStream):
     # For the context
 
     async def read(self) -> Any:
-        """The next message, deserialised; EOF after the last."""
+        """Return the next deserialized message, or EOF after the last one."""
         while not self._messages:
             if self._half_closed or self.is_gone:
                 return EOF
@@ -167,7 +167,7 @@ class HandlerStream(ServerStream):
         self.session.touch()
 
     def send_head(self, initial: Headers = ()) -> None:
-        """Unless it has been sent."""
+        """Send the response headers, unless they have been sent already."""
         if not self.has_head:
             self.has_head = True
             self.session.outbox.begin(self._stream_id, (*RESPONSE, *initial))
@@ -204,7 +204,8 @@ class HandlerStream(ServerStream):
         self._task = self.session.shared.loop.create_task(self._run())
 
     async def _run(self) -> None:
-        # Only the task holds it. A circle would be left to the garbage collector, which stops the loop for 20 to 50 ms.
+        # Only the task refers to the context. A cycle would need the garbage collector, which stops the loop for 20 to
+        # 50 ms.
         context = ServicerContext(self)
         try:
             await self._behave(context)
@@ -232,7 +233,7 @@ class HandlerStream(ServerStream):
         if handler.response_streaming:
             if inspect.isasyncgen(answer) or isinstance(answer, AsyncIterator):
                 await self._send_all(context, answer)
-            else:  # it writes by context.write
+            else:  # the handler uses context.write
                 await answer
             if context.error() is None:
                 self.send_head()
@@ -258,7 +259,7 @@ class HandlerStream(ServerStream):
 
 @final
 class ServicerContext:
-    """grpc.aio's: what a handler may ask about its call, and say beside its answers."""
+    """Implements the interface of grpc.aio's ServicerContext."""
 
     def __init__(self, stream: HandlerStream) -> None:
         self.trailing: Headers = ()
@@ -268,7 +269,10 @@ class ServicerContext:
         self._is_aborted = False
 
     def offer_to(self, taker: Callable[[bytes], bool]) -> None:
-        """Not in grpc.aio. A message goes here first, which wakes no task. After False it is read as usual."""
+        """Offer each message to `taker` first, which avoids waking a task. This is an extension of grpc.aio.
+
+        If `taker` returns False, the message is read as usual.
+        """
         self._stream.taker = taker
 
     # About the call
@@ -345,13 +349,13 @@ class ServicerContext:
         return self._details
 
     def set_compression(self, compression: Any) -> None:
-        """No effect: answers are never compressed, and a client cannot insist on it."""
+        """Do nothing. Responses are never compressed, and a client cannot require compression."""
 
     def disable_next_message_compression(self) -> None:
-        """No effect either."""
+        """Do nothing, since responses are never compressed."""
 
     async def abort(self, code: Any, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
-        """Sends the status at once, then raises AbortError, which the handler must let pass."""
+        """Send the status immediately and raise AbortError, which the handler must not catch."""
         if self._is_aborted:
             raise grpc.aio.UsageError("Abort already called!")
         self._is_aborted = True
@@ -368,7 +372,7 @@ class ServicerContext:
         await self.abort(status.code, status.details, status.trailing_metadata)
 
     def error(self) -> KvError | None:
-        """The status that the handler has set; None for OK."""
+        """Return the status that the handler has set, or None for OK."""
         code = self._code
         if isinstance(code, grpc.StatusCode):
             code = code.value[0]

@@ -1,14 +1,14 @@
-"""HTTP/1.1, on gRPC's ports and on ports of its own.
+"""Serve HTTP/1.1, both on the gRPC ports and on dedicated ports.
 
     a connection to gRPC's port that does not begin with HTTP/2's preface --> Http1Handover.take
     every connection to an Http1Listener -----------------------------------> Http1Handover.protocol
 
-From there on uvicorn's protocol class parses and answers, on the same loop and with the same ASGI application. Nothing
-else of uvicorn is used: neither its server nor its signal handlers nor its access log.
+From there on, uvicorn's protocol class parses requests and writes responses, on the same loop and with the same ASGI
+application. Uvicorn's server, signal handlers and access log are not used.
 
-What uvicorn does not bound is bounded here. Once a second each connection is looked at, to find those that stand still:
-a request does not arrive whole, nobody reads an answer, or the other side does not acknowledge a close. As at etcd they
-may (a pager reads when it likes), until another connection needs the place.
+This module adds the limits that uvicorn lacks. Every second it checks for stalled connections: a request is incomplete,
+a response is not being read, or a close is not acknowledged. As in etcd, a connection may stay stalled (a pager reads
+whenever it likes), until a new connection needs its slot.
 """
 
 import asyncio
@@ -30,21 +30,21 @@ from kvstore.common.urls import is_secure
 from kvstore.rpc.address import host_port
 from kvstore.rpc.certificate_policy import Admission
 from kvstore.rpc.server.sockets import bound_url, can_listen, listen, port_of, remove_file, serve
-from kvstore.rpc.server.tcp_liveness import Presence
+from kvstore.rpc.server.tcp_liveness import TcpLiveness
 from kvstore.rpc.tls import RELOAD_SECONDS, LiveTls, ServerTls
 
 log = structlog.get_logger(__name__)
 
-LOOK_SECONDS: Final = 1.0
+POLL_SECONDS: Final = 1.0
 SMALL_BYTES: Final = 16 * 1024  # larger writes are not joined with others, which would copy them
 BUSY: Final = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Http1Limits:
-    connections_max: int = 1_000  # another one takes the place of one that stands still, or is answered 503
+    connections_max: int = 1_000  # a further connection replaces a stalled one, or gets a 503 response
     head_bytes_max: int = 64 * 1024  # request line and headers; as much as gRPC's metadata may have
-    still_seconds: float = 10.0  # a connection stands still when nothing has moved for so long
+    still_seconds: float = 10.0  # a connection counts as stalled after this long without progress
     handshake_seconds: float = 10.0  # for TLS
     idle_seconds: int = 75  # between two requests; longer than the pause between two scrapes of Prometheus
     websocket_bytes_max: int = 4 * 1024 * 1024  # of one message
@@ -52,10 +52,10 @@ class Http1Limits:
 
 @final
 class Http1Handover:
-    """Serves connections that speak HTTP/1.1. Make it on the loop. app: an ASGI 3 application without a lifespan."""
+    """Serves HTTP/1.1 connections with an ASGI 3 application that has no lifespan. Create it on the event loop."""
 
     def __init__(self, app: Any, limits: Http1Limits | None = None, uploads: ResponseBudget | None = None) -> None:
-        """uploads: counts incomplete WebSocket messages, which the application cannot see."""
+        """`uploads` is charged for incomplete WebSocket messages, which the application cannot see."""
         self.app = app
         self.uploads = uploads or ResponseBudget.unlimited()
         self.limits = limits or Http1Limits()
@@ -79,7 +79,7 @@ class Http1Handover:
         self._state = ServerState()
         self._loop = asyncio.get_running_loop()
         self._open: set[_Connection | _WebSocket] = set()
-        self._look: asyncio.TimerHandle | None = None
+        self._poll: asyncio.TimerHandle | None = None
         self._empty = asyncio.Event()
         self._stopping = False
 
@@ -88,7 +88,7 @@ class Http1Handover:
         return len(self._open)
 
     def protocol(self, admission: Admission | None = None) -> asyncio.Protocol:
-        """For a new connection. admission: decides about clients that show a certificate."""
+        """Create the protocol for a new connection. `admission` checks client certificates."""
         return _Connection(self, self._config, self._state, self._loop, admission)
 
     def take(self, transport: asyncio.Transport, first_bytes: bytes) -> None:
@@ -100,7 +100,7 @@ class Http1Handover:
             protocol.data_received(first_bytes)
 
     async def stop(self, grace: float) -> None:
-        """Take no new requests, give those under way `grace` seconds, then cut the connections."""
+        """Refuse new requests, give those in progress `grace` seconds, and then close the connections."""
         self._stopping = True
         for connection in list(self._open):
             connection.shutdown()
@@ -116,24 +116,24 @@ class Http1Handover:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        if self._look is not None:
-            self._look.cancel()
+        if self._poll is not None:
+            self._poll.cancel()
 
     def opened(self, connection: "_Connection | _WebSocket") -> bool:
-        """Whether the connection may stay."""
-        if self._stopping or (len(self._open) >= self.limits.connections_max and not self._make_place()):
+        """Register a new connection and return whether it is admitted."""
+        if self._stopping or (len(self._open) >= self.limits.connections_max and not self._evict_stalled()):
             return False
         self._open.add(connection)
-        if self._look is None:
-            self._look_at_all()
+        if self._poll is None:
+            self._poll_connections()
         return True
 
-    def _make_place(self) -> bool:
-        stillest = max(self._open, key=lambda connection: connection.stillness.seconds, default=None)
-        if stillest is None or stillest.stillness.seconds < self.limits.still_seconds:
+    def _evict_stalled(self) -> bool:
+        longest = max(self._open, key=lambda connection: connection.stall.seconds, default=None)
+        if longest is None or longest.stall.seconds < self.limits.still_seconds:
             return False
-        stillest.transport.abort()
-        self._open.discard(stillest)
+        longest.transport.abort()
+        self._open.discard(longest)
         return True
 
     def closed(self, connection: "_Connection | _WebSocket") -> None:
@@ -141,38 +141,38 @@ class Http1Handover:
         if not self._open:
             self._empty.set()
 
-    def _look_at_all(self) -> None:
+    def _poll_connections(self) -> None:
         now = self._loop.time()
         self._state.default_headers = [(b"date", formatdate(usegmt=True).encode())]
         for connection in list(self._open):
-            connection.stillness.look(connection.waits_for(), now)
-            if connection.presence.has_vanished(connection.transport, now):
+            connection.stall.poll(connection.waits_for(), now)
+            if connection.liveness.is_unreachable(connection.transport, now):
                 connection.transport.abort()
-        self._look = self._loop.call_later(LOOK_SECONDS, self._look_at_all) if self._open else None
+        self._poll = self._loop.call_later(POLL_SECONDS, self._poll_connections) if self._open else None
 
 
 @final
-class _Stillness:
-    """How long a connection has stood still while it was the client's turn."""
+class _Stall:
+    """Measures how long a connection has been waiting for the client without progress."""
 
     def __init__(self) -> None:
         self.seconds = 0.0
         self._sign: object = None
         self._since = 0.0
 
-    def look(self, sign: object, now: float) -> None:
-        """sign: something that changes whenever the client does anything; None while it is not the client's turn."""
+    def poll(self, sign: object, now: float) -> None:
+        """`sign` changes whenever the client makes progress. It is None while the server is not waiting."""
         if sign != self._sign:
             self._sign, self._since = sign, now
         self.seconds = now - self._since if sign is not None else 0.0
 
 
 @final
-class _Together:
-    """A transport that joins the small writes of one turn of the event loop.
+class _CoalescingTransport:
+    """A transport that joins the small writes of one event loop iteration.
 
-    uvicorn writes headers and body separately. Some clients give up as soon as they have the headers, because their
-    timeout ends there, and would miss the body. Small answers of etcd reach them whole, and so do ours.
+    uvicorn writes headers and body separately. A client whose timeout expires right after the headers would miss the
+    body. etcd's small responses arrive in one piece, and so do ours.
     """
 
     def __init__(self, transport: asyncio.Transport, loop: asyncio.AbstractEventLoop) -> None:
@@ -215,13 +215,13 @@ class _Connection(H11Protocol):
         super().__init__(config, state, {}, loop)
         self._handover = handover
         self._admission = admission
-        self.stillness = _Stillness()
-        self.presence = Presence()
+        self.stall = _Stall()
+        self.liveness = TcpLiveness()
         self._received = 0  # bytes
         self._checking: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as uvicorn has it
-        super().connection_made(_Together(transport, self.loop))  # type: ignore[arg-type]  # it does all that a transport does
+        super().connection_made(_CoalescingTransport(transport, self.loop))  # type: ignore[arg-type]  # it has all methods of a transport
         if self._admission is not None and not self._admission.admits(transport):
             transport.abort()
         elif not self._handover.opened(self):
@@ -255,7 +255,7 @@ class _Connection(H11Protocol):
         super().handle_websocket_upgrade(event)
 
     def waits_for(self) -> object:
-        """For `_Stillness.look`."""
+        """Return the progress indicator for `_Stall.poll`."""
         if self.transport.is_closing() or self.flow.write_paused:
             return "a reader", self.transport.get_write_buffer_size()
         if self.timeout_keep_alive_task is not None:
@@ -273,8 +273,8 @@ class _WebSocket(WSProtocol):
         super().__init__(config, server_state, app_state)
         self._handover = handover
         self._upload = Backlog(handover.uploads, self._drop_upload)
-        self.stillness = _Stillness()
-        self.presence = Presence()
+        self.stall = _Stall()
+        self.liveness = TcpLiveness()
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as uvicorn has it
         super().connection_made(transport)
@@ -299,7 +299,7 @@ class _WebSocket(WSProtocol):
         super().connection_lost(exc)
 
     def waits_for(self) -> object:
-        """For `_Stillness.look`. Pings find out whether somebody is there."""
+        """Return the progress indicator for `_Stall.poll`. WebSocket pings detect dead clients."""
         if self.writable.is_set() and not self.transport.is_closing():
             return None
         return "a reader", self.transport.get_write_buffer_size()
@@ -307,7 +307,7 @@ class _WebSocket(WSProtocol):
 
 @final
 class Http1Listener:
-    """Ports that speak only HTTP/1.1. Several may share a handover, which is stopped by whoever made it."""
+    """Listens on ports that serve only HTTP/1.1. Listeners may share a handover, which its creator must stop."""
 
     def __init__(self, handover: Http1Handover, tls: ServerTls | None = None) -> None:
         self._handover = handover
@@ -316,7 +316,10 @@ class Http1Listener:
         self._reloading: asyncio.Task[None] | None = None
 
     async def start(self, urls: list[str]) -> list[str]:
-        """The URLs with their real ports. Raises OSError when one is taken, ssl.SSLError for unusable files."""
+        """Listen and return the URLs with their actual ports.
+
+        Raises OSError if a port is in use, and ssl.SSLError if the TLS files are unusable.
+        """
         live = self._live() if any(is_secure(url) for url in urls) else None
         bound = []
         for url in urls:
@@ -337,7 +340,7 @@ class Http1Listener:
         return bound
 
     def close(self) -> None:
-        """Accept no more connections. The open ones go on."""
+        """Stop accepting connections. Open connections are not affected."""
         if self._reloading is not None:
             self._reloading.cancel()
         for server in self._servers:
@@ -348,10 +351,10 @@ class Http1Listener:
     def _live(self) -> LiveTls:
         if self._tls is None:
             raise ValueError("https:// needs a certificate and its key")
-        return LiveTls(self._tls, ("http/1.1",))  # a client that chose h2 would get no answer here
+        return LiveTls(self._tls, ("http/1.1",))  # these ports cannot serve h2
 
     async def _reload(self, live: LiveTls) -> None:
-        """New connections get new certificates."""
+        """Reload changed certificates for new connections."""
         while True:
             await asyncio.sleep(RELOAD_SECONDS)
             live.refresh()

@@ -1,4 +1,4 @@
-"""What services see of a gRPC front as a whole. Both fronts are one; services are written against it, once."""
+"""RpcServer, the interface that services are written against. native.py and grpcio.py implement it."""
 
 import asyncio
 from abc import ABC, abstractmethod
@@ -12,49 +12,49 @@ from kvstore.rpc.server.local import LocalMethods
 
 
 class Http1(Protocol):
-    """Takes connections whose first bytes are not HTTP/2's."""
+    """Serves connections that do not begin with the HTTP/2 preface."""
 
     @property
     def app(self) -> Any:
-        """The ASGI application behind it."""
+        """The ASGI application that handles the requests."""
 
     def take(self, transport: asyncio.Transport, received: bytes) -> None:
-        """The connection is yours, and this is what has come on it."""
+        """Take over a connection from which `received` has already been read."""
 
     async def stop(self, grace: float) -> None: ...
 
 
 class RpcServer(Rules, ABC):
-    """A gRPC server of some front. Handlers are added before `start`."""
+    """A gRPC server. Add all handlers before calling `start`."""
 
-    # What is served, for callers inside of this process.
+    # The server's methods, for in-process callers.
     local: LocalMethods
 
-    # What has been served, by clients of the network and of this process.
+    # The counts of network and in-process calls.
     counts: Counts
 
-    # Who serves HTTP/1.1 on the same ports, where the front can tell it from HTTP/2. Set before `start`.
+    # Serves HTTP/1.1 on the same ports, if the implementation supports that. Set this before `start`.
     http1: Http1 | None = None
 
     @abstractmethod
     def add_calls(self, method: str, handler: CallHandler) -> None:
-        """Serve a hot unary method, named by its full path: "/etcdserverpb.KV/Put"."""
+        """Serve a fast-path unary method, given by its full path, such as "/etcdserverpb.KV/Put"."""
 
     @abstractmethod
     def add_stream(self, method: str, factory: StreamHandlerFactory) -> None:
-        """Serve a hot bidirectional method."""
+        """Serve a fast-path bidirectional method."""
 
     @abstractmethod
     def add_servicer(self, add_to_server: Callable[[Any, Any], None], servicer: object) -> None:
         """Serve generated code: `add_servicer(rpc_pb2_grpc.add_ClusterServicer_to_server, servicer)`."""
 
-    def flush(self) -> None:  # a front may have a thread of its own for this
-        """Hand to the sockets what has been answered, instead of at the end of this turn of the loop."""
+    def flush(self) -> None:  # optional: grpcio writes from its own thread
+        """Write pending responses now instead of at the end of this event loop iteration."""
 
     @abstractmethod
     async def start(self, urls: list[str]) -> list[str]:
-        """Listen on http:// URLs. Returns them with their real ports. Raises OSError when one is taken."""
+        """Listen on the URLs and return them with their actual ports. Raises OSError if a port is in use."""
 
     @abstractmethod
     async def stop(self, grace: float) -> None:
-        """Take no new calls, end streams (STOPPED), give calls under way `grace` seconds."""
+        """Refuse new calls, close streams with STOPPED, and give calls in progress `grace` seconds."""

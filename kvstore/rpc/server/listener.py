@@ -1,7 +1,7 @@
-"""grpc.aio's Server: its ports, its methods, and an orderly end.
+"""The interface of grpc.aio's Server for the native implementation: ports, method lookup and graceful shutdown.
 
-All connections share one flusher. A turn of the event loop that brought calls ends with their delivery, as one list for
-each hot method, and then with one write for each connection that has something to say.
+All connections share one flusher. At the end of an event loop iteration, the calls that have arrived are delivered as
+one list per fast-path method, and then each connection with pending output is written once.
 """
 
 import asyncio
@@ -19,10 +19,10 @@ from kvstore.rpc.server.handlers import HandlerMethod
 from kvstore.rpc.server.relay.pool import Port, Relays
 from kvstore.rpc.server.session import Method, Shared
 from kvstore.rpc.server.sockets import listen, port_of, remove_file, serve
-from kvstore.rpc.server.tcp_liveness import LOOK_SECONDS
+from kvstore.rpc.server.tcp_liveness import POLL_SECONDS
 from kvstore.rpc.tls import RELOAD_SECONDS, LiveTls, ServerTls
 
-PATHS_MAX: Final = 1_000  # remembered, since a client may ask for any number of paths that nothing serves
+PATHS_MAX: Final = 1_000  # bounds the cache, since a client may request any number of unknown paths
 BACKLOG: Final = 4096  # connections the kernel holds while the loop is busy
 
 
@@ -36,7 +36,7 @@ class _Details(grpc.HandlerCallDetails):
 @final
 class Server:
     def __init__(self, options: ServerOptions) -> None:
-        """Call on the loop that will run it."""
+        """Call this on the loop that will run the server."""
         self.shared = Shared(options, self._method)
         self._options = options
         self._loop = self.shared.loop
@@ -45,10 +45,10 @@ class Server:
         self._generic: list[Any] = []
         self._sockets: list[tuple[socket.socket, ServerTls | None]] = []
         self._listeners: list[asyncio.Server] = []
-        self._relays: Relays | None = None  # listen in our place
+        self._relays: Relays | None = None  # if set, the relays accept the connections
         self._tls: dict[ServerTls, LiveTls] = {}
         self._tls_timer: asyncio.TimerHandle | None = None
-        self._look_timer: asyncio.TimerHandle | None = None
+        self._poll_timer: asyncio.TimerHandle | None = None
         self._stopped: asyncio.Future[None] = self._loop.create_future()
 
     # grpc.aio.Server
@@ -65,9 +65,10 @@ class Server:
             self.add_method(path, HandlerMethod(handler, self._options.receive_bytes_max, path))
 
     def add_insecure_port(self, address: str) -> int:
-        """Binds at once and returns the port. Raises RuntimeError, as gRPC does.
+        """Bind immediately and return the port. Raises RuntimeError, as gRPC does.
 
-        The port speaks TLS all the same when the server was made with it, for callers that only know an address.
+        Despite the name, the port uses TLS if the server's options have it. This is for callers that know only an
+        address.
         """
         return self.add_port(address, self._options.tls)
 
@@ -87,16 +88,16 @@ class Server:
                 secure = {} if tls is None else {"ssl": self._live(tls).context, "ssl_handshake_timeout": seconds}
                 self._listeners.append(await serve(listening, protocol, backlog=BACKLOG, **secure))
             self._sockets.clear()
-        self._look_timer = self._loop.call_later(LOOK_SECONDS, self._look)
+        self._poll_timer = self._loop.call_later(POLL_SECONDS, self._poll)
         if self._tls:
             self._tls_timer = self._loop.call_later(RELOAD_SECONDS, self._reload)
 
     async def stop(self, grace: float | None) -> None:
-        """No new connections and calls; calls under way have `grace` seconds, then they are cancelled."""
+        """Refuse new connections and calls. Calls in progress get `grace` seconds and are then cancelled."""
         shared = self.shared
         shared.is_stopping = True
         self._stop_listening()
-        for timer in (self._tls_timer, self._look_timer):
+        for timer in (self._tls_timer, self._poll_timer):
             if timer is not None:
                 timer.cancel()
         for transport in list(shared.accepted):
@@ -119,11 +120,11 @@ class Server:
             self._stopped.set_result(None)
 
     async def wait_for_termination(self, timeout: float | None = None) -> bool:
-        """True when the timeout came first."""
+        """Wait until the server has stopped. Return True if the timeout expired first."""
         done, _ = await asyncio.wait([self._stopped], timeout=timeout)
         return not done
 
-    # For front.py
+    # For native.py
 
     def add_port(self, address: str, tls: ServerTls | None) -> int:
         try:
@@ -138,7 +139,7 @@ class Server:
         assert key not in self._methods, f"{path} is served twice"
         self._methods[key] = method
 
-    # Inside
+    # Internals
 
     def _stop_listening(self) -> None:
         if self._relays is not None:
@@ -173,14 +174,14 @@ class Server:
             self._tls[tls] = LiveTls(tls)
         return self._tls[tls]
 
-    def _look(self) -> None:
-        self._look_timer = self._loop.call_later(LOOK_SECONDS, self._look)
+    def _poll(self) -> None:
+        self._poll_timer = self._loop.call_later(POLL_SECONDS, self._poll)
         now = self._loop.time()
         for session in list(self.shared.sessions):
-            session.look(now)
+            session.poll(now)
 
     def _reload(self) -> None:
-        """New connections get new certificates."""
+        """Reload changed certificates for new connections."""
         self._tls_timer = self._loop.call_later(RELOAD_SECONDS, self._reload)
         for live in self._tls.values():
             live.refresh()

@@ -1,12 +1,12 @@
-"""Calls from inside this process to the methods that a front serves, without a connection.
+"""In-process calls to the methods of an RPC server, without a connection.
 
-The JSON gateway (kvstore/gateway), Lock and Election call them. They reach the same handlers as gRPC's clients, of all
-three kinds: lists of calls, hot streams, generated code. So each front also registers here what it serves.
+The JSON gateway (kvstore/gateway), Lock and Election use them. They reach the same handlers as gRPC clients do: batched
+unary methods, fast-path streams and generated servicers. Each server therefore also registers its methods here.
 
     answer = await methods.call("/etcdserverpb.KV/Put", request, Origin(...))
     async for answer in methods.stream("/etcdserverpb.Watch/Watch", requests, Origin(...)): ...
 
-To stop waiting, by cancelling or by closing the generator, cancels the call.
+Cancelling the caller or closing the generator cancels the call.
 """
 
 import asyncio
@@ -29,19 +29,20 @@ log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """Who calls."""
+    """The identity, metadata and timeout of a caller."""
 
     metadata: Mapping[str, str | bytes] = field(
         default_factory=dict, repr=False
     )  # keys in lower case; may hold a token
     peer: str = ""
-    seconds: float | None = None  # until the caller gives up; None: never
-    # From the certificate of gRPC's client. The gateway gives none, since a proxy may have shown it (CVE-2018-16886).
+    seconds: float | None = None  # the timeout, or None
+    # From the certificate of a gRPC client. The gateway sets none, since a proxy may have presented it
+    # (CVE-2018-16886).
     common_name: str = ""
 
 
 class _Clock:
-    """What remains of the caller's time."""
+    """Tracks the caller's remaining time."""
 
     def __init__(self, origin: Origin) -> None:
         self._loop = asyncio.get_running_loop()
@@ -89,7 +90,7 @@ class LocalCall(Call):
             self.answer.set_result(response)
 
     def fail(self, error: KvError) -> None:
-        # Not as an exception: asyncio would complain if nobody is left to see it.
+        # Pass the error as a result, because asyncio logs exceptions that are never retrieved.
         if not self.answer.done():
             self.answer.set_result(error)
 
@@ -145,7 +146,7 @@ class LocalStream(Stream):
             self._changed.set()
 
     async def answers(self, requests: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
-        """A message counts as queued until the caller comes back for the next one."""
+        """Yield the responses. A message counts as queued until the caller requests the next one."""
         reading = asyncio.create_task(self._read(requests))
         try:
             while True:
@@ -191,7 +192,7 @@ class LocalStream(Stream):
 
 @final
 class LocalContext:
-    """As much of grpc.aio's ServicerContext as our servicers use."""
+    """The subset of grpc.aio's ServicerContext that our servicers use."""
 
     def __init__(self, origin: Origin) -> None:
         self._origin = origin
@@ -220,20 +221,20 @@ class LocalContext:
         return False  # a caller that leaves cancels the handler
 
     def set_trailing_metadata(self, trailing_metadata: Any) -> None:
-        """Not passed on: JSON has no place for it."""
+        """Discard the metadata, which JSON responses cannot carry."""
 
     async def send_initial_metadata(self, initial_metadata: Any) -> None:
-        """Not passed on either."""
+        """Discard the metadata, which JSON responses cannot carry."""
 
     async def abort(self, code: Any, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
         raise KvError(Code(code.value[0]), details)
 
 
 class _Method:
-    """What serves a path. Each kind overrides what it can."""
+    """The handler of a path. A subclass overrides the kinds of call that it supports."""
 
     async def call(self, request: bytes, origin: Origin) -> bytes:
-        raise AssertionError("a stream was called as if it were none")
+        raise AssertionError("a streaming method was called as a unary method")
 
     def stream(self, requests: AsyncIterator[bytes], origin: Origin) -> AsyncGenerator[bytes, None]:
         raise AssertionError("a unary method was called as a stream")
@@ -279,7 +280,7 @@ class _Streams(_Method):
 
 @final
 class _Generated(_Method):
-    """A handler as wrapped by generated.py: it takes and gives bytes."""
+    """A handler as wrapped by generated.py, which takes and returns bytes."""
 
     def __init__(self, handler: Any) -> None:
         self._handler = handler
@@ -287,7 +288,7 @@ class _Generated(_Method):
     async def call(self, request: bytes, origin: Origin) -> bytes:
         handler = self._handler
         if handler.unary_unary is None:
-            raise AssertionError("a stream was called as if it were none")
+            raise AssertionError("a streaming method was called as a unary method")
         answer: bytes = await handler.unary_unary(request, LocalContext(origin))
         return answer
 
@@ -307,10 +308,10 @@ class _Generated(_Method):
 
 @final
 class LocalMethods:
-    """Every method of one front, by path."""
+    """All methods of one server, by path."""
 
     def __init__(self, counts: Counts | None = None) -> None:
-        """counts: the front's, so that these calls are counted with those of the network."""
+        """Pass the server's `counts`, so that in-process calls are counted together with network calls."""
         self._methods: dict[str, _Method] = {}
         self.counts = counts or Counts()
 
@@ -327,7 +328,7 @@ class LocalMethods:
         return sorted(self._methods)
 
     async def call(self, path: str, request: bytes, origin: Origin) -> bytes:
-        """Raises KvError."""
+        """Call a unary method and return its response. Raises KvError."""
         try:
             async with asyncio.timeout(origin.seconds):
                 return await self._found(path).call(request, origin)
@@ -335,7 +336,7 @@ class LocalMethods:
             raise DEADLINE_EXCEEDED.fresh() from None
 
     async def stream(self, path: str, requests: AsyncIterator[bytes], origin: Origin) -> AsyncGenerator[bytes, None]:
-        """Close it (contextlib.aclosing) when you leave it before its end. Raises KvError."""
+        """Call a streaming method. To stop early, close the generator (contextlib.aclosing). Raises KvError."""
         async with aclosing(self._found(path).stream(requests, origin)) as answers:
             clock = _Clock(origin)
             while True:

@@ -1,4 +1,4 @@
-"""RpcServer over nghttp2. Hot methods (calls.py) and generated code (handlers.py) run on one Server."""
+"""The native implementation of RpcServer. It runs fast_path.py and handlers.py on one Server (listener.py)."""
 
 from collections.abc import Callable
 from functools import partial
@@ -8,10 +8,10 @@ from kvstore.common.urls import is_secure
 from kvstore.errors import STOPPED
 from kvstore.rpc.address import host_port
 from kvstore.rpc.options import ServerOptions
-from kvstore.rpc.server.asgi import PageMethod, PageStream
+from kvstore.rpc.server.asgi import AsgiMethod, AsgiStream
 from kvstore.rpc.server.base import CallHandler, StreamHandlerFactory
 from kvstore.rpc.server.counts import Counts
-from kvstore.rpc.server.fast_path import CallsMethod, HotStream, StreamMethod
+from kvstore.rpc.server.fast_path import CallsMethod, FastPathStream, StreamMethod
 from kvstore.rpc.server.gate import Gate
 from kvstore.rpc.server.generated import UnknownMethods, WrappingRegistry
 from kvstore.rpc.server.interface import RpcServer
@@ -69,14 +69,14 @@ class NativeServer(RpcServer):
         self._server.add_generic_rpc_handlers((self._unknown,))
         if self.http1 is not None:
             self._shared.http1 = self.http1
-            self._shared.pages = PageMethod(self.http1.app)
+            self._shared.asgi = AsgiMethod(self.http1.app)
         await self._server.start()
         return bound
 
     async def stop(self, grace: float) -> None:
-        # Streams do not end by themselves: waiting for them would always take the whole grace.
+        # Streams do not close by themselves, so waiting for them would always use up the grace period.
         for session in list(self._shared.sessions):
             for stream in list(session.streams.values()):
-                if isinstance(stream, (HotStream, PageStream)):
+                if isinstance(stream, (FastPathStream, AsgiStream)):
                     stream.stop(STOPPED)
         await self._server.stop(grace)

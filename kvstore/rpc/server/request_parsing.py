@@ -29,7 +29,7 @@ NO_TIMEOUT: Final = -1.0
 
 
 class Request:
-    """The head of a call."""
+    """The parsed headers of a call."""
 
     __slots__ = ("encoding", "found", "headers", "timeout")
 
@@ -45,12 +45,12 @@ class Request:
         return "" if value is None else value.decode("latin-1")
 
     def deadline(self, loop: asyncio.AbstractEventLoop) -> float:
-        """Of a call that begins now: on the loop's clock, or NO_TIMEOUT."""
+        """Return the deadline on the loop's clock for a call that starts now, or NO_TIMEOUT."""
         return NO_TIMEOUT if self.timeout == NO_TIMEOUT else loop.time() + self.timeout
 
 
 def failure(error: KvError) -> Headers:
-    """The whole answer to a call that ends without a message."""
+    """Return the trailers-only response for a failed call."""
     return (*RESPONSE, *metadata.status_headers(error))
 
 
@@ -59,7 +59,7 @@ def is_grpc(fields: Fields) -> bool:
 
 
 def refusal(fields: Fields, bytes_max: int) -> Headers | None:
-    """The whole answer to a call that reaches no method."""
+    """Validate a request's headers. Return the response that refuses it, or None if it is valid."""
     found = fields.found
     if fields.size > bytes_max:
         text = f"grpc: received metadata size exceeds hard limit ({fields.size} vs. {bytes_max})"
@@ -74,6 +74,6 @@ def refusal(fields: Fields, bytes_max: int) -> Headers | None:
         return (*failure(KvError(Code.UNIMPLEMENTED, text)), (b"grpc-accept-encoding", ACCEPTED))
     try:
         found.get(API_VERSION, b"").decode()
-    except UnicodeDecodeError:  # older etcds crash on it
+    except UnicodeDecodeError:  # older versions of etcd crash on this
         return failure(INVALID_CLIENT_API_VERSION)
     return None

@@ -1,8 +1,8 @@
-"""The server's side of a connection: who calls, which method it is, and the streams under way.
+"""The server side of one HTTP/2 connection: routes requests to methods and tracks the open streams.
 
 on_request -> Shared.method(path) -> method.open(...) -> a ServerStream in `streams`
 on_data    -> stream.data(...)
-at its end -> stream.closed()       once for every stream, whatever ended it
+on close   -> stream.closed()       exactly once for every stream
 """
 
 import asyncio
@@ -23,26 +23,26 @@ from kvstore.rpc.server.certificates import auth_context
 from kvstore.rpc.server.generated import common_name
 from kvstore.rpc.server.interface import Http1
 from kvstore.rpc.server.request_parsing import API_VERSION, Request, failure, is_grpc, refusal
-from kvstore.rpc.server.tcp_liveness import LOOK_SECONDS, Presence
+from kvstore.rpc.server.tcp_liveness import POLL_SECONDS, TcpLiveness
 from kvstore.rpc.wire.deadlines import Deadlines
 from kvstore.rpc.wire.headers import Headers
 from kvstore.rpc.wire.session import KEEPALIVE, Flusher, Session
 
 UNKNOWN: Final = "unknown"
-VERSIONS_MAX: Final = 100  # remembered of clients that have gone, since clients may send any version they like
+VERSIONS_MAX: Final = 100  # bounds the API versions that are counted, since clients may send anything
 PING_STRIKES_MAX: Final = 2  # as gRPC's servers
-PONG_BYTES: Final = 17  # the answer to a ping
-STREAM_BYTES: Final = 4096  # roughly what an open stream costs, or one whose end the client has not read
-QUEUE_CHECK_CALLS: Final = 64  # a connection's queue is checked after so many calls
+PONG_BYTES: Final = 17  # the size of a ping acknowledgement
+STREAM_BYTES: Final = 4096  # the approximate cost of a stream that is open or whose trailers are unread
+QUEUE_CHECK_CALLS: Final = 64  # a connection's queue is checked once in this many calls
 
 
 _VERSION: Final = re.compile(r"\d{1,4}(\.\d{1,4}){1,2}[-+.\w]{0,20}", re.ASCII)
-_TOO_MANY: Final = KvError(Code.UNAVAILABLE, "grpc: too many calls at once on this server")
-_UNREAD: Final = KvError(Code.RESOURCE_EXHAUSTED, "grpc: the client does not read what it is sent")
+_TOO_MANY: Final = KvError(Code.UNAVAILABLE, "grpc: too many concurrent calls on this server")
+_UNREAD: Final = KvError(Code.RESOURCE_EXHAUSTED, "grpc: the client is not reading its responses")
 
 
 class ServerStream(ABC):
-    """What the server does with one stream of a client."""
+    """The server's handler for one HTTP/2 stream."""
 
     __slots__ = ()
 
@@ -51,21 +51,21 @@ class ServerStream(ABC):
 
     @abstractmethod
     def closed(self) -> None:
-        """The stream is gone. Nothing is called after this."""
+        """Called last, when the stream has closed."""
 
     @abstractmethod
     def stop(self, error: KvError) -> None:
-        """The server ends it. What it holds of an incomplete request must be freed at once."""
+        """Fail the stream. Any incomplete request that it holds must be freed immediately."""
 
-    def drained(self) -> None:  # noqa: B027  # most need not know
-        """The connection has taken all that was queued. Called once after each `Session.watch_queue`."""
+    def drained(self) -> None:  # noqa: B027  # optional
+        """Called once after each `ServerSession.watch_queue`, when the stream's queue is empty."""
 
-    def expire(self) -> None:  # noqa: B027  # some have no deadline
-        """The client's deadline has passed."""
+    def expire(self) -> None:  # noqa: B027  # optional
+        """Called when the client's deadline has passed."""
 
 
 class Method(ABC):
-    """What serves a path."""
+    """The handler of a path."""
 
     @abstractmethod
     def open(self, session: "ServerSession", stream_id: int, request: Request) -> ServerStream: ...
@@ -73,18 +73,18 @@ class Method(ABC):
 
 @final
 class Shared:
-    """What all connections of a server share, and which connections there are."""
+    """The state that all connections of a server share, including the set of connections."""
 
     def __init__(self, options: ServerOptions, method: Callable[[bytes], Method]) -> None:
-        """method: finds what serves a path."""
+        """`method` returns the handler of a path."""
         self.options = options
         self.method = method
         self.loop = asyncio.get_running_loop()
         self.flusher = Flusher(self.loop)
         self.deadlines = Deadlines(self.loop)
         self.http1: Http1 | None = None
-        self.pages: Method | None = None  # serves what is not gRPC, over TLS
-        self.calls_open = 0  # begun and not answered
+        self.asgi: Method | None = None  # serves non-gRPC requests over TLS
+        self.calls_open = 0  # calls in progress
         self.calls_max = options.pending_calls_max
         self.sessions: dict[ServerSession, None] = {}
         self.accepted: set[asyncio.Transport] = set()  # connections that may still turn out to be HTTP/1.1
@@ -93,13 +93,13 @@ class Shared:
         self._idle: asyncio.Future[None] | None = None
 
     async def wait_idle(self, seconds: float) -> None:
-        """Until no stream is open, or the time is over."""
+        """Wait until no stream is open, or for at most `seconds`."""
         if self._is_busy():
             self._idle = self.loop.create_future()
             await asyncio.wait([self._idle], timeout=seconds)
 
     def check_idle(self) -> None:
-        """A stream or a connection has ended."""
+        """Wake `wait_idle` if the last stream has closed."""
         if self._idle is not None and not self._idle.done() and not self._is_busy():
             self._idle.set_result(None)
 
@@ -113,7 +113,7 @@ class Shared:
         self.check_idle()
 
     def versions(self) -> Counter[tuple[str, str]]:
-        """How many calls there were, by type (unary or stream) and by the API version that the client says it has."""
+        """Return the number of calls by type (unary or stream) and by the API version that the client reports."""
         found = Counter(self._versions)
         for session in self.sessions:
             session.add_versions(found)
@@ -130,10 +130,10 @@ class ServerSession(Session):
         self.shared = shared
         self.streams: dict[int, ServerStream] = {}
         self.uploads: dict[int, Backlog] = {}  # of the streams that hold a part of a request
-        self.unanswered = 0  # hot unary calls
+        self.unanswered = 0  # fast-path unary calls in progress
         self.streams_begun = 0  # how many of the calls were streams
-        self._waiting: dict[int, ServerStream] = {}  # until what they have queued is taken
-        # The head of the last call, and what follows from it.
+        self._waiting: dict[int, ServerStream] = {}  # streams to notify when their queue is empty
+        # The headers of the previous call, with the method and Request derived from them.
         self._last: Head | None = None
         self._method: Method
         self._head: Request
@@ -142,8 +142,8 @@ class ServerSession(Session):
         self._strikes = 0
         self._pinged = 0.0
         self._pings = 0
-        self._said_bytes = 0  # what we had sent at the last ping, without answers to pings
-        self._presence = Presence()
+        self._said_bytes = 0  # bytes sent up to the last ping, excluding ping acknowledgements
+        self._liveness = TcpLiveness()
         self._settled_bytes = -1  # `sent_bytes` when the client had last acknowledged everything
         self._is_draining = False
 
@@ -212,12 +212,12 @@ class ServerSession(Session):
             self.outbox.end(stream_id, refused)
 
     def _read_head(self, head: Head) -> Headers | None:
-        """Sets `_method` and `_head`, or returns the whole answer."""
-        fields, pages = head.fields, self.shared.pages
+        """Set `_method` and `_head` from the request headers, or return the response that refuses the request."""
+        fields, asgi = head.fields, self.shared.asgi
         last, self._last = self._last, None
         if last is None or last.fields is not fields:
-            if pages is not None and not is_grpc(fields) and self.is_tls:
-                self._method, self._head = pages, Request(fields, None)
+            if asgi is not None and not is_grpc(fields) and self.is_tls:
+                self._method, self._head = asgi, Request(fields, None)
                 return ((b":status", b"431"),) if fields.size > self.shared.options.metadata_bytes_max else None
             refused = refusal(fields, self.shared.options.metadata_bytes_max)
             if refused is not None:
@@ -236,13 +236,13 @@ class ServerSession(Session):
             stream.data(data, is_last)
 
     def on_ping(self) -> None:
-        """Its answer is queued. A client that pings for no reason is told to go away (gRFC A8).
+        """Send GOAWAY to a client that pings too often (gRFC A8). The acknowledgement is already queued.
 
-        Anything that we sent it since its last ping is a reason: clients measure the bandwidth with each piece of an
-        answer.
+        A ping is always allowed if we have sent data since the previous one, because clients use pings to measure
+        bandwidth.
         """
         now = self._loop.time()
-        # Answers to pings that have not left yet make this too small, which gives no reason either.
+        # Unsent acknowledgements make this too small, which correctly does not count as new data.
         said = self.sent_bytes - PONG_BYTES * self._pings
         if said > self._said_bytes or now - self._pinged >= self.shared.options.ping_interval_min_ms / 1000:
             self._strikes = 0
@@ -257,7 +257,7 @@ class ServerSession(Session):
     def on_pong(self, opaque: bytes) -> None:
         self.pong(opaque)
         if self._is_draining and opaque != KEEPALIVE:
-            self.connection.go_away()  # all that the client sent before it heard our notice has arrived
+            self.connection.go_away()  # everything that the client sent before it saw our notice has arrived
 
     # Refusals
 
@@ -270,13 +270,13 @@ class ServerSession(Session):
         return failure(_UNREAD) if is_due and self._is_unread(shared.options.connection_queue_bytes_max) else None
 
     def _is_unread(self, bytes_max: int) -> bool:
-        """Whether more than this waits for the client to read it. At twice as much the connection is ended.
+        """Return whether more than `bytes_max` is queued for the client. At twice as much, close the connection.
 
-        There is no time limit here: as at etcd, a client may stop reading until the member needs the memory.
+        There is no time limit: as in etcd, a client may stop reading until the member needs the memory.
         """
         queued = self.outbox.queued_bytes + STREAM_BYTES * len(self.streams)
         if queued > 2 * bytes_max:
-            self._loop.call_soon(self.abort, "the client does not read what it is sent")
+            self._loop.call_soon(self.abort, "the client is not reading its responses")
         return queued > bytes_max
 
     @property
@@ -292,7 +292,7 @@ class ServerSession(Session):
         return self._common_name
 
     def answered(self, stream_id: int) -> None:
-        """A hot unary call has its answer in the outbox."""
+        """Called when the response of a fast-path unary call is in the outbox."""
         if not self.unanswered:
             self.hurry()
             closed = self.connection.closed
@@ -303,9 +303,9 @@ class ServerSession(Session):
         self.touch()
 
     def hurry(self) -> None:
-        """The client has all that it waits for: it can read that while we answer the others.
+        """Write now, so that a client that has all its responses can read them while other clients are served.
 
-        Unlike a flush this calls nobody back, so the session must be touched as well.
+        Unlike a flush, this runs no callbacks, so the session must also be touched.
         """
         if not self.is_paused and self.outbox.framed_bytes:
             try:
@@ -314,7 +314,7 @@ class ServerSession(Session):
                 self._loop.call_soon(self.abort, str(error))
 
     def hold(self, stream_id: int, size: int) -> None:
-        """The stream now holds so many bytes of an incomplete request. This may stop other streams, never this one."""
+        """Record the size of a stream's incomplete request. This may fail other streams, but never this one."""
         upload = self.uploads.get(stream_id)
         if size and not self.is_closed:
             if upload is None:
@@ -333,10 +333,10 @@ class ServerSession(Session):
         """Call `stream.drained` once nothing is queued on it."""
         self._waiting[stream_id] = stream
 
-    # The end
+    # Shutdown
 
     def drain(self) -> None:
-        """Take no new calls: a notice now, and GOAWAY when the client has heard it (RFC 9113 section 6.8)."""
+        """Stop accepting calls: send a notice now, and the final GOAWAY after a round trip (RFC 9113 section 6.8)."""
         if self._is_draining or self.is_closed:
             return
         self._is_draining = True
@@ -344,19 +344,21 @@ class ServerSession(Session):
         self.ping(b"drained\0")
         self.touch()
 
-    def look(self, now: float) -> None:
-        """Give up a client whose machine has vanished. The kernel is asked only about a client that is silent and has
-        something left to acknowledge."""
-        if self._heard > now - LOOK_SECONDS:
-            self._presence.heard()
+    def poll(self, now: float) -> None:
+        """Close the connection if the client's machine is unreachable.
+
+        The kernel is queried only if the client is idle and may have unacknowledged data.
+        """
+        if self._heard > now - POLL_SECONDS:
+            self._liveness.heard()
         elif self.sent_bytes != self._settled_bytes and self._transport is not None:
-            if self._presence.has_vanished(self._transport, now):
-                self.abort("the client's machine has vanished")
-            elif not self._presence.is_owed:
+            if self._liveness.is_unreachable(self._transport, now):
+                self.abort("the client's machine is unreachable")
+            elif not self._liveness.is_owed:
                 self._settled_bytes = self.sent_bytes
 
     def add_versions(self, total: Counter[tuple[str, str]]) -> None:
-        """Adds the calls so far, all under the version that came with the last one."""
+        """Add this connection's calls to `total`, all under the API version of the last call."""
         if not self._calls:
             return
         told = self._head.found.get(API_VERSION, b"").decode("latin-1")

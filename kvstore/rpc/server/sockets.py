@@ -12,15 +12,15 @@ from kvstore.rpc.address import UNIX, host_port, is_unix, split
 
 NOT_HERE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)  # this machine does not have the address
 
-# Our own pings are hours apart, so the kernel finds out when the machine behind an idle connection has vanished. When
-# something was sent that the machine has not acknowledged, presence.py does.
-IDLE_SECONDS: Final = 10  # after so much silence the kernel asks ...
-PROBE_SECONDS: Final = 3  # ... and asks again after this ...
-PROBES: Final = 4  # ... so many times, since one packet may get lost
+# Our own pings are hours apart, so TCP keepalive detects an unreachable machine on an idle connection. On a connection
+# with unacknowledged data, tcp_liveness.py does.
+IDLE_SECONDS: Final = 10  # the idle time before the first keepalive probe
+PROBE_SECONDS: Final = 3  # the time between probes
+PROBES: Final = 4  # several, since a packet may get lost
 
 
 async def can_listen(address: str) -> None:
-    """Try it first, since grpc does not say why it could not. Raises OSError with the address."""
+    """Check that the address can be bound, since grpcio does not report why it cannot. Raises OSError."""
     try:
         for listening in await asyncio.to_thread(listen, address):
             remove_file(listening)
@@ -30,10 +30,10 @@ async def can_listen(address: str) -> None:
 
 
 def listen(address: str, backlog: int = 1) -> list[socket.socket]:
-    """One socket for each address of the host, all on the same port. An address that this machine does not have, such
-    as IPv6's localhost, is left out.
+    """Return one listening socket for each address of the host, all on the same port.
 
-    Raises OSError when an address is taken, or none is left.
+    Addresses that this machine does not have, such as ::1 without IPv6, are skipped. Raises OSError if an address is in
+    use or none is left.
     """
     if is_unix(address):
         return [_listen_unix(address.removeprefix(UNIX), backlog)]
@@ -64,13 +64,15 @@ def listen(address: str, backlog: int = 1) -> list[socket.socket]:
 
 
 def _listen_unix(path: str, backlog: int) -> socket.socket:
-    """Removes the socket that a killed member has left there. A socket where somebody still listens stays, unlike at
-    etcd, and so does any other file."""
+    """Listen on a Unix socket, replacing a stale socket file that a killed member has left behind.
+
+    Unlike in etcd, a socket that is still in use is not removed, and neither is any other kind of file.
+    """
     listening = socket.socket(socket.AF_UNIX)
     try:
         if Path(path).is_socket():
             with socket.socket(socket.AF_UNIX) as asking:
-                asking.setblocking(False)  # a full queue of connections means that somebody is there
+                asking.setblocking(False)  # a full backlog also means that the socket is in use
                 if asking.connect_ex(path) == errno.ECONNREFUSED:
                     Path(path).unlink(missing_ok=True)
         listening.bind(path)
@@ -82,27 +84,27 @@ def _listen_unix(path: str, backlog: int) -> socket.socket:
 
 
 def remove_file(listening: Any) -> None:
-    """The file of a Unix socket, before it is closed: afterwards it may already be another one's."""
+    """Remove the file of a Unix socket. Do this before closing it, when the path cannot yet belong to another."""
     if listening.family == socket.AF_UNIX:
         Path(listening.getsockname()).unlink(missing_ok=True)
 
 
 def bound_url(url: str, port: int) -> str:
-    """The URL with its real port, where it says 0."""
+    """Return the URL with the port that was actually bound."""
     if unix_path(url):
         return url
     return f"{url.partition('://')[0]}://{host_port(url).rpartition(':')[0]}:{port}"
 
 
 def port_of(listening: socket.socket) -> int:
-    """1 for a Unix socket, as with gRPC."""
+    """Return the port of a socket, or 1 for a Unix socket, as gRPC does."""
     return 1 if listening.family == socket.AF_UNIX else int(listening.getsockname()[1])
 
 
 async def serve(
     listening: socket.socket, protocol: Callable[[], asyncio.BaseProtocol], **options: Any
 ) -> asyncio.Server:
-    """options: of loop.create_server."""
+    """Start accepting connections. `options` are passed to `loop.create_server`."""
     loop = asyncio.get_running_loop()
     create: Any = loop.create_unix_server if listening.family == socket.AF_UNIX else loop.create_server
     server: asyncio.Server = await create(protocol, sock=listening, **options)
@@ -125,7 +127,7 @@ def _bound(family: int, kind: int, protocol: int, address: tuple[str | int, ...]
 
 
 def _keep_alive(listening: socket.socket) -> None:
-    """Accepted connections inherit these options."""
+    """Enable TCP keepalive. Accepted connections inherit these options."""
     listening.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in (
         ("TCP_KEEPIDLE", IDLE_SECONDS),

@@ -1,7 +1,7 @@
-"""Whether the machine at the other end of a connection is still there, according to this machine's kernel.
+"""Detect an unreachable client machine from the kernel's TCP state.
 
-Left alone, the kernel repeats a packet for 15 minutes before it gives up. TCP_USER_TIMEOUT would shorten that, but it
-would also cut clients that are there and do not read, such as a stopped process or a pager.
+By default the kernel retransmits for 15 minutes before it gives up. TCP_USER_TIMEOUT would shorten that, but it would
+also disconnect clients that are reachable and merely not reading, such as a stopped process or a pager.
 """
 
 import asyncio
@@ -9,34 +9,34 @@ import socket
 import struct
 from typing import Final, final
 
-LOOK_SECONDS: Final = 5.0  # between two looks at a connection
-ABSENT_SECONDS: Final = 20.0  # a machine that acknowledges nothing for so long has vanished (gRFC A18 has 20 s too)
+POLL_SECONDS: Final = 5.0  # between two checks of a connection
+UNREACHABLE_SECONDS: Final = 20.0  # a machine that acknowledges nothing for this long is unreachable (as in gRFC A18)
 
 _TCP_INFO: Final = struct.Struct("2x3B19xI")  # retransmits, probes, backoff and unacked of Linux's struct tcp_info
 
 
 @final
-class Presence:
-    """One connection's."""
+class TcpLiveness:
+    """The liveness of one connection."""
 
     __slots__ = ("_unanswered_since", "is_owed")
 
     def __init__(self) -> None:
-        self.is_owed = True  # at the last look, the other machine had not acknowledged all that was sent
+        self.is_owed = True  # at the last check, some sent data was still unacknowledged
         self._unanswered_since: float | None = None
 
     def heard(self) -> None:
         self._unanswered_since = None
 
-    def has_vanished(self, transport: asyncio.BaseTransport, now: float) -> bool:
-        """To be asked at least every LOOK_SECONDS."""
+    def is_unreachable(self, transport: asyncio.BaseTransport, now: float) -> bool:
+        """Return whether the other machine is unreachable. Call this at least every POLL_SECONDS."""
         retransmits, probes, backoff, unacknowledged = _tcp_info(transport)
         self.is_owed = bool(unacknowledged or backoff)
-        if retransmits + probes < 2:  # an answer sets both to 0, and the first one may be under way
+        if retransmits + probes < 2:  # an acknowledgement resets both, and the first attempt may still be in transit
             self._unanswered_since = None
         elif self._unanswered_since is None:
             self._unanswered_since = now
-        return self._unanswered_since is not None and now - self._unanswered_since >= ABSENT_SECONDS
+        return self._unanswered_since is not None and now - self._unanswered_since >= UNREACHABLE_SECONDS
 
 
 def _tcp_info(transport: asyncio.BaseTransport) -> tuple[int, int, int, int]:

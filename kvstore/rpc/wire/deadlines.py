@@ -1,8 +1,8 @@
-"""Many deadlines for the price of one timer.
+"""Track many deadlines with a single timer.
 
-A timer of the event loop costs more than a whole call, and calls hardly ever reach their deadline. So deadlines are
-gathered in buckets of 20 ms, the grain, and only the next bucket has a timer. A call expires up to one grain late, and
-never early.
+An event loop timer costs more than a whole call, and calls rarely reach their deadline. Deadlines are therefore grouped
+into buckets of 20 ms (the grain), and only the next bucket has a timer. A call expires up to one grain late, but never
+early.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ class Deadlines:
         self._next = 0  # the grain that the timer waits for
 
     def add(self, call: Expiring, when: float) -> int:
-        """when: on the loop's clock. Returns the grain, which `remove` needs and which is never 0."""
+        """Add a deadline on the loop's clock. Return its grain, which `remove` needs and which is never 0."""
         grain = int(when / GRAIN_SECONDS) + 1
         bucket = self._buckets.get(grain)
         if bucket is None:
@@ -35,7 +35,7 @@ class Deadlines:
         return grain
 
     def remove(self, call: Expiring, grain: int) -> None:
-        """The call has ended. It may have expired."""
+        """Remove the deadline of a finished call, which may already have expired."""
         bucket = self._buckets.get(grain)
         if bucket is not None:
             bucket.pop(call, None)

@@ -1,7 +1,7 @@
-"""gRPC's framing: one byte that says whether a message is compressed, four for its length, then the message.
+"""gRPC message framing: a compression flag (one byte), the length (four bytes), and the message.
 
-A framed message can be sent to any number of streams. One that is too large is refused by its length, before any of it
-is kept.
+A framed message can be sent on any number of streams. An oversized message is refused based on its length prefix,
+before any of it is buffered.
 """
 
 import zlib
@@ -29,7 +29,7 @@ def frame(message: bytes) -> bytes:
 
 
 def is_one_message(data: bytes, bytes_max: int) -> bool:
-    """Whether it is a small one, whole and not compressed, as nearly all data is."""
+    """Return whether `data` is exactly one small, uncompressed message, which is by far the most common case."""
     size = len(data) - HEAD_BYTES
     return 0 <= size <= bytes_max and data.startswith(b"\0\0\0") and data[3] * 256 + data[4] == size
 
@@ -46,16 +46,16 @@ def too_large(size: int, bytes_max: int) -> KvError:
 
 @final
 class Deframer:
-    """Takes the messages out of one direction of a stream."""
+    """Extracts the messages from one direction of a stream."""
 
     __slots__ = ("_bytes_max", "_encoding", "_head", "_is_compressed", "_missing", "_parts", "_size", "buffered_bytes")
 
     def __init__(self, bytes_max: int, encoding: str = IDENTITY) -> None:
-        """bytes_max: of one message, compressed or not."""
+        """`bytes_max` limits the size of a message, both before and after decompression."""
         self._bytes_max = bytes_max
         self._encoding = encoding
-        self._head = b""  # the beginning of an incomplete head
-        self._missing = -1  # bytes that the current message still lacks; -1: between messages, or within a head
+        self._head = b""  # an incomplete length prefix
+        self._missing = -1  # bytes still missing from the current message; -1 until its prefix is complete
         self._size = 0  # of the current message
         self._is_compressed = False
         self._parts: list[bytes] = []  # of the current message
@@ -75,7 +75,7 @@ class Deframer:
             self._parts = []
 
     def feed(self, data: bytes) -> list[bytes]:
-        """The messages that these bytes complete. Raises KvError, after which the stream cannot go on."""
+        """Return the messages that `data` completes. Raises KvError, after which the stream is unusable."""
         if self._missing < 0 and not self._head and is_one_message(data, self._bytes_max):
             return [data[HEAD_BYTES:]]
         return self._feed(data)

@@ -17,7 +17,7 @@ Metadata: TypeAlias = tuple[tuple[str, Value], ...]
 
 CONTENT_TYPE: Final = b"application/grpc"
 
-# Headers of the protocol itself, which are no metadata.
+# Protocol headers, which are not metadata.
 _RESERVED: Final = frozenset(
     [
         b"content-type",
@@ -38,14 +38,14 @@ _TIMEOUT_DIGITS: Final = 8
 
 
 def encode(metadata: "Iterable[tuple[str, Value]] | Mapping[str, Value] | None") -> list[tuple[bytes, bytes]]:
-    """Raises ValueError for what cannot be sent."""
+    """Encode metadata as headers. Raises ValueError for an invalid name or value."""
     if not metadata:
         return []
     pairs = metadata.items() if isinstance(metadata, Mapping) else metadata
     headers = []
     for name, value in pairs:
         if not _NAME.fullmatch(name) or name.startswith("grpc-"):
-            raise ValueError(f"metadata was invalid: {name!r} is no name for metadata")
+            raise ValueError(f"metadata was invalid: {name!r} is not a valid metadata key")
         if name.endswith("-bin"):
             raw = value.encode() if isinstance(value, str) else value
             headers.append((name.encode(), binascii.b2a_base64(raw, newline=False).rstrip(b"=")))
@@ -59,7 +59,7 @@ def encode(metadata: "Iterable[tuple[str, Value]] | Mapping[str, Value] | None")
 
 
 def decode(headers: Iterable[tuple[bytes, bytes]]) -> Metadata:
-    """The metadata among the headers. Invalid values are left out."""
+    """Return the metadata among the headers. Invalid values are skipped."""
     found: list[tuple[str, Value]] = []
     for name, value in headers:
         if name[:1] == b":" or name in _RESERVED:
@@ -95,7 +95,7 @@ def decode_message(raw: bytes) -> str:
 
 
 def encode_timeout(seconds: float) -> bytes:
-    """Rounded up, so that the server does not give up before the client."""
+    """Encode a grpc-timeout value. It is rounded up, so that the server does not give up before the client."""
     for unit in ("n", "u", "m", "S", "M"):
         amount = max(1, -int(-seconds // _UNITS[unit]))
         if amount < 10**_TIMEOUT_DIGITS:
@@ -104,7 +104,7 @@ def encode_timeout(seconds: float) -> bytes:
 
 
 def decode_timeout(raw: bytes) -> float:
-    """Seconds. Raises KvError."""
+    """Decode a grpc-timeout value into seconds. Raises KvError."""
     digits = raw[:-1]
     if not (digits.isdigit() and len(digits) <= _TIMEOUT_DIGITS and raw[-1] in _UNIT_BYTES):
         raise KvError(Code.INTERNAL, f"malformed grpc-timeout: {raw[:40].decode('latin-1')!r}")

@@ -1,14 +1,14 @@
-"""Either end of an HTTP/2 connection on asyncio.
+"""The part of an asyncio HTTP/2 connection that clients and servers share: batched writes and keepalive.
 
     socket --data_received--> Connection --events--> handlers of the role --sends--> Connection
                                                                                          |
     socket <----one write---- flush  <---- at the end of the turn, once  <---- touch ----+
 
-Sends only queue. Whoever sends touches the session. All sessions of a server or a channel share a flusher, which writes
-each touched session once, at the end of a turn of the event loop: a thousand answers can be one system call.
+Sending only queues data and marks ("touches") the session. All sessions of a server or channel share a flusher, which
+writes each touched session once at the end of the event loop iteration, so a thousand responses can be one system call.
 
-While the socket takes no more, nothing is taken out of the Connection either. So what a slow peer has not read is
-counted there, by stream. Reading never pauses, because window updates come that way.
+While the socket is not writable, data stays in the Connection, where it is counted per stream. Reading never pauses,
+because window updates must still arrive.
 """
 
 import asyncio
@@ -20,12 +20,12 @@ import structlog
 log = structlog.get_logger(__name__)
 
 WRITE_BUFFER_BYTES: Final = 256 * 1024  # what the transport may hold; the rest stays in the Connection
-KEEPALIVE: Final = b"kvstore\0"  # what our pings carry
-TIMER_SECONDS: Final = 0.002  # timers may come early by so much
+KEEPALIVE: Final = b"kvstore\0"  # the payload of our keepalive pings
+TIMER_SECONDS: Final = 0.002  # timers may fire this much early
 
 
 class Flusher:
-    """Ends each turn of the event loop in which something was sent."""
+    """Writes all touched sessions at the end of an event loop iteration."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -43,7 +43,7 @@ class Flusher:
                 self._schedule()
 
     def first(self, function: Callable[[], None]) -> None:
-        """Call it at the end of this turn, before the sessions are flushed: what it sends leaves with the rest."""
+        """Call `function` at the end of this iteration, before the flush, so that its output is part of the flush."""
         self._first.append(function)
         if not self._is_due:
             self._schedule()
@@ -68,16 +68,16 @@ class Flusher:
                 continue  # it has been flushed since
             try:
                 session.flush()
-            except Exception:  # a bug on one connection must not keep the others waiting
-                log.exception("a connection is cut")
+            except Exception:  # a bug on one connection must not block the others
+                log.exception("closing a connection after an internal error")
                 session.abort("internal error")
 
 
 class Session(asyncio.Protocol):
-    """One connection. A subclass for each role speaks HTTP/2 on it."""
+    """One connection. The client and server subclasses implement HTTP/2 on it."""
 
     def __init__(self, flusher: Flusher, keepalive_seconds: float, timeout_seconds: float):
-        """keepalive_seconds: after so much silence the peer is pinged; timeout_seconds: it has so long to answer."""
+        """The peer is pinged after `keepalive_seconds` of inactivity and must respond within `timeout_seconds`."""
         self.flusher = flusher
         self.is_touched = False
         self.is_closed = False  # nothing is sent or received any more
@@ -87,14 +87,14 @@ class Session(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         self.is_paused = False
-        self._heard = 0.0  # the loop's time when something came
+        self._heard = 0.0  # the loop time at which data last arrived
         self._keepalive: asyncio.TimerHandle | None = None
         self._waits_for_pong = False
 
     # asyncio.Protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is one without being a subclass
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
         self._heard = self._loop.time()
         self._keepalive = self._loop.call_later(self._keepalive_seconds, self._check_alive)
@@ -115,20 +115,20 @@ class Session(asyncio.Protocol):
         self.is_paused = False
         self.touch()
 
-    # For the role
+    # For subclasses
 
     def touch(self) -> None:
         if not self.is_touched:
             self.flusher.touch(self)
 
     def flush(self) -> None:
-        """Hand to the socket what flow control and the socket allow."""
+        """Write as much as flow control and the socket allow."""
         self.is_touched = False
         if not self.is_closed and self._transport is not None:
             self.send_all()
 
     def write(self, data: bytes) -> bool:
-        """Returns whether the socket takes more."""
+        """Write `data` and return whether the socket accepts more."""
         transport = self._transport
         # When a write fails, uvloop closes the transport at once and calls connection_lost later.
         if transport is None or transport.is_closing():
@@ -148,21 +148,21 @@ class Session(asyncio.Protocol):
         raise NotImplementedError
 
     def is_in_use(self) -> bool:
-        """Whether it would matter if the peer were gone."""
+        """Return whether the connection needs keepalive pings."""
         return True
 
     def lost(self, reason: str) -> None:
-        """The connection is gone; called once."""
+        """Called once, when the connection is closed."""
         raise NotImplementedError
 
     def close(self, reason: str) -> None:
-        """Let the socket write what it has, then close it."""
+        """Close the socket after it has written its buffer."""
         if self._transport is not None:
             self._transport.close()
         self._end(reason)
 
     def abort(self, reason: str) -> None:
-        """Close it at once."""
+        """Close the socket immediately."""
         if self._transport is not None:
             self._transport.abort()
         self._end(reason)
@@ -177,14 +177,14 @@ class Session(asyncio.Protocol):
 
     @property
     def peer(self) -> str:
-        """As gRPC writes it: "ipv4:127.0.0.1:5000"."""
+        """The peer's address in gRPC's notation, such as "ipv4:127.0.0.1:5000"."""
         name = self._transport.get_extra_info("peername") if self._transport is not None else None
         if not isinstance(name, tuple):
             return "unknown"
         host, port = name[0], name[1]
         return f"ipv6:%5B{host}%5D:{port}" if ":" in host else f"ipv4:{host}:{port}"
 
-    # Inside
+    # Internals
 
     def _end(self, reason: str) -> None:
         if self.is_closed:
@@ -195,14 +195,14 @@ class Session(asyncio.Protocol):
         self.lost(reason)
 
     def _check_alive(self) -> None:
-        """One timer does for the whole connection: if the peer was heard meanwhile, it is only set again."""
-        silent = self._loop.time() - self._heard
-        if self._waits_for_pong and silent >= self._timeout_seconds - TIMER_SECONDS:
+        """Ping an idle peer, or close the connection if a ping timed out. Otherwise only restart the timer."""
+        idle = self._loop.time() - self._heard
+        if self._waits_for_pong and idle >= self._timeout_seconds - TIMER_SECONDS:
             self.abort("keepalive ping failed to receive an answer in time")
             return
-        if silent < self._keepalive_seconds - TIMER_SECONDS:
+        if idle < self._keepalive_seconds - TIMER_SECONDS:
             self._waits_for_pong = False
-            delay = self._keepalive_seconds - silent
+            delay = self._keepalive_seconds - idle
         elif not self.is_in_use():
             self._waits_for_pong = False
             delay = self._keepalive_seconds

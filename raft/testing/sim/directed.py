@@ -64,7 +64,7 @@ def usurp(world: World, rng: SimRng) -> Script[None]:
     if old.boot == boot:
         old.resume()
     yield world.options.round_trip
-    world.network.mend(links)
+    world.network.reconnect(links)
 
 
 def late_answer(world: World, rng: SimRng) -> Script[None]:
@@ -111,7 +111,7 @@ def lag(world: World, rng: SimRng) -> Script[None]:
         for process in list(world.processes.values()):
             if process is not victim:
                 world.compact(process, share=1, crash=False, window=0)
-    world.network.mend(links)
+    world.network.reconnect(links)
     new = _leader(world)
     if new is not None and new is not victim and new.machine.applied_index < victim.disk.storage.last_index:
         yield from _interrupt(world, rng, victim, "between")  # a log that is longer than its snapshot is rare
@@ -147,7 +147,7 @@ def fork(world: World, rng: SimRng) -> Script[None]:
     for _ in range(rng.between(1, 4)):
         world.ask(old, WRITE)
     yield from _others_write(world, rng, old)
-    world.network.mend(links)
+    world.network.reconnect(links)
     for _ in range(400):
         if old.is_replacing:
             world.marks.hit("cut_in_truncation")
@@ -171,7 +171,7 @@ def _interrupt(world: World, rng: SimRng, victim: Process, kind: str) -> Script[
         links = _around(world, victim)
         world.network.cut(links)
         yield rng.between(1, world.options.election_timeout)
-        world.network.mend(links)
+        world.network.reconnect(links)
         return
     hit = _leader(world) if kind == "sender" else victim
     if hit is not None and hit.raw is not None:
@@ -232,7 +232,7 @@ def late_handover(world: World, rng: SimRng) -> Script[None]:
     target.restart()
     world.network.release(hold)
     yield world.options.round_trip
-    world.network.mend(link)
+    world.network.reconnect(link)
 
 
 def _overtake(world: World, rng: SimRng, old: Process, handover: Hold) -> Script[None]:
@@ -275,7 +275,7 @@ def amnesia(world: World, rng: SimRng) -> Script[None]:
     world.quiet_until = 0
     yield from _read_of_replaced(world, rng, old)
     world.network.release(hold)
-    world.network.mend([*links, link, link[::-1]])
+    world.network.reconnect([*links, link, link[::-1]])
 
 
 def _read_of_replaced(world: World, rng: SimRng, old: Process) -> Script[None]:

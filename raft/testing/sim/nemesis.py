@@ -179,7 +179,7 @@ class Nemesis:
 
     def _mend(self, links: list[Link]) -> None:
         self._world.note("mend", " ".join([f"n{sender}->{to}" for sender, to in links]))
-        self._world.network.mend(links)
+        self._world.network.reconnect(links)
 
     def _both_ways(self, rng: SimRng) -> list[Link]:
         """A partition of some shape: one node, two sides, a bridge, a ring or one pair."""

@@ -66,7 +66,7 @@ class SimNetwork:
     def cut(self, links: list[Link]) -> None:
         self._cuts.update(links)
 
-    def mend(self, links: list[Link]) -> None:
+    def reconnect(self, links: list[Link]) -> None:
         self._cuts.subtract(links)
 
     def hold(self, to: NodeId, kinds: tuple[type, ...] = ()) -> Hold:

@@ -44,7 +44,7 @@ READ_RETRY_HEARTBEATS: Final = 5
 
 
 @dataclass(slots=True)
-class Whole:
+class PendingSnapshot:
     """A snapshot that has arrived and is not installed yet."""
 
     message: InstallSnapshot
@@ -95,7 +95,7 @@ class Process:
         self.saving_state: HardState | None = None
         self.snapshots_to_send: list[NodeId] = []  # members that need one
         self.arrival: Incoming | None = None  # the snapshot that is being received
-        self.whole: Whole | None = None
+        self.whole: PendingSnapshot | None = None
         self.resetting = False  # the state machine has installed a snapshot, the log has not begun anew yet
         self.unsaved: HardState | None = None  # a new commit index, to be saved with the next fsync
         self.apply_queue: list[Entry] = []

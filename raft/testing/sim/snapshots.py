@@ -15,7 +15,7 @@ from raft.messages import InstallSnapshot
 from raft.testing.sim.clock import Script
 from raft.testing.sim.disk import Incoming
 from raft.testing.sim.machine import Registers
-from raft.testing.sim.process import Process, Whole
+from raft.testing.sim.process import PendingSnapshot, Process
 from raft.types import Index, NodeId, Role, SnapshotMeta, Term
 
 
@@ -118,7 +118,7 @@ class Transfer:
             self._sending.end(to, wanted=whole is None)
             sender.turn()
 
-    def _stream(self, kept: Registers) -> Script[Whole | None]:
+    def _stream(self, kept: Registers) -> Script[PendingSnapshot | None]:
         """Returns None if the transfer has failed."""
         env, receiver = self._env, self._receiver
         if not (yield from self._passes()) or receiver.raw is None:
@@ -133,7 +133,7 @@ class Transfer:
                 arrival.chunks += 1
         if arrival is None:
             return None
-        whole = receiver.whole = Whole(self._message(kept.snapshot()), kept)
+        whole = receiver.whole = PendingSnapshot(self._message(kept.snapshot()), kept)
         receiver.arrival = None
         receiver.turn()
         while not whole.settled:

@@ -1,4 +1,4 @@
-"""Fixtures of the conformance suite: `ends` for each pair of fronts (pairs.py)."""
+"""Fixtures of the conformance suite: `ends` for each pair of RPC implementations (pairs.py)."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping

@@ -1,4 +1,4 @@
-"""Both ends of a pair: servers and channels of its fronts, closed after the test.
+"""Both ends of a pair: servers and channels of its implementations, closed after the test.
 
 The tiny service /t.T has a method for each arity, with the arity's name. `await ends.connect(unary_unary=echo)` serves
 `echo` as one of them and returns a channel to it; `method(channel, "unary_unary")` returns what calls it.
@@ -147,7 +147,7 @@ def pairs_of(metadata: Any) -> list[tuple[str, str | bytes]]:
 
 
 def own(metadata: Any) -> list[tuple[str, str | bytes]]:
-    """Without the fronts' own metadata, such as user-agent."""
+    """Without the implementations' own metadata, such as user-agent."""
     return [(key, value) for key, value in metadata or () if key.startswith("x-")]
 
 

@@ -1,8 +1,7 @@
 """The pairs of server and client that the conformance suite runs with.
 
-`make test` runs those with a server of the default front, on uvloop and without TLS; tests marked `also_tls` run with
-TLS too. The others have the marker `long` and run in `make test-all`. Pairs with a front that cannot be loaded are
-skipped, and the reason names the front.
+`make test` runs those with a native server, on uvloop and without TLS; tests marked `also_tls` run with TLS too. The
+others have the marker `long` and run in `make test-all`. A pair whose implementation cannot be loaded is skipped.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Impolite peers: hand-made frames on a socket, and libnghttp2's client without a front around it."""
+"""Impolite peers: hand-made frames on a socket, and libnghttp2's client used directly."""
 
 import asyncio
 import struct

@@ -245,7 +245,7 @@ def test_host_names(host: str, names: list[tuple[str, str]], admitted: bool) -> 
 
 def test_nothing_is_asked_and_nothing_is_shown() -> None:
     assert Allowed().refusal({}) == ""
-    assert Allowed(names=("a",)).refusal({}) == "no certificate was shown"
+    assert Allowed(names=("a",)).refusal({}) == "no certificate was presented"
 
 
 @pytest.mark.parametrize(

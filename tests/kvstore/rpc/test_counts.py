@@ -1,4 +1,4 @@
-"""What each front has served, by method and code, also for callers inside this process."""
+"""What each RPC server has served, by method and code, also for callers inside this process."""
 
 import asyncio
 from collections.abc import AsyncIterator

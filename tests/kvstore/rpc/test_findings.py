@@ -1,4 +1,4 @@
-"""Faults and surprises of libnghttp2's binding, each with a test that the front works around it.
+"""Faults and surprises of libnghttp2's binding, each with a test that our code works around it.
 
 06, a header list that is too large, concerns every front: its test is in test_metadata.py.
 """
@@ -43,7 +43,7 @@ WINDOW_SIZE = 4  # SETTINGS_INITIAL_WINDOW_SIZE
 
 @pytest.fixture
 async def own_ends(certificates: Certificates) -> Any:
-    """The nghttp2 front at both ends."""
+    """The native implementation on both sides."""
     pair = Pair(NATIVE, NATIVE, tls=False)
     ends = Ends(pair, certificates)
     yield ends

@@ -65,7 +65,7 @@ class App:
 
 
 class Sniffer(asyncio.Protocol):
-    """Looks at the first bytes and decides, as a front does. It answers HTTP/2 with "h2"."""
+    """Looks at the first bytes and decides, as an RPC server does. It answers HTTP/2 with "h2"."""
 
     def __init__(self, handover: Http1Handover) -> None:
         self._handover = handover
@@ -83,7 +83,7 @@ class Sniffer(asyncio.Protocol):
 
 
 class BufferedSniffer(asyncio.BufferedProtocol):
-    """The same for a front that reads into a buffer of its own."""
+    """The same for a server that reads into a buffer of its own."""
 
     def __init__(self, handover: Http1Handover) -> None:
         self._handover = handover
@@ -352,7 +352,7 @@ def test_an_answer_is_read_when_its_reader_likes(
     async def test() -> None:
         async with port(certificates if tls else None, limits=NARROW) as opened:
             sender = await asyncio.to_thread(send, opened.port)
-            while not any(connection.stillness.seconds > 1 for connection in opened.handover._open):
+            while not any(connection.stall.seconds > 1 for connection in opened.handover._open):
                 await asyncio.sleep(0.01)
             if is_needed:
                 await takes_a_place(opened)

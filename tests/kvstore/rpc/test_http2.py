@@ -204,5 +204,5 @@ def test_refusals_that_are_not_read_end_the_connection():
             server.feed(raw.call(stream_id))
             server.outbox.end(stream_id, [(b"x", b"y" * 10_000)])
 
-    with pytest.raises(Violation, match="does not read"):
+    with pytest.raises(Violation, match="not reading"):
         ask()

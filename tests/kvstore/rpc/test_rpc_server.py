@@ -1,4 +1,4 @@
-"""RpcServer, which services are written against, with each front and through a real socket."""
+"""RpcServer, which services are written against, with each implementation and through a real socket."""
 
 import asyncio
 import logging

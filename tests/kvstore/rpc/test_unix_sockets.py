@@ -1,4 +1,4 @@
-"""unix:// and unixs:// addresses, with both fronts at both ends, and paths where something exists already."""
+"""unix:// and unixs:// addresses, with both implementations on both sides, and paths where something exists already."""
 
 import asyncio
 import socket

@@ -202,7 +202,7 @@ def test_no_change_while_one_is_pending() -> None:
     """4.1, S-29a: a leader must not begin a change before the last one has committed."""
     bench = ready_leader()
     bench.raw.propose_configuration(change(learners=(4,)))
-    with pytest.raises(ChangeRefused, match="under way"):
+    with pytest.raises(ChangeRefused, match="in progress"):
         bench.raw.propose_configuration(change(learners=(5,)))
     bench.work()
     bench.step(ack(2, 1, 2))
@@ -232,13 +232,13 @@ def test_only_a_leader_changes_members() -> None:
 @pytest.mark.parametrize(
     ("asked", "reason"),
     [
-        (change(), "names nobody"),
-        (change(voters=(0,)), "names nobody"),
-        (change(voters=(5, 5)), "twice"),
-        (change(voters=(5,), removed=(5,)), "twice"),
-        (change(removed=(9,)), "n9 is no member"),
-        (change(voters=(2,)), "n2 is a member already"),
-        (change(learners=(4,)), "n4 is a member already"),
+        (change(), "no valid node IDs"),
+        (change(voters=(0,)), "no valid node IDs"),
+        (change(voters=(5, 5)), "a duplicate"),
+        (change(voters=(5,), removed=(5,)), "a duplicate"),
+        (change(removed=(9,)), "n9 is not a member"),
+        (change(voters=(2,)), "n2 is already a member"),
+        (change(learners=(4,)), "n4 is already a member"),
         (change(removed=(1, 2, 3)), "no voter"),
         (change(learners=(1, 2), removed=(3,)), "no voter"),
     ],

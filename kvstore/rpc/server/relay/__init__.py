@@ -1,12 +1,12 @@
-"""Processes that take the sockets and TLS of clients off a member's event loop (--relays).
+"""Helper processes that take client sockets and TLS off a member's event loop (--relays).
 
-    clients ==== relay ---- one link, one message a turn ---- member: a RelayedTransport for each connection
+    clients ==== relay ---- one link, one write per iteration ---- member: a RelayedTransport for each connection
 
-Relays share the member's listening sockets. They pass bytes on and decide nothing, so all that a member does with a
-connection is the same code with and without them.
+Relays share the member's listening sockets. They only forward bytes, so the member handles a connection with the same
+code whether or not it is relayed.
 
-    link.py        what both say to each other
-    __main__.py    a relay
-    transport.py   a connection as the member sees it
-    pool.py        starts relays, and replaces one that has ended
+    link.py        the protocol between a member and a relay
+    __main__.py    the relay process
+    transport.py   a relayed connection as the member sees it
+    pool.py        starts relays and restarts those that exit
 """

@@ -1,5 +1,7 @@
-"""A relay. It ends when its member closes the link or dies, and by no signal that can be ignored: the member may get
-the same one, and still has answers to send."""
+"""The relay process. It exits when its member closes the link or dies.
+
+It ignores SIGINT and SIGTERM, because the member may get the same signal and still have responses to send.
+"""
 
 import asyncio
 import itertools
@@ -15,23 +17,23 @@ from kvstore.rpc.certificate_policy import Admission
 from kvstore.rpc.server.relay import link
 from kvstore.rpc.server.relay.link import DATA, Link, Note, Orders
 from kvstore.rpc.server.sockets import serve
-from kvstore.rpc.server.tcp_liveness import LOOK_SECONDS, Presence
+from kvstore.rpc.server.tcp_liveness import POLL_SECONDS, TcpLiveness
 from kvstore.rpc.tls import RELOAD_SECONDS, LiveTls
 
-TOLD_BYTES: Final = link.UNWRITTEN_BYTES_MAX // 8  # fewer are not worth a note
+REPORT_BYTES: Final = link.UNWRITTEN_BYTES_MAX // 8  # smaller amounts are not worth a WRITTEN note
 
 
 @final
 class Client(asyncio.Protocol):
     def __init__(self, member: "Member", port: int, admission: Admission | None) -> None:
         self.transport: asyncio.Transport
-        self.is_wanted = True  # the member reads
-        self.presence = Presence()
+        self.is_wanted = True  # the member has not paused reading
+        self.liveness = TcpLiveness()
         self._member = member
         self._port = port
         self._admission = admission
         self._number = next(member.numbers)
-        self._written = 0  # and not yet told
+        self._written = 0  # bytes not yet reported to the member
         self._is_slow = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -40,19 +42,19 @@ class Client(asyncio.Protocol):
         if (tls := transport.get_extra_info("ssl_object")) is not None:
             known["alpn"] = tls.selected_alpn_protocol()
         self._member.clients[self._number] = self
-        self._member.tell(link.OPENED, self._number, (self._port, known))
+        self._member.send(link.OPENED, self._number, (self._port, known))
         # The member checks the certificate too, and logs a refusal. Only the relay knows which CAs the handshake used.
         if self._admission is not None and not self._admission.admits(transport):
             self.transport.abort()
 
     def data_received(self, data: bytes) -> None:
-        self._member.tell(DATA, self._number, data)
+        self._member.send(DATA, self._number, data)
         if self._member.is_slow:
             self.pace()
 
     def connection_lost(self, error: Exception | None) -> None:
         self._member.clients.pop(self._number, None)
-        self._member.tell(link.LOST, self._number)
+        self._member.send(link.LOST, self._number)
 
     def pace(self) -> None:
         if not self.transport.is_closing():
@@ -62,20 +64,20 @@ class Client(asyncio.Protocol):
     def write(self, data: bytes) -> None:
         if not self.transport.is_closing():
             self.transport.write(data)
-            self.presence.is_owed = True
+            self.liveness.is_owed = True
             self._written += len(data)
-            if self._written >= TOLD_BYTES and not self._is_slow:
-                self._tell_written()
+            if self._written >= REPORT_BYTES and not self._is_slow:
+                self._report_written()
 
     def pause_writing(self) -> None:
         self._is_slow = True
 
     def resume_writing(self) -> None:
         self._is_slow = False
-        self._tell_written()
+        self._report_written()
 
-    def _tell_written(self) -> None:
-        self._member.tell(link.WRITTEN, self._number, self._written)
+    def _report_written(self) -> None:
+        self._member.send(link.WRITTEN, self._number, self._written)
         self._written = 0
 
 
@@ -117,12 +119,12 @@ class Member(Link):
         self._stop_listening()
         self.gone.set_result(None)
 
-    def look(self) -> None:
-        """Give up clients whose machines have vanished."""
-        self.loop.call_later(LOOK_SECONDS, self.look)
+    def poll(self) -> None:
+        """Disconnect clients whose machines are unreachable."""
+        self.loop.call_later(POLL_SECONDS, self.poll)
         for client in list(self.clients.values()):
-            presence, transport = client.presence, client.transport
-            if presence.is_owed and not transport.is_closing() and presence.has_vanished(transport, self.loop.time()):
+            liveness, transport = client.liveness, client.transport
+            if liveness.is_owed and not transport.is_closing() and liveness.is_unreachable(transport, self.loop.time()):
                 transport.abort()
 
     def _stop_listening(self) -> None:
@@ -139,7 +141,7 @@ async def relay(orders: Orders) -> None:
         listening = socket.socket(fileno=descriptor)
         client = partial(Client, member, port, None if tls is None else live[tls].admission)
         member.listeners.append(await serve(listening, client, backlog=orders.backlog, **secure))
-    member.look()
+    member.poll()
     while not member.gone.done():
         await asyncio.wait([member.gone], timeout=RELOAD_SECONDS)
         for one in live.values():

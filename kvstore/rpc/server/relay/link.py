@@ -1,4 +1,4 @@
-"""The socket between a member and one of its relays. All notes of a turn of the event loop are one write."""
+"""The socket between a member and one of its relays. All notes of one event loop iteration are sent in one write."""
 
 import asyncio
 import marshal
@@ -11,8 +11,8 @@ Note: TypeAlias = tuple[int, int, Any]  # kind, connection, value
 
 DATA: Final = 0  # both ways; bytes
 # From the relay
-OPENED: Final = 1  # the number of its port, and what is known about the connection
-WRITTEN: Final = 2  # so many bytes have gone on to the client
+OPENED: Final = 1  # the index of the listening port, and the connection's extra info
+WRITTEN: Final = 2  # the number of bytes that have been forwarded to the client
 LOST: Final = 3
 # From the member
 READING: Final = 4  # whether to read
@@ -20,16 +20,16 @@ CLOSE: Final = 5
 ABORT: Final = 6
 STOP_LISTENING: Final = 7
 
-UNWRITTEN_BYTES_MAX: Final = 512 * 1024  # of a connection; then the member waits for WRITTEN
+UNWRITTEN_BYTES_MAX: Final = 512 * 1024  # per connection; beyond this the member waits for WRITTEN
 _SIZE_BYTES: Final = 8
 
 
 @dataclass(frozen=True)
 class Orders:
-    """What a relay is told at its start."""
+    """The startup parameters of a relay."""
 
     link: int  # a file descriptor
-    ports: list[tuple[int, ServerTls | None]]  # those of listening sockets
+    ports: list[tuple[int, ServerTls | None]]  # the file descriptors of the listening sockets
     backlog: int
     handshake_seconds: float
 
@@ -42,7 +42,7 @@ class Link(asyncio.Protocol):
         self._received = bytearray()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is one without being a subclass
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
         self._transport.set_write_buffer_limits(high=8 * UNWRITTEN_BYTES_MAX)
 
     def data_received(self, data: bytes) -> None:
@@ -56,7 +56,7 @@ class Link(asyncio.Protocol):
     def handle(self, notes: list[Note]) -> None:
         raise NotImplementedError
 
-    def tell(self, kind: int, number: int, value: Any = None) -> None:
+    def send(self, kind: int, number: int, value: Any = None) -> None:
         if not self._notes:
             self.loop.call_soon(self._flush)
         self._notes.append((kind, number, value))

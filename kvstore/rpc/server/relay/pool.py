@@ -1,4 +1,4 @@
-"""The relays of a server. One that ends takes its connections with it, and is replaced."""
+"""Start and supervise the relays of a server. A relay that exits loses its connections and is restarted."""
 
 import asyncio
 import os
@@ -18,8 +18,8 @@ from kvstore.rpc.tls import ServerTls
 
 log = structlog.get_logger(__name__)
 
-RESTART_SECONDS: Final = 1.0  # between two starts
-EXIT_SECONDS: Final = 2.0  # then it is killed
+RESTART_SECONDS: Final = 1.0  # the minimum time between two starts
+EXIT_SECONDS: Final = 2.0  # a relay that has not exited by then is killed
 
 
 class Port(NamedTuple):
@@ -48,8 +48,8 @@ class _Relay(Link):
                     self._opened(number, *value)
                 elif number in clients:
                     clients.pop(number).lost()
-            except Exception:  # a bug on one connection must not end the others
-                log.exception("a connection is cut")
+            except Exception:  # a bug on one connection must not close the others
+                log.exception("closing a connection after an internal error")
                 if number in clients:
                     clients[number].abort()
 
@@ -67,7 +67,7 @@ class _Relay(Link):
 @final
 class Relays:
     def __init__(self, count: int, ports: list[Port], backlog: int, handshake_seconds: float) -> None:
-        """They start at once. Until they are there, the kernel holds new connections."""
+        """Start the relays. Until they are ready, the kernel queues new connections."""
         self._ports = ports
         self._backlog = backlog
         self._handshake_seconds = handshake_seconds
@@ -78,7 +78,7 @@ class Relays:
     def stop_listening(self) -> None:
         self._is_stopping = True
         for link in self._links:
-            link.tell(STOP_LISTENING, 0)
+            link.send(STOP_LISTENING, 0)
 
     async def stop(self) -> None:
         for task in self._tasks:
@@ -91,9 +91,9 @@ class Relays:
             began = loop.time()
             try:
                 code = await self._run()
-                log.error("a relay has ended, and its clients must connect again", exit_code=code)
+                log.error("a relay has exited; its clients must reconnect", exit_code=code)
             except OSError as error:
-                log.error("a relay cannot be started; --relays=0 needs none", reason=str(error))
+                log.error("could not start a relay; use --relays=0 to run without relays", reason=str(error))
             await asyncio.sleep(began + RESTART_SECONDS - loop.time())
 
     async def _run(self) -> int:
@@ -119,7 +119,7 @@ class Relays:
             env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},  # the same code as ours
             pass_fds=[link.fileno(), *[descriptor for descriptor, _ in ports]],
             stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,  # what it would log about certificates, we log too
+            stdout=subprocess.DEVNULL,  # the member logs the same certificate problems
         )
         assert process.stdin is not None
         with process.stdin:

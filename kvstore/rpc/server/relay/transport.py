@@ -19,7 +19,7 @@ class RelayedTransport(asyncio.Transport):
         self._link = link
         self._number = number
         self._protocol = protocol
-        self._held: deque[bytes] = deque()  # was on its way when reading paused
+        self._held: deque[bytes] = deque()  # data that was in transit when reading was paused
         self._unwritten = 0
         self._is_full = False
         self._is_reading = True
@@ -51,7 +51,7 @@ class RelayedTransport(asyncio.Transport):
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self._is_closing:
             return
-        self._link.tell(DATA, self._number, bytes(data))
+        self._link.send(DATA, self._number, bytes(data))
         self._unwritten += len(data)
         if self._unwritten > UNWRITTEN_BYTES_MAX and not self._is_full:
             self._is_full = True
@@ -61,14 +61,14 @@ class RelayedTransport(asyncio.Transport):
         return self._unwritten
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """They are those of the link."""
+        """Do nothing, because the limits of the link apply."""
 
     def is_reading(self) -> bool:
         return self._is_reading
 
     def pause_reading(self) -> None:
         self._is_reading = False
-        self._link.tell(READING, self._number, False)
+        self._link.send(READING, self._number, False)
 
     def resume_reading(self) -> None:
         self._is_reading = True
@@ -77,7 +77,7 @@ class RelayedTransport(asyncio.Transport):
     def _read_held(self) -> None:
         while self._held and self._is_reading and not self._is_closing:
             self._protocol.data_received(self._held.popleft())
-        self._link.tell(READING, self._number, self._is_reading)
+        self._link.send(READING, self._number, self._is_reading)
 
     def get_protocol(self) -> asyncio.BaseProtocol:
         return self._protocol
@@ -91,8 +91,8 @@ class RelayedTransport(asyncio.Transport):
     def close(self) -> None:
         if not self._is_closing:
             self._is_closing = True
-            self._link.tell(CLOSE, self._number)
+            self._link.send(CLOSE, self._number)
 
     def abort(self) -> None:
         self._is_closing = True
-        self._link.tell(ABORT, self._number)
+        self._link.send(ABORT, self._number)

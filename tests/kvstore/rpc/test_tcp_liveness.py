@@ -6,7 +6,7 @@ import struct
 from typing import Any
 
 from kvstore.rpc.server.sockets import listen, serve
-from kvstore.rpc.server.tcp_liveness import ABSENT_SECONDS, Presence
+from kvstore.rpc.server.tcp_liveness import UNREACHABLE_SECONDS, TcpLiveness
 
 
 class Transport(asyncio.BaseTransport):
@@ -23,21 +23,21 @@ class Transport(asyncio.BaseTransport):
 
 
 def test_a_short_loss_after_a_long_silence_ends_nothing() -> None:
-    transport, presence = Transport(), Presence()
-    assert not presence.has_vanished(transport, 0)
+    transport, presence = Transport(), TcpLiveness()
+    assert not presence.is_unreachable(transport, 0)
     transport.retransmits = 3  # an hour later the network is away for some seconds
-    assert not presence.has_vanished(transport, 3600)
-    assert not presence.has_vanished(transport, 3600 + ABSENT_SECONDS - 1)
+    assert not presence.is_unreachable(transport, 3600)
+    assert not presence.is_unreachable(transport, 3600 + UNREACHABLE_SECONDS - 1)
     transport.retransmits = 0
-    assert not presence.has_vanished(transport, 3600 + ABSENT_SECONDS)
+    assert not presence.is_unreachable(transport, 3600 + UNREACHABLE_SECONDS)
     transport.retransmits = 2
-    assert not presence.has_vanished(transport, 3600 + ABSENT_SECONDS + 1)
-    assert presence.has_vanished(transport, 3600 + 2 * ABSENT_SECONDS + 1)
+    assert not presence.is_unreachable(transport, 3600 + UNREACHABLE_SECONDS + 1)
+    assert presence.is_unreachable(transport, 3600 + 2 * UNREACHABLE_SECONDS + 1)
 
 
 async def test_who_does_not_read_has_not_vanished() -> None:
     """The client's kernel answers each time it is asked whether there is room again."""
-    presence = Presence()
+    presence = TcpLiveness()
     [listening] = listen("127.0.0.1:0")
     accepted: asyncio.Future[asyncio.Transport] = asyncio.get_running_loop().create_future()
 
@@ -52,7 +52,7 @@ async def test_who_does_not_read_has_not_vanished() -> None:
         tcp = transport.get_extra_info("socket")
         backoff = 0
         while backoff < 3:  # times that the kernel has asked in vain whether there is room
-            assert not presence.has_vanished(transport, backoff * 3600.0)
+            assert not presence.is_unreachable(transport, backoff * 3600.0)
             backoff = tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)[4]
             await asyncio.sleep(0.001)
         assert presence.is_owed
