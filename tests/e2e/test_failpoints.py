@@ -329,4 +329,4 @@ def test_a_wrong_name_refuses_the_start(tmp_path: Path) -> None:
         check=False,
     )
     assert done.returncode == 1
-    assert "near are walBeforeSync" in done.stderr
+    assert "similar names: walBeforeSync" in done.stderr

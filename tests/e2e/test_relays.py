@@ -44,7 +44,7 @@ def test_grpc_and_http_are_served_and_killed_relays_replaced(cluster):
     assert has_value(cluster)
     for relay in relays_of(member):
         relay.kill()
-    wait_for(lambda: member.log().count("a relay has ended") == 2, "the member has noticed")
+    wait_for(lambda: member.log().count("a relay has exited") == 2, "the member has noticed")
     wait_for(lambda: has_value(cluster), "served again")
     with urllib.request.urlopen(f"http://{member.target}/health") as answer:
         assert b"true" in answer.read()

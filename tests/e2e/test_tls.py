@@ -247,7 +247,7 @@ def test_a_certificate_shown_at_the_metrics_port_is_of_the_callers_address(
             assert get(url, own, pair)[0] == 200
         with pytest.raises(OSError, match=r".*"):
             get(url, own, elsewhere)
-        assert "its certificate is of 10.9.9.9, and none of these is 127.0.0.1" in cluster.members[0].log()
+        assert "its certificate is for 10.9.9.9, not for 127.0.0.1" in cluster.members[0].log()
         assert get(f"{cluster.members[0].client_url}/health", own, elsewhere)[0] == 200
 
 

@@ -97,7 +97,7 @@ async def test_status_lag_and_tasks(path: Path) -> None:
         ('{"do": []}', "is required"),
         ('{"do": "set", "name": "walBeforeSync"}', "'actions' must be a string"),
         ('{"do": "set", "name": 1, "actions": "off"}', "'name' must be a string"),
-        ('{"do": "set", "name": "walBeforSync", "actions": "off"}', "near are walBeforeSync"),
+        ('{"do": "set", "name": "walBeforSync", "actions": "off"}', "similar names: walBeforeSync"),
         ('{"do": "clear", "name": "nowhere"}', "no failpoint"),
     ],
 )
@@ -150,7 +150,7 @@ def test_a_member_does_not_start_with_a_wrong_failpoint(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "kvstore", "serve", *flags]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 1
-    assert "near are raftBeforeSave" in done.stderr
+    assert "similar names: raftBeforeSave" in done.stderr
     assert not (tmp_path / "data").exists()
     with pytest.raises(FailpointError):
         disarm("raftBeforeSav")

@@ -9,7 +9,7 @@ import pytest
 from kvstore.member.app import explain
 from kvstore.mvcc.engine import Engine, StoreCorrupt, StoreError, corrupt_store
 from raft.errors import StorageError
-from raft.storage.segment import damaged as damaged_log
+from raft.storage.segment import corrupt_log
 
 ADVICE = "free space or replace it, then start this member again"
 
@@ -20,7 +20,7 @@ ADVICE = "free space or replace it, then start this member again"
         (OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)), ADVICE),
         (OSError(errno.EIO, os.strerror(errno.EIO)), ADVICE),
         (StorageError("/data/log: append failed: [Errno 28] No space left on device"), ADVICE),
-        (damaged_log(Path("/data/log/1"), 17, "a record is damaged"), "add it again with an empty directory"),
+        (corrupt_log(Path("/data/log/1"), 17, "a record is damaged"), "add it again with an empty directory"),
         (corrupt_store("/data/state", "a row"), "move its data directory away"),
     ],
 )

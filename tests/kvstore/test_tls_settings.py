@@ -98,7 +98,7 @@ def test_what_becomes_of_them() -> None:
     assert dial is not None
     assert (dial.cert_file, dial.key_file, dial.allowed, dial.verify) == (Path("dc"), Path("dk"), peer.allowed, True)
     assert (peer.of_its_address, client.of_its_address) == (True, False)
-    assert peer.beyond_grpcio() == "a list of revoked certificates"
+    assert peer.beyond_grpcio() == "certificate revocation lists"
 
 
 @pytest.mark.parametrize(

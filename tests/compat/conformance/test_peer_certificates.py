@@ -70,5 +70,5 @@ def test_a_peers_certificate_is_of_where_it_comes_from(tmp_path: Path, skipped: 
                 found = [is_let_in(own, pair, port, source) for port in ports]
                 assert found == [wanted or skipped] * 2, f"{what}, from {source}: etcd, ours"
         log = ours.members[0].log()
-    assert ("its certificate is of 10.0.0.1, and none of these is 127.0.0.1" in log) is not skipped
+    assert ("its certificate is for 10.0.0.1, not for 127.0.0.1" in log) is not skipped
     assert "Traceback" not in log

@@ -124,7 +124,7 @@ def test_a_torn_and_a_damaged_log_are_shown_up_to_there(data: Path) -> None:
     fourth = int(str(next(record["offset"] for record in records if record["index"] == 4)))
     file.write_bytes(good[: fourth + 8] + b"!" + good[fourth + 9 :])
     damaged = run("kvctl", "debug", "log", str(data))
-    damaged.failed(1, "damaged at byte")
+    damaged.failed(1, "corrupt at byte")
     assert b"3@2" in damaged.out
 
 

@@ -75,7 +75,7 @@ class Network:
 
     def mend(self, links: list[Link]) -> None:
         self.cuts.subtract(links)
-        self._sim.mend(links)
+        self._sim.reconnect(links)
         self._met.clear()  # connections did not outlive it: who meets again checks the other again
 
     def hold(self, to: NodeId, kinds: tuple[type, ...]) -> Hold:
