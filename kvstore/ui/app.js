@@ -8,7 +8,7 @@ import * as changes from "./changes.js";
 import * as keys from "./keys.js";
 import * as leases from "./leases.js";
 import * as members from "./members.js";
-import * as rates from "./rates.js";
+import * as rates from "./metrics.js";
 import * as tasks from "./tasks.js";
 import * as topics from "./topics.js";
 

@@ -5,7 +5,7 @@ import { keyValue, prefixed, stream } from "./api.js";
 import { beginning, escaped, toBase64, wanted } from "./bytes.js";
 import { kvctl, tell } from "./commands.js";
 import { address, attempt, every, update } from "./screen.js";
-import { ago, count, id, keyName, milliseconds, moment, shown, size } from "./shown.js";
+import { ago, count, id, keyName, milliseconds, moment, shown, size } from "./format.js";
 import { Timeline } from "./timeline.js";
 
 const PAGE = 100;

@@ -5,7 +5,7 @@ import { call, keyValue } from "./api.js";
 import { beginning, escaped, fromArray, text, toBase64, unescaped, utf8 } from "./bytes.js";
 import { kvctlPut, tell } from "./commands.js";
 import { attempt, update } from "./screen.js";
-import { count, id, idOf, keyName, shown } from "./shown.js";
+import { count, id, idOf, keyName, shown } from "./format.js";
 
 const LONG = 131_072; // bytes, from which on browsers take seconds to show a text field
 

@@ -3,9 +3,9 @@
 import { html, nothing } from "./lit-html.js";
 import { wanted } from "./bytes.js";
 import { kvctl, tell } from "./commands.js";
-import { countFolders, readLevel, search } from "./level.js";
+import { countFolders, readLevel, search } from "./tree.js";
 import { address, attempt, update } from "./screen.js";
-import { count, keyName } from "./shown.js";
+import { count, keyName } from "./format.js";
 import { Timeline } from "./timeline.js";
 import * as value from "./value.js";
 

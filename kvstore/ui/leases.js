@@ -5,7 +5,7 @@ import { call } from "./api.js";
 import { fromBase64 } from "./bytes.js";
 import { kvctl, tell } from "./commands.js";
 import { address, attempt, every, update } from "./screen.js";
-import { count, id, idOf, keyName, span } from "./shown.js";
+import { count, id, idOf, keyName, span } from "./format.js";
 
 const PAGE = 25; // each of them is asked for by itself
 const MILLISECONDS = 3000;

@@ -4,7 +4,7 @@ import { html, nothing } from "./lit-html.js";
 import { call } from "./api.js";
 import { kvctl, tell } from "./commands.js";
 import { every } from "./screen.js";
-import { count, id, size, span } from "./shown.js";
+import { count, id, size, span } from "./format.js";
 
 const MILLISECONDS = 2000;
 

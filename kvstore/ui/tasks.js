@@ -5,7 +5,7 @@ import { call } from "./api.js";
 import { beginning, fromBase64, fromUtf8, utf8 } from "./bytes.js";
 import { kvctl, quoted, tell } from "./commands.js";
 import { address, attempt, every, update } from "./screen.js";
-import { ago, count, lastLine, moment, shown, size } from "./shown.js";
+import { ago, count, lastLine, moment, shown, size } from "./format.js";
 
 const MILLISECONDS = 2000;
 const PAGE = 50;

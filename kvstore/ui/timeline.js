@@ -3,7 +3,7 @@
 import { html, nothing } from "./lit-html.js";
 import { prefixed, range, stream } from "./api.js";
 import { attempt, update } from "./screen.js";
-import { count, milliseconds, moment } from "./shown.js";
+import { count, milliseconds, moment } from "./format.js";
 
 const STEPS = 1000;
 const SETTLE = 150; // milliseconds without a movement until it is looked up

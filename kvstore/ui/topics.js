@@ -4,9 +4,9 @@ import { html, nothing } from "./lit-html.js";
 import { call, keyValue, stream } from "./api.js";
 import { beginning, fromBase64, fromUtf8, prefixEnd, toBase64, utf8 } from "./bytes.js";
 import { kvctl, tell } from "./commands.js";
-import { countFolders, readLevel } from "./level.js";
+import { countFolders, readLevel } from "./tree.js";
 import { address, attempt, every, update } from "./screen.js";
-import { count, keyName, lastLine, shown } from "./shown.js";
+import { count, keyName, lastLine, shown } from "./format.js";
 
 const MILLISECONDS = 3000;
 const PAGE = 25; // parked messages; each is looked up in the history

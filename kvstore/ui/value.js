@@ -6,7 +6,7 @@ import { array, beginning, escaped, text, toBase64 } from "./bytes.js";
 import { kvctl, kvctlTxn, tell } from "./commands.js";
 import { Editor } from "./editor.js";
 import { address, attempt, update } from "./screen.js";
-import { ago, count, id, keyName, milliseconds, moment, shown, size, span } from "./shown.js";
+import { ago, count, id, keyName, milliseconds, moment, shown, size, span } from "./format.js";
 
 const SHOWN = 16_384; // bytes of a long value that are shown at first
 

@@ -3,7 +3,7 @@
 import { html, svg } from "./lit-html.js";
 import { tell } from "./commands.js";
 import { every } from "./screen.js";
-import { count, size } from "./shown.js";
+import { count, size } from "./format.js";
 
 const MILLISECONDS = 3000;
 const POINTS = 200; // ten minutes
