@@ -1,1 +1,1 @@
-"""What a member serves over HTTP/1.1, as etcd does: health, version, metrics, and its API as JSON."""
+"""A member's HTTP endpoints, compatible with etcd's: the JSON gateway, health checks, metrics and the web UI."""

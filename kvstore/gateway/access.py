@@ -1,13 +1,13 @@
-"""Who may use a client's port over HTTP. This is checked before anything else.
+"""Checks the Host and Origin headers of HTTP requests on the client port, before any routing.
 
-    a Host that is not in --host-whitelist, without TLS  ->  421, against pages that rebind their DNS name
+    a Host that is not in --host-whitelist, without TLS  ->  421, which prevents DNS rebinding
                                                              (CVE-2018-5702)
-    an Origin that is not in --cors                      ->  no CORS headers, so the browser hides the answer from the
-                                                             page; 403 under /v3/ (CVE-2018-1098)
+    an Origin that is not in --cors                      ->  no CORS headers, so the browser hides the response from
+                                                             the web page; 403 under /v3/ (CVE-2018-1098)
     OPTIONS                                              ->  200
-    /v3beta/...                                          ->  /v3/..., as etcd since 3.4
+    /v3beta/...                                          ->  /v3/..., as in etcd since 3.4
 
-Pages from the same host and port are always allowed. Programs send no Origin.
+Same-origin requests are always allowed, as are requests without an Origin header, which only browsers send.
 """
 
 from typing import Any, Final, final
@@ -25,18 +25,18 @@ CORS_HEADERS: Final = (
 
 @final
 class Access:
-    """An ASGI application that passes requests on: to `gateway` under /v3/, else to `pages`."""
+    """An ASGI application that forwards allowed requests: those under /v3/ to `gateway`, the others to `endpoints`."""
 
     def __init__(
         self,
-        pages: Any,
+        endpoints: Any,
         gateway: Any,
         *,
         hosts: frozenset[str] = frozenset((EVERY,)),
         origins: frozenset[str] = frozenset(),
     ) -> None:
-        """gateway: None if /v3/ is not served. hosts, origins: those that are allowed; "*" allows all."""
-        self._pages = pages
+        """gateway: None if /v3/ is not served. hosts, origins: the allowed values; "*" allows all."""
+        self._endpoints = endpoints
         self._gateway = gateway
         self._hosts = hosts
         self._origins = origins
@@ -64,14 +64,14 @@ class Access:
         elif scope["type"] == "websocket":
             await _refuse(scope, send, 404, "404 page not found")
         else:
-            await self._pages(scope, receive, send)
+            await self._endpoints(scope, receive, send)
 
     def _is_known(self, host: str) -> bool:
         return not self._hosts or EVERY in self._hosts or host in self._hosts
 
 
 def hostname(host: str) -> str:
-    """The host of a Host header, without the port."""
+    """Return the value of a Host header without its port."""
     if host.startswith("["):
         return host[1:].partition("]")[0]
     return host.partition(":")[0] if host.count(":") == 1 else host

@@ -1,10 +1,10 @@
-"""The ASGI application: etcd's paths, answered from the member's state.
+"""The ASGI application for the endpoints outside /v3/.
 
     /health /livez /readyz      kvstore/gateway/health.py
-    /version                    some clients choose their API by it
+    /version                    some clients use it to select an API version
     /metrics                    for Prometheus (kvstore/gateway/metrics.py)
-    /debug/vars                 for people (kvstore/gateway/variables.py)
-    /ui/                        the page in the browser (kvstore/gateway/ui.py)
+    /debug/vars                 for debugging (kvstore/gateway/variables.py)
+    /ui/                        the web UI (kvstore/gateway/ui.py)
 
 Bodies and content types are the same as etcd's, byte for byte, because scripts compare them.
 """
@@ -40,7 +40,7 @@ EVERY_KEY: Final = RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
 
 class Pages:
     def __init__(self, server: "KvServer", counts: Counts | None = None) -> None:
-        """counts: of the RPC front that serves clients."""
+        """counts: the counters of the RPC server that serves clients."""
         self._server = server
         self.health = Health(server)
         self.metrics = Metrics(server, self.health, counts)
@@ -55,26 +55,26 @@ class Pages:
         return Response(variables(self._server), media_type=VARIABLES_TYPE)
 
     async def expose(self, request: Request) -> Response:
-        async with self._one_count:  # the next scrape finds the remembered count
+        async with self._one_count:  # the next scrape finds the cached count
             keys = await self._count_keys()
         return Response(self.metrics.exposition(keys), headers={"content-type": CONTENT_TYPE})
 
     async def _count_keys(self) -> int:
-        """The store counts in slices, so that no other request waits long, and remembers the result."""
+        """Count the keys. The store counts in time slices, so that other requests can run, and caches the result."""
         with self._server.store.view() as view:
             return (await range_(view, EVERY_KEY)).count
 
 
 def make_app(pages: Pages, *, metrics_only: bool = False, with_ui: bool = False) -> Starlette:
-    """metrics_only: for --listen-metrics-urls."""
-    small = Middleware(GZipMiddleware, compresslevel=1)  # 170 KB become 15
-    routes = [*pages.health.routes(), Route("/metrics", pages.expose, middleware=[small])]
+    """Build the application. With `metrics_only`, for --listen-metrics-urls, it serves only metrics and health."""
+    gzip = Middleware(GZipMiddleware, compresslevel=1)  # compresses 170 KB to 15 KB
+    routes = [*pages.health.routes(), Route("/metrics", pages.expose, middleware=[gzip])]
     if not metrics_only:
         routes += [Route("/version", pages.version), Route("/debug/vars", pages.variables)]
     for route in routes:
         if route.path != "/metrics":
             assert route.methods is not None
-            route.methods.discard("HEAD")  # as at etcd, these pages answer GET only
+            route.methods.discard("HEAD")  # as in etcd, these endpoints accept only GET
     if with_ui:
         routes += ui.routes()
     app = Starlette(routes=routes, exception_handlers={404: _not_found, 405: _not_allowed})

@@ -1,4 +1,4 @@
-"""Until when the certificates of a member are valid, for its /metrics."""
+"""Reads the expiry times of a member's certificates for /metrics."""
 
 from pathlib import Path
 
@@ -6,21 +6,21 @@ from kvstore.settings.config import ServerConfig
 
 
 def valid_until(config: ServerConfig) -> dict[tuple[str], float]:
-    """Seconds since 1970, by file: of the member's own certificates, and of the last authority that it believes.
+    """Return a Unix time for each file: when the member's certificate expires, or the last one in a CA file.
 
-    A file that cannot be read is left out, as the member goes on with what it has read before.
+    An unreadable file is omitted, because the member keeps using the certificates that it loaded earlier.
     """
     found = {}
     for files in (config.client_tls, config.peer_tls):
         if files is None:
             continue
         for path in (files.cert_file, files.dialing_cert_file, files.ca_file):
-            if path is not None and (ends := _ends(path)):
-                found[(str(path),)] = max(ends) if path == files.ca_file else ends[0]
+            if path is not None and (times := _expiry_times(path)):
+                found[(str(path),)] = max(times) if path == files.ca_file else times[0]
     return found
 
 
-def _ends(path: Path) -> list[float]:
+def _expiry_times(path: Path) -> list[float]:
     from cryptography import x509  # takes 8 MB, which only a member with certificates needs
 
     try:

@@ -16,15 +16,15 @@ _SPACE: Final = b" \t\r\n"
 @final
 class Documents:
     def __init__(self, bytes_max: int) -> None:
-        """bytes_max: how long an incomplete document may become."""
+        """bytes_max: the size limit for an incomplete document."""
         self._bytes_max = bytes_max
         self._held = bytearray()
-        self._at = 0  # so much of it has been searched
+        self._at = 0  # the offset in _held up to which it has been scanned
         self._depth = 0
         self._in_text = False
 
     def feed(self, piece: bytes) -> list[bytes]:
-        """The documents that are complete now. Raises KvError if one is too long.
+        """Add bytes and return the documents that they complete. Raises KvError if one is too long.
 
         Text that begins with neither a brace nor a bracket has no visible end, and is left to `rest`.
         """
@@ -50,7 +50,7 @@ class Documents:
         self._held.clear()
 
     def rest(self) -> bytes:
-        """The text after the last complete document; b"" if that is only space."""
+        """Return the text after the last complete document, or b"" if it is only whitespace."""
         return bytes(self._held).strip(_SPACE)
 
     def _next_end(self) -> int | None:

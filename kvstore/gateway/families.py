@@ -1,6 +1,6 @@
-"""Shorter ways to make the metric families of prometheus_client.
+"""Shorthands that build prometheus_client's metric families.
 
-The functions with a plural name take several samples, by the values of their labels.
+The functions with a plural name take several samples, keyed by their label values.
 """
 
 from collections.abc import Mapping, Sequence
@@ -36,7 +36,7 @@ def _filled(family: GaugeMetricFamily | CounterMetricFamily, samples: Mapping[La
 
 
 def short_counter(name: str, text: str, value: float) -> Metric:
-    """A counter of etcd's whose name does not end in _total. The library would add that, so the type is set later."""
+    """Build a counter without the suffix _total. The library would add it, so `with_short_counters` sets the type."""
     return short_counters(name, text, (), {(): value})
 
 
@@ -48,7 +48,7 @@ def short_counters(name: str, text: str, labels: Sequence[str], samples: Mapping
 
 
 def with_short_counters(text: bytes) -> bytes:
-    """Make the families without a type counters."""
+    """Declare the untyped families in an exposition as counters."""
     return text.replace(b" untyped\n", b" counter\n")
 
 
@@ -65,7 +65,7 @@ def histograms(name: str, text: str, labels: Sequence[str], measured: Mapping[La
 
 
 def _buckets(measured: Histogram, unit: int = 1) -> list[tuple[str, float]]:
-    """Cumulative, as Prometheus has them."""
+    """Return cumulative buckets, as Prometheus expects."""
     found: list[tuple[str, float]] = []
     count = 0
     for bound, here in zip([*measured.bounds, float("inf")], measured.counts, strict=True):
@@ -75,7 +75,7 @@ def _buckets(measured: Histogram, unit: int = 1) -> list[tuple[str, float]]:
 
 
 def _as_go(value: float) -> str:
-    """A bound becomes a label, so it must be written exactly as etcd writes it."""
+    """Format a bucket's bound exactly as etcd does, because it becomes a label value."""
     if value < 1e6:
         return f"{value:.10g}"
     digits, _, exponent = f"{value:.9e}".partition("e")

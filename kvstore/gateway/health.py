@@ -1,4 +1,4 @@
-"""The health pages of a member.
+"""A member's health endpoints.
 
     /health               200, or 503 with the reason; `serializable=true` checks this member only, `exclude=NOSPACE`
                           ignores an alarm
@@ -26,7 +26,7 @@ from kvstore.server.maintenance.alarms import name_of
 if TYPE_CHECKING:
     from kvstore.server.server import KvServer
 
-Check = Callable[[], Awaitable[str]]  # returns what is wrong; "" if nothing is
+Check = Callable[[], Awaitable[str]]  # returns the reason for a failure, or "" on success
 
 NO_LEADER: Final = "RAFT NO LEADER"
 CORRUPT: Final = "CORRUPT"
@@ -34,7 +34,7 @@ NOSNIFF: Final = {"x-content-type-options": "nosniff"}
 
 
 def alarms(server: "KvServer") -> list[str]:
-    """The kinds of the active alarms: NOSPACE, CORRUPT."""
+    """Return the types of the active alarms, such as NOSPACE and CORRUPT."""
     return list(dict.fromkeys(map(name_of, server.alarms.active)))
 
 
@@ -42,9 +42,9 @@ def alarms(server: "KvServer") -> list[str]:
 class Health:
     def __init__(self, server: "KvServer") -> None:
         self._server = server
-        self.answers = {True: 0, False: 0}  # of /health, by whether the member was healthy
+        self.answers = {True: 0, False: 0}  # counts of /health responses, by whether the member was healthy
         self.newest: dict[tuple[str, str], bool] = {}  # the last result of each check, by (livez or readyz, name)
-        self.checks: Counter[tuple[str, str, bool]] = Counter()  # how often each result came
+        self.checks: Counter[tuple[str, str, bool]] = Counter()  # the number of times that each result occurred
         self._checks: dict[str, dict[str, Check]] = {
             "livez": {"serializable_read": self._serializable_read},
             "readyz": {
@@ -60,7 +60,7 @@ class Health:
         for kind, checks in self._checks.items():
             for name in (*checks, ""):
                 path = f"/{kind}/{name}" if name else f"/{kind}"
-                yield Route(path, self._page(kind, name))
+                yield Route(path, self._handler(kind, name))
 
     async def health(self, request: Request) -> Response:
         parameters = request.query_params
@@ -79,25 +79,25 @@ class Health:
         found = await (self._serializable_read() if serializable else self._linearizable_read())
         return f"RANGE ERROR:{found}" if found else ""
 
-    def _page(self, kind: str, only: str) -> Callable[[Request], Awaitable[Response]]:
-        """only: the check to make; "" for all that are not excluded."""
+    def _handler(self, kind: str, only: str) -> Callable[[Request], Awaitable[Response]]:
+        """Return the handler that runs the check `only`, or all checks that are not excluded if `only` is empty."""
 
-        async def page(request: Request) -> Response:
+        async def handle(request: Request) -> Response:
             excluded = request.query_params.getlist("exclude")
             names = [only] if only else [name for name in self._checks[kind] if name not in excluded]
-            lines, is_well = [], True
+            lines, is_healthy = [], True
             for name in names:
                 reason = await self._checks[kind][name]()
                 lines.append(f"[-]{name} failed: {reason}\n" if reason else f"[+]{name} ok\n")
-                is_well = is_well and not reason
+                is_healthy = is_healthy and not reason
                 self.newest[kind, name] = not reason
                 self.checks[kind, name, not reason] += 1
-            if not is_well:
+            if not is_healthy:
                 return failure(503, "".join(lines))
             details = "".join(lines) if "verbose" in request.query_params else ""
             return PlainTextResponse(f"{details}ok\n", headers=NOSNIFF)
 
-        return page
+        return handle
 
     # The checks
 
@@ -127,5 +127,5 @@ class Health:
 
 
 def failure(status: int, text: str) -> Response:
-    """As Go's http.Error writes it."""
+    """Return an error response in the format of Go's http.Error."""
     return PlainTextResponse(f"{text}\n", status, headers=NOSNIFF)

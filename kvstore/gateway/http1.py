@@ -1,6 +1,6 @@
-"""The applications that answer HTTP/1.1, on the clients' port and on --listen-metrics-urls.
+"""Builds the applications that serve HTTP/1.1 on the client port and on --listen-metrics-urls.
 
-Loads starlette, uvicorn and prometheus_client, which take 7 MB of memory. So ports.py imports it when it is needed.
+This module loads starlette, uvicorn and prometheus_client, which take 7 MB of memory, so ports.py imports it lazily.
 """
 
 from typing import TYPE_CHECKING, final
@@ -25,7 +25,7 @@ class Handovers:
         bytes_max = config.max_request_bytes + REQUEST_OVERHEAD_BYTES
         self.clients = Http1Handover(
             Access(
-                make_app(pages, with_ui=config.enable_ui and config.enable_grpc_gateway),  # it shows what /v3/ answers
+                make_app(pages, with_ui=config.enable_ui and config.enable_grpc_gateway),  # the web UI needs /v3/
                 Gateway(local, bytes_max) if config.enable_grpc_gateway else None,
                 hosts=config.host_whitelist,
                 origins=config.cors,

@@ -1,6 +1,6 @@
 """Converts between JSON and protobuf messages as etcd's gateway does, in proto3's JSON form.
 
-- Fields have the names of the .proto file. Unknown ones are ignored, and those with a default value are left out.
+- Fields are named as in the .proto file. Unknown fields are ignored, and fields with a default value are omitted.
 - 64-bit numbers are written as strings, and read as strings or numbers.
 - Bytes are base64. When read, both alphabets, line breaks and missing padding are accepted.
 - An enum is read as its name or its number.
@@ -60,9 +60,9 @@ def parse(kind: type[M], document: bytes) -> M:
 
 
 def first_value(text: str, at: int = 0) -> tuple[Any, int]:
-    """The JSON value that begins here, and where it ends; None if there is no more text. Raises ValueError.
+    """Return the JSON value at offset `at`, or None if the text is exhausted, and its end. Raises ValueError.
 
-    Text after the value is ignored, as at etcd.
+    Text after the value is ignored, as in etcd.
     """
     found = _SPACE.match(text, at)
     assert found is not None
@@ -86,8 +86,9 @@ _DECODER: Final = json.JSONDecoder(parse_float=_number, parse_constant=_no_numbe
 
 
 def _known(kind: Any, value: dict[str, Any]) -> dict[str, Any]:
-    """The known fields, in a form that protobuf's library reads correctly. It misreads invalid base64 and base64 with
-    line breaks, unknown enum values, and strings in place of objects.
+    """Return the known fields in a form that the protobuf library reads correctly.
+
+    The library misreads invalid base64, base64 with line breaks, unknown enum values, and strings in place of objects.
 
     kind: the message's descriptor.
     """
@@ -106,7 +107,7 @@ def _known(kind: Any, value: dict[str, Any]) -> dict[str, Any]:
 
 @cache
 def _fields(kind: Any) -> dict[str, Any]:
-    """By their names in the .proto file and in proto3's JSON. The library's tables fail on half a surrogate pair."""
+    """Return the fields by their .proto and JSON names. The library's own tables fail on a lone surrogate."""
     return {name: found for found in kind.fields for name in (found.name, found.json_name)}
 
 
@@ -143,7 +144,7 @@ def _plain_base64(text: str) -> str:
 
 
 def json_of(message: Any, envelope: str = "") -> bytes:
-    """Return the JSON of a message, inside {envelope: ...} if one is named. The message is changed."""
+    """Return the JSON of a message, inside {envelope: ...} if one is named. Modifies the message."""
     kvs = []
     if "kvs" in message.DESCRIPTOR.fields_by_name:
         # There may be thousands, and the library is slow. It gets the first one, so that the fields keep their order.

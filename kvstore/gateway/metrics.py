@@ -60,7 +60,7 @@ class Metrics(Collector):
     def __init__(self, server: "KvServer", health: "Health", counts: Counts | None = None) -> None:
         """counts: the counters of the RPC server that serves clients."""
         self._server = server
-        self._health_pages = health
+        self._health_checks = health
         self._counts = counts or Counts()
         self._scrapes = 0
         self._keys = 0
@@ -310,21 +310,21 @@ class Metrics(Collector):
     # The member
 
     def _health(self) -> Iterable[Metric]:
-        pages = self._health_pages
+        health = self._health_checks
         yield short_counter(
-            "etcd_server_health_success", "The total number of successful health checks", pages.answers[True]
+            "etcd_server_health_success", "The total number of successful health checks", health.answers[True]
         )
         yield short_counter(
-            "etcd_server_health_failures", "The total number of failed health checks", pages.answers[False]
+            "etcd_server_health_failures", "The total number of failed health checks", health.answers[False]
         )
         yield gauges(
-            "etcd_server_healthcheck", "The result of each kind of healthcheck.", ("type", "name"), pages.newest
+            "etcd_server_healthcheck", "The result of each kind of healthcheck.", ("type", "name"), health.newest
         )
         yield counters(
             "etcd_server_healthchecks_total",
             "The total number of each kind of healthcheck.",
             ("type", "name", "status"),
-            {(*names, "success" if was_well else "error"): count for (*names, was_well), count in pages.checks.items()},
+            {(*names, "success" if passed else "error"): count for (*names, passed), count in health.checks.items()},
         )
 
     def _identity(self) -> Iterable[Metric]:

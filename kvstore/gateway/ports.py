@@ -1,11 +1,11 @@
 """The ports where a member serves HTTP/1.1.
 
---listen-client-urls        everything, on the same port as gRPC (`shared`); not together with the next flag
+--listen-client-urls        everything, on the same port as gRPC (`shared`); unless the next flag is set
 --listen-client-http-urls   everything, on ports without gRPC
 --listen-metrics-urls       /metrics and /health, also while the member is still starting
 
-http1.py takes time and memory to load. On the port of gRPC the first request over HTTP/1.1 loads it, since many members
-never get one.
+http1.py takes time and memory to load. On the gRPC port it is loaded by the first HTTP/1.1 request, because many
+members never receive one.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger(__name__)
 
-WAITING_MAX: Final = 1_000  # connections that may wait for it to load; as many are served later (Http1Limits)
+WAITING_MAX: Final = 1_000  # connections that may wait for http1.py to load; Http1Limits allows as many afterwards
 
 
 @final
@@ -41,13 +41,13 @@ class HttpPorts:
         self._loading: asyncio.Task[Handovers] | None = None
         self._made: Handovers | None = None
         self._listeners: list[Http1Listener] = []
-        # For the port of gRPC; None if HTTP/1.1 has ports of its own.
+        # Serves HTTP/1.1 on the gRPC port; None if HTTP/1.1 has its own ports.
         self.shared = None if config.listen_client_http_urls else Shared(self)
 
     async def start_metrics(self) -> list[str]:
         urls, tls = list(self._config.listen_metrics_urls), self._tls
         if tls is not None and tls.client_auth:
-            tls = replace(tls, of_its_address=True)  # as at etcd, only here and not on the clients' port
+            tls = replace(tls, of_its_address=True)  # as in etcd, this is not checked on the client port
         return await self._listen(urls, (await self.handovers()).metrics, tls) if urls else []
 
     async def start_clients(self) -> list[str]:
@@ -64,10 +64,10 @@ class HttpPorts:
     async def handovers(self) -> "Handovers":
         if self._loading is None:
             self._loading = asyncio.create_task(self._load())
-        return await asyncio.shield(self._loading)  # other requests may wait for it, too
+        return await asyncio.shield(self._loading)  # other requests may be waiting for the same task
 
     async def _load(self) -> "Handovers":
-        """The imports take 80 ms or more, so they run in a thread."""
+        """Import http1.py in a thread, because that takes 80 ms or more."""
         loaded = await asyncio.to_thread(importlib.import_module, "kvstore.gateway.http1")
         self._made = loaded.Handovers(self._config, self._server, self._local)
         return self._made
@@ -83,7 +83,7 @@ class HttpPorts:
 
 @final
 class Shared:
-    """The `Http1` of the clients' port. The first request loads the `Http1Handover` that answers."""
+    """The `Http1` of the client port. The first request loads the `Http1Handover` that serves it."""
 
     def __init__(self, ports: HttpPorts) -> None:
         self._ports = ports
@@ -92,14 +92,14 @@ class Shared:
         self._loading: asyncio.Task[None] | None = None
 
     async def app(self, scope: Any, receive: Any, send: Any) -> None:
-        """The ASGI application, for requests that are no gRPC but come over HTTP/2."""
+        """The ASGI application, for HTTP/2 requests that are not gRPC."""
         await (await self._ports.handovers()).clients.app(scope, receive, send)
 
     def take(self, transport: asyncio.Transport, received: bytes) -> None:
         if self._handover is not None:
             self._handover.take(transport, received)
         elif len(self._waiting) >= WAITING_MAX or (self._loading is not None and self._loading.done()):
-            transport.abort()  # too many wait, or loading has failed
+            transport.abort()  # too many connections are waiting, or loading has failed
         else:
             transport.pause_reading()
             self._waiting.append((transport, received))
@@ -108,7 +108,7 @@ class Shared:
     async def _load(self) -> None:
         try:
             self._handover = (await self._ports.handovers()).clients
-        except Exception:  # such as an installation that was changed meanwhile; gRPC still works
+        except Exception:  # for example, the installation changed after the start; gRPC still works
             log.exception("could not load the HTTP/1.1 server")
         waiting, self._waiting = self._waiting, []
         for transport, received in waiting:

@@ -12,7 +12,7 @@ from kvstore.errors import RESPONSE_DROPPED, KvError
 from kvstore.gateway.mapping import IN_PLACE_BYTES, json_of
 from kvstore.mvcc.slices import in_thread
 
-PIECE_BYTES: Final = 128 << 10  # of a body; the HTTP server buffers whatever it is given, and cannot take it back
+PIECE_BYTES: Final = 128 << 10  # a body is sent in pieces, because what the HTTP server buffers cannot be freed
 _COPIES: Final = 6  # the parsed message, base64 strings, the JSON text and its bytes
 _ITEM_BYTES: Final = 1024  # the dictionary and the strings of one key or event
 _UNRESERVED_FRACTION: Final = 8  # of the budget; one conversion runs at a time, so this much can go without reservation
@@ -21,7 +21,7 @@ Send = Callable[[dict[str, Any]], Awaitable[None]]
 
 
 class Dropped(Exception):
-    """The budget has dropped what the client has not read."""
+    """The memory budget has dropped a response that the client had not read."""
 
 
 @final

@@ -1,6 +1,6 @@
 """The paths of the JSON gateway and their RPCs: those in the annotations of etcd's rpc.proto, and our own.
 
-All are POST. The types of the messages come from the descriptors. A path whose RPC is not served answers as gRPC does.
+All routes use POST. The message types come from the descriptors. An RPC that is not served fails as it does in gRPC.
 """
 
 from dataclasses import dataclass
@@ -114,8 +114,8 @@ class Route:
     method: str  # "/etcdserverpb.KV/Put"
     request: type[Message]
     response: type[Message]
-    asks_many: bool  # the request is a stream
-    answers_many: bool
+    client_streaming: bool
+    server_streaming: bool
 
 
 def _route(method: MethodDescriptor) -> Route:

@@ -1,12 +1,11 @@
 """The JSON gateway: RPCs by POST, or by WebSocket for streams.
 
-    POST /v3/kv/put {"key": ...}   ->  200 {"header": ...}                  one answer
-    POST /v3/watch  {...} {...}    ->  200 {"result": ...} ...             a stream: one object a line, sent as it comes
-    GET  /v3/watch  (WebSocket)    ->  the same, one text message a line; a token in the subprotocol "Bearer, TOKEN"
+    POST /v3/kv/put {"key": ...}   ->  200 {"header": ...}                  one response
+    POST /v3/watch  {...} {...}    ->  200 {"result": ...} ...             a stream: one object per line, unbuffered
+    GET  /v3/watch  (WebSocket)    ->  the same, one text message per line; a token in the subprotocol "Bearer, TOKEN"
 
-The requests go to the same handlers as those of gRPC clients (kvstore/rpc/server/local.py). These headers are
-understood:
-Authorization (a token), Grpc-Timeout, and Grpc-Metadata-NAME for gRPC metadata.
+The requests go to the same handlers as those of gRPC clients (kvstore/rpc/server/local.py). The gateway reads
+the headers Authorization (a token), Grpc-Timeout, and Grpc-Metadata-NAME for gRPC metadata.
 
 The body of an error has the fields of etcd 3.5 (`error` and `message`) and of 3.6 (`code` and `details`).
 """
@@ -62,11 +61,11 @@ HTTP_STATUS: Final = {
 _PHRASES: Final = {499: "Client Closed Request"}
 
 JSON: Final = (b"content-type", b"application/json")
-FROM_GRPC: Final = (b"grpc-metadata-content-type", b"application/grpc")  # etcd adds it to every answer of a handler
+FROM_GRPC: Final = (b"grpc-metadata-content-type", b"application/grpc")  # etcd adds it to every response from a handler
 PLAIN: Final = ((b"content-type", b"text/plain; charset=utf-8"), (b"x-content-type-options", b"nosniff"))
 
 
-class _Gone(Exception):
+class _Disconnected(Exception):
     """The client has closed the connection."""
 
 
@@ -75,7 +74,7 @@ class Gateway:
     """An ASGI application for /v3/."""
 
     def __init__(self, methods: LocalMethods, message_bytes_max: int) -> None:
-        """message_bytes_max: how large a request may be, as for gRPC."""
+        """message_bytes_max: the size limit for a request, the same as for gRPC."""
         self._methods = methods
         self._message_bytes_max = message_bytes_max
         self._budget = methods.counts.responses
@@ -103,25 +102,25 @@ class Gateway:
         body = _Body(receive, BODY_FACTOR * self._message_bytes_max)
         try:
             origin = origin_of(scope)
-            serve = self._stream if route.answers_many else self._call
-            await _unless_gone(serve(route, body, origin, send), body)
+            serve = self._stream if route.server_streaming else self._call
+            await _while_connected(serve(route, body, origin, send), body)
         except KvError as error:
             _free_frames(error)
-            await _answer(send, HTTP_STATUS[error.code], error_document(error))
-        except _Gone:
+            await _respond(send, HTTP_STATUS[error.code], error_document(error))
+        except _Disconnected:
             pass
 
     async def _call(self, route: Route, body: "_Body", origin: Origin, send: Send) -> None:
-        document = await self.answer(route, await body.whole(self._uploads), origin)
-        await _answer(send, 200, document, FROM_GRPC)
+        document = await self.call_unary(route, await body.whole(self._uploads), origin)
+        await _respond(send, 200, document, FROM_GRPC)
 
     async def _stream(self, route: Route, body: "_Body", origin: Origin, send: Send) -> None:
         requests = self.requests(route, body.chunks())
         first = await anext(requests, None)
         has_begun = False
         try:
-            async with aclosing(self.answers(route, first, requests, origin)) as answers:
-                async for document in answers:
+            async with aclosing(self.call_stream(route, first, requests, origin)) as responses:
+                async for document in responses:
                     if not has_begun:
                         has_begun = True
                         await send({"type": "http.response.start", "status": 200, "headers": [JSON, FROM_GRPC]})
@@ -136,23 +135,23 @@ class Gateway:
 
     # For POST and WebSocket
 
-    async def answer(self, route: Route, document: bytes, origin: Origin) -> bytes:
-        """Answer one request. Raises KvError."""
+    async def call_unary(self, route: Route, document: bytes, origin: Origin) -> bytes:
+        """Call a unary RPC and return its response as JSON. Raises KvError."""
         encoded = await self._encoded(route, document)
         return await self._converter.document(route.response, await self._methods.call(route.method, encoded, origin))
 
-    async def answers(
+    async def call_stream(
         self, route: Route, first: bytes | None, requests: AsyncIterator[bytes], origin: Origin
     ) -> AsyncGenerator[bytes, None]:
-        """Each answer as a line, without the newline. Raises KvError."""
-        async with aclosing(self._methods.stream(route.method, _joined(first, requests), origin)) as answers:
-            async for encoded in answers:
+        """Call a streaming RPC and yield each response as a line of JSON, without the newline. Raises KvError."""
+        async with aclosing(self._methods.stream(route.method, _joined(first, requests), origin)) as responses:
+            async for encoded in responses:
                 yield await self._converter.document(route.response, encoded, "result")
 
     async def requests(self, route: Route, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
-        """The encoded requests of a stream. If the RPC takes a single request and the body is empty, an empty one.
+        """Yield the encoded requests of a stream. For an RPC with a single request, an empty body is an empty request.
 
-        Raises KvError for a bad first request. A later bad one only ends the requests, as at etcd.
+        Raises KvError if the first request is invalid. A later invalid request only closes the input, as in etcd.
         """
         documents = Documents(BODY_FACTOR * self._message_bytes_max)
         count = 0
@@ -163,15 +162,15 @@ class Gateway:
                 for document in documents.feed(chunk):
                     yield await self._encoded(route, document)
                     count += 1
-                    if not route.asks_many:
+                    if not route.client_streaming:
                         return
             rest = documents.rest()
-            if rest or not (route.asks_many or count):
+            if rest or not (route.client_streaming or count):
                 yield await self._encoded(route, rest)
         except KvError as error:
             if count and error != UPLOAD_DROPPED:
                 return
-            if route.asks_many and error.code == Code.INVALID_ARGUMENT:
+            if route.client_streaming and error.code == Code.INVALID_ARGUMENT:
                 raise KvError(Code.UNKNOWN, error.message) from None  # the code that etcd sends
             raise
 
@@ -202,7 +201,7 @@ async def _joined(first: bytes | None, others: AsyncIterator[bytes]) -> AsyncIte
 
 @final
 class _Body:
-    """The body of a request, and the end of its connection."""
+    """Reads the body of a request and detects when the client disconnects."""
 
     def __init__(self, receive: Receive, bytes_max: int) -> None:
         self._receive = receive
@@ -211,7 +210,7 @@ class _Body:
         self._is_gone = False
 
     async def chunks(self) -> AsyncGenerator[bytes, None]:
-        """Ends with the body or with the connection; `gone` tells which."""
+        """Yield chunks until the body is complete or the client disconnects."""
         while True:
             message = await self._receive()
             if message["type"] == "http.disconnect":
@@ -225,7 +224,7 @@ class _Body:
             yield message.get("body", b"")
 
     async def whole(self, uploads: ResponseBudget) -> bytes:
-        """Raises KvError, and _Gone."""
+        """Return the whole body. Raises KvError or _Disconnected."""
         parts: list[bytes] = []
         size = 0
         held = 0
@@ -237,7 +236,7 @@ class _Body:
             if size > self._bytes_max:
                 raise too_large(size, self._bytes_max)
         if self._is_gone:
-            raise _Gone
+            raise _Disconnected
         return b"".join(parts)
 
     async def gone(self) -> None:
@@ -247,13 +246,13 @@ class _Body:
             pass
 
 
-async def _unless_gone(work: Coroutine[Any, Any, None], body: _Body) -> None:
+async def _while_connected(work: Coroutine[Any, Any, None], body: _Body) -> None:
     """Run `work`, and cancel it if the client closes the connection."""
     tasks = [asyncio.create_task(work), asyncio.create_task(body.gone())]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         if not tasks[0].done():
-            raise _Gone
+            raise _Disconnected
         await tasks[0]
     finally:
         for task in tasks:
@@ -263,7 +262,7 @@ async def _unless_gone(work: Coroutine[Any, Any, None], body: _Body) -> None:
 
 @final
 class _WebSocket:
-    """Text messages are pieces of the body; each line of the answer is sent as a text message."""
+    """Serves an RPC over a WebSocket. Incoming messages form the request body; each response is a text message."""
 
     def __init__(self, gateway: Gateway, receive: Receive, send: Send) -> None:
         self._gateway = gateway
@@ -282,16 +281,16 @@ class _WebSocket:
         token = offered[1] if chosen is not None and len(offered) > 1 else ""
         try:
             origin = origin_of(scope, token)
-            serve = self._stream if route.answers_many else self._call
+            serve = self._stream if route.server_streaming else self._call
             await serve(route, origin)
         except KvError as error:
-            await self._say(error_document(error))
-        except _Gone:
+            await self._send_text(error_document(error))
+        except _Disconnected:
             return
         await self._send({"type": "websocket.close"})
 
     async def _call(self, route: Route, origin: Origin) -> None:
-        await self._say(await self._gateway.answer(route, await anext(self._chunks(), b""), origin))
+        await self._send_text(await self._gateway.call_unary(route, await anext(self._chunks(), b""), origin))
 
     async def _stream(self, route: Route, origin: Origin) -> None:
         chunks: asyncio.Queue[bytes | None] = asyncio.Queue(maxsize=1)
@@ -299,33 +298,33 @@ class _WebSocket:
         try:
             requests = self._gateway.requests(route, _taken(chunks))
             first = await anext(requests, None)
-            answering = asyncio.create_task(self._answer(route, first, requests, origin))
+            forwarding = asyncio.create_task(self._forward(route, first, requests, origin))
             try:
-                await asyncio.wait([reading, answering], return_when=asyncio.FIRST_COMPLETED)
-                if not answering.done():
-                    raise _Gone
-                await answering
+                await asyncio.wait([reading, forwarding], return_when=asyncio.FIRST_COMPLETED)
+                if not forwarding.done():
+                    raise _Disconnected
+                await forwarding
             finally:
-                answering.cancel()
-                await asyncio.gather(answering, return_exceptions=True)
+                forwarding.cancel()
+                await asyncio.gather(forwarding, return_exceptions=True)
         finally:
             reading.cancel()
             await asyncio.gather(reading, return_exceptions=True)
 
-    async def _answer(self, route: Route, first: bytes | None, requests: AsyncIterator[bytes], origin: Origin) -> None:
+    async def _forward(self, route: Route, first: bytes | None, requests: AsyncIterator[bytes], origin: Origin) -> None:
         try:
-            async with aclosing(self._gateway.answers(route, first, requests, origin)) as answers:
-                async for document in answers:
-                    await self._say(document)
+            async with aclosing(self._gateway.call_stream(route, first, requests, origin)) as responses:
+                async for document in responses:
+                    await self._send_text(document)
         except KvError as error:
-            await self._say(stream_error_document(error))
+            await self._send_text(stream_error_document(error))
 
     async def _read(self, chunks: "asyncio.Queue[bytes | None]") -> None:
-        """Ends when the client is gone."""
+        """Queue incoming messages until the client disconnects."""
         try:
             async for chunk in self._chunks():
                 await chunks.put(chunk)
-        except _Gone:
+        except _Disconnected:
             if chunks.empty():
                 chunks.put_nowait(None)
 
@@ -333,11 +332,11 @@ class _WebSocket:
         while True:
             message = await self._receive()
             if message["type"] == "websocket.disconnect":
-                raise _Gone
+                raise _Disconnected
             text = message.get("text")
             yield text.encode() if text is not None else message.get("bytes") or b""
 
-    async def _say(self, document: bytes) -> None:
+    async def _send_text(self, document: bytes) -> None:
         await self._send({"type": "websocket.send", "text": document.decode()})
 
 
@@ -347,7 +346,7 @@ async def _taken(chunks: "asyncio.Queue[bytes | None]") -> AsyncIterator[bytes]:
 
 
 def origin_of(scope: Scope, token: str = "") -> Origin:
-    """The caller and its metadata, as a gRPC call has them. Raises KvError."""
+    """Return the caller's address, metadata and timeout in the form of a gRPC call. Raises KvError."""
     headers = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in scope["headers"]}
     metadata: dict[str, str | bytes] = {
         name.removeprefix(METADATA_PREFIX): text for name, text in headers.items() if name.startswith(METADATA_PREFIX)
@@ -402,10 +401,10 @@ def _json(value: Mapping[str, Any]) -> bytes:
 
 
 async def _refuse(send: Send, status: int, text: str) -> None:
-    await _answer(send, status, f"{text}\n".encode(), head=PLAIN)
+    await _respond(send, status, f"{text}\n".encode(), head=PLAIN)
 
 
-async def _answer(send: Send, status: int, body: bytes, *more: tuple[bytes, bytes], head: Any = (JSON,)) -> None:
+async def _respond(send: Send, status: int, body: bytes, *more: tuple[bytes, bytes], head: Any = (JSON,)) -> None:
     headers = [*head, *more, (b"content-length", str(len(body)).encode())]
     await send({"type": "http.response.start", "status": status, "headers": headers})
     await send({"type": "http.response.body", "body": body})

@@ -1,6 +1,6 @@
-"""The page at /ui/: files of kvstore/ui, read when they are asked for.
+"""Serves the web UI at /ui/. The files in kvstore/ui are read on each request.
 
-It holds nothing of the store. What it shows it gets over /v3/, with the rights of whoever uses it.
+The files contain no data from the store. The web UI gets its data from /v3/, with the permissions of its user.
 """
 
 import asyncio
@@ -23,8 +23,8 @@ TYPES: Final = {
     "css": "text/css; charset=utf-8",
     "svg": "image/svg+xml",
 }
-# Only files of this member run or are asked for, no other page may frame it, and no text can become markup: lit-html
-# makes all of it, from the templates in our files.
+# The web UI may load and run only this member's files, and no other site may frame it. Trusted Types ensure that all
+# markup comes from the lit-html templates in those files, so user data can never become markup.
 POLICY: Final = "; ".join(
     (
         "default-src 'none'",
@@ -45,7 +45,7 @@ HEADERS: Final = {
     "x-frame-options": "DENY",
     "referrer-policy": "no-referrer",
     "cross-origin-resource-policy": "same-origin",
-    "cache-control": "no-cache",  # ask each time: after an upgrade, old and new files do not fit together
+    "cache-control": "no-cache",  # always revalidate, so that an upgrade never mixes old and new files
 }
 
 
@@ -54,7 +54,7 @@ def routes() -> list[Route]:
 
 
 async def _to_folder(request: Request) -> Response:
-    """The address is relative, so that it also holds behind a proxy that serves the member under a path."""
+    """Redirect to /ui/ with a relative URL, which also works behind a proxy that serves the member under a path."""
     return Response(status_code=307, headers={"location": "ui/"})
 
 

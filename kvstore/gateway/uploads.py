@@ -11,7 +11,7 @@ from kvstore.errors import UPLOAD_DROPPED
 async def next_chunk(
     chunks: AsyncIterator[bytes], budget: ResponseBudget, held_bytes: int, discard: Callable[[], None]
 ) -> bytes | None:
-    """Return the next chunk, or None after the last. What the caller holds counts for as long as the client takes.
+    """Return the next chunk, or None after the last. `held_bytes` count against the budget during the wait.
 
     If other uploads need that memory, this calls `discard` and raises KvError.
     """

@@ -15,7 +15,7 @@ CONTENT_TYPE: Final = "application/json; charset=utf-8"
 
 
 def variables(server: "KvServer") -> str:
-    """One variable a line. In place of Go's `memstats` there is `kvstore`."""
+    """Return the body, with one variable per line. `kvstore` replaces Go's `memstats`."""
     found = {
         "cmdline": sys.orig_argv,
         "file_descriptor_limit": resource.getrlimit(resource.RLIMIT_NOFILE)[0],

@@ -40,9 +40,9 @@ class Methods:
         self.local = LocalMethods()
         self.open = 0
         for route in ROUTES.values():
-            if route.asks_many:
+            if route.client_streaming:
                 self.local.add_stream(route.method, self.stream, Gate(NOBODY_IS_ASKED, route.method))
-            elif route.answers_many:
+            elif route.server_streaming:
                 self.local.add_generated(route.method, _ServerStream())
             else:
                 self.local.add_calls(route.method, self.calls, Gate(NOBODY_IS_ASKED, route.method))

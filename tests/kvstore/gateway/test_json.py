@@ -150,10 +150,10 @@ def test_every_path_of_the_table_is_an_rpc_with_that_name() -> None:
     assert len(ROUTES) == 79
     assert ROUTES["/v3/kv/put"].method == "/etcdserverpb.KV/Put"
     both = {"/v3/watch", "/v3/lease/keepalive", "/v3/tasks/work"}
-    assert {path for path, route in ROUTES.items() if route.asks_many} == both
+    assert {path for path, route in ROUTES.items() if route.client_streaming} == both
     answers = {"/v3/maintenance/snapshot", "/v3/election/observe"}
     answers |= {f"/v3/history/{name}" for name in ("read", "state", "diff", "follow")}
-    assert {path for path, route in ROUTES.items() if route.answers_many} == both | answers
+    assert {path for path, route in ROUTES.items() if route.server_streaming} == both | answers
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The files of the page, as a browser asks for them."""
+"""Serving the files of the web UI."""
 
 from pathlib import Path
 
