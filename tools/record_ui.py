@@ -1,11 +1,15 @@
-"""Takes the pictures of docs/guides/web-ui.md and README.md: `python -m tools.record_ui`. Needs Chromium, and ports from 2379 on.
+"""Takes the screenshots of docs/guides/web-ui.md and README.md. Needs Chromium and six free ports.
 
-python -m tools.record_ui --all FOLDER      also each view, light, dark and as wide as a phone, to be looked at
+python -m tools.record_ui                   the screenshots in docs/images
+python -m tools.record_ui --all FOLDER      also every view in light mode, in dark mode and at a phone's width
+
+The cluster's first port is 2379, which keeps --endpoints out of the commands shown. UI_PORT selects another one.
 """
 
 import argparse
 import asyncio
 import json
+import os
 import subprocess
 import sys
 import tempfile
@@ -15,31 +19,37 @@ from pathlib import Path
 
 from kvstore.client import SyncClient, txn
 from kvstore.tasks import App, SyncApp, TaskFailed, current
+from kvstore.tasks.function import make_task
 from tests.support.browser import Browser
 from tests.support.cluster import clean_environment
 from tests.support.installs import local
 
 IMAGES = Path(__file__).parents[1] / "docs" / "images"
 KVSTORE = [sys.executable, "-m", "kvstore"]
-PORT = 2379
-VIEWS = {  # name: its address, and a text that is there once it is complete
-    "members": ("members", "follows"),
-    "all": ("keys", "services"),
-    "keys": ("keys?in=config/web/&key=config/web/limits", "requests_per_second"),
-    "past": ("keys?in=config/web/&key=config/web/limits&at=AT", "200"),
-    "changes": ("changes?in=config/", "EUR"),
-    "difference": ("changes?in=config/&show=diff&from=AT", "500"),
-    "tasks": ("tasks", "cancelled"),
-    "task": ("tasks?id=TASK", "no such month"),
-    "topics": ("topics", "parcels"),
-    "parked": ("topics?name=mail", "no such address"),
+PORT = int(os.environ.get("UI_PORT", "2379"))
+VIEWS = {  # name: the URL fragment, and a text that appears when the view has loaded
+    "members": ("members", "follower"),
+    "folders": ("keys", "services"),
+    "keys": ("keys?in=config/web/&key=config/web/limits", "by ann"),
+    "past": ("keys?in=config/web/&key=config/web/limits&at={revision}", "by ann"),
+    "message": ("keys?in=kvstore/topics/orders/&key=kvstore/topics/orders/zoe", "checkout"),
+    "changes": ("changes", "EUR"),
+    "diff": ("changes?in=config/web/&show=diff&from={revision}", "Thursday"),
+    "tasks": ("tasks", "7 of 31"),
+    "task": ("tasks?id={task}", "no such month"),
+    "schedules": ("schedules", "Berlin"),
+    "topics": ("topics", "search"),
+    "messages": ("changes?in=kvstore/topics/orders/", "checkout"),
+    "group": ("tasks?queue=kvstore/subscription/mail", "no such address"),
+    "dead-letters": ("topics?name=mail", "no such address"),
     "leases": ("leases", "services"),
-    "rates": ("rates", "MiB"),
+    "metrics": ("metrics", "peak"),
+    "conflict": ("keys?in=config/web/&key=config/web/replicas", "Version"),
 }
-DOCS = {"keys": "light", "changes": "dark", "topics": "light"}
+DOCS = {"keys": "light", "changes": "dark", "diff": "light", "topics": "light"}
 LOOKS = {
-    "light": {"width": 1100, "height": 600},
-    "dark": {"width": 1100, "height": 600, "dark": True},
+    "light": {"width": 1280, "height": 720},
+    "dark": {"width": 1280, "height": 720, "dark": True},
     "phone": {"width": 390, "height": 800},
 }
 app = App(f"127.0.0.1:{PORT}")
@@ -60,11 +70,11 @@ def send_invoice(order: int) -> None: ...
 
 
 def limits(rate: int, burst: int) -> str:
-    return json.dumps({"requests_per_second": rate, "burst": burst}, indent=2)
+    return json.dumps({"requests_per_second": rate, "burst": burst, "exempt": ["10.0.0.0/8"], "tenant": 2**63 - 1})
 
 
 def fill(client: SyncClient, address: str) -> str:
-    """What a small shop keeps, written by two people. Returns a revision in the middle of it."""
+    """Write the data of a small shop as two users. Returns a revision halfway through."""
     for name in ("root", "ann", "bob"):
         client.auth.user_add(name, name)
         client.auth.user_grant_role(name, "root")
@@ -76,17 +86,20 @@ def fill(client: SyncClient, address: str) -> str:
         middle = bob.put("config/web/replicas", "3").header.revision
         bob.put("config/billing/currency", "EUR")
         ann.put("config/web/limits", limits(500, 100))
-        for number in range(1, 13):
+        bob.put("config/web/banner", "Maintenance on Thursday, 9:30")
+        ann.delete("config/web/theme")
+        for number in range(1, 4):
             bob.put(f"customers/{number:03}", json.dumps({"name": f"customer {number}"}))
         ann.auth.disable()
     return str(middle)
 
 
-def talk(client: SyncClient) -> None:
-    """Topics, and subscriptions that have something left to read."""
+def publish(client: SyncClient) -> None:
+    """Create topics, and consumer groups with unread messages and a dead letter."""
     for number, who in enumerate(["ann", "bob", "eve", "ann", "zoe"]):
-        client.publish("orders", f"{number + 1} cats", key=who)
-    client.publish("parcels", "left the house", key="order 7")
+        order = json.dumps({"order": 1041 + number, "items": number + 1, "total": f"{19 * (number + 1)}.90"})
+        client.publish("orders", order, key=who, headers={"source": "checkout", "trace-id": f"4bf92f3{number}"})
+    client.publish("parcels", "shipped", key="order 7")
     with client.consume("mail", topic="orders", retries=0) as messages:
         for number, message in enumerate(messages):
             if message.key == b"eve":
@@ -100,13 +113,18 @@ def talk(client: SyncClient) -> None:
 
 @contextmanager
 def working(client: SyncClient) -> Iterator[str]:
-    """Tasks of all kinds, and a worker. Gives the id of a task that has failed."""
+    """Create schedules and tasks in various states, and run a worker. Yields the ID of a dead-lettered task."""
     tasks = SyncApp(app)
     for month in ("2026-10", "2026-11", "2026-12"):
         tasks.submit(report, month)
     failed = tasks.submit(report, "2026-13")
     tasks.submit(send_invoice.using(delay=3600), 7)
     client.tasks.cancel(tasks.submit(send_invoice, 8).id)
+    monthly = make_task("report", ["last month"], {}, {"queue": "reports"})
+    reminder = make_task("send_reminders", [], {}, {"queue": "mail"})
+    client.tasks.set_schedule("monthly-report", monthly, cron="0 3 1 * *", time_zone="Europe/Berlin")
+    client.tasks.set_schedule("reminders", reminder, every=5)
+    client.tasks.set_schedule("newsletter", reminder, cron="0 9 * * MON", paused=True)
     command = [*KVSTORE, "worker", "tools.record_ui:app", "--queues=reports", "--grace=0"]
     worker = subprocess.Popen(command, cwd=IMAGES.parents[1])
     try:
@@ -118,21 +136,29 @@ def working(client: SyncClient) -> Iterator[str]:
         worker.wait()
 
 
-def take(browser: Browser, view: str, look: str, path: Path, **places: str) -> None:
-    where, text = VIEWS[view]
-    for name, value in places.items():
-        where = where.replace(name, value)
-    browser.look(**LOOKS[look])
+def show(browser: Browser, client: SyncClient, view: str, **values: str) -> None:
+    fragment, text = VIEWS[view]
+    browser.look(**LOOKS["light"])
     browser.open("about:blank")
-    browser.open(f"http://127.0.0.1:{PORT}/ui/#/{where}")
+    browser.open(f"http://127.0.0.1:{PORT}/ui/#/{fragment.format(**values)}")
     browser.wait_text(text)
+    if view == "conflict":
+        browser.click("button", "Edit")
+        browser.fill("textarea", "5")
+        client.put("config/web/replicas", "4")
+        browser.click("button", "Save")
+        browser.wait_text("Not saved")
+
+
+def take(browser: Browser, look: str, path: Path) -> None:
+    browser.look(**LOOKS[look])
     browser.picture(path)
     print(path)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="pictures of the page in the browser")
-    parser.add_argument("--all", type=Path, metavar="FOLDER", help="take each view in all looks, to look at them")
+    parser = argparse.ArgumentParser(description="Take screenshots of the web UI.")
+    parser.add_argument("--all", type=Path, metavar="FOLDER", help="also save every view in every look, for review")
     options = parser.parse_args()
     with (
         tempfile.TemporaryDirectory() as name,
@@ -140,16 +166,18 @@ def main() -> None:
         SyncClient(address) as client,
     ):
         middle = fill(client, address)
-        talk(client)
+        publish(client)
         with client.session(ttl=60) as session, working(client) as task, Browser(Path(name, "profile")) as browser:
-            client.put("services/web/10.0.0.1:80", lease=session.lease)
-            for view, look in DOCS.items():
-                take(browser, view, look, IMAGES / f"ui-{view}.png", AT=middle, TASK=task)
+            client.put("services/web/10.0.0.1:80", '{"zone": "eu-1", "weight": 10}', lease=session.lease)
             if options.all:
                 options.all.mkdir(parents=True, exist_ok=True)
-                for view in VIEWS:
-                    for look in LOOKS:
-                        take(browser, view, look, options.all / f"{view}-{look}.png", AT=middle, TASK=task)
+            for view in VIEWS if options.all else DOCS:
+                show(browser, client, view, revision=middle, task=task)
+                if view in DOCS:
+                    take(browser, DOCS[view], IMAGES / f"ui-{view}.png")
+                for look in LOOKS if options.all else ():
+                    take(browser, look, options.all / f"{view}-{look}.png")
+            assert not browser.complaints, browser.complaints
 
 
 if __name__ == "__main__":

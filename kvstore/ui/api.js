@@ -1,10 +1,11 @@
-// The member's JSON API, with the rights of the user who is logged in. The token is kept in memory only: it ends with
-// the page.
+// Calls the member's JSON API with the permissions of the logged-in user. The token is kept in memory only, so closing
+// or reloading the tab logs the user out.
 
-import { fromBase64, prefixEnd, toBase64 } from "./bytes.js";
+import { fromBase64, toBase64 } from "./bytes.js";
 
 const NO_USER = "etcdserver: user name is empty";
 const UNAUTHENTICATED = 16;
+const INCONCLUSIVE = [1, 2, 4, 13, 14]; // cancelled, unknown, deadline exceeded, internal, unavailable
 
 export const session = { user: "", token: "", mustLogIn: false };
 
@@ -15,21 +16,36 @@ export class ApiError extends Error {
   }
 }
 
-/** One answer. */
+/** True if a write that failed with this error may still have been applied, as after a timeout. */
+export function isOutcomeUnknown(error) {
+  return error instanceof ApiError ? INCONCLUSIVE.includes(error.code ?? 2) : error instanceof TypeError;
+}
+
+/** Call a unary RPC and return its response. */
 export async function call(path, request = {}, signal = undefined) {
   return (await post(path, request, signal)).json();
 }
 
-/** Each answer of a stream. */
+/** Return the items in `field` of all pages of a list that is sorted by name. */
+export async function callPages(path, field, signal) {
+  const items = [];
+  for (;;) {
+    const { [field]: page = [], more } = await call(path, { after: items.at(-1)?.name ?? "" }, signal);
+    items.push(...page);
+    if (!more || !page.length) return items;
+  }
+}
+
+/** Call a streaming RPC and yield each response. */
 export async function* stream(path, request, signal) {
   const response = await post(path, request, signal);
   let rest = "";
   for await (const piece of chunks(response.body.pipeThrough(new TextDecoderStream()))) {
     const lines = (rest + piece).split("\n");
     rest = lines.pop();
-    for (const line of lines) yield answer(JSON.parse(line));
+    for (const line of lines) yield resultOf(JSON.parse(line));
   }
-  if (rest) yield answer(JSON.parse(rest));
+  if (rest) yield resultOf(JSON.parse(rest));
 }
 
 export async function logIn(name, password) {
@@ -43,7 +59,7 @@ export function logOut() {
 }
 
 /**
- * The keys of [key, end), now or as they were: {kvs, more, revision, time}. Without an end, one key.
+ * Return {kvs, more, revision, time} for the keys in [key, end), or for a single key if `end` is empty.
  * at: {revision} or {time}, or null for now.
  */
 export async function range(key, end, { at = null, limit = 0, keysOnly = false, signal = undefined } = {}) {
@@ -64,11 +80,6 @@ export async function range(key, end, { at = null, limit = 0, keysOnly = false, 
     found.time ??= time;
   }
   return found;
-}
-
-/** The range of all keys that begin with the prefix, for a request. */
-export function prefixed(prefix) {
-  return { key: toBase64(prefix || "\0"), range_end: toBase64(prefixEnd(prefix)) };
 }
 
 export function keyValue(kv) {
@@ -92,7 +103,7 @@ async function post(path, request, signal) {
   throw error;
 }
 
-function answer(document) {
+function resultOf(document) {
   if (document.error) throw new ApiError(document.error);
   return document.result;
 }

@@ -1,20 +1,21 @@
-// The frame around the views: where one is, who is logged in, and the commands.
+// The frame around the views: navigation, login, keyboard shortcuts, and the footer with the kvctl commands.
 
 import { html, nothing, render } from "./lit-html.js";
 import { logIn, logOut, session } from "./api.js";
-import { told } from "./commands.js";
+import { recorded } from "./commands.js";
 import { attempt, drawWith, parsed, screen, update } from "./screen.js";
 import * as changes from "./changes.js";
 import * as keys from "./keys.js";
 import * as leases from "./leases.js";
 import * as members from "./members.js";
-import * as rates from "./metrics.js";
+import * as metrics from "./metrics.js";
+import * as schedules from "./schedules.js";
 import * as tasks from "./tasks.js";
 import * as topics from "./topics.js";
 
-const VIEWS = { members, keys, changes, tasks, topics, leases, rates };
+const VIEWS = { members, keys, changes, tasks, schedules, topics, leases, metrics };
 const NAMES = Object.keys(VIEWS);
-const SCHEMES = ["light dark", "light", "dark"]; // the first one is the system's
+const SCHEMES = ["light dark", "light", "dark"]; // the first follows the system setting
 const LOOPBACK = /^(localhost|127\..*|\[::1\])$/;
 
 let name = "";
@@ -22,15 +23,16 @@ let query = {};
 let leaving = new AbortController();
 let isListOpen = false;
 let copied = "";
-let refusal = ""; // of a login
+let loginError = "";
 
 async function go() {
   leaving.abort();
   leaving = new AbortController();
   const { signal } = leaving;
   [name, query] = parsed(location.hash);
+  if (name === "rates") name = "metrics"; // the view's former name, in bookmarks
   if (!Object.hasOwn(VIEWS, name)) name = NAMES[0];
-  screen.problem = "";
+  Object.assign(screen, { problem: "", confirming: null });
   update();
   await attempt(() => VIEWS[name].open(query, signal));
 }
@@ -51,42 +53,44 @@ function frame() {
         )}
       </nav>
       <div class="tools">
-        ${session.user ? html`<button @click=${leave} title="Log out">${session.user} ⏏</button>` : nothing}
-        <button @click=${nextScheme} title="Light, dark, or as the system has it" aria-label="Colours">◐</button>
+        ${session.user ? html`<button @click=${leave}>Log out <bdi>${session.user}</bdi></button>` : nothing}
+        <button class="quiet" @click=${nextScheme} title="Theme: system, light or dark" aria-label="Theme">◐</button>
       </div>
     </header>
-    <main>${session.mustLogIn ? logInForm() : [problem(), VIEWS[name].page()]}</main>
+    <main>${session.mustLogIn ? logInForm() : [problem(), VIEWS[name].view()]}</main>
     <footer>${commands()}</footer>
   `;
 }
 
 function problem() {
   if (!screen.problem) return nothing;
-  return html`<p class="problem" role="alert">
-    ${screen.problem}
-    <button @click=${go}>Try again</button>
+  return html`<p class="problem banner" role="alert">
+    <span>${screen.problem}</span>
+    <button @click=${go}>Reload</button>
     ${
       screen.problem.includes("permission denied")
-        ? html`<button @click=${() => ((session.mustLogIn = true), update())}>Log in as somebody else</button>`
+        ? html`<button @click=${() => ((session.mustLogIn = true), update())}>Log in as another user</button>`
         : nothing
     }
   </p>`;
 }
 
 function logInForm() {
-  const isOpen = location.protocol === "http:" && !LOOPBACK.test(location.hostname);
+  const isInsecure = location.protocol === "http:" && !LOOPBACK.test(location.hostname);
   return html`<form class="login panel" @submit=${enter}>
     <h1>Log in</h1>
-    ${refusal ? html`<p class="problem" role="alert">${refusal}</p>` : nothing}
+    ${loginError ? html`<p class="problem" role="alert">${loginError}</p>` : nothing}
     <label>User <input name="user" autocomplete="username" autofocus required .value=${session.user} /></label>
     <label>Password <input name="password" type="password" autocomplete="current-password" /></label>
     ${
-      isOpen
-        ? html`<p class="warning">This connection has no TLS: others on the way can read the password.</p>`
+      isInsecure
+        ? html`<p class="warning">This connection does not use TLS. The password is sent unencrypted.</p>`
         : nothing
     }
     <button class="primary">Log in</button>
-    <p class="note">As for <code>kvctl --user</code>. Closing or reloading the page logs you out.</p>
+    <p class="note">
+      Use the same credentials as for <code>kvctl --user</code>. Closing or reloading the tab logs you out.
+    </p>
   </form>`;
 }
 
@@ -95,10 +99,10 @@ async function enter(event) {
   const { user, password } = Object.fromEntries(new FormData(event.target));
   try {
     await logIn(user, password);
-    refusal = "";
+    loginError = "";
     go();
   } catch (error) {
-    refusal = error.message;
+    loginError = error.message;
     update();
   }
 }
@@ -109,23 +113,24 @@ function leave() {
 }
 
 function commands() {
-  if (!told.length) return nothing;
-  const listed = isListOpen ? told : told.slice(0, 1);
+  if (!recorded.length) return nothing;
+  const listed = isListOpen ? recorded : recorded.slice(0, 1);
   return html`
     <button
-      class="fold"
+      class="fold quiet"
       aria-expanded=${isListOpen}
-      title="Earlier commands"
+      title="Command history"
       @click=${() => ((isListOpen = !isListOpen), update())}
     >
       ${isListOpen ? "▾" : "▴"}
     </button>
-    <ul aria-label="The same with kvctl">
+    <span class="note">Equivalent command</span>
+    <ul class=${isListOpen ? "" : "collapsed"} aria-label="Equivalent commands">
       ${listed.map(
         (command) =>
           html`<li>
             <pre>${command}</pre>
-            <button @click=${() => copy(command)} title="Copy">${copied === command ? "copied" : "copy"}</button>
+            <button @click=${() => copy(command)}>${copied === command ? "Copied" : "Copy"}</button>
           </li>`,
       )}
     </ul>
@@ -133,12 +138,13 @@ function commands() {
 }
 
 async function copy(command) {
-  // Browsers only have a clipboard for pages with TLS or of this machine. Elsewhere the text is selected.
+  // Browsers offer the clipboard only over TLS or on localhost. Elsewhere, select the text for the user to copy.
   const done = await navigator.clipboard?.writeText(command).then(
     () => true,
     () => false,
   );
   copied = done ? command : "";
+  isListOpen ||= !done; // the collapsed footer joins the lines of a command
   const shown = [...document.querySelectorAll("footer pre")].find((one) => one.textContent === command);
   if (!done && shown) getSelection().selectAllChildren(shown);
   update();
@@ -152,7 +158,7 @@ function nextScheme() {
 
 const isTyping = (target) => target.matches("input, textarea, select");
 
-/** 1 to 9: a view. /: the search. Up and down: from row to row. Escape: leave a field. */
+/** Digits open a view, / focuses the search, up and down move between rows, and Escape leaves a field. */
 function onKey(event) {
   if (event.ctrlKey || event.metaKey || event.altKey) return;
   const { key, target } = event;

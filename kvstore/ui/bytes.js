@@ -1,6 +1,6 @@
-// Keys and values are strings of bytes here: one character for each byte, as atob() gives them. So they can be
-// compared, joined and cut like any text. What a person reads or types goes through `text`, `parts`, `escaped` and
-// `unescaped`.
+// The web UI holds keys and values as byte strings: one character per byte, as atob() returns them. They can be
+// compared, joined and sliced like any string. `text`, `parts`, `escaped` and `unescaped` convert between byte strings
+// and the text that the user reads or types.
 //
 // The escapes are those of `kvctl txn`, which are Go's: \n, \xff, \u202e, \U000e0001, and \\ for a backslash.
 
@@ -8,10 +8,10 @@ const UTF8 =
   "[\\0-\\x7f]|[\\xc2-\\xdf][\\x80-\\xbf]|\\xe0[\\xa0-\\xbf][\\x80-\\xbf]|[\\xe1-\\xec\\xee\\xef][\\x80-\\xbf]{2}" +
   "|\\xed[\\x80-\\x9f][\\x80-\\xbf]|\\xf0[\\x90-\\xbf][\\x80-\\xbf]{2}|[\\xf1-\\xf3][\\x80-\\xbf]{3}" +
   "|\\xf4[\\x80-\\x8f][\\x80-\\xbf]{2}";
-const RUNS = new RegExp(`(?:${UTF8}){1,4096}|[^]`, "g"); // text, or one byte that is none
+const RUNS = new RegExp(`(?:${UTF8}){1,4096}|[^]`, "g"); // valid UTF-8, or one invalid byte
 
-// What nobody sees, or what changes how the text around it is seen: controls, writing directions, odd spaces. The
-// variation selector stays, for it only gives emoji their colours.
+// Characters that are invisible or change how nearby text is displayed: controls, direction marks and unusual spaces.
+// The variation selector is exempt, because it only selects the coloured form of an emoji.
 const HIDDEN = /[[\p{C}\p{Z}\p{Default_Ignorable_Code_Point}]--[ \ufe0f]]/gv;
 
 const LETTERS = { a: 7, b: 8, f: 12, n: 10, r: 13, t: 9, v: 11, "\\": 92, '"': 34, "'": 39 };
@@ -29,7 +29,7 @@ export function array(bytes) {
   return found;
 }
 
-/** At most so many bytes, without half of a character at the end. */
+/** Return at most `most` bytes, without a partial character at the end. */
 export function beginning(bytes, most) {
   return bytes.length > most ? bytes.slice(0, most).replace(/[\xc0-\xff][\x80-\xbf]{0,2}$/, "") : bytes;
 }
@@ -40,13 +40,13 @@ export function fromArray(bytes) {
   return found;
 }
 
-/** The bytes of a text. */
+/** Encode text as a byte string. */
 export const utf8 = (text) => fromArray(encoder.encode(text));
 
-/** The text of bytes that are known to be UTF-8. */
+/** Decode a byte string that is known to be UTF-8. */
 export const fromUtf8 = (bytes) => decoder.decode(array(bytes));
 
-/** The text of bytes that are text, and show all that is in them; else null. Lines and tabs are text. */
+/** Decode a byte string. Returns null unless it is UTF-8 without invisible characters; newlines and tabs are allowed. */
 export function text(bytes) {
   try {
     const found = decoder.decode(array(bytes));
@@ -56,13 +56,13 @@ export function text(bytes) {
   }
 }
 
-/** The first key after all that begin with this prefix; "\0" means no end, as in the API. */
+/** Return the first key after all keys with this prefix; "\0" means no end, as in the API. */
 export function prefixEnd(prefix) {
   const kept = prefix.replace(/\xff+$/, "");
   return kept ? kept.slice(0, -1) + String.fromCharCode(kept.charCodeAt(kept.length - 1) + 1) : "\0";
 }
 
-/** Pieces for people: [text, false], or [escapes, true] for what would not be seen. `plain` are shown as they are. */
+/** Split bytes into [text, false] and [escapes, true] pieces for display. The characters in `plain` are not escaped. */
 export function parts(bytes, plain = "") {
   const found = [];
   const add = (piece, isEscape) => {
@@ -88,14 +88,14 @@ export function parts(bytes, plain = "") {
   return found;
 }
 
-/** One text from which `unescaped` makes the same bytes. */
+/** Return text that `unescaped` turns back into the same bytes. */
 export function escaped(bytes, plain = "") {
   return parts(bytes, plain)
     .map(([piece, isEscape]) => (isEscape ? piece : piece.replaceAll("\\", "\\\\")))
     .join("");
 }
 
-/** Throws an Error that says what is wrong. */
+/** Return the bytes of text with escapes. Throws an Error for an invalid escape. */
 export function unescaped(typed) {
   let found = "";
   let at = 0;
@@ -106,7 +106,7 @@ export function unescaped(typed) {
   return found + utf8(typed.slice(at));
 }
 
-/** What is typed into a search. Escapes count if there are only right ones, so that binary names can be found, too. */
+/** Return the bytes of a search text. Escapes are decoded if all are valid, so that binary keys can be found. */
 export function wanted(typed) {
   try {
     return unescaped(typed);
@@ -121,7 +121,7 @@ function unescapedOne([all, byte, short, long, letter], typed) {
   const code = parseInt(short ?? long, 16);
   if (code <= 0x10ffff && !(code >= 0xd800 && code < 0xe000)) return utf8(String.fromCodePoint(code));
   const start = typed.slice(typed.indexOf(all)).slice(0, Math.max(2, all.length));
-  throw new Error(`${start} is not an escape. Write \\\\ for a backslash, \\xff for a byte.`);
+  throw new Error(`${start} is not a valid escape. Write \\\\ for a backslash and \\xff for a byte.`);
 }
 
 function escapeOf(character) {

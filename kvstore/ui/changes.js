@@ -1,44 +1,52 @@
-// What has changed between two points, and by whom; up to now, it goes on with every new change.
+// The Changes view: every change between two points in time, or the diff between them. An open-ended list is live.
 
 import { html, nothing } from "./lit-html.js";
-import { keyValue, prefixed, stream } from "./api.js";
-import { beginning, escaped, toBase64, wanted } from "./bytes.js";
-import { kvctl, tell } from "./commands.js";
+import { keyValue, stream } from "./api.js";
+import { escaped, wanted } from "./bytes.js";
+import { kvctl, record } from "./commands.js";
+import { preview } from "./content.js";
+import { Difference } from "./difference.js";
+import { count, id, milliseconds, relativeTime, shown } from "./format.js";
+import { encodeRange, rangesOf, readChanges, readDifferences, spansInternal } from "./history.js";
+import { isInternal, topicOf } from "./reserved.js";
 import { address, attempt, every, update } from "./screen.js";
-import { ago, count, id, keyName, milliseconds, moment, shown, size } from "./format.js";
 import { Timeline } from "./timeline.js";
+import { badge, empty, keyLink, loading, showMore, table, tabs } from "./widgets.js";
 
 const PAGE = 100;
-const LIVE_MAX = 500; // rows, while new ones come
-const SHOWN = 300; // bytes of a value
-const RETRY = 1000; // milliseconds
+const LIVE_ROWS_MAX = 500;
+const RETRY_MS = 1000;
+const COLUMNS = { Time: "fit", Revision: "fit number", User: "fit", Key: "key", Value: "mono wide", "": "actions" };
 
 export const title = "Changes";
 
-const opened = {}; // the parameters: {in: prefix, key, from, to, show}, all bytes
+const opened = {}; // the URL parameters, as bytes: {in: prefix, key, from, to, show, internal}
 const list = { rows: [], more: false, isDone: false, isLive: false, isPaused: false };
 const from = new Timeline("From", (revision) => visit({ from: revision ?? undefined }), true);
 const to = new Timeline("To", (revision) => visit({ to: revision ?? undefined }));
+let reading = new AbortController();
 let leaving = null;
 
 const isDiff = () => opened.show === "diff";
-const where = () => (opened.key === undefined ? prefixed(opened.in) : { key: toBase64(opened.key) });
+const canHideInternal = () => opened.key === undefined && spansInternal(opened.in);
+const ranges = (withInternal = Boolean(opened.internal)) =>
+  opened.key === undefined ? rangesOf(opened.in, withInternal) : [[opened.key, ""]];
+const link = (parameters) => address("changes", { ...opened, ...parameters });
 
 export async function open(query, signal) {
   leaving = signal;
-  for (const name of ["in", "key", "from", "to", "show"]) opened[name] = query[name];
+  signal.addEventListener("abort", () => reading.abort());
+  for (const name of ["in", "key", "from", "to", "show", "internal"]) opened[name] = query[name];
   opened.in ??= "";
-  Object.assign(list, { rows: [], more: false, isDone: false, isLive: false, isPaused: false });
-  tellCommand();
-  update();
-  await Promise.all([from.show(opened.from ?? null, signal), to.show(opened.to ?? null, signal), read(signal)]);
+  recordCommand();
+  await Promise.all([from.show(opened.from ?? null, signal), to.show(opened.to ?? null, signal), reload()]);
 }
 
 function visit(parameters) {
-  location.hash = address("changes", { ...opened, ...parameters });
+  location.hash = link(parameters);
 }
 
-function tellCommand() {
+function recordCommand() {
   const { key, in: prefix, from: first, to: last } = opened;
   const isAll = key === undefined && !prefix;
   const options = [
@@ -46,69 +54,63 @@ function tellCommand() {
     ...(isDiff() ? ["--from", first ?? "1"] : first ? ["--from", String(BigInt(first) + 1n)] : []),
     ...(last ? ["--to", last] : []),
   ];
-  const verb = isDiff() ? ["diff"] : ["log", "--reverse", "--limit", String(PAGE)];
-  tell(kvctl(["history", ...verb, ...options], ...(isAll ? [] : [key ?? prefix])));
+  const subcommand = isDiff() ? ["diff"] : ["log", "--reverse", "--limit", String(PAGE)];
+  record(kvctl(["history", ...subcommand, ...options], ...(isAll ? [] : [key ?? prefix])));
 }
 
-async function read(signal) {
-  const newest = isDiff() ? await readDifferences(signal) : await readChanges(signal);
-  Object.assign(list, { isDone: true, isLive: !isDiff() && !opened.to });
+async function reload() {
+  reading.abort();
+  if (leaving.aborted) return;
+  reading = new AbortController();
+  const { signal } = reading;
+  Object.assign(list, { rows: [], more: false, isDone: false, isLive: false, isPaused: false });
   update();
+  const newest = await nextPage();
+  Object.assign(list, { isDone: true, isLive: !isDiff() && !opened.to });
   if (list.isLive) follow(newest, signal);
 }
 
-/** The next page, newest first. Returns the newest revision that it means. */
-async function readChanges(signal) {
+const nextPage = () => (isDiff() ? nextDifferences(reading.signal) : nextChanges(reading.signal));
+
+/** Append the next page of changes, newest first. Returns the newest revision that was searched. */
+async function nextChanges(signal) {
   const last = list.rows.at(-1);
   const request = {
-    ...where(),
     backwards: true,
     limit: PAGE,
     to_revision: opened.to ?? 0,
     from_revision: opened.from ? String(BigInt(opened.from) + 1n) : 0,
     ...(last ? { after: { revision: last.kv.mod_revision, sub: last.sub } } : {}),
   };
-  let newest;
-  let found = 0;
-  for await (const { changes = [], last_revision: revision } of stream("history/read", request, signal)) {
-    list.rows.push(...changes.map(changeRow));
-    found += changes.length;
-    newest ??= revision;
-    update();
-  }
-  list.more = found === PAGE;
-  return newest;
+  const { changes, revision } = await readChanges(ranges(), request, signal);
+  list.rows.push(...changes.map(changeOf));
+  list.more = changes.length === PAGE;
+  return revision;
 }
 
-async function readDifferences(signal) {
+async function nextDifferences(signal) {
   const last = list.rows.at(-1);
-  const request = {
-    ...where(),
-    ...(last ? { key: toBase64(`${last.key}\0`) } : {}),
-    from_revision: opened.from ?? 1,
-    to_revision: opened.to ?? 0,
-    limit: PAGE,
-  };
-  for await (const { differences = [], more = false } of stream("history/diff", request, signal)) {
-    for (const { before, after } of differences) {
-      const kvs = [before, after].map((kv) => kv && keyValue(kv));
-      list.rows.push({ key: (kvs[0] ?? kvs[1]).key, before: kvs[0], after: kvs[1] });
-    }
-    list.more = more;
-    update();
-  }
+  const request = { from_revision: opened.from ?? 1, to_revision: opened.to ?? 0, limit: PAGE };
+  const { differences, more } = await readDifferences(ranges(), last ? `${last.key}\0` : "", request, signal);
+  const decoded = (kv) => (kv ? keyValue(kv) : null);
+  list.rows.push(...differences.map(({ before, after }) => new Difference(decoded(before), decoded(after))));
+  list.more = more;
 }
 
+/** Internal keys are filtered here, because a second stream would use up another of the browser's six connections. */
 function follow(newest, signal) {
   let next = BigInt(newest) + 1n;
-  every(RETRY, signal, async () => {
-    const request = { ...where(), from_revision: String(next) };
+  const hidesInternal = canHideInternal() && !opened.internal;
+  every(RETRY_MS, signal, async () => {
+    const request = { ...encodeRange(ranges(true)[0]), from_revision: String(next) };
     for await (const { changes = [], revision } of stream("history/follow", request, signal)) {
       if (revision) next = BigInt(revision) + 1n;
-      if (!changes.length || list.isPaused) continue;
-      list.rows.unshift(...changes.slice(-LIVE_MAX).map(changeRow).reverse());
-      if (list.rows.length > LIVE_MAX) {
-        list.rows.length = LIVE_MAX;
+      if (list.isPaused) continue;
+      const rows = changes.map(changeOf).filter(({ kv }) => !(hidesInternal && isInternal(kv.key)));
+      if (!rows.length) continue;
+      list.rows.unshift(...rows.slice(-LIVE_ROWS_MAX).reverse());
+      if (list.rows.length > LIVE_ROWS_MAX) {
+        list.rows.length = LIVE_ROWS_MAX;
         list.more = true;
       }
       update();
@@ -116,132 +118,81 @@ function follow(newest, signal) {
   });
 }
 
-function changeRow({ event, time, user, member, request_id: request, sub = 0 }) {
-  const at = Number(time ?? 0) && milliseconds(time); // 0: nobody knows
+function changeOf({ event, time, user, member, request_id: request, sub = 0 }) {
+  const at = Number(time ?? 0) && milliseconds(time); // 0 if the time is unknown
   return { isDelete: event.type === "DELETE", kv: keyValue(event.kv), at, user, member, request, sub };
 }
 
-export function page() {
-  const prefix = opened.key ?? opened.in;
+export function view() {
+  const topic = topicOf(opened.key ?? opened.in);
   return html`
-    ${from.template(prefix)} ${to.template(prefix)}
+    ${topic === null ? nothing : html`<h1>Messages of topic <bdi>${shown(topic)}</bdi></h1>`}
+    <div class="timelines">${from.view(ranges())} ${to.view(ranges())}</div>
     <div class="bar">
-      <form class="where" @submit=${onWhere}>
+      ${tabs("Display", [
+        ["All changes", link({ show: undefined }), !isDiff()],
+        ["Diff", link({ show: "diff" }), isDiff()],
+      ])}
+      <form class="where" @submit=${onPrefix}>
         <input
           name="prefix"
-          aria-label="Keys that begin with"
-          placeholder="All keys, or what they begin with"
+          aria-label="Key prefix"
+          placeholder="Filter by key prefix"
           spellcheck="false"
-          .value=${escaped(prefix)}
+          .value=${escaped(opened.key ?? opened.in)}
         />
       </form>
-      <a
-        class="button"
-        aria-current=${isDiff() ? nothing : "true"}
-        href=${address("changes", { ...opened, show: undefined })}
-      >
-        Every change
-      </a>
-      <a
-        class="button"
-        aria-current=${isDiff() ? "true" : nothing}
-        href=${address("changes", { ...opened, show: "diff" })}
-      >
-        Difference
-      </a>
-      ${
-        list.isLive
-          ? html`<button class="live" @click=${pause}>
-              ${list.isPaused ? "▶ Go on" : html`<span class="dot">●</span> Live`}
-            </button>`
-          : nothing
-      }
+      ${canHideInternal() ? internalSwitch() : nothing} ${list.isLive ? liveButton() : nothing}
     </div>
-    ${isDiff() ? differences() : changes()} ${ending()}
+    ${rows()} ${ending()}
   `;
 }
 
-function onWhere(event) {
+function onPrefix(event) {
   event.preventDefault();
   visit({ key: undefined, in: wanted(new FormData(event.target).get("prefix")) });
 }
 
-/** While it is paused, changes are left out; then all is read again. */
-function pause() {
-  if (list.isPaused) attempt(() => open(opened, leaving));
-  else list.isPaused = true;
-  update();
+function internalSwitch() {
+  const toggle = ({ target }) => visit({ internal: target.checked ? "1" : undefined });
+  return html`<label class="check" title="Topic messages, consumer offsets and other keys below kvstore/">
+    <input type="checkbox" name="internal" .checked=${Boolean(opened.internal)} @change=${toggle} />
+    Show internal keys
+  </label>`;
 }
 
-function changes() {
+/** A paused list drops new changes, so resuming reloads it. */
+function liveButton() {
+  if (list.isPaused) return html`<button @click=${() => attempt(reload)}>Resume</button>`;
+  return html`<button title="Pause live updates" @click=${() => ((list.isPaused = true), update())}>
+    <span class="dot">●</span> Live
+  </button>`;
+}
+
+function rows() {
   if (!list.rows.length) return nothing;
-  return html`<table class="cards">
-    <thead>
-      <tr>
-        <th>When</th>
-        <th>Who</th>
-        <th>Key</th>
-        <th>Value</th>
-      </tr>
-    </thead>
-    <tbody>
-      ${list.rows.map(
-        ({ isDelete, kv, at, user, member, request }) =>
-          html`<tr>
-            <td data-label="When">
-              ${at ? html`<time title=${moment(at)}>${ago(at)}</time>` : "?"}<small>${count(kv.mod_revision)}</small>
-            </td>
-            <td data-label="Who" title="through member ${id(member ?? 0)}${request ? `, request ${request}` : ""}">
-              ${user ? html`<bdi>${user}</bdi>` : "–"}
-            </td>
-            <td data-label="Key" class="mono"><a href=${placeOf(kv.key, kv.mod_revision)}>${keyName(kv.key)}</a></td>
-            <td data-label="Value" class="mono">
-              ${isDelete ? html`<i class="removed">deleted</i>` : short(kv.value)}
-            </td>
-          </tr>`,
-      )}
-    </tbody>
-  </table>`;
+  if (!isDiff()) return table(COLUMNS, list.rows.map(cells));
+  return list.rows.map((one) => one.view(opened.to, link({ in: "", key: one.key, show: undefined })));
 }
 
-function differences() {
-  if (!list.rows.length) return nothing;
-  return html`<table class="cards">
-    <thead>
-      <tr>
-        <th>Key</th>
-        <th>Before</th>
-        <th>After</th>
-        <th></th>
-      </tr>
-    </thead>
-    <tbody>
-      ${list.rows.map(
-        ({ key, before, after }) =>
-          html`<tr>
-            <td data-label="Key" class="mono"><a href=${placeOf(key, opened.to)}>${keyName(key)}</a></td>
-            <td data-label="Before" class="mono removed">${before ? short(before.value) : html`<i>none</i>`}</td>
-            <td data-label="After" class="mono added">${after ? short(after.value) : html`<i>none</i>`}</td>
-            <td><a href=${address("changes", { ...opened, in: "", key, show: undefined })}>by whom?</a></td>
-          </tr>`,
-      )}
-    </tbody>
-  </table>`;
-}
-
-function placeOf(key, at) {
-  return address("keys", { in: key.slice(0, key.lastIndexOf("/") + 1), key, at });
-}
-
-function short(value) {
-  if (!value) return html`<i>empty</i>`;
-  const rest = value.length > SHOWN ? html` … <small>${size(value.length)}</small>` : nothing;
-  return html`<span class="text">${shown(beginning(value, SHOWN), "\n\t")}</span>${rest}`;
+function cells(change) {
+  const { isDelete, kv, at, user, member, request } = change;
+  const { key, mod_revision: revision } = kv;
+  const origin = `via member ${id(member ?? 0)}${request ? `, request ${request}` : ""}`;
+  const diff = address("changes", { key, from: BigInt(revision) - 1n, to: revision, show: "diff" });
+  change.preview ??= isDelete ? badge("deleted", "bad") : preview(key, kv.value);
+  return [
+    at ? relativeTime(at) : "unknown",
+    count(revision),
+    html`<bdi title=${origin}>${user || "–"}</bdi>`,
+    keyLink(key, revision),
+    change.preview,
+    html`<a href=${diff}>Diff</a>`,
+  ];
 }
 
 function ending() {
-  if (!list.isDone) return html`<p class="note">Reading …</p>`;
-  const readOn = isDiff() ? readDifferences : readChanges;
-  if (list.more) return html`<p><button @click=${() => attempt(() => readOn(leaving))}>Show more</button></p>`;
-  return list.rows.length ? nothing : html`<p class="note">Nothing has changed there in this time.</p>`;
+  if (!list.isDone) return loading();
+  if (list.more) return showMore(nextPage);
+  return list.rows.length ? nothing : empty("No changes in this period.");
 }

@@ -1,28 +1,28 @@
-// What the page does, as the kvctl command that does the same, quoted for bash and zsh.
+// Builds the kvctl command that is equivalent to each action of the web UI, quoted for bash and zsh.
 
 import { session } from "./api.js";
 import { array, escaped, text, utf8 } from "./bytes.js";
 
 const DEFAULTS = ["127.0.0.1:2379", "localhost:2379"];
 const KEPT = 50;
-const VALUE_MAX = 4096; // a longer value comes from a file
+const VALUE_MAX = 4096; // the command reads a longer value from a file
 
-export const told = []; // the newest first
+export const recorded = []; // newest first
 
-/** Show it to the person. */
-export function tell(command) {
-  if (told[0] !== command) told.unshift(command);
-  told.length = Math.min(told.length, KEPT);
+/** Show a command in the footer. */
+export function record(command) {
+  if (recorded[0] !== command) recorded.unshift(command);
+  recorded.length = Math.min(recorded.length, KEPT);
 }
 
-/** options: words of ours. names: keys and the like, as bytes. */
+/** options: words that need no quoting. names: keys and other user data, as bytes. */
 export function kvctl(options, ...names) {
-  if (names.some((name) => name.includes("\0"))) return withoutCommand(options, names);
+  if (names.some((name) => name.includes("\0"))) return viaTransaction(options, names);
   const end = names.some((name) => name.startsWith("-")) ? ["--"] : [];
   return [...start(), ...options, ...end, ...names.map(quoted)].join(" ");
 }
 
-/** A transaction that writes if the key is still as it was. compare: such as ["mod", 12]. */
+/** Return a compare-and-swap transaction. The condition is a pair such as ["mod", 12]. */
 export function kvctlTxn([target, number], key, operation, ...names) {
   const condition = `${target}(${inQuotes(key)}) = "${number}"`;
   const end = names.some((name) => name.startsWith("-")) ? " --" : "";
@@ -34,7 +34,7 @@ export function kvctlPut(compare, key, value, options) {
   return kvctlTxn(compare, key, ["put", ...options].join(" "), key, value);
 }
 
-/** One word for a shell. */
+/** Quote bytes as one shell word. */
 export function quoted(bytes) {
   if (/^[\w@%+=:,./-]+$/.test(bytes)) return bytes;
   const shown = text(bytes);
@@ -57,10 +57,10 @@ function start() {
   return words;
 }
 
-/** No argument of a program can have a zero byte, but the lines of a transaction can. */
-function withoutCommand([verb, ...options], names) {
-  if (!["get", "del"].includes(verb)) return `# kvctl ${verb} cannot name a key with a zero byte`;
-  return script("", [verb, ...options, ...names.map(inQuotes)].join(" "));
+/** A command-line argument cannot contain a zero byte, but a line of a transaction can. */
+function viaTransaction([subcommand, ...options], names) {
+  if (!["get", "del"].includes(subcommand)) return `# kvctl ${subcommand} cannot take a key that contains a zero byte`;
+  return script("", [subcommand, ...options, ...names.map(inQuotes)].join(" "));
 }
 
 function script(condition, operation) {

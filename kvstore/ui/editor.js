@@ -1,43 +1,46 @@
-// Writes a key by compare-and-set: only if it is still as it was when the person began.
+// The form that writes a key. It saves with compare-and-swap, so it never overwrites a change that the user has not seen.
 
 import { html, nothing } from "./lit-html.js";
-import { call, keyValue } from "./api.js";
-import { beginning, escaped, fromArray, text, toBase64, unescaped, utf8 } from "./bytes.js";
-import { kvctlPut, tell } from "./commands.js";
-import { attempt, update } from "./screen.js";
-import { count, id, idOf, keyName, shown } from "./format.js";
+import { isOutcomeUnknown } from "./api.js";
+import { escaped, fromArray, text, unescaped, utf8 } from "./bytes.js";
+import { diff } from "./diff.js";
+import { count, id, idOf, keyName } from "./format.js";
+import { formatJson } from "./json.js";
+import { messageOf, reveal, update } from "./screen.js";
+import { compareAndSwap } from "./writes.js";
 
-const LONG = 131_072; // bytes, from which on browsers take seconds to show a text field
+const LONG_BYTES = 131_072; // browsers take seconds to show a longer value in a text field
 
 export class Editor {
-  /** kv: what is there now; null for a new key, whose name then begins with `folder`. */
+  /** kv: the current state of the key, or null for a new key, whose name is prefilled with `folder`. */
   constructor(kv, folder = "") {
     this.problem = "";
-    this.begin(kv, kv?.value ?? "");
+    this.load(kv);
     this.isEscaped ||= text(folder) === null;
-    this.key = this.typed(folder);
+    this.key = this.toField(folder);
   }
 
-  begin(kv, value) {
+  load(kv) {
+    const value = kv?.value ?? "";
     this.kv = kv;
-    this.other = undefined; // what somebody else has written meanwhile; null: they have deleted it
-    this.file = null; // the bytes of the chosen one
-    this.isLong = value.length > LONG;
+    this.conflict = null; // after a refused save: {current, diff}, where `current` is null for a deleted key
+    this.file = null; // the bytes of the chosen file
+    this.isLong = value.length > LONG_BYTES;
     this.isEscaped = !this.isLong && text(value) === null;
-    this.value = this.isLong ? "" : this.typed(value);
+    this.value = this.isLong ? "" : this.toField(value);
     this.lease = this.leaseBefore = kv && kv.lease !== "0" ? id(kv.lease) : "";
   }
 
-  typed(bytes) {
+  toField(bytes) {
     return this.isEscaped ? escaped(bytes, "\n\t") : text(bytes);
   }
 
-  meant(typed) {
+  fromField(typed) {
     return this.isEscaped ? unescaped(typed) : utf8(typed);
   }
 
-  page(done, cancel) {
-    const { kv, problem, other, isEscaped } = this;
+  view(done, cancel) {
+    const { kv, problem, conflict } = this;
     return html`<form
       class="editor"
       @submit=${(event) => (event.preventDefault(), this.save(done))}
@@ -45,136 +48,137 @@ export class Editor {
         if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) this.save(done);
       }}
     >
-      <h2><span>${kv ? keyName(kv.key) : "A new key"}</span></h2>
+      <h2>${kv ? html`<span class="mono">${keyName(kv.key)}</span>` : "New key"}</h2>
       ${
         kv
           ? nothing
-          : html`<label>Key <input name="key" spellcheck="false" .value=${this.key} @input=${this.take} /></label>`
+          : html`<label>Key <input name="key" spellcheck="false" .value=${this.key} @input=${this.onInput} /></label>`
       }
       ${
         this.isLong
-          ? html`<p class="note">
-              This value is too long for a text field. Download it, change the file, and choose it here.
-            </p>`
-          : html`<label>
-              Value
-              <textarea
-                name="value"
-                rows="14"
-                spellcheck="false"
-                ?disabled=${this.file !== null}
-                .value=${this.value}
-                @input=${this.take}
-              ></textarea>
-            </label>`
+          ? html`<p class="note">This value is too large to edit here. Download it, edit the file and upload it.</p>`
+          : this.valueField()
       }
-      <label>${this.isLong ? "File" : "Or from a file"} <input type="file" @change=${this.choose} /></label>
-      ${
-        this.isLong
-          ? nothing
-          : html`<label class="check">
-              <input type="checkbox" .checked=${isEscaped} @change=${this.turn} />
-              Escapes: <code>\\xff</code> is a byte, <code>\\u202e</code> a character, <code>\\\\</code> a backslash
-            </label>`
-      }
-      <label>
-        Lease <small>the key is deleted when it ends; empty: never</small>
-        <input name="lease" spellcheck="false" .value=${this.lease} @input=${this.take} />
-      </label>
-      ${problem ? html`<p class="problem" role="alert">${problem}</p>` : nothing}
-      ${other === undefined ? nothing : this.conflict()}
-      <div class="buttons">
-        <button class="primary" title="Ctrl+Enter">${other === undefined ? "Save" : "Write mine all the same"}</button>
-        <button type="button" @click=${cancel}>Cancel</button>
+      <div class="pair">
+        <label>Upload a file as the value <input type="file" @change=${this.onFile} /></label>
+        <label>
+          Lease ID <small>optional</small>
+          <input name="lease" spellcheck="false" .value=${this.lease} @input=${this.onInput} />
+        </label>
+      </div>
+      <div class="outcome">
+        ${problem ? html`<p class="problem" role="alert">${problem}</p>` : this.conflictNotice()}
+        <div class="buttons">
+          <button class=${conflict ? "danger" : "primary"} title="Ctrl+Enter">
+            ${conflict ? "Overwrite" : "Save"}
+          </button>
+          ${conflict?.current ? html`<button type="button" @click=${this.onLoadCurrent}>Load current value</button>` : nothing}
+          <button type="button" @click=${cancel}>Cancel</button>
+        </div>
       </div>
     </form>`;
   }
 
-  conflict() {
-    const { other } = this;
-    if (!other) return html`<p class="problem" role="alert">Somebody has deleted this key meanwhile.</p>`;
+  valueField() {
+    const hasFile = this.file !== null;
+    return html`<label>
+        Value
+        <textarea
+          name="value"
+          rows="9"
+          spellcheck="false"
+          ?disabled=${hasFile}
+          .value=${this.value}
+          @input=${this.onInput}
+        ></textarea>
+      </label>
+      <div class="bar">
+        <label class="check grow">
+          <input type="checkbox" .checked=${this.isEscaped} @change=${this.onEscapes} />
+          Use escapes
+          <small><code>\\xff</code> byte, <code>\\u202e</code> character, <code>\\\\</code> backslash</small>
+        </label>
+        <button type="button" ?disabled=${hasFile || formatJson(this.value) === null} @click=${this.onFormat}>
+          Format JSON
+        </button>
+      </div>`;
+  }
+
+  conflictNotice() {
+    if (!this.conflict) return nothing;
+    const { current, diff: changes } = this.conflict;
+    if (!current) {
+      return html`<p class="problem" role="alert"><b>Not saved.</b> The key was deleted while you were editing.</p>`;
+    }
     return html`<div class="problem" role="alert">
-      Somebody has written this key meanwhile (revision ${count(other.mod_revision)}):
-      <pre class="value">${shown(beginning(other.value, 2000), "\n\t")}</pre>
-      <button type="button" @click=${() => this.takeOther()}>Go on with theirs</button>
+      <b>Not saved.</b> ${this.kv ? "The key was modified while you were editing" : "The key already exists"} (revision
+      ${count(current.mod_revision)}).
+      ${changes ? ["Overwriting will make this change:", changes] : "It has the same value."}
     </div>`;
   }
 
-  take = ({ target }) => {
+  onInput = ({ target }) => {
     this[target.name] = target.value;
+    if (target.name === "key") this.conflict = null; // it concerned another key
+    update();
   };
 
-  choose = async ({ target }) => {
+  onFile = async ({ target }) => {
     const [file] = target.files;
     this.file = file ? fromArray(new Uint8Array(await file.arrayBuffer())) : null;
     update();
   };
 
-  /** The same bytes, written the other way. */
-  turn = ({ target }) => {
+  onFormat = () => {
+    this.value = formatJson(this.value) ?? this.value;
+    update();
+  };
+
+  /** Switch between plain text and escapes without changing the bytes. */
+  onEscapes = ({ target }) => {
     const fields = this.kv ? ["value"] : ["key", "value"];
     try {
-      const bytes = fields.map((name) => this.meant(this[name]));
+      const bytes = fields.map((name) => this.fromField(this[name]));
       if (!target.checked && bytes.some((one) => text(one) === null)) {
-        throw new Error("This has bytes or characters that can only be written as escapes.");
+        throw new Error("The key or value contains bytes that can only be written as escapes.");
       }
       this.isEscaped = target.checked;
-      fields.forEach((name, at) => {
-        this[name] = this.typed(bytes[at]);
-        target.form.elements[name].value = this[name];
-      });
+      fields.forEach((name, at) => (this[name] = this.toField(bytes[at])));
       this.problem = "";
     } catch (error) {
       target.checked = this.isEscaped;
       this.problem = error.message;
     }
+    reveal(".outcome");
+  };
+
+  onLoadCurrent = ({ target }) => {
+    target.form.querySelector("[type=file]").value = "";
+    this.load(this.conflict.current);
     update();
   };
 
-  takeOther() {
-    this.begin(this.other, this.other.value);
-    update();
-  }
-
   async save(done) {
-    let key;
-    let value;
-    let lease;
     try {
-      key = this.kv?.key ?? this.meant(this.key);
+      const key = this.kv?.key ?? this.fromField(this.key);
+      if (!key) throw new Error("Enter a key.");
       if (this.isLong && this.file === null) throw new Error("Choose a file.");
-      value = this.file ?? this.meant(this.value);
-      if (!key) throw new Error("A key has a name.");
-      lease = idOf(this.lease);
+      const succeeded = await this.write(key, this.file ?? this.fromField(this.value));
       this.problem = "";
+      if (succeeded) return done(key);
     } catch (error) {
-      this.problem = error.message;
-      update();
-      return;
+      const verdict = isOutcomeUnknown(error) ? "The save was not confirmed." : "Not saved.";
+      this.problem = html`<b>${verdict}</b> ${messageOf(error)}`;
     }
-    const written = await attempt(() => this.write(key, value, lease));
-    if (written) done(key);
-    update();
+    return reveal(".outcome");
   }
 
-  /** Whether it was written. lease: its id, "0" for none. */
-  async write(key, value, lease) {
-    // Whoever has seen what the others wrote and goes on, means to write over that.
-    const base = this.other === undefined ? this.kv : this.other;
-    const name = toBase64(key);
-    const compare = base ? { target: "MOD", mod_revision: base.mod_revision } : { target: "VERSION", version: "0" };
-    const isSame = Boolean(base) && this.lease === this.leaseBefore;
-    const put = { key: name, value: toBase64(value), ...(isSame ? { ignore_lease: true } : { lease }) };
-    const options = isSame ? ["--ignore-lease"] : lease === "0" ? [] : [`--lease=${id(lease)}`];
-    tell(kvctlPut(base ? ["mod", base.mod_revision] : ["version", 0], key, value, options));
-    const { succeeded = false, responses } = await call("kv/txn", {
-      compare: [{ result: "EQUAL", key: name, ...compare }],
-      success: [{ request_put: put }],
-      failure: [{ request_range: { key: name } }],
-    });
-    if (succeeded) return true;
-    const [found] = responses[0].response_range?.kvs ?? [];
-    this.other = found ? keyValue(found) : null;
-    return false;
+  async write(key, value) {
+    const base = this.conflict ? this.conflict.current : this.kv; // the state that the user has seen last
+    const lease = base && this.lease === this.leaseBefore ? undefined : idOf(this.lease);
+    const { succeeded, current } = await compareAndSwap(key, base, value, lease);
+    if (!succeeded)
+      this.conflict = { current, diff: current && current.value !== value && diff(key, current.value, value) };
+    return succeeded;
   }
 }

@@ -1,7 +1,7 @@
-// How things are written for people. Users' text only ever becomes text.
+// Formats keys, sizes, times and IDs for display. User data only ever becomes text nodes, never markup.
 
 import { html } from "./lit-html.js";
-import { parts } from "./bytes.js";
+import { parts, utf8 } from "./bytes.js";
 
 const UNITS = ["bytes", "KiB", "MiB", "GiB", "TiB"];
 const AGES = [
@@ -10,20 +10,23 @@ const AGES = [
   [172_800, 3600, "h"],
   [Infinity, 86_400, "days"],
 ];
+const MOMENT = /^(\d{4}-\d\d-\d\d)(?:[ T](\d\d:\d\d(?::\d\d(?:\.\d+)?)?)(Z|[+-]\d\d:\d\d)?)?$/;
 
-/** Bytes as text, in which what nobody would see stands as escapes. */
+/** Display bytes as text. Invisible characters and invalid UTF-8 become escapes, except the characters in `plain`. */
 export function shown(bytes, plain = "") {
   return parts(bytes, plain).map(([piece, isEscape]) =>
-    isEscape ? html`<span class="escape" title="not visible, or not text">${piece}</span>` : piece,
+    isEscape ? html`<span class="escape" title="Invisible character or binary data">${piece}</span>` : piece,
   );
 }
 
-/** A key. Each part has its own writing direction, so that the order of the parts is always the same. */
+export const shownText = (text) => shown(utf8(text));
+
+/** Display a key. Each segment has its own writing direction, so right-to-left text cannot reorder the segments. */
 export function keyName(key) {
-  return key.split("/").map((part, at) => html`${at ? "/" : ""}<bdi>${shown(part)}</bdi>`);
+  return key.split("/").map((part, at) => html`${at ? html`/<wbr />` : ""}<bdi>${shown(part)}</bdi>`);
 }
 
-/** Of an error: what stands before it is where it came from. */
+/** Return the last line of an error, which follows the traceback. */
 export const lastLine = (bytes) => bytes.trim().split("\n").at(-1);
 
 export function size(bytes) {
@@ -37,7 +40,11 @@ export function count(number) {
   return Number(number).toLocaleString("en");
 }
 
-/** nanoseconds since 1970, as a text, since they are too many for a number. */
+export function plural(number, one, many = `${one}s`) {
+  return `${count(number)} ${Number(number) === 1 ? one : many}`;
+}
+
+/** Convert nanoseconds, which the API sends as a string because they exceed a JavaScript number. */
 export function milliseconds(nanoseconds) {
   return Number(BigInt(nanoseconds) / 1_000_000n);
 }
@@ -49,24 +56,46 @@ export function moment(at) {
   return `${day} ${pad(date.getHours())}:${pad(date.getMinutes())}:${pad(date.getSeconds())}`;
 }
 
+/**
+ * Parse "2026-03-01 14:30:05" as local time, or an ISO 8601 time with a zone. Returns the last millisecond of that second,
+ * so that the time displayed for a change includes the change. Throws an Error for any other text.
+ */
+export function parseMoment(typed) {
+  const [, day, time = "00:00", zone = ""] = MOMENT.exec(typed) ?? [];
+  const at = Date.parse(`${day}T${time}${zone}`);
+  if (!day || !(at > 0) || !new Date(day).toISOString().startsWith(day)) {
+    throw new Error(`Invalid time. Enter a time such as ${moment(Date.now())}.`);
+  }
+  return time.includes(".") ? at : at + 999;
+}
+
+/** Format milliseconds exactly, in the largest unit that divides them. */
+export function interval(duration) {
+  const [, unit, name] = AGES.findLast(([, one]) => duration % (one * 1000) === 0) ?? [0, 0.001, "ms"];
+  const number = duration / (unit * 1000);
+  return name === "days" ? plural(number, "day") : `${number} ${name}`;
+}
+
 export function span(seconds) {
   const [, unit, name] = AGES.find(([most]) => seconds < most);
   return `${Math.floor(seconds / unit)} ${name}`;
 }
 
-export function ago(at) {
-  const seconds = Math.max(0, (Date.now() - at) / 1000);
-  return seconds < 2 ? "just now" : `${span(seconds)} ago`;
+/** Display a time as "5 min ago" or "in 2 h", with the exact time as its tooltip. */
+export function relativeTime(at) {
+  const seconds = (Date.now() - at) / 1000;
+  const text = Math.abs(seconds) < 2 ? "just now" : seconds > 0 ? `${span(seconds)} ago` : `in ${span(-seconds)}`;
+  return html`<time title=${moment(at)}>${text}</time>`;
 }
 
-/** Ids of members and leases, as kvctl prints them. */
+/** Format a member or lease ID in hexadecimal, as kvctl does. */
 export function id(decimal) {
   return BigInt.asUintN(64, BigInt(decimal)).toString(16);
 }
 
-/** The number that the API takes; "0" for an empty text. */
+/** Convert a hexadecimal lease ID to the decimal form of the API. An empty text gives "0". */
 export function idOf(typed) {
   const digits = typed.trim();
-  if (!/^[0-9a-f]{0,16}$/i.test(digits)) throw new Error("A lease has an id of up to 16 digits: 0 to 9, a to f.");
+  if (!/^[0-9a-f]{0,16}$/i.test(digits)) throw new Error("A lease ID has up to 16 hexadecimal digits.");
   return String(BigInt.asIntN(64, BigInt(`0x${digits || 0}`)));
 }

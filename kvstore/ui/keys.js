@@ -1,29 +1,31 @@
-// The keys as a tree, now or as they were, and the value of one of them.
+// The Keys view: the keys as a tree, now or at a past revision, and the value of the selected key.
 
 import { html, nothing } from "./lit-html.js";
 import { wanted } from "./bytes.js";
-import { kvctl, tell } from "./commands.js";
-import { countFolders, readLevel, search } from "./tree.js";
-import { address, attempt, update } from "./screen.js";
+import { kvctl, record } from "./commands.js";
 import { count, keyName } from "./format.js";
+import { rangesOf } from "./history.js";
+import { address, attempt, update } from "./screen.js";
 import { Timeline } from "./timeline.js";
+import { countFolders, readLevel, search } from "./tree.js";
 import * as value from "./value.js";
+import { empty, loading, showMore } from "./widgets.js";
 
 const FOUND_MAX = 500;
-const SETTLE = 200; // milliseconds without a letter until it is looked up
+const DEBOUNCE_MS = 200;
 
 export const title = "Keys";
 
-const timeline = new Timeline("The keys as they were", (revision) => visit({ at: revision ?? undefined }));
-const opened = {}; // the parameters: {in: folder, key, at}, all bytes
+const timeline = new Timeline("As of", (revision) => visit({ at: revision ?? undefined }));
+const opened = {}; // the URL parameters, as bytes: {in: folder, key, at}
 const list = { rows: [], next: null, begins: "", looked: null, isDone: false };
-let reading = new AbortController(); // what fills the list
+let reading = new AbortController(); // aborts the requests that fill the list
 let timer = 0;
 
 const point = () => (opened.at ? { revision: opened.at } : null);
 
 export async function open(query, signal) {
-  const isOtherKey = query.key !== opened.key; // else the person has come back, or wants to see what is new
+  const isOtherKey = query.key !== opened.key; // otherwise the user has returned to the view or reloaded it
   const isSameList = isOtherKey && list.isDone && (query.in ?? "") === opened.in && query.at === opened.at;
   signal.addEventListener("abort", () => reading.abort());
   Object.assign(opened, { in: query.in ?? "", key: query.key, at: query.at });
@@ -35,17 +37,18 @@ export async function open(query, signal) {
   await Promise.all([...jobs, value.open(query.key, point(), signal)]);
 }
 
-export function refresh() {
-  return attempt(() => readFrom(list.begins));
+/** Reload the list after a write, and leave the write's command in the footer. */
+function refresh() {
+  return attempt(() => readFrom(list.begins, false));
 }
 
 function visit(parameters) {
   location.hash = address("keys", { ...opened, ...parameters });
 }
 
-function tellList() {
+function recordList() {
   const prefix = opened.in + list.begins;
-  tell(
+  record(
     opened.at
       ? kvctl(
           ["history", "state", "--keys-only", "--at", opened.at, ...(prefix ? ["--prefix"] : [])],
@@ -55,12 +58,12 @@ function tellList() {
   );
 }
 
-/** Fill the list anew, with what begins like this. */
-async function readFrom(begins) {
+/** Reload the list with the names that have the prefix `begins`. */
+async function readFrom(begins, isRecorded = true) {
   reading.abort();
   reading = new AbortController();
   Object.assign(list, { rows: [], next: null, begins, looked: null });
-  tellList();
+  if (isRecorded) recordList();
   await readOn();
 }
 
@@ -69,14 +72,14 @@ async function readOn() {
   const { begins, rows } = list;
   list.isDone = false;
   update();
-  const place = { folder: opened.in, begins, from: list.next ?? undefined, at: point(), signal };
-  list.next = await readLevel(place, (row) => {
+  const level = { folder: opened.in, begins, from: list.next ?? undefined, at: point(), signal };
+  list.next = await readLevel(level, (row) => {
     rows.push(row);
     update();
   });
   list.isDone = true;
   update();
-  await countFolders(rows, point(), signal).catch(() => {}); // they are only an addition
+  await countFolders(rows, point(), signal).catch(() => {}); // the counts are optional
   update();
 }
 
@@ -99,7 +102,7 @@ async function searchInside(part) {
 function onSearch(event) {
   clearTimeout(timer);
   const begins = wanted(event.target.value);
-  timer = setTimeout(() => attempt(() => readFrom(begins)), SETTLE);
+  timer = setTimeout(() => attempt(() => readFrom(begins)), DEBOUNCE_MS);
 }
 
 function onSearchInside(event) {
@@ -109,21 +112,21 @@ function onSearchInside(event) {
   attempt(() => (part ? searchInside(part) : readFrom("")));
 }
 
-export function page() {
+export function view() {
   return html`
-    ${timeline.template(opened.in)}
+    <div class="timelines">${timeline.view(rangesOf(opened.in))}</div>
     <div class="bar">
       ${crumbs()}
       <form role="search" @submit=${onSearchInside}>
         <input
           type="search"
           name="search"
-          placeholder="Begins with …   ⏎ anywhere in the name"
-          aria-label="Search: what the names begin with; Enter searches inside of all names below"
+          placeholder="Filter by prefix, or Enter to search"
+          aria-label="Filter by prefix, or press Enter to search all key names in this folder"
           @input=${onSearch}
         />
       </form>
-      <button ?disabled=${Boolean(opened.at)} @click=${() => value.begin(opened.in)}>New key</button>
+      <button ?disabled=${Boolean(opened.at)} @click=${() => value.create(opened.in)}>New key</button>
     </div>
     <div class="split ${value.isOpen() ? "open" : ""}">
       <section aria-label="Keys">
@@ -135,7 +138,7 @@ export function page() {
       ${
         value.isOpen()
           ? html`<section class="panel" aria-label="Value">
-              ${value.page({ isPast: Boolean(opened.at), close: () => visit({ key: undefined }), changed: refresh })}
+              ${value.view({ isPast: Boolean(opened.at), close: () => visit({ key: undefined }), changed: refresh })}
             </section>`
           : nothing
       }
@@ -147,7 +150,7 @@ function crumbs() {
   const folders = opened.in.split(/(?<=\/)/).filter(Boolean);
   const at = (number) => address("keys", { in: folders.slice(0, number).join(""), at: opened.at });
   return html`<nav class="crumbs" aria-label="Folder">
-    <a href=${at(0)}>all keys</a>
+    <a href=${at(0)}>All keys</a>
     ${folders.map((one, number) => html`<a href=${at(number + 1)}>${keyName(one)}</a>`)}
   </nav>`;
 }
@@ -162,8 +165,8 @@ function row({ path, isFolder, count: keys }) {
       href=${address("keys", isFolder ? { in: path, at } : { in: folder, key: path, at })}
       aria-current=${path === opened.key && !isFolder ? "true" : nothing}
     >
-      <span>${name ? keyName(name) : html`<i>no name</i>`}</span>
-      ${keys === null ? nothing : html`<small>${count(keys)}</small>`}
+      <span>${name ? keyName(name) : html`<i>empty name</i>`}</span>
+      ${keys === null ? nothing : html`<small title="Keys in this folder">${count(keys)}</small>`}
     </a>
   </li>`;
 }
@@ -175,19 +178,14 @@ function stop() {
 }
 
 function ending() {
-  if (!list.isDone) {
-    return html`<p class="note">
-      ${list.looked === null ? "Reading …" : `${count(list.looked)} names searched …`}
-      ${list.looked === null ? nothing : html`<button @click=${stop}>Stop</button>`}
-    </p>`;
+  const { isDone, looked, next, rows } = list;
+  if (!isDone && looked === null) return loading();
+  if (!isDone) return html`<p class="note">Searched ${count(looked)} keys … <button @click=${stop}>Stop</button></p>`;
+  if (next !== null) return showMore(readOn);
+  if (looked !== null) {
+    const first = rows.length === FOUND_MAX ? "First " : "";
+    return html`<p class="note">${first}${count(rows.length)} found in ${count(looked)} keys</p>`;
   }
-  if (list.next !== null) return html`<button @click=${() => attempt(readOn)}>Show more</button>`;
-  if (list.looked !== null) {
-    const most = list.rows.length === FOUND_MAX ? "the first " : "";
-    return html`<p class="note">${most}${count(list.rows.length)} found in ${count(list.looked)} names</p>`;
-  }
-  if (list.rows.length) return nothing;
-  return html`<p class="note">
-    ${opened.in || list.begins ? "No such keys" : "There are no keys"}${opened.at ? " then" : ""}.
-  </p>`;
+  if (rows.length) return nothing;
+  return empty(`${opened.in || list.begins ? "No matching keys" : "No keys"}${opened.at ? " at that time" : ""}.`);
 }

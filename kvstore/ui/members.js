@@ -1,22 +1,24 @@
-// Who is there, who leads, who lags, and what the leader will do next about its members.
+// The Members view: each member's role, replication lag and connectivity, and the leader's next membership change.
 
 import { html, nothing } from "./lit-html.js";
 import { call } from "./api.js";
-import { kvctl, tell } from "./commands.js";
+import { kvctl, record } from "./commands.js";
+import { count, id, plural, size, span } from "./format.js";
 import { every } from "./screen.js";
-import { count, id, size, span } from "./format.js";
+import { badge, loading, table } from "./widgets.js";
 
-const MILLISECONDS = 2000;
+const POLL_MS = 2000;
+const COLUMNS = { Member: "name", ID: "mono fit", Role: "", Lag: "", Connectivity: "", Version: "", "Client URLs": "" };
 
 export const title = "Members";
 
 let peers = [];
-let status = null; // of the asked member
+let status = null; // of the member that serves the web UI
 
 export async function open(_, signal) {
-  tell(kvctl(["peers", "--watch"]));
-  await every(MILLISECONDS, signal, async () => {
-    // The second one needs a right that not every user has, and a member that is well.
+  record(kvctl(["peers", "--watch"]));
+  await every(POLL_MS, signal, async () => {
+    // The status is optional: it needs a healthy member and a permission that not every user has.
     const [found, own] = await Promise.all([
       call("cluster/peers", {}, signal),
       call("maintenance/status", {}, signal).catch(() => null),
@@ -26,41 +28,24 @@ export async function open(_, signal) {
   });
 }
 
-export function page() {
-  if (!peers.length) return html`<p class="note">Asking the members …</p>`;
+export function view() {
+  if (!peers.length) return loading();
   return html`
     <h1>${summary()}</h1>
     ${status?.errors?.map((error) => html`<p class="problem" role="alert">${error}</p>`)}
-    <table class="cards">
-      <thead>
-        <tr>
-          <th>Member</th>
-          <th>State</th>
-          <th>Behind</th>
-          <th>Reaches</th>
-          <th>Version</th>
-          <th>For clients</th>
-        </tr>
-      </thead>
-      <tbody>
-        ${peers.map(row)}
-      </tbody>
-    </table>
-    ${status ? store() : nothing}
+    ${status ? statistics() : nothing} ${table(COLUMNS, peers.map(cells))}
   `;
 }
 
 function summary() {
-  const voters = peers.filter(({ member }) => !member.isLearner);
-  const well = peers.filter(({ answers }) => answers).length;
-  const leader = peers.find((peer) => peer.answers && leads(peer));
-  const reach = well === peers.length ? `All ${well} members answer` : `${well} of ${peers.length} members answer`;
-  if (leader) return `${peers.length === 1 ? "One member" : reach}; ${nameOf(leader.member)} leads`;
-  const needed = Math.floor(voters.length / 2) + 1;
-  return `${reach}, and nobody leads: writes wait until ${needed} of ${voters.length} voters reach each other`;
+  const voters = peers.filter(({ member }) => !member.isLearner).length;
+  const leader = peers.find((peer) => peer.answers && isLeader(peer));
+  const reachable = `${peers.filter(({ answers }) => answers).length} of ${plural(peers.length, "member")} reachable`;
+  if (leader) return `${reachable}; ${nameOf(leader.member)} is the leader`;
+  return `${reachable}; no leader. Writes need a quorum of ${Math.floor(voters / 2) + 1} of ${plural(voters, "voter")}.`;
 }
 
-function leads({ member, standing }) {
+function isLeader({ member, standing }) {
   return standing?.leader === member.ID;
 }
 
@@ -68,46 +53,49 @@ function nameOf(member) {
   return member.name || id(member.ID);
 }
 
-function row(peer) {
+function role(peer) {
+  if (!peer.answers) return badge("unreachable", "bad");
+  if (isLeader(peer)) return badge("leader", "good");
+  return peer.member.isLearner ? badge("learner", "active") : badge("follower");
+}
+
+function cells(peer) {
   const { member, answers, standing, lag = "0", next } = peer;
-  const state = !answers ? "silent" : leads(peer) ? "leads" : member.isLearner ? "learns" : "follows";
   const links = standing?.links ?? [];
   const lost = links.filter((link) => !link.answers);
-  return html`<tr>
-    <th data-label="Member">${nameOf(member)}<small>${id(member.ID)}</small></th>
-    <td data-label="State">
-      <span class="state ${state}">${state}</span>${next ? html`<small>${next}</small>` : nothing}
-    </td>
-    <td data-label="Behind">${!answers ? "?" : lag === "0" ? "up to date" : `${count(lag)} entries`}</td>
-    <td data-label="Reaches">
-      ${!standing ? "?" : lost.length ? `not ${lost.map(silence).join(", ")}` : links.length ? "all others" : "–"}
-    </td>
-    <td data-label="Version">${standing?.version ?? "?"}</td>
-    <td data-label="For clients">${(member.clientURLs ?? []).map(pageOf)}</td>
-  </tr>`;
+  return [
+    nameOf(member),
+    id(member.ID),
+    html`${role(peer)} ${next ? html`<small>${next}</small>` : nothing}`,
+    !answers ? "–" : lag === "0" ? "up to date" : plural(lag, "entry", "entries"),
+    lost.length ? `cannot reach ${lost.map(lostPeer).join(", ")}` : links.length ? "reaches all peers" : "–",
+    standing?.version ?? "–",
+    (member.clientURLs ?? []).map(uiLink),
+  ];
 }
 
-function silence({ member, since_ms: since = "0" }) {
+function lostPeer({ member, since_ms: since = "0" }) {
   const found = peers.find((peer) => peer.member.ID === member);
-  return `${found ? nameOf(found.member) : id(member)} for ${span(Number(since) / 1000)}`;
+  return `${found ? nameOf(found.member) : id(member)} (${span(Number(since) / 1000)})`;
 }
 
-/** A member serves this page, too. Its address is what an operator has typed, so only these two kinds become links. */
-function pageOf(url) {
+/** Link to a member's own web UI. An operator can advertise any URL, so only http and https become links. */
+function uiLink(url) {
   return /^https?:\/\//.test(url) ? html`<a href="${url.replace(/\/$/, "")}/ui/">${url}</a> ` : url;
 }
 
-function store() {
+function statistics() {
   const { header, dbSize = 0, dbSizeQuota = 0, raftTerm } = status;
-  const asked = peers.find(({ member }) => member.ID === header.member_id);
-  return html`<dl class="facts">
-    <dt>This page is from</dt>
-    <dd>${asked ? nameOf(asked.member) : id(header.member_id)}</dd>
-    <dt>Revision</dt>
-    <dd>${count(header.revision)}</dd>
-    <dt>Term</dt>
-    <dd>${count(raftTerm)}</dd>
-    <dt>Data</dt>
-    <dd>${size(dbSize)}${Number(dbSizeQuota) > 0 ? ` of ${size(dbSizeQuota)}` : ""}</dd>
+  const own = peers.find(({ member }) => member.ID === header.member_id);
+  const figure = (name, value) =>
+    html`<div class="panel">
+      <dt>${name}</dt>
+      <dd>${value}</dd>
+    </div>`;
+  const quota = Number(dbSizeQuota) > 0 ? html` <small>of ${size(dbSizeQuota)}</small>` : nothing;
+  return html`<dl class="statistics">
+    ${figure("Connected to", own ? nameOf(own.member) : id(header.member_id))}
+    ${figure("Revision", count(header.revision))} ${figure("Raft term", count(raftTerm))}
+    ${figure("Database size", [size(dbSize), quota])}
   </dl>`;
 }

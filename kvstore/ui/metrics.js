@@ -1,12 +1,13 @@
-// How much this member does and how long it takes, from its /metrics, while the view is open.
+// The Metrics view: this member's throughput, latency and resource use, polled from /metrics while the view is open.
 
 import { html, svg } from "./lit-html.js";
-import { tell } from "./commands.js";
+import { record } from "./commands.js";
 import { every } from "./screen.js";
 import { count, size } from "./format.js";
 
-const MILLISECONDS = 3000;
+const POLL_MS = 3000;
 const POINTS = 200; // ten minutes
+const POINTS_MIN = 20; // the time axis starts at one minute and grows with the data
 const HEIGHT = 40;
 
 const REQUEST = "etcd_server_request_duration_seconds";
@@ -22,27 +23,27 @@ const LINE = new RegExp(
 const isRead = (labels) => /type="(Range|ReadonlyTxn)"/.test(labels);
 const isWrite = (labels) => /type="(Put|Txn|DeleteRange)"/.test(labels);
 
-/** of: a number from two samples, or null where nothing has happened between them. */
+/** of: computes a value from two consecutive samples, or null if there were no events between them. */
 const PLOTS = [
   { name: "Writes", of: (step) => step.rate(`${REQUEST}_count`, isWrite), shown: perSecond },
-  { name: "A write takes", of: (step) => step.quantile(REQUEST, isWrite), shown: duration },
+  { name: "Write latency, p99", of: (step) => step.quantile(REQUEST, isWrite), shown: duration },
   { name: "Reads", of: (step) => step.rate(`${REQUEST}_count`, isRead), shown: perSecond },
-  { name: "A read takes", of: (step) => step.quantile(REQUEST, isRead), shown: duration },
-  { name: "Writing to disk takes", of: (step) => step.quantile(FSYNC), shown: duration },
-  { name: "A call to another member takes", of: (step) => step.quantile(ROUND_TRIP), shown: duration },
-  { name: "Processor", of: (step) => step.rate(CPU), shown: (value) => `${Math.round(value * 100)} % of a core` },
+  { name: "Read latency, p99", of: (step) => step.quantile(REQUEST, isRead), shown: duration },
+  { name: "WAL fsync, p99", of: (step) => step.quantile(FSYNC), shown: duration },
+  { name: "Peer round trip, p99", of: (step) => step.quantile(ROUND_TRIP), shown: duration },
+  { name: "CPU", of: (step) => step.rate(CPU), shown: (value) => `${Math.round(value * 100)}% of a core` },
   { name: "Memory", of: (step) => step.now(MEMORY), shown: size },
 ];
 
-export const title = "Rates";
+export const title = "Metrics";
 
 let last = null;
 const points = PLOTS.map(() => []);
 
 export async function open(_, signal) {
-  tell(`curl -s ${location.origin}/metrics`);
-  last = null; // what was between this visit and the one before is no step
-  await every(MILLISECONDS, signal, async () => {
+  record(`curl -s ${location.origin}/metrics`);
+  last = null; // do not compute a rate across the time in which the view was closed
+  await every(POLL_MS, signal, async () => {
     const response = await fetch("../metrics", { signal });
     if (!response.ok) throw new Error(`/metrics: ${response.statusText}`);
     const sample = { at: performance.now() / 1000, lines: parsed(await response.text()) };
@@ -70,14 +71,14 @@ class Step {
 
   rate(name, isMeant) {
     const grown = sum(this.after.lines, name, isMeant) - sum(this.before.lines, name, isMeant);
-    return Math.max(0, grown) / (this.after.at - this.before.at); // a member that was restarted begins at 0
+    return Math.max(0, grown) / (this.after.at - this.before.at); // counters reset when the member restarts
   }
 
   now(name) {
     return sum(this.after.lines, name);
   }
 
-  /** How long the slowest of a hundred took, at most: the bound of its bucket. */
+  /** Return the upper bound of the bucket that contains the 99th percentile. */
   quantile(name, isMeant = () => true) {
     const counts = new Map();
     for (const [lines, sign] of [
@@ -106,16 +107,13 @@ function perSecond(value) {
 }
 
 function duration(seconds) {
-  return seconds < 1 ? `up to ${Number((seconds * 1000).toPrecision(2))} ms` : `up to ${seconds.toPrecision(2)} s`;
+  return seconds < 1 ? `≤ ${Number((seconds * 1000).toPrecision(2))} ms` : `≤ ${seconds.toPrecision(2)} s`;
 }
 
-export function page() {
+export function view() {
   return html`
+    <h1>Metrics of this member <small>sampled every 3 s while this view is open, for up to 10 minutes</small></h1>
     <div class="plots">${PLOTS.map(plot)}</div>
-    <p class="note">
-      Of this member, for the last ten minutes that this view was open. How long something takes is that of 99 out of
-      100.
-    </p>
   `;
 }
 
@@ -123,10 +121,10 @@ function plot({ name, shown }, at) {
   const values = points[at];
   const newest = values.at(-1) ?? null;
   const most = Math.max(...values.filter((value) => value !== null), Number.MIN_VALUE);
-  const top =
-    values.length > 1 && most > Number.MIN_VALUE ? `the most: ${shown(most).replace("up to ", "")}` : "\u00a0";
+  const top = values.length > 1 && most > Number.MIN_VALUE ? `peak ${shown(most).replace("≤ ", "")}` : "\u00a0";
+  const step = POINTS / Math.max(values.length - 1, POINTS_MIN);
   const dots = values.map((value, x) =>
-    value === null ? null : [x + POINTS - values.length, HEIGHT * (1 - value / most)],
+    value === null ? null : [POINTS - (values.length - 1 - x) * step, HEIGHT * (1 - value / most)],
   );
   return html`<figure class="panel">
     <figcaption>${name}<b>${newest === null ? "–" : shown(newest)}</b></figcaption>
@@ -137,9 +135,9 @@ function plot({ name, shown }, at) {
   </figure>`;
 }
 
-/** A gap in the values is one in the line. */
+/** Return the SVG path. Missing values leave a gap, and an isolated value is drawn as a dot. */
 function pathOf(dots) {
   return (
-    dots.map((dot, at) => (dot ? `${dots[at - 1] ? "L" : "M"}${dot[0]} ${dot[1].toFixed(1)}` : "")).join("") || "M0 0"
+    dots.map((dot, at) => (dot ? `${dots[at - 1] ? "L" : "M"}${dot[0]} ${dot[1].toFixed(1)}h0` : "")).join("") || "M0 0"
   );
 }

@@ -1,218 +1,190 @@
-// Task queues: what waits, runs and is dead; and one task with all that is known of it.
+// The Tasks view: the task queues, their tasks, and the details of one task.
 
 import { html, nothing } from "./lit-html.js";
 import { call } from "./api.js";
 import { beginning, fromBase64, fromUtf8, utf8 } from "./bytes.js";
-import { kvctl, quoted, tell } from "./commands.js";
-import { address, attempt, every, update } from "./screen.js";
-import { ago, count, lastLine, moment, shown, size } from "./format.js";
+import { kvctl, quoted, record } from "./commands.js";
+import { block } from "./content.js";
+import { count, keyName, lastLine, relativeTime, shown, shownText } from "./format.js";
+import { countLink, listTasks, pauseButton } from "./queues.js";
+import { groupOf } from "./reserved.js";
+import { address, every } from "./screen.js";
+import { badge, empty, loading, showMore, table, tabs } from "./widgets.js";
+import { perform } from "./writes.js";
 
-const MILLISECONDS = 2000;
+const POLL_MS = 2000;
 const PAGE = 50;
-const SHOWN = 4096; // bytes of arguments and results
-const STATES = ["WAITING", "DELAYED", "BLOCKED", "RUNNING", "DONE", "FAILED", "CANCELLED"];
-const ENDED = ["DONE", "FAILED", "CANCELLED"];
+const DETAIL_BYTES = 100;
+const STATES = {
+  WAITING: ["waiting", ""],
+  DELAYED: ["delayed", "warn"],
+  BLOCKED: ["blocked", "warn"],
+  RUNNING: ["running", "active"],
+  DONE: ["completed", "good"],
+  FAILED: ["dead-lettered", "bad"],
+  CANCELLED: ["cancelled", ""],
+};
+const QUEUE_COLUMNS = {
+  Queue: "name wide",
+  Waiting: "number",
+  Delayed: "number",
+  Running: "number",
+  "Dead letters": "number",
+  Workers: "number",
+  "": "actions",
+};
+const MESSAGE_COLUMNS = { Message: "name", "Consumer group": "", State: "fit", Details: "", ID: "mono faint" };
+const TASK_COLUMNS = { Task: "name", Queue: "", State: "fit", Details: "", ID: "mono faint" };
 
 export const title = "Tasks";
 
-const opened = {}; // the parameters: {queue, state, id}, as bytes
+const opened = {}; // the URL parameters, as bytes: {queue, state, id}
 const found = { queues: null, tasks: [], more: false, one: null };
-let most = PAGE;
+let limit = PAGE;
 
 export async function open(query, signal) {
   for (const name of ["queue", "state", "id"]) opened[name] = query[name] ?? "";
-  Object.assign(found, { tasks: [], more: false, one: null });
-  most = PAGE;
-  tellCommand();
-  await every(MILLISECONDS, signal, () => read(signal));
+  Object.assign(found, { tasks: null, more: false, one: null });
+  limit = PAGE;
+  recordCommand();
+  await every(POLL_MS, signal, () => read(signal));
 }
 
-function tellCommand() {
+function recordCommand() {
   const { id, queue, state } = opened;
-  if (id) tell(kvctl(["task", "show"], id));
+  if (id) record(kvctl(["task", "show"], id));
   else if (state || queue) {
-    const words = [...(queue ? ["--queue", quoted(queue)] : []), ...(state ? ["--state", state.toLowerCase()] : [])];
-    tell(kvctl(["task", "list", ...words]));
-  } else tell(kvctl(["task", "queue", "-w", "table"]));
+    const byState = state ? ["--state", quoted(state.toLowerCase())] : [];
+    record(kvctl(["task", "list", ...(queue ? ["--queue", quoted(queue)] : []), ...byState]));
+  } else record(kvctl(["task", "queue", "-w", "table"]));
 }
 
+/** The queues of consumer groups belong to the Topics view. They are listed here only when one is selected. */
 async function read(signal) {
   if (opened.id) {
     found.one = (await call("tasks/get", { id: fromUtf8(opened.id) }, signal)).status;
     return;
   }
-  const request = { queue: fromUtf8(opened.queue), state: opened.state || 0, limit: most };
-  const [{ queues = [] }, { tasks = [], more = false }] = await Promise.all([
+  const request = { queue: fromUtf8(opened.queue), state: opened.state || 0 };
+  const [{ queues = [] }, page] = await Promise.all([
     call("tasks/queues", {}, signal),
-    call("tasks/list", request, signal),
+    listTasks(request, limit, signal, ({ task }) => opened.queue || groupOf(queueOf(task)) === null),
   ]);
-  Object.assign(found, { queues, tasks, more });
+  Object.assign(found, page, { queues: queues.filter(({ name }) => groupOf(name) === null) });
 }
 
-/** Change something, and look at once what came of it. */
-function change(path, request, command) {
-  return attempt(async () => {
-    tell(command);
-    await call(path, request);
-    await read();
-  });
+const queueOf = (task) => utf8(task.queue ?? "default");
+
+/** A consumer group's task has no name, so it is named after the key of its message. */
+function nameOf(task) {
+  if (groupOf(queueOf(task)) !== null) return html`<span class="mono">${keyName(fromBase64(task.payload))}</span>`;
+  return task.name ? shownText(task.name) : html`<i>unnamed</i>`;
 }
 
-export function page() {
-  if (opened.id) return one();
-  if (found.queues === null) return html`<p class="note">Reading …</p>`;
-  if (!found.queues.length) {
-    return html`<p class="note">
-      There are no task queues. The first task makes one: <code>kvctl task submit</code>.
-    </p>`;
-  }
+export function view() {
+  if (opened.id) return found.one ? details(found.one) : loading();
+  if (found.queues === null) return loading();
+  const group = groupOf(opened.queue);
+  if (group !== null) return taskList(html`Messages of consumer group <bdi>${shown(group)}</bdi>`);
   return html`
-    <table class="cards">
-      <thead>
-        <tr>
-          <th>Queue</th>
-          <th>Waiting</th>
-          <th>Delayed</th>
-          <th>Running</th>
-          <th>Dead</th>
-          <th>Workers</th>
-          <th></th>
-        </tr>
-      </thead>
-      <tbody>
-        ${found.queues.map(queueRow)}
-      </tbody>
-    </table>
-    ${tasks()}
-  `;
-}
-
-function queueRow({ name, paused, waiting = 0, delayed = 0, running = 0, dead = 0, workers = 0, concurrency, rate }) {
-  const queue = utf8(name);
-  const link = (number, state) =>
-    html`<a href=${address("tasks", { queue, state })} class=${state === "FAILED" && Number(number) ? "removed" : ""}
-      >${count(number)}</a
-    >`;
-  const flag = paused ? "--resume" : "--pause";
-  return html`<tr>
-    <th data-label="Queue">
-      <a href=${address("tasks", { queue })}><bdi>${shown(queue)}</bdi></a>
-      ${concurrency ? html`<small>${count(concurrency)} at once</small>` : nothing}
-      ${rate ? html`<small>${rate}/s</small>` : nothing}
-    </th>
-    <td data-label="Waiting">${link(waiting, "WAITING")}</td>
-    <td data-label="Delayed">${link(delayed, "DELAYED")}</td>
-    <td data-label="Running">${link(running, "RUNNING")}</td>
-    <td data-label="Dead">${link(dead, "FAILED")}</td>
-    <td data-label="Workers">${count(workers)}</td>
-    <td>
-      <button @click=${() => change("tasks/queue", { name, paused: !paused }, kvctl(["task", "queue", flag], queue))}>
-        ${paused ? "Resume" : "Pause"}
-      </button>
-    </td>
-  </tr>`;
-}
-
-function tasks() {
-  const { queue, state } = opened;
-  return html`
-    <div class="bar filters">
-      <h2>${queue ? html`Tasks of <bdi>${shown(queue)}</bdi>` : "All tasks"}</h2>
-      ${["", ...STATES].map(
-        (one) =>
-          html`<a
-            class="button"
-            aria-current=${one === state ? "true" : nothing}
-            href=${address("tasks", { queue, state: one })}
-          >
-            ${one.toLowerCase() || "all"}
-          </a>`,
-      )}
-    </div>
+    <h1>Queues</h1>
     ${
-      found.tasks.length
-        ? html`<ul class="rows">
-            ${found.tasks.map(taskRow)}
-          </ul>`
-        : html`<p class="note">There are none.</p>`
+      found.queues.length
+        ? [
+            table(QUEUE_COLUMNS, found.queues.map(queueCells)),
+            taskList(opened.queue ? html`Tasks in <bdi>${shown(opened.queue)}</bdi>` : "Tasks"),
+          ]
+        : empty(html`No task queues. Submitting a task creates its queue: <code>kvctl task submit</code>.`)
     }
-    ${found.more ? html`<button @click=${showMore}>Show more</button>` : nothing}
   `;
 }
 
-function showMore() {
-  most += PAGE;
-  attempt(() => read());
+function queueCells({ name, paused, waiting = 0, delayed = 0, running = 0, dead = 0, workers = 0, concurrency, rate }) {
+  const queue = utf8(name);
+  const link = (number, state, tone) => countLink(number, address("tasks", { queue, state }), tone);
+  return [
+    html`<a href=${address("tasks", { queue })}><bdi>${shown(queue)}</bdi></a>
+      ${paused ? badge("paused", "warn") : nothing}
+      ${concurrency ? html`<small>concurrency ${count(concurrency)}</small>` : nothing}
+      ${rate ? html`<small>rate limit ${rate}/s</small>` : nothing}`,
+    link(waiting, "WAITING"),
+    link(delayed, "DELAYED"),
+    link(running, "RUNNING"),
+    link(dead, "FAILED", "bad"),
+    count(workers),
+    pauseButton(name, paused, read),
+  ];
 }
 
-function taskRow({ task, state, progress, error }) {
-  const id = utf8(task.id);
-  return html`<li>
-    <a data-row href=${address("tasks", { id })}>
-      <span><b>${shown(utf8(task.name ?? ""))}</b> <small>${shown(id)}</small></span>
-      <span>
-        <small>${shown(beginning(lastLine(utf8((state === "RUNNING" ? progress : error) ?? "")), 100))}</small>
-        <span class="state ${state.toLowerCase()}">${state.toLowerCase()}</span>
-      </span>
-    </a>
-  </li>`;
-}
-
-function one() {
-  if (!found.one) return html`<p class="note">Reading …</p>`;
-  const { task, state, attempt: number = 0, progress, error, result, time_ms: time } = found.one;
-  const id = utf8(task.id);
-  const { id: request } = task;
-  const queue = utf8(task.queue ?? "default");
-  const isEnded = ENDED.includes(state);
-  return html`<section class="panel">
-    <h2><span>${shown(utf8(task.name ?? ""))}</span><a class="button" href=${address("tasks", { queue })}>Back</a></h2>
-    <dl class="facts">
-      <dt>State</dt>
-      <dd><span class="state ${state.toLowerCase()}">${state.toLowerCase()}</span>${when(time)}</dd>
-      <dt>Id</dt>
-      <dd>${shown(id)}</dd>
-      <dt>Queue</dt>
-      <dd>${shown(queue)}</dd>
-      <dt>Attempt</dt>
-      <dd>${count(number)}<small>of ${count((task.retries ?? 3) + 1)}</small></dd>
-      ${progress ? [html`<dt>Progress</dt>`, html`<dd>${shown(utf8(progress))}</dd>`] : nothing}
-    </dl>
-    <div class="buttons">
-      ${
-        ["FAILED", "CANCELLED"].includes(state)
-          ? html`<button
-              class="primary"
-              @click=${() => change("tasks/retry", { id: request }, kvctl(["task", "retry"], id))}
-            >
-              Try again
-            </button>`
-          : nothing
-      }
-      ${
-        isEnded
-          ? nothing
-          : html`<button @click=${() => change("tasks/cancel", { id: request }, kvctl(["task", "cancel"], id))}>
-              Cancel this task
-            </button>`
-      }
+function taskList(heading) {
+  const { queue, state } = opened;
+  const { tasks, more } = found;
+  const columns = groupOf(queue) === null ? TASK_COLUMNS : MESSAGE_COLUMNS;
+  const filter = (one) => [STATES[one]?.[0] ?? "all", address("tasks", { queue, state: one }), one === state];
+  return html`
+    <div class="bar section">
+      <h1>${heading}</h1>
+      ${tabs("State", ["", ...Object.keys(STATES)].map(filter))}
     </div>
-    ${content("Error", utf8(error ?? ""))} ${content("Arguments", fromBase64(task.payload))}
-    ${content("Result", fromBase64(result))}
-  </section>`;
+    ${tasks === null ? loading() : tasks.length ? table(columns, tasks.map(taskCells)) : nothing}
+    ${more ? showMore(() => ((limit += PAGE), read())) : tasks?.length === 0 ? empty("No matching tasks.") : nothing}
+  `;
 }
 
-function when(time) {
+function taskCells({ task, state, progress, error, time_ms: time }) {
+  const id = utf8(task.id);
+  const detail = lastLine(utf8((state === "RUNNING" ? progress : error) ?? ""));
+  return [
+    html`<a data-row href=${address("tasks", { id })}>${nameOf(task)}</a>`,
+    shown(groupOf(queueOf(task)) ?? queueOf(task)),
+    badge(...STATES[state]),
+    detail ? shown(beginning(detail, DETAIL_BYTES)) : when(state, time),
+    shown(id),
+  ];
+}
+
+function when(state, time) {
   if (!Number(time ?? 0)) return nothing;
-  const at = Number(time);
-  return html`<small
-    >${at > Date.now() ? `until ${moment(at)}` : html`<time title=${moment(at)}>${ago(at)}</time>`}</small
-  >`;
+  return html`<span class="note">${state === "DELAYED" ? "due " : ""}${relativeTime(Number(time))}</span>`;
 }
 
-function content(name, bytes) {
-  if (!bytes) return nothing;
-  return html`<h3>${name}</h3>
-    <pre class="value">${shown(beginning(bytes, SHOWN), "\n\t")}</pre>
-    ${bytes.length > SHOWN ? html`<p class="note">the first ${size(SHOWN)} of ${size(bytes.length)}</p>` : nothing}`;
+function details({ task, state, attempt = 0, progress, error, result, time_ms: time }) {
+  const id = utf8(task.id);
+  const queue = queueOf(task);
+  const group = groupOf(queue);
+  const act = (action) => () => perform(`tasks/${action}`, { id: task.id }, kvctl(["task", action], id), read);
+  const section = (name, bytes) =>
+    bytes
+      ? html`<h3>${name}</h3>
+          ${block(bytes)}`
+      : nothing;
+  return html`
+    <div class="bar">
+      <h1>${nameOf(task)}</h1>
+      ${["FAILED", "CANCELLED"].includes(state) ? html`<button class="primary" @click=${act("retry")}>Retry</button>` : nothing}
+      ${["DONE", "FAILED", "CANCELLED"].includes(state) ? nothing : html`<button @click=${act("cancel")}>Cancel task</button>`}
+      <a class="button" href=${address("tasks", { queue })}>Back</a>
+    </div>
+    <section class="panel">
+      <dl class="facts">
+        <dt>State</dt>
+        <dd>${badge(...STATES[state])} ${when(state, time)}</dd>
+        <dt>ID</dt>
+        <dd class="mono">${shown(id)}</dd>
+        <dt>${group === null ? "Queue" : "Consumer group"}</dt>
+        <dd>${shown(group ?? queue)}</dd>
+        <dt>Attempts</dt>
+        <dd>${count(attempt)} of ${count((task.retries ?? 3) + 1)}</dd>
+        ${
+          progress
+            ? html`<dt>Progress</dt>
+                <dd>${shownText(progress)}</dd>`
+            : nothing
+        }
+      </dl>
+      ${section("Error", utf8(error ?? ""))}
+      ${group === null ? section("Arguments", fromBase64(task.payload)) : nothing}
+      ${section("Result", fromBase64(result))}
+    </section>
+  `;
 }

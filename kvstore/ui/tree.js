@@ -1,16 +1,16 @@
-// The keys as a tree by "/", one level at a time. What lies below a large folder is skipped, not read.
+// Reads the keys as a tree split at "/", one level at a time. The contents of large folders are skipped, not read.
 
 import { call, range } from "./api.js";
 import { prefixEnd, toBase64 } from "./bytes.js";
 
 const PAGE = 100;
-const SCAN = 10_000; // names that are asked for at most
-const SMALL = 200; // names in a folder that cost less than another request
-const PROBE = 1000; // names that show whether the folders are small
+const SCAN = 10_000; // the most keys in one request
+const SMALL = 200; // reading a folder with this many keys is cheaper than another request
+const PROBE = 1000; // keys that are read to find out whether the folders are small
 
 /**
- * The next rows of a folder: {path, isFolder}. Returns where the next page begins, or null at the end.
- * begins: how their names begin. add: gets each row as soon as it is known.
+ * Read the next page of a folder's rows, each {path, isFolder}. Returns the start of the next page, or null at the end.
+ * begins: a prefix of the names in the folder. add: called with each row as soon as it is known.
  */
 export async function readLevel({ folder, begins = "", from = folder + begins, at, signal }, add) {
   const end = prefixEnd(folder + begins);
@@ -31,7 +31,7 @@ export async function readLevel({ folder, begins = "", from = folder + begins, a
     }
     if (!more) return null;
     from = last.isFolder ? prefixEnd(last.path) : `${last.path}\0`;
-    // Small folders are read with all that is in them, many at a time. What lies in large ones is skipped.
+    // Small folders are read whole, many per request. The contents of large folders are skipped.
     const each = kvs.length / (rows - before);
     const areSmall = rows - before > 1 && each <= SMALL;
     limit = areSmall ? Math.min(SCAN, Math.ceil(each * (PAGE - rows + 1))) : isProbed ? PAGE : PROBE;
@@ -40,7 +40,7 @@ export async function readLevel({ folder, begins = "", from = folder + begins, a
   return from;
 }
 
-/** Fills in how many keys the folders have; not for a state that is compacted. */
+/** Fill in the number of keys in each folder. This fails for a compacted revision. */
 export async function countFolders(rows, at, signal) {
   const folders = rows.filter((row) => row.isFolder && row.count === null);
   const { revision = 0 } = at ?? {};
@@ -54,20 +54,20 @@ export async function countFolders(rows, at, signal) {
   }
 }
 
-/** All keys below the folder whose names have the text in them: yields {found, looked} for every so many names. */
+/** Find the keys below a folder that contain a text. Yields {found, looked} after each request. */
 export async function* search(folder, wanted, at, signal) {
   const end = prefixEnd(folder);
   const small = lower(wanted);
   let looked = 0;
   for (let from = folder, more = true; more;) {
-    const answer = await range(from, end, { at, limit: SCAN, keysOnly: true, signal });
-    const keys = answer.kvs.map(({ key }) => key);
+    const response = await range(from, end, { at, limit: SCAN, keysOnly: true, signal });
+    const keys = response.kvs.map(({ key }) => key);
     looked += keys.length;
     yield { found: keys.filter((key) => lower(key.slice(folder.length)).includes(small)), looked };
-    more = answer.more;
+    more = response.more;
     from = `${keys.at(-1)}\0`;
   }
 }
 
-/** Only of a to z: the other characters here are bytes. */
+/** Lower-case ASCII letters only, because the other characters are UTF-8 bytes. */
 const lower = (bytes) => bytes.replace(/[A-Z]+/g, (letters) => letters.toLowerCase());

@@ -1,106 +1,120 @@
-// One key: its value, who wrote it, its lease; and the deletion of it.
+// The panel for one key: its value, its metadata, and the buttons to edit, delete and download it.
 
 import { html, nothing } from "./lit-html.js";
-import { call, range, stream } from "./api.js";
-import { array, beginning, escaped, text, toBase64 } from "./bytes.js";
-import { kvctl, kvctlTxn, tell } from "./commands.js";
+import { call, range } from "./api.js";
+import { array, beginning, escaped, text } from "./bytes.js";
+import { kvctl, record } from "./commands.js";
+import { decode, headerList } from "./content.js";
 import { Editor } from "./editor.js";
-import { address, attempt, update } from "./screen.js";
-import { ago, count, id, keyName, milliseconds, moment, shown, size, span } from "./format.js";
+import { count, id, keyName, milliseconds, relativeTime, shown, size, span } from "./format.js";
+import { readChanges } from "./history.js";
+import { formatJson } from "./json.js";
+import { address, attempt, keyAddress, update } from "./screen.js";
+import { confirmButton, loading } from "./widgets.js";
+import { compareAndSwap } from "./writes.js";
 
-const SHOWN = 16_384; // bytes of a long value that are shown at first
+const INITIAL_BYTES = 16_384; // of a long value, until the user asks for all of it
 
 const state = {
   key: undefined,
   kv: null,
-  content: null, // what is shown of its value
-  isRead: false,
-  change: null, // the one that wrote it
+  content: null, // the result of contentOf(), cached because a long value takes a while
+  isLoaded: false,
+  change: null, // the change that wrote the value
   lease: null,
   isWhole: false,
-  isSure: false, // that it shall be deleted
+  isRaw: false,
 };
 let editor = null;
 
 export const isOpen = () => state.key !== undefined || editor !== null;
 
 export async function open(key, at, signal) {
-  const isOther = key !== state.key;
-  if (isOther) editor = null;
-  Object.assign(state, { key, isWhole: false, isSure: false });
-  if (isOther) Object.assign(state, { kv: null, isRead: false });
+  if (key !== state.key) {
+    editor = null;
+    Object.assign(state, { key, kv: null, isLoaded: false, isRaw: false });
+  }
   if (key === undefined) return;
-  tell(at ? kvctl(["history", "state", "--at", at.revision], key) : kvctl(["get"], key));
-  const { kvs } = await range(key, "", { at, signal });
-  const kv = kvs[0] ?? null;
-  Object.assign(state, { kv, content: kv && contentOf(kv.value, false), isRead: true, change: null, lease: null });
-  update();
-  if (!state.kv) return;
-  const found = await Promise.all([lastChange(state.kv, signal), at ? null : leaseOf(state.kv, signal)]);
-  [state.change, state.lease] = found;
+  record(at ? kvctl(["history", "state", "--at", at.revision], key) : kvctl(["get"], key));
+  await load(at, signal);
+}
+
+async function load(at = null, signal = undefined) {
+  const { key } = state;
+  const [kv = null] = (await range(key, "", { at, signal })).kvs;
+  if (key !== state.key) return;
+  display({ kv, isLoaded: true, isWhole: false, change: null, lease: null });
+  if (!kv) return;
+  [state.change, state.lease] = await Promise.all([lastChange(kv, signal), at ? null : leaseOf(kv, signal)]);
   update();
 }
 
-/** Write a new key. */
-export function begin(folder) {
+function display(changes) {
+  Object.assign(state, changes);
+  state.content = state.kv && contentOf(state);
+  update();
+}
+
+/** Open the editor for a new key. */
+export function create(folder) {
   editor = new Editor(null, folder);
   update();
 }
 
-/** When and by whom. It is an addition: without it, the value is still right. */
+/** Return the change that wrote the value, or null if history is not available. */
 async function lastChange({ key, mod_revision: revision }, signal) {
-  const request = { key: toBase64(key), from_revision: revision, to_revision: revision, limit: 1 };
+  const request = { from_revision: revision, to_revision: revision, limit: 1 };
   try {
-    for await (const { changes = [] } of stream("history/read", request, signal)) if (changes.length) return changes[0];
+    return (await readChanges([[key, ""]], request, signal)).changes[0] ?? null;
   } catch (error) {
     if (error.name === "AbortError") throw error;
+    return null;
   }
-  return null;
 }
 
 async function leaseOf({ lease }, signal) {
   return lease === "0" ? null : call("lease/timetolive", { ID: lease }, signal);
 }
 
-/** close: leave the key. changed: the list has to be read again. */
-export function page({ isPast, close, changed }) {
+/** close: closes the panel. changed: reloads the list of keys. */
+export function view({ isPast, close, changed }) {
   if (editor) {
     const done = (key) => {
       editor = null;
       changed();
-      if (key === state.key) attempt(() => open(key, null));
-      else if (key) location.hash = address("keys", { in: key.slice(0, key.lastIndexOf("/") + 1), key });
+      if (key === state.key) attempt(load);
+      else location.hash = keyAddress(key);
       update();
     };
-    return editor.page(done, () => ((editor = null), update()));
+    return editor.view(done, () => ((editor = null), update()));
   }
-  const { key, kv, isRead } = state;
+  const { key, kv } = state;
   return html`
     <h2>
-      <span>${keyName(key)}</span><button class="close" aria-label="Close" title="Close" @click=${close}>✕</button>
+      <span class="mono">${keyName(key)}</span>
+      <button class="quiet" aria-label="Close" title="Close" @click=${close}>✕</button>
     </h2>
-    ${kv ? [facts(kv), buttons(kv, isPast, changed), content(kv.value)] : missing(isRead, isPast)}
+    ${kv ? [facts(kv), buttons(kv, isPast, changed), content(kv)] : missing(isPast)}
   `;
 }
 
-function missing(isRead, isPast) {
-  return html`<p class="note">
-    ${!isRead ? "Reading …" : isPast ? "This key did not exist then." : "This key does not exist."}
-  </p>`;
+function missing(isPast) {
+  if (!state.isLoaded) return loading();
+  return html`<p class="note">${isPast ? "This key did not exist at that time." : "This key does not exist."}</p>`;
 }
 
 function facts(kv) {
   const { change, lease } = state;
-  const at = change && Number(change.time) ? milliseconds(change.time) : null;
+  const ttl = Number(lease?.TTL ?? 0);
   return html`<dl class="facts">
-    <dt>Changed</dt>
+    <dt>Modified</dt>
     <dd>
-      ${at === null ? nothing : html`<time title=${moment(at)}>${ago(at)}</time>`}
+      ${Number(change?.time ?? 0) ? relativeTime(milliseconds(change.time)) : nothing}
       ${change?.user ? html`by <b><bdi>${change.user}</bdi></b>` : nothing}
       <small>revision ${count(kv.mod_revision)}</small>
     </dd>
     <dt>Version</dt>
-    <dd>${count(kv.version)}<small>since revision ${count(kv.create_revision)}</small></dd>
+    <dd>${count(kv.version)} <small>created at revision ${count(kv.create_revision)}</small></dd>
     <dt>Size</dt>
     <dd>${size(kv.value.length)}</dd>
     ${
@@ -108,52 +122,63 @@ function facts(kv) {
         ? nothing
         : html`<dt>Lease</dt>
             <dd>
-              <a href=${address("leases", { id: id(kv.lease) })}>${id(kv.lease)}</a>
-              ${lease ? html`<small>${timeLeft(Number(lease.TTL ?? 0))}</small>` : nothing}
+              <a class="mono" href=${address("leases", { id: id(kv.lease) })}>${id(kv.lease)}</a>
+              ${lease ? html`<small>${ttl > 0 ? `expires in ${span(ttl)}` : "expiring"}</small>` : nothing}
             </dd>`
     }
   </dl>`;
 }
 
-const timeLeft = (seconds) => (seconds > 0 ? `${span(seconds)} left` : "at its end");
-
 function buttons(kv, isPast, changed) {
+  const edit = () => ((editor = new Editor(kv)), update());
   return html`<div class="buttons">
     ${
       isPast
         ? nothing
-        : html`<button class="primary" @click=${() => ((editor = new Editor(kv)), update())}>Edit</button> ${
-              state.isSure
-                ? html`<button class="danger" @click=${() => remove(kv, changed)}>Yes, delete this key</button>`
-                : html`<button @click=${() => ((state.isSure = true), update())}>Delete</button>`
-            }`
+        : html`<button class="primary" @click=${edit}>Edit</button>
+            ${confirmButton(kv, "Delete", "Delete this key", () => attempt(() => remove(kv, changed)))}`
     }
-    <a class="button" href=${address("changes", { key: kv.key })}>Changes</a>
-    <button @click=${() => save(kv)}>Download</button>
+    <a class="button" href=${address("changes", { key: kv.key })}>History</a>
+    <button @click=${() => download(kv)}>Download</button>
+    ${
+      state.content.hasRaw
+        ? html`<label class="check end" title="Show the value exactly as it is stored">
+            <input
+              type="checkbox"
+              name="raw"
+              .checked=${state.isRaw}
+              @change=${() => display({ isRaw: !state.isRaw })}
+            />
+            Raw
+          </label>`
+        : nothing
+    }
   </div>`;
 }
 
-function content(value) {
-  const isLong = value.length > SHOWN && !state.isWhole;
+function content({ value }) {
+  const { headers, body, isCut } = state.content;
   return html`
-    <pre class="value" tabindex="0">${state.content}</pre>
-    ${isLong ? html`<button @click=${showAll}>Show all ${size(value.length)}</button>` : nothing}
+    ${headerList(headers)}
+    <pre class="value" tabindex="0">${body}</pre>
+    ${isCut ? html`<button @click=${() => display({ isWhole: true })}>Show all ${size(value.length)}</button>` : nothing}
   `;
 }
 
-function showAll() {
-  Object.assign(state, { isWhole: true, content: contentOf(state.kv.value, true) });
-  update();
+function contentOf({ kv: { key, value }, isRaw, isWhole }) {
+  const message = decode(key, value);
+  const formatted = formatJson(message.body) ?? message.body;
+  const bytes = isRaw ? value : formatted;
+  const isLong = bytes.length > INITIAL_BYTES;
+  const isCut = isLong && !isWhole;
+  let body;
+  if (!bytes) body = html`<i>empty</i>`;
+  else if (isLong && isWhole) body = text(bytes) ?? escaped(bytes, "\n\t");
+  else body = shown(beginning(bytes, INITIAL_BYTES), "\n\t");
+  return { headers: isRaw ? [] : message.headers, body, isCut, hasRaw: formatted !== value };
 }
 
-/** What is shown of a value. It is made once, since a long one takes a while. */
-function contentOf(value, isWhole) {
-  if (!value) return html`<i>empty</i>`;
-  if (!isWhole && value.length > SHOWN) return shown(beginning(value, SHOWN), "\n\t");
-  return text(value) ?? (value.length > SHOWN ? escaped(value, "\n\t") : shown(value, "\n\t"));
-}
-
-function save({ key, value }) {
+function download({ key, value }) {
   const link = document.createElement("a");
   link.href = URL.createObjectURL(new Blob([array(value)]));
   link.download = (text(key) ?? "value").split("/").filter(Boolean).at(-1) ?? "value";
@@ -161,17 +186,9 @@ function save({ key, value }) {
   URL.revokeObjectURL(link.href);
 }
 
-function remove(kv, changed) {
-  const compare = { result: "EQUAL", target: "MOD", key: toBase64(kv.key), mod_revision: kv.mod_revision };
-  return attempt(async () => {
-    tell(kvctlTxn(["mod", kv.mod_revision], kv.key, "del", kv.key));
-    const { succeeded } = await call("kv/txn", {
-      compare: [compare],
-      success: [{ request_delete_range: { key: toBase64(kv.key) } }],
-    });
-    await open(kv.key, null);
-    if (!succeeded)
-      throw new Error("Somebody has changed this key meanwhile. It is not deleted; this is its new value.");
-    changed();
-  });
+async function remove(kv, changed) {
+  const { succeeded } = await compareAndSwap(kv.key, kv, null);
+  await load();
+  if (!succeeded) throw new Error("Not deleted. The key has changed since it was loaded; its current state is shown.");
+  changed();
 }

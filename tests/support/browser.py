@@ -1,8 +1,8 @@
-"""A Chromium for tests: one page, driven over the DevTools protocol.
+"""Drives one tab of a headless Chromium over the DevTools protocol.
 
 with Browser(folder) as browser:
     browser.open("http://127.0.0.1:2379/ui/")
-    browser.wait("document.querySelector('h1')")        # until it is true; returns it
+    browser.wait("document.querySelector('h1')")        # waits until the expression is true
     browser.click("button", "Edit")
     browser.picture(Path("page.png"))
 """
@@ -24,7 +24,7 @@ PROGRAM = next(
 )
 FLAGS = (
     "--headless=new",
-    "--no-sandbox",  # which root cannot have
+    "--no-sandbox",  # the sandbox does not work for root
     "--disable-gpu",
     "--disable-dev-shm-usage",
     "--disable-background-networking",
@@ -32,7 +32,7 @@ FLAGS = (
     "--disable-sync",
     "--no-first-run",
     "--no-proxy-server",
-    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",  # it asks this machine only
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",  # no other host resolves
     "--remote-debugging-port=0",
 )
 LOAD_SECONDS = 60.0
@@ -40,9 +40,9 @@ LOAD_SECONDS = 60.0
 
 class Browser:
     def __init__(self, folder: Path) -> None:
-        """folder: for the profile."""
+        """folder: where Chromium keeps its profile."""
         assert PROGRAM is not None
-        self.requests: list[str] = []  # the URLs that pages have asked for
+        self.requests: list[str] = []  # the URLs that pages have requested
         self.complaints: list[str] = []  # errors on the console, such as those of the Content-Security-Policy
         self._number = 0
         self._process = subprocess.Popen(
@@ -67,7 +67,7 @@ class Browser:
         self._socket.send(json.dumps({"id": self._number, "method": method, "params": parameters}))
         while True:
             text = self._socket.receive()
-            assert text is not None, "Chromium has ended"
+            assert text is not None, "Chromium has exited"
             message = json.loads(text)
             if message.get("id") == self._number:
                 assert "error" not in message, message["error"]
@@ -87,13 +87,13 @@ class Browser:
         self.ask("Page.navigate", url=url)
 
     def run(self, script: str) -> Any:
-        """The value of an expression; a promise is awaited."""
+        """Return the value of a JavaScript expression. A promise is awaited."""
         found = self.ask("Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True, userGesture=True)
         assert "exceptionDetails" not in found, found["exceptionDetails"]
         return found["result"].get("value")
 
     def wait(self, script: str) -> Any:
-        """Until the expression is true. Returns its value."""
+        """Wait until the expression is true, and return its value."""
         return wait_for(lambda: self.run(f"(() => {{ try {{ return {script} }} catch {{}} }})()"), script, LOAD_SECONDS)
 
     def text(self, selector: str = "body") -> str:
@@ -103,14 +103,14 @@ class Browser:
         self.wait(f"document.querySelector({json.dumps(selector)}).innerText.includes({json.dumps(text)})")
 
     def click(self, selector: str, text: str = "") -> None:
-        """The first element with this selector that has the text in it, as soon as there is one."""
+        """Wait for an enabled element that matches the selector and contains the text, and click it."""
         all_of_them = f"[...document.querySelectorAll({json.dumps(selector)})]"
         found = f"{all_of_them}.find(one => one.innerText.includes({json.dumps(text)}))"
         self.wait(f"{found} && !{found}.disabled")
         self.run(f"{found}.click()")
 
     def fill(self, selector: str, text: str) -> None:
-        """Replace what the field has."""
+        """Replace the contents of a field."""
         field = f"document.querySelector({json.dumps(selector)})"
         self.wait(f"!!{field}")
         self.run(f"{field}.focus(), {field}.select()")

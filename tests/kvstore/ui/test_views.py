@@ -1,24 +1,27 @@
-"""The page of a real member, in a real browser."""
+"""The web UI of a real member, in a real browser."""
 
 import json
 import os
 import subprocess
 import urllib.request
 from collections.abc import Callable, Iterator
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
 
 from kvstore.client import SyncClient, txn
+from kvstore.tasks.function import make_task
 from tests.support.browser import PROGRAM, Browser
 from tests.support.cluster import Cluster, Member
 from tests.support.programs import kvctl
+from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.skipif(PROGRAM is None, reason="there is no Chromium")
+pytestmark = pytest.mark.skipif(PROGRAM is None, reason="Chromium is not installed")
 
 Run = Callable[[str], str]
 MARKUP = "<img src=x onerror=alert(1)>"
-OVERRIDE = "a\u202ecba"  # from there on, text would be shown from right to left
+OVERRIDE = "a\u202ecba"  # U+202E would display the rest of the text from right to left
 BINARY = b"bin/\x00\xff\\"
 MANY = 2500
 
@@ -46,14 +49,15 @@ def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
 
 @pytest.fixture
 def browser(chromium: Browser, member: Member, client: SyncClient) -> Iterator[Browser]:
-    """On the page. Whatever a test does, nothing may complain and no other host be asked."""
+    """Open the web UI at 1280x720. No test may cause a console error or a request to another host."""
     chromium.requests.clear()
     chromium.complaints.clear()
+    chromium.look(width=1280, height=720)
     chromium.open("about:blank")
     chromium.open(f"{member.client_url}/ui/")
-    chromium.wait_text("m1 leads")
+    chromium.wait_text("m1 is the leader")
     yield chromium
-    chromium.run("1")  # what has happened until now has been noted
+    chromium.run("1")  # receive the browser's pending events
     assert not chromium.complaints
     assert {url.partition("/ui/")[0].partition("/v3/")[0].removesuffix("/metrics") for url in chromium.requests} <= {
         member.client_url,
@@ -62,7 +66,7 @@ def browser(chromium: Browser, member: Member, client: SyncClient) -> Iterator[B
 
 
 def post(member: Member, path: str, token: str = "", **document: object) -> Any:
-    """An answer of the JSON API."""
+    """Call the JSON API and return the response."""
     headers = {"authorization": token} if token else {}
     request = urllib.request.Request(f"{member.client_url}/v3/{path}", json.dumps(document).encode(), headers)
     with urllib.request.urlopen(request) as answer:
@@ -70,12 +74,13 @@ def post(member: Member, path: str, token: str = "", **document: object) -> Any:
 
 
 def command(browser: Browser) -> str:
-    return browser.text("footer pre")
+    """Return the newest command in the footer."""
+    return str(browser.run("document.querySelector('footer pre').textContent"))
 
 
 @pytest.fixture(scope="module")
 def run() -> Iterator[Run]:
-    """Runs a command of the page, as a person does, and returns its output."""
+    """Yield a function that runs a command from the footer in bash and returns its output."""
     with kvctl() as folder:
         environment = {**os.environ, "PATH": f"{folder}:{os.environ['PATH']}"}
 
@@ -87,8 +92,30 @@ def run() -> Iterator[Run]:
         yield run
 
 
-def go(browser: Browser, place: str) -> None:
-    browser.run(f"location.hash = {place!r}")
+def go(browser: Browser, fragment: str) -> None:
+    browser.run(f"location.hash = {fragment!r}")
+
+
+def texts(browser: Browser, selector: str) -> list[str]:
+    return list(browser.run(f"[...document.querySelectorAll({selector!r})].map(one => one.textContent.trim())"))
+
+
+def column(browser: Browser, heading: str) -> list[str]:
+    return texts(browser, f"td[data-label='{heading}']")
+
+
+def all_commands(browser: Browser) -> str:
+    browser.click("footer .fold")
+    browser.wait("!document.querySelector('footer .collapsed')")
+    found = "\n".join(texts(browser, "footer pre"))
+    browser.click("footer .fold")
+    return found
+
+
+def is_in_sight(browser: Browser, selector: str) -> bool:
+    """True if the whole element is inside the window and above the footer."""
+    box, footer = (f"document.querySelector({one!r}).getBoundingClientRect()" for one in (selector, "footer"))
+    return bool(browser.run(f"{box}.top >= 0 && {box}.bottom <= Math.min({footer}.top, innerHeight)"))
 
 
 def test_names_and_values_stay_text(browser: Browser) -> None:
@@ -104,7 +131,7 @@ def test_names_and_values_stay_text(browser: Browser) -> None:
     assert browser.text("h2 span") == "bin/\\x00\\xff\\"
 
 
-def test_a_level_is_read_without_what_lies_below(browser: Browser, client: SyncClient) -> None:
+def test_folders_are_counted_and_searched(browser: Browser, client: SyncClient) -> None:
     for first in range(0, MANY, 100):
         client.txn([], [txn.put(f"many/{number % 3}/{number}", "") for number in range(first, first + 100)])
     go(browser, "#/keys?in=many/")
@@ -114,7 +141,7 @@ def test_a_level_is_read_without_what_lies_below(browser: Browser, client: SyncC
     assert browser.text(".rows").split() == ["0/", "834", "1/", "833", "2/", "833"]
     browser.fill("[type=search]", "77")
     browser.press("Enter", 13)
-    browser.wait_text("found in 2,500 names")
+    browser.wait_text("found in 2,500 keys")
     assert browser.run("document.querySelectorAll('.rows a').length") == sum("77" in str(one) for one in range(MANY))
 
 
@@ -132,7 +159,7 @@ def test_small_folders_are_read_many_at_a_time(browser: Browser, client: SyncCli
     assert shown == [text for folder in range(120) for text in (f"{folder:03}/", str(folder % 60 + 1))]
 
 
-def test_write_only_what_nobody_changed_meanwhile(browser: Browser, client: SyncClient) -> None:
+def test_a_save_does_not_overwrite_a_concurrent_change(browser: Browser, client: SyncClient) -> None:
     client.put("config/color", "green")
     go(browser, "#/keys?in=config/&key=config/color")
     browser.wait_text("green", ".value")
@@ -140,10 +167,10 @@ def test_write_only_what_nobody_changed_meanwhile(browser: Browser, client: Sync
     browser.fill("textarea", "it's\nred")
     client.put("config/color", "blue")
     browser.click("button", "Save")
-    browser.wait_text("Somebody has written this key meanwhile")
-    browser.wait_text("blue", ".value")
+    browser.wait_text("The key was modified while you were editing")
+    assert texts(browser, ".problem .removed") == ["blue"]
     assert client.get("config/color").value == b"blue"
-    browser.click("button", "Write mine all the same")
+    browser.click("button", "Overwrite")
     browser.wait_text("it's\nred", ".value")
     assert client.get("config/color").value == b"it's\nred"
 
@@ -155,7 +182,7 @@ def test_binary_keys_and_values_can_be_written(browser: Browser, client: SyncCli
     browser.fill("[name=key]", r"new/\x00\xfe")
     browser.fill("textarea", r"\q")
     browser.click("button", "Save")
-    browser.wait_text(r"\q is not an escape", ".problem")
+    browser.wait_text(r"\q is not a valid escape", ".problem")
     browser.fill("textarea", r"\\ \xff ä")
     browser.click("button", "Save")
     browser.wait_text(r"\ \xff ä", ".value")
@@ -175,7 +202,7 @@ def test_binary_keys_and_values_can_be_written(browser: Browser, client: SyncCli
     browser.wait_text(r"\x00", ".value")
     assert client.get(b"new/\x00\xfe").value == b"\0\n\r\xff"
     browser.click("button", "Delete")
-    browser.click("button", "Yes, delete this key")
+    browser.click("button", "Delete this key")
     browser.wait_text("This key does not exist")
     assert client.get(b"new/\x00\xfe").count == 0
 
@@ -191,12 +218,7 @@ def test_the_command_does_the_same(browser: Browser, client: SyncClient, run: Ru
     browser.fill("textarea", '-new "\\n" $HOME\n')
     browser.click("button", "Save")
     browser.wait_text("-new", ".value")
-    browser.click("footer .fold")
-    browser.wait_text("put", "footer")
-    [written] = browser.run(
-        "[...document.querySelectorAll('footer pre')].map(e => e.textContent).filter(t => t.includes('put'))"
-    )[:1]
-    browser.click("footer .fold")
+    written = command(browser)
     client.put(key, "old")
     [kv] = client.get(key).kvs
     revision = written.partition(' = "')[2].partition('"')[0]
@@ -222,7 +244,7 @@ def test_the_keys_as_they_were(browser: Browser, client: SyncClient, run: Run) -
     browser.wait_text("red", ".value")
     browser.run("document.querySelector('[type=range]').value = 0")  # an hour ago
     browser.run("document.querySelector('[type=range]').dispatchEvent(new Event('input'))")
-    browser.wait_text("did not exist then", "main")
+    browser.wait_text("did not exist at that time", "main")
 
 
 def test_what_has_changed(browser: Browser, client: SyncClient, run: Run) -> None:
@@ -231,27 +253,27 @@ def test_what_has_changed(browser: Browser, client: SyncClient, run: Run) -> Non
     client.delete("news/a")
     go(browser, "#/changes?in=news/")
     browser.wait_text("Live")
-    assert [line.split()[-1] for line in browser.text("tbody").splitlines() if line][:3] == ["deleted", "2", "1"]
+    assert column(browser, "Value") == ["deleted", "2", "1"]
     client.put("news/live", "<b>")
     browser.wait_text("<b>", "tbody")
     go(browser, f"#/changes?in=news/&from={first}&show=diff")
-    browser.wait_text("Before", "thead")
-    browser.wait_text("news/live", "tbody")
-    assert browser.text("tbody").split()[:3] == ["news/a", "1", "none"]
+    browser.wait_text("created", "main")
+    assert texts(browser, ".difference h2 > *") == ["news/a", "deleted", "news/live", "created"]
+    assert (texts(browser, ".line.removed"), texts(browser, ".line.added")) == (["1"], ["<b>"])
     assert "-news/a" in "".join(run(command(browser)).split())
 
 
 def test_a_key_gets_a_lease(browser: Browser, client: SyncClient) -> None:
     browser.click("header a", "Leases")
     browser.fill("[name=ttl]", "600")
-    browser.click("button", "New lease")
-    browser.wait_text("of 10 min", "tbody")
+    browser.click("button", "Grant lease")
+    browser.wait_text("10 min", "tbody")
     [lease] = client.leases().ids
     go(browser, "#/keys?in=config/&key=config/color")
     browser.click("button", "Edit")
     browser.fill("[name=lease]", "a lease")
     browser.click("button", "Save")
-    browser.wait_text("up to 16 digits", ".problem")
+    browser.wait_text("up to 16 hexadecimal digits", ".problem")
     for typed, expected in ((f"{lease:x}", lease), ("", 0)):
         browser.fill("[name=lease]", typed)
         browser.click("button", "Save")
@@ -266,44 +288,243 @@ def test_leases_and_tasks(browser: Browser, client: SyncClient, member: Member) 
     post(member, "kv/put", key="bGVhc2Vk", lease=lease)  # leased
     browser.click("header a", "Leases")
     browser.wait_text("leased", "tbody")
-    browser.click("button", "End it")
-    browser.click("button", "Yes, delete 1 key")
+    browser.click("button", "Revoke")
+    browser.click("button", "Revoke and delete 1 key")
     browser.wait_text("0 leases")
     assert client.get("leased").count == 0
     post(member, "tasks/submit", tasks=[{"queue": "post", "name": "greet<b>", "payload": "WyJ5b3UiXQ=="}])
     browser.click("header a", "Tasks")
     browser.click("button", "Pause")
     browser.wait_text("Resume", "tbody")
-    browser.click(".rows a", "greet<b>")
-    browser.wait_text('["you"]', ".value")
-    browser.click("button", "Cancel this task")
+    browser.click("td a", "greet<b>")
+    browser.wait_text('[\n  "you"\n]', ".value")
+    browser.click("button", "Cancel task")
     browser.wait_text("cancelled", ".state")
 
 
-def test_topics_and_what_their_readers_have_parked(browser: Browser, client: SyncClient, run: Run) -> None:
-    client.publish("orders", "a <b>cat</b>", key="ann", id="order 7")
+def test_topics_and_dead_letters(browser: Browser, client: SyncClient, run: Run) -> None:
+    client.publish("orders", "a <b>cat</b>", key="ann", id="order 7", headers={"from": "shop"})
     with client.consume("mail", topic="orders") as messages:
         messages.failed(next(iter(messages)), "no such address", final=True)
     client.publish("orders", "a dog", key="bob")
     browser.click("header a", "Topics")
     browser.wait_text("mail")
-    tables = [browser.text(f"table:nth-of-type({number}) tbody").split() for number in (1, 2)]
+    tables = [text.split() for text in browser.run("[...document.querySelectorAll('tbody')].map(one => one.innerText)")]
     assert tables == [["orders", "2"], ["mail", "orders", *"10010", "Pause"]]
     assert "mail" in run(command(browser))
     browser.click("button", "Pause")
     browser.wait_text("Resume")
-    browser.click("td[data-label=Parked] a")
+    browser.click("td[data-label='Dead letters'] a")
     browser.wait_text("no such address")
     assert browser.text(".value") == "a <b>cat</b>"
+    assert texts(browser, ".headers :is(dt, dd)") == ["from", "shop"]
     assert "no such address" in run(command(browser))
-    browser.click("button", "Read it again")
-    browser.wait_text("No message has failed too often")
+    browser.click("button", "Retry")
+    browser.wait_text("No dead letters")
     browser.click("a.button", "Back")
     browser.wait("document.querySelector('td[data-label=Waiting]').innerText === '2'")
 
 
-def test_rates(browser: Browser) -> None:
-    browser.click("header a", "Rates")
+def test_a_refused_save_is_visible_and_not_in_the_footer(browser: Browser, client: SyncClient) -> None:
+    client.put("refused", "first")
+    go(browser, "#/keys?key=refused")
+    browser.click("button", "Edit")
+    browser.fill("textarea", "mine")
+    browser.fill("[name=lease]", "abc")
+    browser.click("button", "Save")
+    browser.wait_text("Not saved. etcdserver: requested lease not found")
+    assert is_in_sight(browser, ".problem")
+    browser.complaints.clear()  # Chromium logs each error response
+    client.put("refused", "theirs\n" * 100)
+    browser.fill("[name=lease]", "")
+    browser.click("button", "Save")
+    browser.wait_text("Not saved. The key was modified")
+    assert is_in_sight(browser, ".problem")
+    assert is_in_sight(browser, ".editor .buttons")
+    assert "put" not in all_commands(browser)
+    browser.click("button", "Overwrite")
+    browser.wait_text("mine", ".value")
+    assert 'put --ignore-lease "refused" "mine"' in command(browser)
+
+
+def test_a_refused_action_is_not_in_the_footer(browser: Browser) -> None:
+    browser.click("header a", "Leases")
+    browser.fill("[name=ttl]", "9000000001")
+    browser.run("document.querySelector('[name=ttl]').removeAttribute('max')")  # so that the member refuses it
+    browser.click("button", "Grant lease")
+    browser.wait_text("too large lease TTL", ".problem")
+    assert "grant" not in all_commands(browser)
+    browser.complaints.clear()  # Chromium logs each error response
+
+
+@pytest.mark.parametrize("width", [1280, 760])
+def test_table_headings_stay_on_one_line(browser: Browser, client: SyncClient, width: int) -> None:
+    client.put(f"wide/{'k' * 300}", "v" * 300)
+    browser.look(width=width, height=720)
+    go(browser, "#/changes?in=wide/")
+    browser.wait_text("vvv", "tbody")
+    lines = browser.run(
+        """[...document.querySelectorAll("th")].filter(one => one.innerText).map(one => {
+            const range = new Range();
+            range.selectNodeContents(one);
+            return new Set([...range.getClientRects()].map(box => box.top)).size;
+        })"""
+    )
+    assert lines == [1] * 5
+    assert browser.run("document.documentElement.scrollWidth") <= width
+
+
+def test_both_sliders_have_a_label_and_a_time_field(browser: Browser, client: SyncClient) -> None:
+    times = []
+    for value in "abc":
+        client.put("timed", value)
+        times.append(datetime.now(UTC).isoformat())
+        wait_for(lambda: datetime.now(UTC) - datetime.fromisoformat(times[-1]) > timedelta(milliseconds=5), "a gap")
+    go(browser, "#/changes?key=timed")
+    browser.wait_text("Live")
+    labelled = "[...document.querySelectorAll('.timeline label')].map(one => [one.innerText, one.control.id])"
+    assert browser.run(labelled) == [["From", "time-from"], ["To", "time-to"]]
+    for field, typed, rows in (("#time-from", times[0], 2), ("#time-to", times[1], 1)):
+        browser.fill(field, typed)
+        browser.press("Enter", 13)
+        browser.wait(f"document.querySelectorAll('tbody tr').length === {rows}")
+    assert column(browser, "Value") == ["b"]
+    local = datetime.fromisoformat(times[1]).astimezone()
+    assert browser.run("document.querySelector('#time-to').value") == f"{local:%Y-%m-%d %H:%M:%S}"
+    browser.fill("#time-to", "2026-02-30 10:00")
+    browser.press("Enter", 13)
+    browser.wait_text("Invalid time", ".problem")
+
+
+def test_a_diff_marks_what_changed(browser: Browser, client: SyncClient) -> None:
+    document = {f"field{number}": number for number in range(20)}
+    first = client.put("marked", json.dumps(document)).header.revision
+    client.put("marked", json.dumps({**document, "field1": 77, "field18": MARKUP}))
+    go(browser, f"#/changes?key=marked&from={first}&show=diff")
+    browser.wait_text("modified", "main")
+    assert texts(browser, ".line.removed") == ['"field1": 1,', '"field18": 18,']
+    assert (texts(browser, "del"), texts(browser, "ins")) == (["1", "18"], ["77", f'"{MARKUP}"'])
+    assert texts(browser, ".gap") == ["10 unchanged lines"]
+
+
+def test_a_restore_is_a_compare_and_swap(browser: Browser, client: SyncClient) -> None:
+    old = b'{"a":1}\xff'
+    first = client.put("restored", old).header.revision
+    client.put("restored", "new")
+    go(browser, f"#/changes?key=restored&from={first}&show=diff")
+    browser.click("button", "Restore old value")
+    client.put("restored", "concurrent")
+    browser.click("button", "Confirm restore")
+    browser.wait_text("Not restored")
+    assert texts(browser, ".problem .removed") == ["concurrent"]
+    assert client.get("restored").value == b"concurrent"
+    assert "put" not in all_commands(browser)
+    browser.click("button", "Restore old value")
+    browser.click("button", "Confirm restore")
+    browser.wait_text("Restored", "[role=status]")
+    assert client.get("restored").value == old
+    assert 'mod("restored")' in command(browser)
+
+
+def test_a_deletion_and_a_creation_can_be_undone(browser: Browser, client: SyncClient) -> None:
+    first = client.put("undone/deleted", "old").header.revision
+    client.txn(then=[txn.delete("undone/deleted"), txn.put("undone/created", "new")])
+    go(browser, f"#/changes?in=undone/&from={first}&show=diff")
+    for label in ("Restore old value", "Confirm restore", "Undo creation", "Delete this key"):
+        browser.click("button", label)
+    browser.wait("document.querySelectorAll('[role=status]').length === 2")
+    assert [(kv.key, kv.value) for kv in client.get("undone/", prefix=True).kvs] == [(b"undone/deleted", b"old")]
+
+
+def test_json_is_formatted_without_changing_it(browser: Browser, client: SyncClient) -> None:
+    stored = r'{"id":12345678901234567890123,"2":[1.10,1e400,{ }],"1":"ä\u00e4, \"{:"}'
+    formatted = (
+        '{\n  "id": 12345678901234567890123,\n  "2": [\n    1.10,\n    1e400,\n    {}\n  ],\n'
+        '  "1": "ä\\u00e4, \\"{:"\n}'
+    )
+    client.put("json", stored)
+    go(browser, "#/keys?key=json")
+    browser.wait_text(formatted, ".value")
+    browser.click("[name=raw]")
+    browser.wait_text(stored, ".value")
+    browser.click("[name=raw]")
+    for labels, expected in ((["Edit", "Save"], stored), (["Edit", "Format JSON", "Save"], formatted)):
+        for label in labels:
+            browser.click("button", label)
+        browser.wait("!document.querySelector('.editor')")
+        written = client.get("json").kvs[0]
+        assert written.value == expected.encode()
+        browser.wait_text(f"revision {written.mod_revision}", ".facts")
+
+
+def test_message_headers_are_shown_as_headers(browser: Browser, client: SyncClient) -> None:
+    client.publish("headed", "body", key="k", headers={"trace": "ä1", "<b>": MARKUP})
+    for fragment, body in (
+        ("changes?in=kvstore/topics/headed/", ".text"),
+        ("keys?key=kvstore/topics/headed/k", ".value"),
+    ):
+        go(browser, f"#/{fragment}")
+        browser.wait_text("body", body)
+        assert texts(browser, ".headers :is(dt, dd)") == ["trace", "ä1", "<b>", MARKUP]
+        assert "\\x00" not in browser.text("main")
+    client.put("unheaded", b'\0{"a":"b"}\nbody')  # outside a topic, this is just a value
+    go(browser, "#/keys?key=unheaded")
+    browser.wait_text('\\x00{"a":"b"}', ".value")
+
+
+def test_internal_keys_are_hidden_by_default(browser: Browser, client: SyncClient) -> None:
+    first = client.put("a/before", "").header.revision
+    keys = [f"{folder}/{number:02}" for number in range(60) for folder in ("a", "z")]  # on both sides of kvstore/
+    client.txn(then=[txn.put(key, "") for key in keys])
+    client.txn(then=[txn.put(f"kvstore/flood/{number}", "") for number in range(120)])
+    go(browser, f"#/changes?from={first}")
+    browser.click("button", "Show more")
+    browser.wait("document.querySelectorAll('tbody tr').length === 120")
+    assert column(browser, "Key") == keys[::-1]
+    client.txn(then=[txn.put("kvstore/flood/live", ""), txn.put("z/live", "")])
+    browser.wait_text("z/live", "tbody")
+    assert "kvstore/" not in browser.text("tbody")
+    browser.click(".tabs a", "Diff")
+    browser.click("button", "Show more")
+    browser.wait_text("z/live", "main")
+    assert texts(browser, ".difference h2 a") == [*sorted(keys), "z/live"]
+    browser.click("[name=internal]")
+    browser.wait_text("kvstore/flood/0", "main")
+
+
+def test_schedules(browser: Browser, client: SyncClient, run: Run) -> None:
+    task = make_task("report", [], {}, {"queue": "reports"})
+    client.tasks.set_schedule("nightly<b>", task, cron="0 3 * * *", time_zone="Europe/Berlin")
+    client.tasks.set_schedule("often", task, every=5400, paused=True)
+    browser.click("header a", "Schedules")
+    browser.wait_text("often")
+    assert column(browser, "Schedule") == ["nightly<b>", "often"]
+    assert column(browser, "Runs") == ["0 3 * * * Europe/Berlin", "every 90 min"]
+    assert [text.split()[0] for text in column(browser, "Next run")] == ["in", "paused"]
+    assert "often" in run(command(browser))
+    browser.click("button", "Delete")
+    browser.click("button", "Delete this schedule")
+    browser.wait("document.querySelectorAll('tbody tr').length === 1")
+    assert [one.name for one in client.tasks.schedules()] == ["often"]
+
+
+def test_consumer_groups_stay_out_of_the_task_list(browser: Browser, client: SyncClient, member: Member) -> None:
+    client.set_subscription("busy", "busy/", prefix=True)
+    client.txn(then=[txn.put(f"busy/{number}", "") for number in range(60)])  # more than one page of tasks
+    queue = "kvstore/subscription/busy"
+    wait_for(lambda: len(post(member, "tasks/list", queue=queue).get("tasks", [])) == 60, "the group's tasks")
+    post(member, "tasks/submit", tasks=[{"id": "zz", "queue": "post", "name": "last"}])
+    browser.click("header a", "Tasks")
+    browser.wait_text("last", "main")
+    assert "busy" not in browser.text("main")
+    go(browser, f"#/tasks?queue={queue}")
+    browser.wait_text("busy/0", "tbody")
+    assert browser.text("h1") == "Messages of consumer group busy"
+    assert [name.partition("/")[0] for name in column(browser, "Message")] == ["busy"] * 50
+
+
+def test_metrics(browser: Browser) -> None:
+    go(browser, "#/rates")  # the view's former URL
     browser.wait_text("% of a core")
     browser.wait_text("MiB")
 
@@ -327,4 +548,4 @@ def test_users_log_in(browser: Browser, member: Member) -> None:
     assert browser.run("fetch('../v3/auth/disable', {method: 'POST', body: '{}'}).then(a => a.status)") == 400
     token = post(member, "auth/authenticate", name="root", password="it's")["token"]
     post(member, "auth/disable", token)
-    browser.complaints.clear()  # Chromium notes each answer that is an error
+    browser.complaints.clear()  # Chromium logs each error response

@@ -1,0 +1,67 @@
+// The Schedules view: recurring tasks, with their next and last runs.
+
+import { html } from "./lit-html.js";
+import { callPages } from "./api.js";
+import { utf8 } from "./bytes.js";
+import { kvctl, record } from "./commands.js";
+import { count, interval, relativeTime, shownText } from "./format.js";
+import { address, every } from "./screen.js";
+import { badge, confirmButton, empty, loading, table } from "./widgets.js";
+import { perform } from "./writes.js";
+
+const POLL_MS = 3000;
+const COLUMNS = {
+  Schedule: "name",
+  Runs: "",
+  Task: "",
+  Queue: "",
+  "Next run": "",
+  "Last run": "",
+  Skipped: "number",
+  "": "actions",
+};
+
+export const title = "Schedules";
+
+let schedules = null;
+
+export async function open(_, signal) {
+  record(kvctl(["task", "schedule", "-w", "table"]));
+  await every(POLL_MS, signal, () => read(signal));
+}
+
+async function read(signal) {
+  schedules = await callPages("tasks/schedules", "schedules", signal);
+}
+
+export function view() {
+  if (schedules === null) return loading();
+  return html`<h1>Schedules</h1>
+    ${
+      schedules.length
+        ? table(COLUMNS, schedules.map(cells))
+        : empty(html`No schedules. Create a recurring task with <code>kvctl task schedule</code>.`)
+    }`;
+}
+
+function cells({ name, cron, every_ms: period, time_zone: zone, task = {}, paused, next_ms: next, ...runs }) {
+  const queue = task.queue ?? "default";
+  const command = kvctl(["task", "schedule", "--delete"], utf8(name));
+  const remove = () => perform("tasks/schedule/delete", { name }, command, read);
+  return [
+    shownText(name),
+    cron ? html`<code>${shownText(cron)}</code> <small>${zone || "UTC"}</small>` : `every ${interval(Number(period))}`,
+    shownText(task.name ?? ""),
+    html`<a href=${address("tasks", { queue: utf8(queue) })}>${shownText(queue)}</a>`,
+    paused ? badge("paused", "warn") : next ? relativeTime(Number(next)) : "never",
+    runs.last_id ? lastRun(runs.last_id) : "–",
+    html`<span title="Runs skipped because the previous task had not finished">${count(runs.skipped ?? 0)}</span>`,
+    confirmButton(name, "Delete", "Delete this schedule", remove),
+  ];
+}
+
+/** The ID of a scheduled task ends with "@" and the time for which it was scheduled. */
+function lastRun(id) {
+  const at = Date.parse(id.slice(id.lastIndexOf("@") + 1));
+  return html`<a data-row href=${address("tasks", { id: utf8(id) })}>${at ? relativeTime(at) : shownText(id)}</a>`;
+}

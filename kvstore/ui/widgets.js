@@ -1,0 +1,60 @@
+// Templates that several views use.
+
+import { html, nothing } from "./lit-html.js";
+import { keyName } from "./format.js";
+import { attempt, keyAddress, screen, update } from "./screen.js";
+
+export const loading = () => html`<p class="note">Loading …</p>`;
+
+export const empty = (content) => html`<p class="empty">${content}</p>`;
+
+export const showMore = (load) => html`<p><button @click=${() => attempt(load)}>Show more</button></p>`;
+
+/** tone: "good", "bad", "warn", "active", or "" for neutral. */
+export const badge = (label, tone = "") => html`<span class="state ${tone}">${label}</span>`;
+
+export const keyLink = (key, at) => html`<a class="mono" data-row href=${keyAddress(key, at)}>${keyName(key)}</a>`;
+
+/**
+ * A table that becomes a list of cards on a narrow screen.
+ * columns: maps each heading to the CSS class of its cells. rows: an array of cells for each row.
+ */
+export function table(columns, rows) {
+  const entries = Object.entries(columns);
+  const cell = (content, at) => html`<td data-label=${entries[at][0]} class=${entries[at][1]}>${content}</td>`;
+  return html`<div class="scroll">
+    <table class="cards">
+      <thead>
+        <tr>
+          ${entries.map(([heading, kind]) => html`<th scope="col" class=${kind}>${heading}</th>`)}
+        </tr>
+      </thead>
+      <tbody>
+        ${rows.map(
+          (cells) =>
+            html`<tr>
+              ${cells.map(cell)}
+            </tr>`,
+        )}
+      </tbody>
+    </table>
+  </div>`;
+}
+
+/** Links of which one is selected. options: [label, address, isSelected] for each link. */
+export function tabs(label, options) {
+  const link = ([text, href, isSelected]) =>
+    html`<a class="button" href=${href} aria-current=${isSelected ? "true" : nothing}>${text}</a>`;
+  return html`<nav class="tabs" aria-label=${label}>${options.map(link)}</nav>`;
+}
+
+/** A button for a destructive action, which needs a second click. `id` distinguishes it from the view's others. */
+export function confirmButton(id, label, confirmation, action) {
+  const select = (pending) => {
+    screen.confirming = pending;
+    update();
+  };
+  if (screen.confirming !== id) return html`<button @click=${() => select(id)}>${label}</button>`;
+  return html`<button class="danger" @click=${() => (select(null), action())}>${confirmation}</button>
+    <button @click=${() => select(null)}>Cancel</button>`;
+}
