@@ -16,7 +16,7 @@ from typing import Any
 from kvstore.gateway.routes import ROUTES
 
 KEYS = [b"", b"a", b"b", b"c", b"d", b"\0"]
-STREAMS = frozenset(path for path, route in ROUTES.items() if route.answers_many)
+STREAMS = frozenset(path for path, route in ROUTES.items() if route.server_streaming)
 # They wait for somebody, or say what no two servers say alike: asked by name in the test.
 # (A removal that is refused may leave etcd 3.5.1 without an answer for a long time.)
 LEFT_OUT = {
