@@ -1,8 +1,19 @@
 """The interfaces that the core calls. They must be deterministic, so that a seed replays a whole run."""
 
 from abc import ABC, abstractmethod
+from dataclasses import dataclass, field
 
-from raft.types import Entry, Index, NodeId, Term
+from raft.types import Configuration, Entry, HardState, Index, NodeId, Term
+
+
+@dataclass(frozen=True, slots=True)
+class Loaded:
+    """The stored state that a node starts from."""
+
+    hard_state: HardState
+    configuration: Configuration  # as of first_index - 1; CONFIGURATION entries after it change it
+    configuration_entries: list[Entry] = field(default_factory=list)  # all that the log still holds, in order
+    context: bytes = b""  # of the entry that made `configuration`
 
 
 class LogReader(ABC):

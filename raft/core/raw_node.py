@@ -16,12 +16,11 @@ from raft.config import Config
 from raft.core import election, membership, reads, replication, roles, snapshots, transfer
 from raft.core import step as steps
 from raft.core.log import RaftLog
-from raft.core.ports import LogReader, Rng, Tracer
+from raft.core.ports import Loaded, LogReader, Rng, Tracer
 from raft.core.progress import ProgressState
 from raft.core.state import Raft
 from raft.messages import Message
 from raft.ready import Ready
-from raft.storage.base import Loaded
 from raft.types import Configuration, ConfigurationChange, Entry, HardState, Index, NodeId, Role, Term
 
 

@@ -10,20 +10,11 @@ from different threads; they wait for each other.
 """
 
 from abc import abstractmethod
-from dataclasses import dataclass, field
 
-from raft.core.ports import LogReader
+from raft.core.ports import Loaded, LogReader
 from raft.types import NO_NODE, Configuration, Entry, HardState, Index, Term
 
-
-@dataclass(frozen=True, slots=True)
-class Loaded:
-    """The stored state that a node starts from."""
-
-    hard_state: HardState
-    configuration: Configuration  # as of first_index - 1; CONFIGURATION entries after it change it
-    configuration_entries: list[Entry] = field(default_factory=list)  # all that the log still holds, in order
-    context: bytes = b""  # of the entry that made `configuration`
+__all__ = ["Loaded", "LogStorage", "state_after_reset"]
 
 
 class LogStorage(LogReader):
