@@ -24,16 +24,11 @@ from kvstore.rpc.server.base import Call, Stream
 from kvstore.rpc.server.gate import Gate
 from kvstore.rpc.server.http1 import Http1Handover, Http1Limits, Http1Listener
 from kvstore.rpc.server.local import LocalMethods
+from tests.support.waiting import until
 from tests.support.websocket import WebSocket
 
 SECONDS = 20.0
 LIMIT = 1000
-
-
-async def soon(condition: Any) -> None:
-    async with asyncio.timeout(SECONDS):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 def gate(path: str) -> Gate:
@@ -280,10 +275,10 @@ async def test_a_deadline_ends_a_call(port: int, methods: Methods) -> None:
 
 async def test_a_client_that_goes_away_cancels_its_call(port: int, methods: Methods) -> None:
     _, writer = await begin(port, "/v3/kv/range", b"{}")
-    await soon(lambda: methods.calls)
+    await until(lambda: methods.calls)
     assert not methods.calls[0].cancelled
     writer.close()
-    await soon(lambda: methods.calls[0].cancelled)
+    await until(lambda: methods.calls[0].cancelled)
 
 
 @pytest.mark.parametrize("size", [LIMIT + 200, 10 * LIMIT])
@@ -308,11 +303,11 @@ async def test_a_stream_is_line_by_line_and_asks_on(port: int, methods: Methods)
         [stream] = methods.streams
         assert not stream.is_half_closed
         writer.write(b"0\r\n\r\n")
-        await soon(lambda: stream.is_half_closed)
+        await until(lambda: stream.is_half_closed)
     assert not stream.is_closed
     assert stream.stream.queued_bytes == 0
     writer.close()
-    await soon(lambda: stream.is_closed)
+    await until(lambda: stream.is_closed)
 
 
 async def test_a_stream_ends_with_its_error(port: int, methods: Methods) -> None:
@@ -332,9 +327,9 @@ async def test_a_stream_ends_with_its_error(port: int, methods: Methods) -> None
 async def test_a_client_that_goes_away_in_the_middle_of_its_body(port: int, methods: Methods) -> None:
     body = b'{"create_request":{}}'
     _, writer = await begin(port, "/v3/watch", b"%x\r\n%b\r\n" % (len(body), body), transfer_encoding="chunked")
-    await soon(lambda: methods.streams)
+    await until(lambda: methods.streams)
     writer.close()
-    await soon(lambda: methods.streams[0].is_closed)
+    await until(lambda: methods.streams[0].is_closed)
 
 
 async def test_websocket(port: int, methods: Methods) -> None:
@@ -349,7 +344,7 @@ async def test_websocket(port: int, methods: Methods) -> None:
     await asyncio.to_thread(talk)
     [stream] = methods.streams
     assert stream.stream.metadata["token"] == "secret"
-    await soon(lambda: stream.is_closed)
+    await until(lambda: stream.is_closed)
 
 
 async def test_websocket_that_is_closed_by_us(port: int) -> None:
@@ -385,13 +380,13 @@ async def test_a_websocket_that_nobody_reads_makes_place() -> None:
         return spoken
 
     spoken = await asyncio.to_thread(deaf)
-    await soon(lambda: methods.streams and methods.streams[0].heard)
+    await until(lambda: methods.streams and methods.streams[0].heard)
     filler = pb.WatchResponse(cancel_reason="x" * 60_000).SerializeToString()
     methods.streams[0].stream.send([filler] * 400)
     [connection] = handover._open
-    await soon(lambda: connection.stillness.seconds >= limits.still_seconds)
+    await until(lambda: connection.stall.seconds >= limits.still_seconds)
     _, writer = await asyncio.open_connection("127.0.0.1", int(url.rpartition(":")[2]))
-    await soon(lambda: methods.streams[0].is_closed)
+    await until(lambda: methods.streams[0].is_closed)
     assert connection not in handover._open
     writer.close()
     await asyncio.to_thread(spoken.close)
