@@ -1,7 +1,7 @@
-# Three members in containers: docker compose -f deploy/compose.yaml up --build
-# Five:                        docker compose -f deploy/compose.yaml --env-file deploy/five.env up --build
-# One more, later:             docker compose -f deploy/compose.yaml up new
-# Then: kvctl --endpoints 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379 endpoint status -w table
+# Three members:    docker compose -f deploy/compose.yaml up --build
+# Five members:     docker compose -f deploy/compose.yaml --env-file deploy/five.env up --build
+# Add one later:    docker compose -f deploy/compose.yaml up new
+# Check the status: kvctl --endpoints 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379 endpoint status -w table
 
 x-member: &member
   image: kvstore

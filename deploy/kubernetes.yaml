@@ -1,7 +1,7 @@
-# Written by `make manifests` from chart/ d408a860ded341b9
+# Written by `make manifests` from chart/ 9289b6c79e985266
 ---
 # Source: kvstore/templates/network.yaml
-# Who reaches a peer port can act as a member, so only members do.
+# Anyone who reaches a peer port can act as a member, so only members may connect to it.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -27,7 +27,7 @@ spec:
 
 ---
 # Source: kvstore/templates/network.yaml
-# One at a time: a majority stays, whatever is drained.
+# Evicts one member at a time, so that draining nodes keeps the quorum.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -57,7 +57,7 @@ spec:
   resources: {requests: {storage: 10Gi}}
 ---
 # Source: kvstore/templates/network.yaml
-# For clients: any member that is ready.
+# Routes clients to any member that is ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -74,7 +74,7 @@ spec:
     - {name: client, port: 2379, targetPort: client}
 ---
 # Source: kvstore/templates/network.yaml
-# Gives each member a name of its own, also before it is ready: members need each other to become it.
+# Gives each member a DNS name even before it is ready, because members need each other to become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -112,7 +112,7 @@ spec:
       app.kubernetes.io/name: kvstore
       app.kubernetes.io/instance: kvstore
       app.kubernetes.io/component: member
-  podManagementPolicy: Parallel # a cluster begins once all founders run; upgrades still go one by one
+  podManagementPolicy: Parallel # bootstrapping needs all initial members; upgrades still go one pod at a time
   template:
     metadata:
       labels:
@@ -153,7 +153,7 @@ spec:
           env:
             - name: KVSTORE_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - name: KVSTORE_ZONE # empty where the cluster does not copy this label from nodes to pods
+            - name: KVSTORE_ZONE # empty if Kubernetes does not copy this label from nodes to pods
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - name: KVSTORE_JOIN
               value: kvstore-0.kvstore-peers.default.svc:2380,kvstore-1.kvstore-peers.default.svc:2380,kvstore-2.kvstore-peers.default.svc:2380
@@ -168,7 +168,7 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
-          startupProbe: # an hour: a new member waits for the others, and copies their data
+          startupProbe: # allows an hour, because a new member waits for the others and copies their data
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 5
             failureThreshold: 720

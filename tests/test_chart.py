@@ -1,4 +1,4 @@
-"""deploy/chart: its manifests fit Kubernetes, and what its pods run works as processes of this machine."""
+"""deploy/chart: its manifests match Kubernetes' schemas, and its pods' commands work as local processes."""
 
 import json
 import re
@@ -109,13 +109,13 @@ def pods(tmp_path: Path) -> Iterator[Pods]:
 
 
 def test_pods_make_a_cluster_that_grows_and_is_saved(pods: Pods, tmp_path: Path) -> None:
-    founders = [pods.start() for _ in range(manifests()["StatefulSet", "kvstore"]["spec"]["replicas"])]
-    for member in founders:
+    initial = [pods.start() for _ in range(manifests()["StatefulSet", "kvstore"]["spec"]["replicas"])]
+    for member in initial:
         member.wait_ready()
-    assert [pods.probe(member) for member in founders] == [200] * 3
+    assert [pods.probe(member) for member in initial] == [200] * 3
     fourth = pods.start()
     fourth.wait_ready()
-    assert fourth.status().header.cluster_id == founders[0].status().header.cluster_id  # type: ignore[union-attr]
+    assert fourth.status().header.cluster_id == initial[0].status().header.cluster_id  # type: ignore[union-attr]
 
     backup = container(manifests()["CronJob", "kvstore-backup"]["spec"]["jobTemplate"]["spec"])
     folder = tmp_path / "backup"
@@ -123,7 +123,7 @@ def test_pods_make_a_cluster_that_grows_and_is_saved(pods: Pods, tmp_path: Path)
     for day in range(KEPT):
         (folder / f"kvstore-2020-01-{day + 1:02}T03-00-00Z.db").touch()
     with kvctl() as program:
-        environment = {"PATH": f"{program}:/usr/bin:/bin", "KVCTL_ENDPOINTS": founders[0].target}
+        environment = {"PATH": f"{program}:/usr/bin:/bin", "KVCTL_ENDPOINTS": initial[0].target}
         command = [*backup["command"], *backup["args"]]
         subprocess.run(command, cwd=folder, env=clean_environment() | environment, check=True, timeout=100)
     found = sorted(file.name for file in folder.iterdir())

@@ -11,23 +11,23 @@ from kvstore.settings.config import ServerConfig, resolve
 DEPLOY = Path(__file__).parent.parent / "deploy"
 
 
-def of_image() -> dict[str, str]:
+def image_variables() -> dict[str, str]:
     """The image's variables. It must have no CMD, since compose cannot remove one and flags win over all variables."""
     text = (DEPLOY / "Dockerfile").read_text()
     assert not re.search(r"^CMD", text, re.MULTILINE)
     return dict(re.findall(r"\b(ETCD_\w+)=(\S+)", text))
 
 
-def of_compose() -> dict[str, ServerConfig]:
-    """By service, with the five members of five.env."""
+def compose_configs() -> dict[str, ServerConfig]:
+    """The settings of each service, with the five members of five.env."""
     members = (DEPLOY / "five.env").read_text().partition("MEMBERS=")[2].splitlines()[0]
     text = re.sub(r"\$\{MEMBERS:-[^}]*\}", members, (DEPLOY / "compose.yaml").read_text())
     services = yaml.safe_load(text)["services"]
-    return {name: resolve({}, of_image() | service["environment"]) for name, service in services.items()}
+    return {name: resolve({}, image_variables() | service["environment"]) for name, service in services.items()}
 
 
-def test_members_of_the_compose_file_hear_each_other_and_their_clients() -> None:
-    found = of_compose()
+def test_members_of_the_compose_file_listen_for_peers_and_clients() -> None:
+    found = compose_configs()
     assert list(found) == ["m1", "m2", "m3", "m4", "m5", "new"]
     for name, config in found.items():
         assert config.name == name
@@ -37,12 +37,12 @@ def test_members_of_the_compose_file_hear_each_other_and_their_clients() -> None
         assert config.data_dir == Path("/var/lib/kvstore/data")
 
 
-def test_one_more_joins_those_of_the_compose_file() -> None:
-    found = of_compose()
+def test_the_added_member_joins_the_compose_cluster() -> None:
+    found = compose_configs()
     assert set(found["new"].join) <= {url for config in found.values() for url in config.initial_advertise_peer_urls}
 
 
 def test_the_image_alone_is_a_member_that_its_host_can_reach() -> None:
-    config = resolve({}, of_image())
+    config = resolve({}, image_variables())
     assert config.listen_client_urls == ("http://0.0.0.0:2379",)
     assert config.listen_peer_urls == ("http://127.0.0.1:2380",)  # localhost is also ::1, which may not exist

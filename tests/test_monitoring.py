@@ -1,7 +1,7 @@
-"""deploy/chart/monitoring: the alerts and the board ask for what members tell, and each alert fires when it should.
+"""deploy/chart/monitoring: the alerts and the dashboard query metrics that members expose, and each alert fires when it should.
 
-What real members tell is given to Prometheus' own promtool as a healthy hour. No alert may fire in it, and each must
-once its numbers are replaced by bad ones.
+Samples from real members are given to promtool as one healthy hour. No alert may fire in that hour, and each alert
+must fire once its samples are replaced by bad values.
 """
 
 import json
@@ -28,15 +28,14 @@ from tests.support.waiting import wait_for
 
 ROOT = Path(__file__).parent.parent
 FOLDER = ROOT / "deploy/chart/monitoring"
-OF_PROMETHEUS = {"up", "job", "instance", "namespace", "le"}  # it adds these itself
 MINUTES = 70  # some alerts wait for an hour
 
-# What is wrong, by alert: for series that match a pattern, their values as promtool writes them.
+# The bad values for each alert: a pattern for the series' names, and their values in promtool's notation.
 WRONG = {
     "KvstoreNoQuorum": {"has_leader": "0"},
     "KvstoreNoSpace": {"alarms.*NOSPACE": "1"},
     "KvstoreCorrupt": {"alarms.*CORRUPT": "1"},
-    "KvstoreNotScraped": {},  # there is nothing
+    "KvstoreNotScraped": {},  # there are no series at all
     "KvstoreMemberDown": {"^up.*m2": "0"},
     "KvstoreMembersDisconnected": {"active_peers.*m1": "_"},
     "KvstoreMemberLags": {"applied_total.*m1": "5000"},
@@ -59,8 +58,8 @@ def alerts() -> list[dict[str, Any]]:
     return [rule for group in groups for rule in group["rules"]]
 
 
-def questions() -> list[str]:
-    """What the board asks for, as Grafana sends it."""
+def dashboard_queries() -> list[str]:
+    """The dashboard's queries, as Grafana sends them."""
     panels = json.loads((FOLDER / "dashboard.json").read_text())["panels"]
     asked = [target["expr"] for panel in panels for target in panel["targets"]]
     return [expr.replace("$__rate_interval", "5m").replace("$job", "kvstore") for expr in asked]
@@ -76,7 +75,7 @@ def words(expression: str) -> set[str]:
 
 @pytest.fixture(scope="module")
 def page(tmp_path_factory: pytest.TempPathFactory, certificates: Certificates) -> list[str]:
-    """Every line of two members' pages as Prometheus keeps them, while a task waits and both alarms are on."""
+    """The lines of two members' /metrics with Prometheus' labels, while a task waits and both alarms are active."""
     task = tasks_pb2.Task(id="a", name="backup", queue="kvstore/backup")
     with Cluster(2, tmp_path_factory.mktemp("members"), tls=certificates) as cluster:
         channel = cluster.members[0].channel
@@ -88,12 +87,12 @@ def page(tmp_path_factory: pytest.TempPathFactory, certificates: Certificates) -
             (maintenance.Alarm, pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, alarm=pb.AlarmType.NOSPACE)),
         ]
         for call, request in requests:
-            wait_for(partial(succeeds, call, request), "an answer")
+            wait_for(partial(succeeds, call, request), "a response")
         return [line for member in cluster.members for line in scraped(member)]
 
 
 def succeeds(call: Any, request: Any) -> bool:
-    """False: a busy machine had an election in between."""
+    """Return False if an election, which can happen on a busy machine, interrupted the call."""
     try:
         call(request, timeout=10)
     except grpc.RpcError as error:
@@ -131,10 +130,10 @@ def promtool(tmp_path: Path) -> Any:
     return run
 
 
-def test_members_tell_what_is_asked_for(page: list[str]) -> None:
+def test_members_expose_the_queried_metrics(page: list[str]) -> None:
     samples = [line for line in page if not line.startswith("#")]
     known = {"up", "job", "instance", "namespace", *re.findall(r"(\w+)(?=[{=])", "\n".join(samples))}
-    asked = {expression: words(expression) for expression in [rule["expr"] for rule in alerts()] + questions()}
+    asked = {expression: words(expression) for expression in [rule["expr"] for rule in alerts()] + dashboard_queries()}
     assert {expression: names - known for expression, names in asked.items() if names - known} == {}
 
 
@@ -177,6 +176,6 @@ def test_alerts_fire_when_they_should(page: list[str], promtool: Any) -> None:
     promtool({"rule_files": [str(FOLDER / "alerts.yaml")], "tests": tests}, "test", "rules")
 
 
-def test_prometheus_understands_the_board(promtool: Any) -> None:
-    rules = [{"record": f"panel:{number}", "expr": expression} for number, expression in enumerate(questions())]
-    promtool({"groups": [{"name": "board", "rules": rules}]}, "check", "rules")
+def test_prometheus_understands_the_dashboard(promtool: Any) -> None:
+    rules = [{"record": f"panel:{number}", "expr": expression} for number, expression in enumerate(dashboard_queries())]
+    promtool({"groups": [{"name": "dashboard", "rules": rules}]}, "check", "rules")

@@ -3,35 +3,36 @@ image:
   tag: "" # default: the chart's appVersion
   pullPolicy: IfNotPresent
 
-# Members. A new one joins by itself, and gets a vote once it has all data. Odd numbers are best.
+# Number of members; prefer an odd number. A new member joins automatically and becomes a voter once it has all data.
 replicas: 3
 
 storage:
   size: 10Gi # five times the quota
-  className: "" # default: the cluster's; it must honour fsync
+  className: "" # default: the cluster's default class; it must honour fsync
 
 resources:
   requests: {cpu: 500m, memory: 512Mi}
   limits: {memory: 2Gi}
 
-# Any setting of docs/reference/settings.md, such as auto-compaction-retention: 1h
+# Any setting from docs/reference/settings.md, such as auto-compaction-retention: 1h
 settings: {}
 
-# A Secret whose keys are variables: KVCTL_USER=name:password for backups where clients log in, KVSTORE_JOIN_TOKEN.
+# Name of a Secret with environment variables. With authentication on, it needs KVCTL_USER=root:password for backups,
+# and KVSTORE_JOIN_TOKEN for new members without peer certificates.
 secret: ""
 
 tls:
-  issuer: "" # an issuer of cert-manager; without one there is no TLS
+  issuer: "" # a cert-manager issuer; empty disables TLS
   issuerKind: Issuer # or ClusterIssuer
-  clientCertificates: false # whether clients must show one, too
+  clientCertificates: false # whether clients must present a certificate (mTLS)
 
 backup:
-  schedule: "0 3 * * *" # "": none
-  keep: 30
+  schedule: "0 3 * * *" # empty disables backups
+  keep: 30 # at least 1: 0 deletes every backup, including the new one
   size: 10Gi
 
-# Name of a backup that the first member begins with, if it has no data. deploy/README.md says how to restore.
+# Name of a backup file to restore the first member from, if it has no data. See docs/operations/backup-restore.md.
 restore: ""
 
-# Alerts, a board and a scrape job, for the operator of Prometheus and the sidecar of Grafana.
+# Create alerts and a scrape job for the Prometheus Operator, and a dashboard for Grafana's sidecar.
 monitoring: false

@@ -17,5 +17,5 @@ def test_every_text_and_list_in_the_log_has_a_limit() -> None:
             inner = field.message_type
             if inner is not None and inner not in messages and not inner.GetOptions().map_entry:
                 messages.append(inner)
-    section = PAGE.read_text().split("\n## ")[1]
+    section = PAGE.read_text().partition("\n## Fields of logged requests\n")[2].partition("\n## ")[0]
     assert set(re.findall(r"`([A-Z]\w+\.\w+)`", section)) == fields

@@ -1,124 +1,133 @@
-"""docs/operations/runbook.md, typed from top to bottom into one bash as it asks for, makes a cluster and repairs it.
+"""Every block of docs/operations works when it is pasted alone into a new shell. test_security.py has security.md."""
 
-Before some of its blocks something happens to the cluster. Only the addresses are others, so that two such tests can
-run on one machine.
-"""
-
-import os
 import re
-import signal
+import shutil
 import subprocess
-import sys
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 
-from tests.docs.test_pages import DONE, ROOT, blocks
-from tests.support.cluster import clean_environment
-from tests.support.programs import program, shared_kvctl
+from tests.docs.machines import EXITED, HEALTHY, PAGES, THREE_HEALTHY, Machines, machines, page_blocks
 
-PAGE = ROOT / "docs/operations/runbook.md"
-TIMEOUT_SECONDS = 500.0
-HEALTHY = "until kvctl endpoint health; do sleep 0.2; done"
-ELSEWHERE = "at=/opt/kvstore"  # tests/e2e/test_upgrade.py
-
-
-class Step(NamedTuple):
-    block: str  # its first words
-    shows: str  # a regular expression
-    before: str = ""  # what happens first
-    typed: str = ""  # into programs that ask
-    is_repeated: bool = False  # until it succeeds, as the page says
+ALL = "m1 m2 m3"
+BACKUP = "var/tmp/kvstore-backup.db"
+LOSE_DISK = "systemctl kill kvstore; rm -r /var/lib/kvstore/data"
+NOT_RUN = {
+    "deploy#1-install",  # needs root and a package index
+    "upgrade#rolling-upgrade:2",  # the same; tests/e2e/test_upgrade.py upgrades real members
+    "deploy#kubernetes",  # these need Kubernetes; tests/test_chart.py runs what the pods run
+    "backup-restore#kubernetes",
+    "backup-restore#kubernetes:2",
+}
 
 
-STEPS = [
-    Step("cluster=m1=", r"(.* is healthy.*\n){3}"),
-    Step("kvctl endpoint status --cluster", r"true"),
-    Step("kvctl peers", r"does not answer", "stop m3; until kvctl peers | grep 'not m3'; do sleep 0.2; done"),
-    Step(
-        "kvctl snapshot save backup.db",
-        r"(?s)Snapshot saved.*member: m\d, file: .*restored 1 keys",
-        f"start m3; {HEALTHY}; kvctl put config/color green",
-    ),
-    Step("kvctl task schedule", r"(?s)nightly.*done"),
-    Step("file=backup.db", r"restored 1 keys .* revision 1000000002 .* to m3"),
-    Step("cluster= config 4", r"14:2379 is healthy"),
-    Step("kvctl member remove $(idof m4)", r"removed from the cluster, for ever"),
-    Step("kvctl member add m4", r"promoted in cluster", is_repeated=True),
-    Step("cluster= config 5", r"config/color\ngreen"),
-    Step("kvctl member remove $(idof m2)", r"(.* is healthy.*\n){3}", "stop m2; rm -r m2; start m2; wait $!"),
-    Step(
-        "kvctl --endpoints 127.0.0.13:2379 snapshot",
-        r"Snapshot saved",
-        "for one in m1 m2 m4 m5; do stop $one; rm -r $one; done",
-    ),
-    Step(
-        "file=rescue.db",
-        r"restored 1 keys .* revision 2000000002 .* to m3",
-        "export KVSTORE_QUOTA_BACKEND_BYTES=500000",
-    ),
-    Step(
-        "kvctl compact",
-        r"(?s)NOSPACE.*NOSPACE.*OK",
-        "until kvctl alarm list | grep NOSPACE; do head -c 100000 /dev/zero | kvctl put a; done",
-    ),
-    Step("kvctl check --repair", r"(member: m\d, hash: .*\n){3}"),
-    Step(
-        "key=",
-        r"Password updated",
-        "kvctl user add root --new-user-password forgotten && kvctl auth enable",
-        typed="new\nnew\n",
-    ),
-    Step("stop m2; start m2; rm", r"green", f"export KVCTL_USER=root:new; {HEALTHY}; kvctl get config/color"),
-    Step("kvctl time", r"cluster time: ", HEALTHY),
-    Step("kvctl time --correct", r"is not ahead", is_repeated=True),
-]
+def test_blocks_can_be_copied_from_the_source_text() -> None:
+    """An indented block would break its here-documents, and would not be found by these tests."""
+    assert [page.name for page in PAGES.glob("*.md") if re.search(r"^ +```", page.read_text(), re.MULTILINE)] == []
 
 
-def page_blocks() -> list[str]:
-    """What can be typed, without prompts and output."""
-    found = blocks(PAGE, "sh", "console")
-    return ["".join(re.findall(r"^\$ (.*\n)", one, re.MULTILINE)) if one.startswith("$ ") else one for one in found]
+@pytest.mark.parametrize("block", sorted(NOT_RUN))
+def test_blocks_that_are_not_run_are_valid_and_set_their_variables(block: str) -> None:
+    text = page_blocks()[block]
+    subprocess.run(["bash", "-n"], input=text, text=True, check=True)
+    assert set(re.findall(r"\$(\w+)", text)) <= set(re.findall(r"\b(\w+)=", text))
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(TIMEOUT_SECONDS + 60)
-def test_the_page_repairs_a_cluster(tmp_path: Path) -> None:
-    typed = [one for one in page_blocks() if not one.startswith(ELSEWHERE)]
-    [restore] = [one for one in typed if one.startswith("file=backup.db")]
-    again = restore.replace("file=backup.db token=restored-1", "file=rescue.db token=restored-2")
-    typed.insert([one.startswith("kvctl --endpoints 127.0.0.13") for one in typed].index(True) + 1, again)
-    assert [text.startswith(step.block) for text, step in zip(typed, STEPS, strict=True)] == [True] * len(STEPS), typed
+@pytest.mark.timeout(560)
+def test_the_pages_build_and_repair_a_cluster(tmp_path: Path) -> None:
+    with machines(tmp_path) as site:
+        deploy(site)
+        monitor(site)
+        back_up_and_restore(site)
+        change_members(site)
+        lose_the_majority(site)
+        repair(site)
+    assert site.pasted == {block for block in page_blocks() if not block.startswith("security#")} - NOT_RUN
 
-    script = ""
-    for text, step in zip(typed, STEPS, strict=True):
-        block = f"{{\n{text}}} <<<'{step.typed}'"
-        script += (
-            f"{step.before}\n{f'until {block}; do sleep 0.2; done' if step.is_repeated else block}\necho '{DONE}'\n"
-        )
-    pid = os.getpid()
-    script = script.replace("127.0.0.1", f"127.{1 + pid // 250 % 250}.{pid % 250}.1")
-    with program("kvstore") as folder, (tmp_path / "output").open("w") as output:
-        bash = subprocess.Popen(
-            ["bash", "-c", script],
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=output,
-            cwd=tmp_path,
-            env={
-                **clean_environment(),
-                "KVCTL_COMMAND_TIMEOUT": "30s",
-                "PATH": f"{folder}:{Path(shared_kvctl()).parent}:{sys.prefix}/bin:/usr/bin:/bin",
-            },
-            start_new_session=True,
-        )
-        try:
-            bash.wait(TIMEOUT_SECONDS)
-        finally:
-            os.killpg(bash.pid, signal.SIGKILL)
-            shown = (tmp_path / "output").read_text().split(f"{DONE}\n")
-            print(*shown[-2:])
-    for step, text in zip(STEPS, shown, strict=False):
-        assert re.search(step.shows, text), f"{step.block}: {text}"
-    assert len(shown) == len(STEPS) + 1
+
+def deploy(site: Machines) -> None:
+    site.paste(ALL, "deploy#2-configure")
+    site.paste(ALL, "deploy#3-start")
+    site.paste("m1", "deploy#3-start:2", THREE_HEALTHY)
+    site.run("m1", "kvctl put config/color green")
+
+
+def monitor(site: Machines) -> None:
+    site.paste("m1", "monitoring#cluster-status", "true")
+    site.paste("m1", "monitoring#health-checks", r"\Aok\n")
+    site.paste("m1", "troubleshooting#the-disk-is-full", r"\A(\w+_bytes \S+\n){4}\Z")
+    site.paste("m1", "troubleshooting#slow-writes-and-leader-changes", "fsync_duration_seconds_count")
+    site.run("m3", "systemctl stop kvstore")
+    site.paste("m3", "troubleshooting#a-log-entry-stops-members", r"(?m)^\W*3\b", edits={"1234": "3"})
+    site.run("m1", "until kvctl peers | grep 'not m3'; do sleep 1; done")
+    site.paste("m1", "monitoring#cluster-status:2", "not m3")
+    site.paste("m1", "troubleshooting#troubleshooting", r'(?s)"msg".*not m3')
+    site.paste("m3", "troubleshooting#a-member-is-down", "is healthy")
+
+
+def restore(site: Machines, source: str, token: str, revision: str) -> None:
+    for name in set(ALL.split()) - {source}:
+        shutil.copy(site.all[source].root / BACKUP, site.all[name].root / BACKUP)
+    site.paste(ALL, "backup-restore#restore-a-cluster")
+    shows = f"restored 1 keys .* revision {revision} "
+    site.paste(ALL, "backup-restore#restore-a-cluster:2", shows, edits={"restored-1": token})
+    site.paste("m1", "backup-restore#restore-a-cluster:3", THREE_HEALTHY)
+    site.run(ALL, "kvctl get config/color", "green")
+
+
+def back_up_and_restore(site: Machines) -> None:
+    site.paste("m1", "upgrade#rolling-upgrade", "Snapshot saved", retry=True)
+    site.paste("m1", "backup-restore#take-a-backup", "Snapshot saved")
+    site.paste("m1", "backup-restore#take-a-backup:2", "restored 1 keys")
+    site.paste("m1", "backup-restore#schedule-backups", r"member: m\d, file: ")
+    site.paste("m1", "backup-restore#schedule-backups:2", r"(?s)nightly.*done")
+    site.run("m1", "kvctl put config/color lost")
+    restore(site, "m1", "restored-1", "1000000002")
+
+
+def change_members(site: Machines) -> None:
+    site.paste("m4", "membership#add-a-member")
+    site.paste("m4", "membership#add-a-member:2", "is healthy")
+    site.paste("m1", "membership#remove-a-member", "removed from cluster")
+    site.run("m4", f"{EXITED}; journalctl", "removed from the cluster")
+    site.paste("m4", "membership#remove-a-member:2")
+
+    site.paste("m1", "membership#add-a-member-as-in-etcd", "added", retry=True)
+    site.paste("m4", "membership#add-a-member")
+    site.paste("m4", "membership#add-a-member-as-in-etcd:2")
+    site.paste("m1", "membership#add-a-member-as-in-etcd:3", "promoted in cluster")
+
+    site.paste("m5", "membership#add-a-member")
+    site.paste("m5", "membership#add-a-read-replica", "config/color\ngreen")
+    site.paste("m1", "membership#move-the-leadership", "Leadership transferred")
+
+    # From here on, m2 and m3 have a static member list, so that the recoveries are tested with both kinds of settings.
+    site.run("m2 m3", "sed -i '/JOIN\\|BOOTSTRAP/d' /etc/kvstore/kvstore.env")
+    site.paste("m2 m3", "deploy#static-member-list")
+    site.run("m2", f"{LOSE_DISK}; systemctl start kvstore; {EXITED}; journalctl", "data directory")
+    site.paste("m1", "membership#a-member-lost-its-disk", "removed from cluster", retry=True)
+    site.paste("m2", "membership#a-member-lost-its-disk:2", "is healthy")
+    site.run("m2", "kvctl get config/color --consistency=s", "green")
+
+
+def lose_the_majority(site: Machines) -> None:
+    site.run("m1 m2 m4 m5", LOSE_DISK)
+    site.paste("m3", "troubleshooting#a-majority-is-lost", "Snapshot saved")
+    site.run("m1 m2", "rm -r /etc/kvstore /var/lib/kvstore")
+    site.paste("m1 m2", "deploy#2-configure")
+    site.run(ALL, "echo KVSTORE_QUOTA_BACKEND_BYTES=500000 >>/etc/kvstore/kvstore.env")  # for `repair`
+    restore(site, "m3", "restored-2", "2000000002")
+
+
+def repair(site: Machines) -> None:
+    site.run("m1", "until kvctl alarm list | grep NOSPACE; do head -c 100000 /dev/zero | kvctl put a || true; done")
+    site.paste("m1", "troubleshooting#nospace-the-quota-is-reached", r"(?s)compacted revision.*NOSPACE.*NOSPACE")
+    site.run("m1", "kvctl put a b", "OK")
+    site.paste("m1", "troubleshooting#repair-a-running-member", r"(member: m\d, hash: .*\n){3}")
+    site.paste("m2", "troubleshooting#repair-a-member-that-exits", r"(member: m\d, hash: .*\n){3}")
+    site.paste("m3", "deploy#change-a-setting", THREE_HEALTHY)
+    site.paste("m1", "membership#set-the-number-of-voters", "3")
+    site.run("m1", HEALTHY)
+    site.paste("m1", "troubleshooting#wrong-clocks", "cluster time: ")
+    site.paste("m1", "troubleshooting#wrong-clocks:2", "is not ahead", retry=True)

@@ -1,5 +1,5 @@
-# Rules for Prometheus, for members that it scrapes as a job whose name begins with "kvstore".
-# `critical` wakes somebody, `warning` can wait until the morning. Each `runbook` is a part of this project's manual.
+# Prometheus alerting rules for kvstore members. They select scrape jobs whose name starts with "kvstore".
+# `critical` should page someone; `warning` can wait until morning. Each `runbook` is a section of the manual.
 groups:
   - name: kvstore
     rules:
@@ -10,43 +10,43 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} takes no writes: a majority of its members is down or cut off"
-          action: Start the members that are down, with their disks. Nothing is lost as long as these exist.
-          runbook: docs/operations/runbook.md#a-majority-is-lost
+          summary: "{{ $labels.job }} cannot accept writes: a majority of its members is down or unreachable"
+          action: "Start the members that are down. No data is lost as long as their disks exist."
+          runbook: docs/operations/troubleshooting.md#a-majority-is-lost
 
       - alert: KvstoreNoSpace
         expr: max by (namespace, job) (etcd_debugging_server_alarms{job=~"kvstore.*", alarm_type="NOSPACE"}) == 1
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} refuses puts: the quota is reached"
-          action: Delete keys that nobody needs, run `kvctl compact`, then `kvctl alarm disarm`.
-          runbook: docs/operations/runbook.md#nospace-the-quota-is-reached
+          summary: "{{ $labels.job }} rejects puts: the storage quota is reached"
+          action: "Delete unneeded keys, run `kvctl compact`, then `kvctl alarm disarm`."
+          runbook: docs/operations/troubleshooting.md#nospace-the-quota-is-reached
 
       - alert: KvstoreCorrupt
         expr: max by (namespace, job, server_id) (etcd_debugging_server_alarms{job=~"kvstore.*", alarm_type="CORRUPT"}) == 1
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} refuses all writes: the data of member {{ $labels.server_id }} differ from the others'"
-          action: Run `kvctl check` to see who is wrong, and `kvctl check --repair` to give it the right data.
-          runbook: docs/operations/runbook.md#a-member-is-damaged
+          summary: "{{ $labels.job }} rejects all writes: the data of member {{ $labels.server_id }} is corrupt"
+          action: "Run `kvctl check` to find the corrupt member, and `kvctl check --repair` to repair it."
+          runbook: docs/operations/troubleshooting.md#a-member-is-corrupt
 
       - alert: KvstoreNotScraped
         expr: absent(up{job=~"kvstore.*"})
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: Prometheus finds no members of kvstore, so no other alert about them can fire
-          action: See whether they run with `kvctl endpoint health`, then whether Prometheus still has a job "kvstore".
-          runbook: docs/operations/runbook.md#alerts
+          summary: "Prometheus finds no kvstore members, so no other kvstore alert can fire"
+          action: "Check the members with `kvctl endpoint health`, then check that Prometheus has a job named kvstore."
+          runbook: docs/operations/monitoring.md#alerts
 
       - alert: KvstoreMemberDown
         expr: up{job=~"kvstore.*"} == 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.job }} does not answer"
-          action: Start it. If it ends again, the last line of its log says why.
-          runbook: docs/operations/runbook.md#operating-a-cluster
+          summary: "{{ $labels.instance }} of {{ $labels.job }} is unreachable"
+          action: "Start the member. If it exits again, the last line of its log says why."
+          runbook: docs/operations/troubleshooting.md#a-member-is-down
 
       - alert: KvstoreMembersDisconnected
         expr: |
@@ -57,9 +57,9 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} members of {{ $labels.job }} do not reach member {{ $labels.Remote }}"
-          action: "`kvctl peers` shows who reaches whom: one that nobody reaches is down, else look at the network."
-          runbook: docs/operations/runbook.md#who-leads-who-lags
+          summary: "{{ $value }} members of {{ $labels.job }} cannot reach member {{ $labels.Remote }}"
+          action: "Run `kvctl peers`. If no member reaches it, it is down. Otherwise, check the network."
+          runbook: docs/operations/monitoring.md#cluster-status
 
       - alert: KvstoreMemberLags
         expr: |
@@ -68,9 +68,9 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.job }} is {{ $value }} entries behind"
-          action: Compare its disk and processor with the other members'. Until it has caught up, count it as down.
-          runbook: docs/operations/runbook.md#who-leads-who-lags
+          summary: "{{ $labels.instance }} of {{ $labels.job }} is {{ $value }} log entries behind"
+          action: "Compare its disk and CPU load with the other members'. Treat it as down until it has caught up."
+          runbook: docs/operations/troubleshooting.md#a-member-lags-or-is-stuck
 
       - alert: KvstoreQuotaNear
         expr: |
@@ -78,9 +78,9 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.job }} uses {{ $value | humanizePercentage }} of its quota; at 100% puts are refused"
-          action: Run `kvctl compact`, delete what nobody needs, or raise `quota-backend-bytes` on each member.
-          runbook: docs/operations/runbook.md#nospace-the-quota-is-reached
+          summary: "{{ $labels.instance }} of {{ $labels.job }} uses {{ $value | humanizePercentage }} of its quota; puts are rejected at 100%"
+          action: "Run `kvctl compact`, delete unneeded keys, or raise `quota-backend-bytes` on every member."
+          runbook: docs/operations/troubleshooting.md#nospace-the-quota-is-reached
 
       - alert: KvstoreDiskFills
         expr: |
@@ -89,18 +89,18 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} of {{ $labels.job }} fills; a member whose disk is full ends"
-          action: Delete other files, never those in the data directory, and look what takes the space.
-          runbook: docs/operations/runbook.md#disk-space
+          summary: "The disk of {{ $labels.instance }} of {{ $labels.job }} is filling up; the member exits when it is full"
+          action: "Find what uses the space. Delete other files, but never those in the data directory."
+          runbook: docs/operations/troubleshooting.md#the-disk-is-full
 
       - alert: KvstoreHistoryFillsDisk
         expr: (kvstore_history_disk_full_seconds{job=~"kvstore.*"} > 0) < 30 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "History without a budget fills the disk of {{ $labels.instance }} of {{ $labels.job }} in {{ $value | humanizeDuration }}"
-          action: Set a budget, such as `kvctl history budget --size 10GB`.
-          runbook: docs/operations/runbook.md#disk-space
+          summary: "History has no retention policy and will fill the disk of {{ $labels.instance }} of {{ $labels.job }} in {{ $value | humanizeDuration }}"
+          action: "Set a retention policy, such as `kvctl history retention --size 10GB`."
+          runbook: docs/operations/troubleshooting.md#the-disk-is-full
 
       - alert: KvstoreDiskSlow
         expr: |
@@ -108,66 +108,66 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "1 in 100 fsyncs of {{ $labels.instance }} of {{ $labels.job }} takes over {{ $value | humanizeDuration }}, and writes wait for them"
-          action: See who else writes to this disk. If it is the leader's, `kvctl move-leader` to another member helps at once.
-          runbook: docs/operations/runbook.md#slow-writes-and-changing-leaders
+          summary: "The p99 fsync latency of {{ $labels.instance }} of {{ $labels.job }} is {{ $value | humanizeDuration }}, which delays writes"
+          action: "Check what else writes to this disk. If the member is the leader, `kvctl move-leader` helps at once."
+          runbook: docs/operations/troubleshooting.md#slow-writes-and-leader-changes
 
       - alert: KvstoreLeaderChanges
         expr: max by (namespace, job) (increase(etcd_server_leader_changes_seen_total{job=~"kvstore.*"}[15m])) > 3
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} has changed its leader {{ $value | humanize }} times in 15 minutes; writes stop each time"
-          action: "Look for a slow disk, a busy processor or a bad network: members lose heartbeats."
-          runbook: docs/operations/runbook.md#slow-writes-and-changing-leaders
+          summary: "The leader of {{ $labels.job }} has changed {{ $value | humanize }} times in 15 minutes; each change pauses writes"
+          action: "Members are missing heartbeats. Look for a slow disk, a busy CPU or a network problem."
+          runbook: docs/operations/troubleshooting.md#slow-writes-and-leader-changes
 
       - alert: KvstoreWritesFail
         expr: rate(etcd_server_proposals_failed_total{job=~"kvstore.*"}[15m]) > 0.1
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.job }} fails {{ $value | humanize }} writes a second"
-          action: Look whether there is a leader, and whether it keeps up.
-          runbook: docs/operations/runbook.md#slow-writes-and-changing-leaders
+          summary: "{{ $value | humanize }} writes per second are failing on {{ $labels.instance }} of {{ $labels.job }}"
+          action: "Check that there is a leader and that it is not overloaded."
+          runbook: docs/operations/troubleshooting.md#slow-writes-and-leader-changes
 
       - alert: KvstoreBackupFailed
         expr: max by (namespace, job) (kvstore_tasks{job=~"kvstore.*", queue="kvstore/backup", state="dead"}) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} could not make a backup"
-          action: "`kvctl task list --queue kvstore/backup` says why; `kvctl task retry` tries again."
-          runbook: docs/operations/runbook.md#back-up-and-restore
+          summary: "A backup of {{ $labels.job }} has failed"
+          action: "Find the cause with `kvctl task list --queue kvstore/backup`, then run `kvctl task retry`."
+          runbook: docs/operations/backup-restore.md#schedule-backups
 
       - alert: KvstoreClockSkew
         expr: abs(kvstore_clock_skew_seconds{job=~"kvstore.*"}) > 1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The clock of {{ $labels.instance }} of {{ $labels.job }} is {{ $value | humanizeDuration }} off the time of the majority"
-          action: Repair the time synchronization of this machine before a second clock goes wrong. `kvctl time` shows all clocks.
-          runbook: docs/operations/runbook.md#wrong-clocks
+          summary: "The clock of {{ $labels.instance }} of {{ $labels.job }} differs from the majority's by {{ $value | humanizeDuration }}"
+          action: "Fix this machine's time synchronization before a second clock fails. `kvctl time` shows all clocks."
+          runbook: docs/operations/troubleshooting.md#wrong-clocks
 
       - alert: KvstoreTimeAhead
         expr: max by (namespace, job) (kvstore_cluster_time_ahead_seconds{job=~"kvstore.*"}) > 60
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The time of {{ $labels.job }} is {{ $value | humanizeDuration }} ahead of its members' clocks; changes get wrong dates, and schedules run at wrong times"
-          action: Check with `kvctl time` that the clocks are right, then run `kvctl time --correct`.
-          runbook: docs/operations/runbook.md#wrong-clocks
+          summary: "The cluster time of {{ $labels.job }} is {{ $value | humanizeDuration }} ahead of its members' clocks, so timestamps and schedules are wrong"
+          action: "Check the clocks with `kvctl time`, then run `kvctl time --correct`."
+          runbook: docs/operations/troubleshooting.md#wrong-clocks
 
       - alert: KvstoreFilesRunOut
         expr: process_open_fds{job=~"kvstore.*"} / process_max_fds > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.job }} has {{ $value | humanizePercentage }} of the files open that it may"
-          action: Raise its limit (`LimitNOFILE` under systemd), or find the clients that open so many connections.
-          runbook: docs/operations/runbook.md#alerts
+          summary: "{{ $labels.instance }} of {{ $labels.job }} uses {{ $value | humanizePercentage }} of its file descriptors; the member may exit when they run out"
+          action: "Raise the limit (`LimitNOFILE` under systemd), or find the clients that open too many connections."
+          runbook: docs/operations/troubleshooting.md#too-many-open-files
 
       - alert: KvstoreCertificateExpires
         expr: kvstore_certificate_valid_until_seconds{job=~"kvstore.*"} - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.file }} of {{ $labels.instance }} of {{ $labels.job }} expires in {{ $value | humanizeDuration }}; then nobody can connect"
-          action: Write a new certificate and key over the old files. The member reads them without a restart.
-          runbook: docs/operations/runbook.md#certificates-that-expire
+          summary: "{{ $labels.file }} on {{ $labels.instance }} of {{ $labels.job }} expires in {{ $value | humanizeDuration }}; new connections will then fail"
+          action: "Replace the certificate and key files. The member reloads them without a restart."
+          runbook: docs/operations/security.md#renew-certificates

@@ -16,7 +16,7 @@ app.kubernetes.io/component: member
 {{ if .Values.tls.issuer }}https{{ else }}http{{ end }}
 {{- end }}
 
-{{- /* What a pod needs to run kvctl: endpoints, certificates, and who it is. */}}
+{{- /* The environment that a pod needs to run kvctl: endpoints, certificates and credentials. */}}
 {{- define "kvstore.kvctl" -}}
 env:
   - name: KVCTL_ENDPOINTS

@@ -1,4 +1,4 @@
-{{- /* Before there are fewer pods, their members leave: else they would count as members that are down. */}}
+{{- /* Removes members from the cluster before a scale-down. Otherwise they would count as members that are down. */}}
 {{- $old := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
 {{- if and $old (lt (int .Values.replicas) (int (dig "spec" "replicas" 0 $old))) }}
 apiVersion: batch/v1

@@ -1,9 +1,9 @@
 {{- $name := .Release.Name }}
 {{- $peers := printf "%s-peers.%s.svc" $name .Release.Namespace }}
 {{- $scheme := include "kvstore.scheme" . }}
-{{- $founders := min 3 .Values.replicas | int }}
+{{- $initialMembers := min 3 .Values.replicas | int }}
 {{- if and .Values.restore (ne (int .Values.replicas) 1) }}
-{{- fail "a backup is restored to one member, which the others join later: set replicas to 1" }}
+{{- fail "set replicas to 1 to restore a backup; the other members join afterwards" }}
 {{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -15,7 +15,7 @@ spec:
   replicas: {{ .Values.replicas }}
   selector:
     matchLabels: {{- include "kvstore.member" . | nindent 6 }}
-  podManagementPolicy: Parallel # a cluster begins once all founders run; upgrades still go one by one
+  podManagementPolicy: Parallel # bootstrapping needs all initial members; upgrades still go one pod at a time
   template:
     metadata:
       labels: {{- include "kvstore.member" . | nindent 8 }}
@@ -38,11 +38,11 @@ spec:
           env: {{- if .Values.restore }} &env{{ end }}
             - name: KVSTORE_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - name: KVSTORE_ZONE # empty where the cluster does not copy this label from nodes to pods
+            - name: KVSTORE_ZONE # empty if Kubernetes does not copy this label from nodes to pods
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - name: KVSTORE_JOIN
-              value: {{ range $n := until $founders }}{{ if $n }},{{ end }}{{ $name }}-{{ $n }}.{{ $peers }}:2380{{ end }}
-            - {name: KVSTORE_BOOTSTRAP_EXPECT, value: {{ $founders | quote }}}
+              value: {{ range $n := until $initialMembers }}{{ if $n }},{{ end }}{{ $name }}-{{ $n }}.{{ $peers }}:2380{{ end }}
+            - {name: KVSTORE_BOOTSTRAP_EXPECT, value: {{ $initialMembers | quote }}}
             - {name: KVSTORE_INITIAL_CLUSTER_TOKEN, value: {{ $name }}.{{ .Release.Namespace }}}
             - {name: KVSTORE_LISTEN_PEER_URLS, value: "{{ $scheme }}://0.0.0.0:2380"}
             - {name: KVSTORE_INITIAL_ADVERTISE_PEER_URLS, value: "{{ $scheme }}://$(KVSTORE_NAME).{{ $peers }}:2380"}
@@ -60,7 +60,8 @@ spec:
             - {name: KVSTORE_PEER_KEY_FILE, value: /etc/kvstore/tls.key}
             - {name: KVSTORE_PEER_TRUSTED_CA_FILE, value: /etc/kvstore/ca.crt}
             - {name: KVSTORE_PEER_CLIENT_CERT_AUTH, value: "true"}
-            # The issuer may sign for others, too: only who has this name is a member. Addresses of pods change.
+            # The issuer may sign other certificates too, so peers must have this name. Pod addresses change, so they
+            # are not verified.
             - {name: KVSTORE_PEER_CERT_ALLOWED_HOSTNAME, value: {{ $peers }}}
             - {name: KVSTORE_PEER_SKIP_CLIENT_SAN_VERIFICATION, value: "true"}
             {{- end }}
@@ -74,7 +75,7 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
-          startupProbe: # an hour: a new member waits for the others, and copies their data
+          startupProbe: # allows an hour, because a new member waits for the others and copies their data
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 5
             failureThreshold: 720

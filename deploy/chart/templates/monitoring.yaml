@@ -9,7 +9,7 @@ spec:
     matchLabels: {{- include "kvstore.member" . | nindent 6 }}
   endpoints:
     - port: metrics
-      relabelings: # the alerts look at jobs whose name begins like this
+      relabelings: # the alerts select jobs whose name starts with "kvstore"
         - {targetLabel: job, replacement: kvstore/{{ .Release.Name }}}
 ---
 apiVersion: monitoring.coreos.com/v1

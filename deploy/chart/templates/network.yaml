@@ -1,5 +1,5 @@
 {{- $name := .Release.Name }}
-# For clients: any member that is ready.
+# Routes clients to any member that is ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -10,7 +10,7 @@ spec:
   ports:
     - {name: client, port: 2379, targetPort: client}
 ---
-# Gives each member a name of its own, also before it is ready: members need each other to become it.
+# Gives each member a DNS name even before it is ready, because members need each other to become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -25,7 +25,7 @@ spec:
     - {name: peer, port: 2380, targetPort: peer}
     - {name: metrics, port: 2381, targetPort: metrics}
 ---
-# One at a time: a majority stays, whatever is drained.
+# Evicts one member at a time, so that draining nodes keeps the quorum.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -36,7 +36,7 @@ spec:
   selector:
     matchLabels: {{- include "kvstore.member" . | nindent 6 }}
 ---
-# Who reaches a peer port can act as a member, so only members do.
+# Anyone who reaches a peer port can act as a member, so only members may connect to it.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
