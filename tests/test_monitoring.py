@@ -1,4 +1,4 @@
-"""deploy/chart/monitoring: the alerts and the dashboard query metrics that members expose, and each alert fires when it should.
+"""deploy/chart/monitoring: alerts and dashboard query existing metrics, and each alert fires when it should.
 
 Samples from real members are given to promtool as one healthy hour. No alert may fire in that hour, and each alert
 must fire once its samples are replaced by bad values.
