@@ -1,4 +1,4 @@
-"""Writes the tables of docs/reference/settings.md from the code: `python -m tools.record_settings`. A test compares both."""
+"""Generates the tables of docs/reference/settings.md: `python -m tools.record_settings`. A test keeps them current."""
 
 from itertools import groupby
 from pathlib import Path
@@ -23,7 +23,7 @@ KINDS: Final = {
 
 
 def value(setting: Setting) -> str:
-    """What may be given."""
+    """Describe the values that a setting accepts."""
     if setting.kind.startswith("choice:"):
         return ", ".join(f"`{choice}`" for choice in setting.kind.removeprefix("choice:").split("|"))
     return KINDS[setting.kind]
@@ -37,11 +37,11 @@ def default(setting: Setting) -> str:
 
 
 def served() -> str:
-    """One table for each section, in the order of the code."""
+    """Return one table per help section, in the order of the code."""
     parts = []
     own = [one for one in SETTINGS.values() if one.accepts is None and not one.alias]
     for panel, settings in groupby(own, key=lambda setting: setting.panel):
-        parts += [f"### {panel}", "", "| setting | value | default | what it does |", "|---|---|---|---|"]
+        parts += [f"### {panel}", "", "| setting | value | default | description |", "|---|---|---|---|"]
         for one in settings:
             text = one.help.replace("<", "&lt;")  # no HTML
             parts.append(f"| `{one.flag}` | {value(one)} | {default(one)} | {text} |")
@@ -50,21 +50,21 @@ def served() -> str:
 
 
 def of_etcd() -> str:
-    """Settings that only etcd has, or that have another name here."""
-    gates = [f"| `{gate}` | {f'`{flag}`' if flag else 'nothing'} |" for gate, flag in GATES.items()]
+    """Return the tables of etcd's feature gates, aliases, and unsupported or ignored settings."""
+    gates = [f"| `{gate}` | {f'`{flag}`' if flag else 'no effect'} |" for gate, flag in GATES.items()]
     names = [f"| `{one.flag}` | `{one.alias}` |" for one in SETTINGS.values() if one.alias]
     refused = [
-        f"| `{one.flag}` | {', '.join(f'`{text}`' for text in one.accepts if text) or 'nothing'} |"
+        f"| `{one.flag}` | {', '.join(f'`{text}`' for text in one.accepts if text) or 'empty'} |"
         for one in SETTINGS.values()
         if one.accepts is not None and not one.ignored
     ]
     return "\n".join(
         [
-            *("| of `feature-gates` | is the setting |", "|---|---|", *gates),
-            *("", "| other name | of |", "|---|---|", *names),
-            *("", "Another value than these stops the start:", ""),
-            *("| setting | may be |", "|---|---|", *refused),
-            *("", "Without effect, which the log says where it matters:", "", ignored(), ""),
+            *("| feature gate | equivalent setting |", "|---|---|", *gates),
+            *("", "| alias | setting |", "|---|---|", *names),
+            *("", "These etcd settings are not supported. Any value other than those listed prevents startup:", ""),
+            *("| setting | accepted values |", "|---|---|", *refused),
+            *("", "These etcd settings are ignored, with a note in the log where it matters:", "", ignored(), ""),
         ]
     )
 
@@ -74,7 +74,7 @@ def ignored() -> str:
 
 
 def page() -> str:
-    """The page with fresh tables."""
+    """Return the page with regenerated tables."""
     return filled(PAGE, "settings", f"\n{served()}\n{of_etcd()}")
 
 

@@ -1,4 +1,4 @@
-"""Makes docs/images/tour.svg from a real run of `kvstore local --tour`: `python tools/record_tour.py`.
+"""Records docs/images/tour.svg from a real run of `kvstore local --tour`: `python tools/record_tour.py`.
 
 The picture shows exactly what the programs print, with colours, and without the path of the virtual environment.
 """
@@ -17,7 +17,7 @@ COLUMNS = 144
 
 
 def record() -> str:
-    """What the tour prints."""
+    """Run the tour and return its output."""
     command = [str(BIN / "kvstore"), "local", "--size", "3", "--tour"]
     done = subprocess.run(
         command,

@@ -18,7 +18,7 @@ from kvstore.settings.flags import SETTINGS
 app = typer.Typer(
     cls=Group,
     name="kvstore",
-    help="A replicated key-value store that speaks etcd's v3 API.",
+    help="A replicated key-value store with etcd's v3 API.",
     no_args_is_help=True,
     rich_markup_mode="rich",
     pretty_exceptions_enable=False,
@@ -27,7 +27,7 @@ app = typer.Typer(
 
 
 def root(**_: bool) -> None:
-    """Only has --version."""
+    """Accept the --version option."""
 
 
 root.__signature__ = Signature([VERSION_OPTION])  # type: ignore[attr-defined]
@@ -35,7 +35,7 @@ app.callback(help=app.info.help)(root)
 
 
 def serve(**flags: str | None) -> None:
-    """Run one member of a cluster. Without flags it is a cluster of its own, on etcd's ports.
+    """Run one cluster member. Without flags, it forms a single-member cluster on etcd's default ports.
 
     [bold]kvstore serve[/bold]
 
@@ -53,8 +53,9 @@ def serve(**flags: str | None) -> None:
 serve.__signature__ = Signature([option(setting) for setting in SETTINGS.values()])  # type: ignore[attr-defined]
 app.command(
     cls=Command,
-    epilog="Each flag can also be given as an environment variable (KVSTORE_DATA_DIR or ETCD_DATA_DIR for "
-    "--data-dir) or as a key of the YAML file. etcd's other flags are accepted when they ask for what is done anyway.",
+    epilog="Each flag can also be set as an environment variable (KVSTORE_DATA_DIR or ETCD_DATA_DIR for "
+    "--data-dir) or as a key in the YAML file. etcd's other flags are accepted if their value matches "
+    "what kvstore does anyway, or if they only tune etcd's internals.",
 )(serve)
 
 
@@ -64,25 +65,27 @@ app.command(cls=Command)(worker)
 
 @app.command(cls=Command)
 def local(
-    size: Annotated[int, typer.Option(min=1, max=9, help="How many members to run.")] = 3,
+    size: Annotated[int, typer.Option(min=1, max=9, help="Number of members to run.")] = 3,
     data_dir: Annotated[
-        Path | None, typer.Option(help="Directory that keeps the data between runs. Default: a temporary one.")
+        Path | None, typer.Option(help="Directory that keeps the data between runs. Default: a temporary directory.")
     ] = None,
     base_port: Annotated[
         int,
         typer.Option(
-            min=1, max=65_000, help="The first member's port for clients. The next port is for its peers, and so on."
+            min=1,
+            max=65_000,
+            help="The first member's client port. The next port is its peer port, and so on for each member.",
         ),
     ] = 2379,
-    tour: Annotated[bool, typer.Option("--tour", help="Play a short guided tour first.")] = False,
+    tour: Annotated[bool, typer.Option("--tour", help="Run a short guided tour first.")] = False,
 ) -> None:
-    """Run a whole cluster on this machine, one process a member, until Ctrl-C.
+    """Run a cluster on this machine, one process per member, until Ctrl-C.
 
     [bold]kvstore local[/bold]                              members on 2379, 2381 and 2383
 
-    [bold]kvstore local --size 5 --data-dir ./data[/bold]   the next run has the data again
+    [bold]kvstore local --size 5 --data-dir ./data[/bold]   keep the data between runs
 
-    [bold]kvstore local --tour[/bold]                       see it survive its leader's end
+    [bold]kvstore local --tour[/bold]                       watch the cluster survive a leader crash
     """
     from kvstore.cli.local import LocalError, run_local
     from kvstore.cli.tour import play

@@ -1,7 +1,7 @@
-"""The command `kvstore-etcd`: starts a member with etcd's command line, so that it can replace the program `etcd`.
+"""The `kvstore-etcd` command: a drop-in replacement for the `etcd` binary.
 
-It has the same settings as `kvstore serve`, but behaves as etcd does: there is no verb, the log is JSON, the data is in
-<name>.etcd, `--version` prints etcd's lines, and with --config-file all other settings are ignored.
+It takes the same settings as `kvstore serve`, but follows etcd's conventions: there is no subcommand, the log is JSON,
+the data is in <name>.etcd, `--version` prints etcd's format, and --config-file overrides all other settings.
 """
 
 import os
@@ -42,19 +42,19 @@ def main() -> None:
 
 
 def settings(arguments: list[str], environment: Mapping[str, str]) -> ServerConfig:
-    """Raises SettingsError."""
+    """Resolve a member's settings from etcd's command line and the environment. Raises SettingsError."""
     flags = go_flags(arguments)
     name = resolve(flags, environment, file_alone=True).name
     return resolve(flags, environment, DEFAULTS | {"data-dir": f"{name}.etcd"}, file_alone=True)
 
 
 def go_flags(arguments: list[str]) -> dict[str, str]:
-    """The flags by name, read as Go does: a value may begin with a dash, and a bool needs none."""
+    """Parse flags as Go does: a value may begin with a dash, and a boolean flag needs no value."""
     flags = {}
     rest = iter(arguments)
     for argument in rest:
         if not argument.startswith("-"):
-            raise SettingsError(f"{argument!r} is not a flag, and a member has no commands; use `kvctl` for those")
+            raise SettingsError(f"{argument!r} is not a flag, and the server has no subcommands; use `kvctl` for those")
         flag, equals, text = as_ours(argument).lstrip("-").partition("=")
         if not equals and flag in SETTINGS:
             found = next(rest, None)
@@ -66,7 +66,7 @@ def go_flags(arguments: list[str]) -> dict[str, str]:
 
 
 def version() -> str:
-    """The lines that tools parse. kvstore's own version stands in place of etcd's commit."""
+    """Return the version in etcd's format, which tools parse. kvstore's version replaces etcd's commit hash."""
     machine = platform.machine()
     return "\n".join(
         (

@@ -1,13 +1,13 @@
-"""How `--help` looks: lists that fit any terminal, in which the name of a flag is never cut.
+"""Formats `--help` to fit any terminal without truncating flag names.
 
-typer's own tables shorten long names to fit 80 columns, and then nobody can type them.
+typer's own tables shorten long names to fit 80 columns, which makes them impossible to copy.
 """
 
 from typing import Any, Final
 
 from typer.core import TyperCommand, TyperGroup
 
-# These stand for what the formatter would break a line at, or count as text, until the lines are made.
+# Placeholders that keep the formatter from breaking a line at a hyphen or counting markup as text.
 STAND_INS: Final = {"-": "\ue000", "[bold]": "\ue001", "[/bold]": "\ue002"}
 SHOWN: Final = str.maketrans({"\ue000": "-", "\ue001": "\033[1m", "\ue002": "\033[0m"})
 NAMES_WIDTH_MAX: Final = 30  # of the left column; longer names have a line of their own
@@ -35,7 +35,7 @@ def _write(command: Any, ctx: Any, formatter: Any) -> None:
 
 
 def _lists(command: Any, ctx: Any) -> dict[str, list[tuple[str, str]]]:
-    """By title: each name with its text."""
+    """Return the (name, help text) rows of each section, by section title."""
     found: dict[str, list[tuple[str, str]]] = {}
     for parameter in command.get_params(ctx):
         record = parameter.get_help_record(ctx)  # None if it is hidden

@@ -1,9 +1,9 @@
 """`kvstore local`: a cluster of separate processes on this machine.
 
-Each member is a `kvstore serve` on two ports of 127.0.0.1. This process starts the members, shows their state and stops
-them. It does not restart a member that has ended by itself, but prints the end of its log.
+Each member is a `kvstore serve` process on two ports of 127.0.0.1. This process starts the members, shows their state
+and stops them. It does not restart a member that exits, but prints the end of its log.
 
-On a terminal the state is a live table. Elsewhere a line is printed for each change.
+On a terminal the state is a live table. Otherwise a line is printed for each change.
 """
 
 import asyncio
@@ -47,7 +47,7 @@ LIBC: Final = (
 
 
 class LocalError(Exception):
-    """The cluster cannot be run. The text says what to do."""
+    """The cluster cannot be run. The message says what to do."""
 
 
 class LocalMember:
@@ -61,7 +61,7 @@ class LocalMember:
         self.data_dir = path / name
         self.process: subprocess.Popen[bytes] | None = None
         self.status: rpc_pb2.StatusResponse | None = None
-        self.told = ""  # the state that was printed last
+        self.printed_state = ""  # the state that was last printed
         self.program = ["-m", "kvstore"]  # arguments of Python
         self._stub: MaintenanceAsyncStub | None = None
 
@@ -84,7 +84,7 @@ class LocalMember:
 
     @property
     def exit_code(self) -> int | None:
-        """None while it runs."""
+        """The process's exit code, or None while it is running."""
         return self.process.poll() if self.process is not None else None
 
     @property
@@ -92,7 +92,7 @@ class LocalMember:
         return self.status is not None and self.status.leader == self.status.header.member_id
 
     def last_lines(self) -> list[str]:
-        """The end of its log, in a readable form."""
+        """Return the last lines of the member's log in readable form."""
         lines = self.log_path.read_text(errors="replace").splitlines()[-LAST_LINES:]
         return [_readable(line) for line in lines]
 
@@ -100,7 +100,7 @@ class LocalMember:
         if self.exit_code is not None:
             self.status = None
             return
-        if self._stub is None:  # it must be made on the event loop
+        if self._stub is None:  # the stub must be created on the event loop
             self._stub = rpc_pb2_grpc.MaintenanceStub(make_channel(self.client_url))
         try:
             self.status = await self._stub.Status(rpc_pb2.StatusRequest(), timeout=2 * POLL_SECONDS)
@@ -118,7 +118,7 @@ class LocalMember:
 
 
 def _readable(line: str) -> str:
-    """A JSON log line as text; anything else as it is."""
+    """Format a JSON log line as text. Other lines are returned unchanged."""
     try:
         fields = json.loads(line)
         details = " ".join(f"{key}={value}" for key, value in fields.items() if key not in FIRST_KEYS)
@@ -128,7 +128,7 @@ def _readable(line: str) -> str:
 
 
 def _die_with_parent() -> None:
-    """Called in the child, so that a member ends even if this process is killed with SIGKILL."""
+    """Run in the child process, so that a member exits even if its parent is killed with SIGKILL."""
     assert LIBC is not None
     LIBC.prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
 
@@ -150,12 +150,12 @@ class LocalCluster:
         await asyncio.gather(*[member.poll() for member in self.members])
 
     def leader(self) -> LocalMember | None:
-        """The member that leads in the highest term."""
+        """Return the leader with the highest term, if there is one."""
         leaders = [member for member in self.members if member.status is not None and member.leads]
         return max(leaders, key=_term, default=None)
 
     async def wait_leader(self, other_than: LocalMember | None = None) -> LocalMember:
-        """Raises LocalError after START_SECONDS, or if a member ends meanwhile."""
+        """Wait for a leader. Raises LocalError after START_SECONDS, or if a member exits in the meantime."""
         try:
             async with asyncio.timeout(START_SECONDS):
                 while True:
@@ -180,7 +180,7 @@ class LocalCluster:
             await self.wait_leader()
 
     async def stop(self) -> None:
-        """Send SIGTERM to all, and SIGKILL to those that do not end."""
+        """Send SIGTERM to all members, then SIGKILL to those that do not exit in time."""
         running = [member.process for member in self.members if member.process and member.process.poll() is None]
         for process in running:
             process.terminate()
@@ -215,13 +215,13 @@ def _row(member: LocalMember) -> list[str]:
 
 
 def gone(member: LocalMember) -> str:
-    """The message about a member that has ended by itself."""
+    """Return the message for a member that exited unexpectedly."""
     lines = "\n".join(f"    {line}" for line in member.last_lines())
     return f"member {member.name} exited with code {member.exit_code}; its last log lines ({member.log_path}):\n{lines}"
 
 
 def kvctl_command() -> str:
-    """The shortest command that runs kvctl from the current directory."""
+    """Return the shortest command that runs kvctl from the current directory."""
     beside = Path(sys.executable).parent / "kvctl"
     if shutil.which("kvctl") == str(beside):
         return "kvctl"
@@ -235,9 +235,9 @@ Tour: TypeAlias = Callable[[LocalCluster, Console], Awaitable[None]]
 
 
 def run_local(size: int, data_dir: Path | None, base_port: int, tour: Tour | None) -> int:
-    """Run a cluster until Ctrl-C or SIGTERM. Returns the exit code. Raises LocalError.
+    """Run a cluster until Ctrl-C or SIGTERM, and return the exit code. Raises LocalError.
 
-    tour: played when all members run. Without a terminal, the cluster is stopped after it.
+    `tour` runs once all members are up. Without a terminal, the cluster is stopped after the tour.
     """
     temporary = data_dir is None
     path = Path(tempfile.mkdtemp(prefix="kvstore-local-")) if data_dir is None else data_dir
@@ -251,7 +251,7 @@ def run_local(size: int, data_dir: Path | None, base_port: int, tour: Tour | Non
 
 
 def _check_layout(path: Path, size: int, base_port: int) -> None:
-    """The members of a directory must keep their ports, which their ids are made from."""
+    """Check that a reused directory keeps its size and ports, because member IDs are derived from the ports."""
     layout = {"size": size, "base_port": base_port}
     file = path / LAYOUT_FILE
     try:
@@ -261,11 +261,11 @@ def _check_layout(path: Path, size: int, base_port: int) -> None:
             return
         found = json.loads(file.read_text())
     except (OSError, ValueError) as error:
-        raise LocalError(f"{path} cannot be used: {error}; give another --data-dir") from None
+        raise LocalError(f"{path} cannot be used: {error}; use another --data-dir") from None
     if found != layout:
         raise LocalError(
             f"{path} holds a cluster with other members: run it with --size {found.get('size')} "
-            f"--base-port {found.get('base_port')}, or give another --data-dir"
+            f"--base-port {found.get('base_port')}, or use another --data-dir"
         )
 
 
@@ -277,8 +277,8 @@ def check_ports(size: int, base_port: int) -> None:
                 probe.bind((HOST, port))
             except (OSError, OverflowError):
                 raise LocalError(
-                    f"port {port} is in use; stop the program that listens there, or give another --base-port "
-                    f"(the cluster uses {2 * size} ports from there on)"
+                    f"port {port} is in use; stop the program that listens there, or use another --base-port "
+                    f"(the cluster uses {2 * size} consecutive ports)"
                 ) from None
 
 
@@ -317,15 +317,15 @@ def _print_next(cluster: LocalCluster, console: Console) -> None:
     kvctl = f"{kvctl_command()} --endpoints={cluster.endpoints}"
     size = len(cluster.members)
     serving = "1 member serves" if size == 1 else f"{size} members serve"
-    console.print(f"\n{serving} clients on {cluster.endpoints}. Type in another terminal:\n")
-    for verb in (
+    console.print(f"\n{serving} clients on {cluster.endpoints}. Try these commands in another terminal:\n")
+    for subcommand in (
         "put greeting hello",
         "get greeting",
         "watch --prefix greeting",
         "history greeting",
         "endpoint status -w table",
     ):
-        console.print(f"  {kvctl} {verb}")
+        console.print(f"  {kvctl} {subcommand}")
     console.print(f"\nAny etcd client works too:\n  etcdctl --endpoints={cluster.endpoints} get greeting\n")
 
 
@@ -336,21 +336,21 @@ async def _show(cluster: LocalCluster, console: Console) -> int:
         while True:
             await cluster.poll()
             for member in cluster.members:
-                _tell(member, console, every_state=live is None)
+                _print_state(member, console, every_state=live is None)
             if live is not None:
                 live.update(Group(cluster.table()), refresh=True)
             if all(member.exit_code is not None for member in cluster.members):
-                console.print("no member is left")
+                console.print("all members have exited")
                 return 1
             await asyncio.sleep(POLL_SECONDS)
 
 
-def _tell(member: LocalMember, console: Console, every_state: bool) -> None:
+def _print_state(member: LocalMember, console: Console, every_state: bool) -> None:
     """Print the state of a member if it has changed."""
     state = member.state()
-    if state == member.told:
+    if state == member.printed_state:
         return
-    member.told = state
+    member.printed_state = state
     if member.exit_code is not None:
         console.print(gone(member), markup=False)
     elif every_state:

@@ -1,7 +1,7 @@
-"""The entry point of the command `kvstore`.
+"""The entry point of the `kvstore` command.
 
-typer and rich would take a quarter of an idle member's memory. So if all flags of `kvstore serve` are known, the member
-starts without them. Everything else, also help and wrong flags, is left to commands.py.
+typer and rich would account for a quarter of an idle member's memory. So if all flags of `kvstore serve` are known, the
+member starts without importing them. Everything else, including help and unknown flags, is handled by commands.py.
 """
 
 import os
@@ -12,8 +12,8 @@ from kvstore.cli.process import end
 from kvstore.cli.serve import serve
 from kvstore.settings.flags import SETTINGS
 
-# grpc would write to stderr, though its errors are raised as well. Its fork handlers are for children that use grpc,
-# and there are none.
+# By default grpc logs to stderr the errors that it also raises. Its fork handlers are only needed by child processes
+# that use grpc, and there are none.
 GRPC_ENVIRONMENT: Final = {"GRPC_VERBOSITY": "NONE", "GRPC_ENABLE_FORK_SUPPORT": "0"}
 
 
@@ -31,7 +31,7 @@ def main() -> None:
 
 
 def as_ours(argument: str) -> str:
-    """A flag as Go programs take it: -name=x is --name=x, --pre-vote is --pre-vote=true."""
+    """Normalize a Go-style flag: -name=x becomes --name=x, and --pre-vote becomes --pre-vote=true."""
     if not argument.startswith("-"):
         return argument
     flag, equals, _ = argument.lstrip("-").partition("=")
@@ -42,7 +42,7 @@ def as_ours(argument: str) -> str:
 
 
 def known_flags(arguments: list[str]) -> dict[str, str] | None:
-    """The flags by name; None if there is anything else, or a value is missing."""
+    """Return the flags by name, or None if an argument is not a known flag or lacks a value."""
     flags = {}
     rest = iter(arguments)
     for argument in rest:

@@ -1,4 +1,4 @@
-"""Options for typer: one made from a setting, and --version."""
+"""Builds typer options from settings, and defines --version."""
 
 from importlib.util import find_spec
 from inspect import Parameter
@@ -11,7 +11,7 @@ from kvstore.version import VERSION
 
 
 def option(setting: Setting, *more_names: str, of: type = str) -> Parameter:
-    """The option is None if it is not given, since it may be set elsewhere."""
+    """Build the option for a setting. Its value is None if omitted, because the setting may come from elsewhere."""
     kind, _, choices = setting.kind.partition("choice:")
     help_text = setting.help
     if choices:

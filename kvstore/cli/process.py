@@ -1,4 +1,4 @@
-"""What makes the processes of our commands start and end quickly."""
+"""Helpers that make command-line processes start and exit quickly."""
 
 import os
 import sys
@@ -6,7 +6,7 @@ from typing import NoReturn
 
 
 def load_structlog() -> None:
-    """structlog would import rich, to colour tracebacks. No command needs it for that."""
+    """Import structlog without letting it import rich, which it would use only to colour tracebacks."""
     if "structlog" in sys.modules:
         return
     before = sys.modules.get("rich")
@@ -20,10 +20,10 @@ def load_structlog() -> None:
 
 
 def end(code: int) -> NoReturn:
-    """Without the interpreter's own end, which frees every object and takes as long as a short command."""
+    """Exit without interpreter shutdown, which frees every object and takes as long as a short command."""
     try:
         for stream in (sys.stdout, sys.stderr):
-            if stream is not None:  # it is where the shell has closed it
+            if stream is not None:  # None if the shell closed the stream
                 stream.flush()
     except (OSError, ValueError):
         sys.exit(code)  # which reports it

@@ -5,18 +5,18 @@ import time
 from types import TracebackType
 from typing import Any, Final, Self
 
-PLAIN_SECONDS: Final = 5.0  # between two lines of progress without a terminal
+PLAIN_SECONDS: Final = 5.0  # interval between progress lines when stderr is not a terminal
 
 
 class Progress:
-    """A bar on a terminal, lines elsewhere. Written to stderr, because stdout is for results."""
+    """Reports progress on stderr: as a bar on a terminal, otherwise as periodic lines."""
 
-    def __init__(self, verb: str, total: int | None, *, in_bytes: bool = False) -> None:
-        self._verb = verb
+    def __init__(self, label: str, total: int | None, *, in_bytes: bool = False) -> None:
+        self._label = label
         self._in_bytes = in_bytes
         self._total = total
         self._done = 0
-        self._told_at = time.monotonic()
+        self._reported_at = time.monotonic()
         self._bar: Any = None
         self._task: Any = None
 
@@ -33,9 +33,9 @@ class Progress:
             )
 
             count = DownloadColumn() if self._in_bytes else MofNCompleteColumn()
-            columns = (TextColumn(self._verb), BarColumn(), count, TimeRemainingColumn())
+            columns = (TextColumn(self._label), BarColumn(), count, TimeRemainingColumn())
             self._bar = Progress(*columns, console=Console(stderr=True))
-            self._task = self._bar.add_task(self._verb, total=self._total)
+            self._task = self._bar.add_task(self._label, total=self._total)
             self._bar.start()
         return self
 
@@ -46,7 +46,7 @@ class Progress:
             self._bar.stop()
 
     def begin(self, total: int) -> None:
-        """Set a total that was not known before."""
+        """Set the total once it is known."""
         self._total = total
         if self._bar is not None:
             self._bar.update(self._task, total=total)
@@ -55,6 +55,6 @@ class Progress:
         self._done += count
         if self._bar is not None:
             self._bar.advance(self._task, count)
-        elif time.monotonic() - self._told_at >= PLAIN_SECONDS:
-            self._told_at = time.monotonic()
-            print(f"{self._verb}: {self._done} of {self._total or '?'}", file=sys.stderr)
+        elif time.monotonic() - self._reported_at >= PLAIN_SECONDS:
+            self._reported_at = time.monotonic()
+            print(f"{self._label}: {self._done} of {self._total or '?'}", file=sys.stderr)

@@ -22,42 +22,41 @@ def restore(
         typer.Option(
             "--from",
             metavar="FILE",
-            help="The snapshot file, made by `kvctl snapshot save` or `etcdctl snapshot save`, or its s3:// URL.",
+            help="Path or s3:// URL of a snapshot written by `kvctl snapshot save` or `etcdctl snapshot save`.",
         ),
     ],
     name: Annotated[str, typer.Option(help="Name of this member.")] = "default",
     data_dir: Annotated[
-        Path | None, typer.Option(help="The data directory to make. It must not exist yet. Default: NAME.kvstore")
+        Path | None, typer.Option(help="The data directory to create. It must not exist yet. Default: NAME.kvstore")
     ] = None,
     initial_cluster: Annotated[
         str | None, typer.Option(help="All members of the new cluster: name=url,name=url. Default: this member alone")
     ] = None,
     initial_cluster_token: Annotated[
-        str, typer.Option(help="A name for the new cluster, which no earlier cluster of these members had.")
+        str, typer.Option(help="A token for the new cluster, different from that of any earlier cluster.")
     ] = SETTINGS["initial-cluster-token"].default,
     initial_advertise_peer_urls: Annotated[
-        str, typer.Option(help="The URLs that the other members reach this one at, as in --initial-cluster.")
+        str, typer.Option(help="This member's peer URLs, as listed in --initial-cluster.")
     ] = SETTINGS["initial-advertise-peer-urls"].default,
     skip_hash_check: Annotated[
-        bool, typer.Option("--skip-hash-check", help="Needed for a copy of etcd's member/snap/db, which has no hash.")
+        bool, typer.Option("--skip-hash-check", help="Required for a copy of etcd's member/snap/db, which has no hash.")
     ] = False,
     bump_revision: Annotated[
         int,
-        typer.Option(min=0, metavar="N", help="Begin N revisions above the file's newest one. Usual is 1000000000."),
+        typer.Option(min=0, metavar="N", help="Start N revisions above the snapshot's revision, typically 1000000000."),
     ] = 0,
     mark_compacted: Annotated[
         bool,
-        typer.Option("--mark-compacted", help="Needed with --bump-revision: all older revisions count as compacted."),
+        typer.Option("--mark-compacted", help="Mark all older revisions as compacted. Required with --bump-revision."),
     ] = False,
 ) -> None:
-    """Start a new cluster from a snapshot file of etcd or kvstore: make the data directory of one member.
+    """Create a member's data directory for a new cluster from an etcd or kvstore snapshot file.
 
-    Do this for every member, with the same file, --initial-cluster and --initial-cluster-token, and with the member's
+    Run this for every member, with the same file, --initial-cluster and --initial-cluster-token, and with the member's
     own --name and --initial-advertise-peer-urls. Then start each member with the same options.
 
-    The new cluster has the keys, revisions, leases and users of the file. If clients may remember newer revisions of
-    the old cluster, as those of Kubernetes do, give --bump-revision and --mark-compacted: they then read everything
-    again.
+    The new cluster has the snapshot's keys, revisions, leases and users. If clients may remember newer revisions of the
+    old cluster, as Kubernetes does, pass --bump-revision and --mark-compacted to make them read everything again.
 
     [bold]kvstore restore --from backup.db --data-dir data/a[/bold]
 
@@ -65,7 +64,7 @@ def restore(
     --initial-advertise-peer-urls http://10.0.0.1:2380 --bump-revision 1000000000 --mark-compacted[/bold]
     """
     if bool(bump_revision) != mark_compacted:
-        _fail("--bump-revision and --mark-compacted belong together: give both or neither", _USAGE_ERROR)
+        _fail("--bump-revision and --mark-compacted must be given together", _USAGE_ERROR)
     given = {
         "name": name,
         "data-dir": str(data_dir or ""),

@@ -7,7 +7,7 @@ from kvstore.cli.process import load_structlog
 from kvstore.settings.config import ServerConfig, resolve
 from kvstore.settings.values import SettingsError
 
-USAGE_ERROR: Final = 2  # the exit code of any wrong command line
+USAGE_ERROR: Final = 2  # the exit code for an invalid command line
 
 
 def serve(flags: dict[str, str]) -> int:

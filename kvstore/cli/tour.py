@@ -1,6 +1,6 @@
 """The tour of `kvstore local --tour`: seven steps on a running cluster.
 
-Each command is run as a user would run it, and its real output is shown. If one fails, the tour ends with an error.
+Each command is run as a user would run it, and its real output is shown. If a command fails, the tour fails.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ class Tour:
 
     async def play(self) -> None:
         size = len(self._cluster.members)
-        self._say(f"{size} members run, each a process of its own.")
+        self._say(f"The cluster has {size} members, each in its own process.")
         await self._run("member list -w table")
         self._say("Put a key, and read it back.")
         await self._run("put greeting hello")
@@ -40,11 +40,11 @@ class Tour:
         await self._watch()
         if size >= 3:
             leader = await self._kill_leader()
-            self._say(f"{leader.name} is started again, on its own data. It catches up by itself.")
+            self._say(f"Restart {leader.name} with its existing data. It catches up automatically.")
             leader.start(self._cluster.initial_cluster)
             await self._cluster.wait_all()
             await self._run("endpoint status -w table")
-        self._say("Every change is an event, and stays: what was `greeting`, and when?")
+        self._say("Every change is kept in the history, with its timestamp.")
         await self._run("history greeting", expect="hello")
         self._console.print("\nThat was the tour.", style="bold")
 
@@ -52,7 +52,7 @@ class Tour:
         self._say("A watch sees a put as it happens.")
         leader = await self._cluster.wait_leader()
         assert leader.status is not None
-        # From the next revision on, so that it cannot miss the put.
+        # Start at the next revision, so that the watch cannot miss the put.
         watch = await self._start(f"watch greeting --rev {leader.status.header.revision + 1}")
         try:
             await self._run('put greeting "hello, watcher"')
@@ -67,12 +67,12 @@ class Tour:
     async def _kill_leader(self) -> LocalMember:
         leader = await self._cluster.wait_leader()
         assert leader.process is not None
-        self._say(f"{leader.name} leads. Kill it, with no chance to say goodbye.")
+        self._say(f"{leader.name} is the leader. Kill it without warning.")
         self._console.print(f"$ kill -9 {leader.process.pid}", style="bold cyan", markup=False)
         os.kill(leader.process.pid, signal.SIGKILL)
         leader.process.wait()
         new = await self._cluster.wait_leader(other_than=leader)
-        self._say(f"{new.name} leads now. Nothing that was acknowledged is lost, and writes go on.")
+        self._say(f"{new.name} is the new leader. No acknowledged write is lost, and writes continue.")
         await self._run("get greeting", expect="hello, watcher")
         await self._run("put greeting survived")
         await self._run("get greeting", expect="survived")
@@ -84,35 +84,35 @@ class Tour:
         self._step += 1
         self._console.print(f"\n{self._step}. {text}", style="bold")
 
-    def _arguments(self, verb: str) -> list[str]:
-        line = f"{self._kvctl} --endpoints={self._cluster.endpoints} {verb}"
+    def _arguments(self, subcommand: str) -> list[str]:
+        line = f"{self._kvctl} --endpoints={self._cluster.endpoints} {subcommand}"
         self._console.print(f"$ {line}", style="bold cyan", markup=False)
         executable = [sys.executable, "-m", "kvstore.kvctl.main"] if " -m " in self._kvctl else [self._kvctl]
-        return [*executable, f"--endpoints={self._cluster.endpoints}", *shlex.split(verb)]
+        return [*executable, f"--endpoints={self._cluster.endpoints}", *shlex.split(subcommand)]
 
-    async def _start(self, verb: str) -> asyncio.subprocess.Process:
+    async def _start(self, subcommand: str) -> asyncio.subprocess.Process:
         return await asyncio.create_subprocess_exec(
-            *self._arguments(verb),
+            *self._arguments(subcommand),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             env={**os.environ, "PYTHONUNBUFFERED": "1"},
         )
 
-    async def _run(self, verb: str, expect: str = "") -> None:
-        process = await self._start(verb)
+    async def _run(self, subcommand: str, expect: str = "") -> None:
+        process = await self._start(subcommand)
         try:
             async with asyncio.timeout(STEP_SECONDS):
                 output, _ = await process.communicate()
         except TimeoutError:
             process.kill()
-            raise LocalError(f"`kvctl {verb}` did not end within {STEP_SECONDS:.0f} s") from None
+            raise LocalError(f"`kvctl {subcommand}` did not finish within {STEP_SECONDS:.0f} s") from None
         text = output.decode(errors="replace")
         self._console.print(text.rstrip(), markup=False)
         if process.returncode != 0:
-            raise LocalError(f"`kvctl {verb}` exited with code {process.returncode}")
+            raise LocalError(f"`kvctl {subcommand}` exited with code {process.returncode}")
         if expect not in text:
-            raise LocalError(f"`kvctl {verb}` did not print {expect!r}")
+            raise LocalError(f"`kvctl {subcommand}` did not print {expect!r}")
 
     async def _read_until(self, process: asyncio.subprocess.Process, wanted: str) -> str:
         assert process.stdout is not None
@@ -122,7 +122,7 @@ class Tour:
                 while wanted not in seen:
                     line = await process.stdout.readline()
                     if not line:
-                        raise LocalError(f"the watch ended:\n{seen}")
+                        raise LocalError(f"the watch exited:\n{seen}")
                     seen += line.decode(errors="replace")
         except TimeoutError:
             raise LocalError(f"the watch did not see {wanted!r}; it printed:\n{seen}") from None

@@ -13,25 +13,31 @@ if TYPE_CHECKING:
 
 
 def worker(
-    app: Annotated[str, typer.Argument(metavar="MODULE:APP", help="Where the app is: tasks:app is `app` in tasks.py.")],
+    app: Annotated[
+        str, typer.Argument(metavar="MODULE:APP", help="The app to load: tasks:app is the variable `app` in tasks.py.")
+    ],
     queues: Annotated[
-        str, typer.Option(help="Queues to take tasks from, with commas. Default: those of the app's functions.")
+        str, typer.Option(help="Queues to consume, comma-separated. Default: the queues of the app's functions.")
     ] = "",
-    concurrency: Annotated[int, typer.Option(min=1, max=1000, help="How many tasks run at once.")] = 8,
+    concurrency: Annotated[int, typer.Option(min=1, max=1000, help="Number of tasks to run concurrently.")] = 8,
     endpoints: Annotated[
-        str, typer.Option(envvar="KVSTORE_ENDPOINTS", help="Members to connect to, with commas. Default: the app's.")
+        str,
+        typer.Option(
+            envvar="KVSTORE_ENDPOINTS", help="Members to connect to, comma-separated. Default: the app's endpoints."
+        ),
     ] = "",
     grace: Annotated[float, typer.Option(min=0, help="Seconds for running tasks to finish after SIGTERM.")] = 30.0,
     prefetch: Annotated[
-        int, typer.Option(min=0, max=1000, help="How many more tasks to take ahead. Makes very short tasks faster.")
+        int,
+        typer.Option(min=0, max=1000, help="Number of additional tasks to prefetch. This speeds up very short tasks."),
     ] = 0,
 ) -> None:
-    """Run the tasks of a program until SIGTERM or Ctrl-C.
+    """Run a task worker until SIGTERM or Ctrl-C.
 
     [bold]kvstore worker tasks:app --concurrency 8[/bold]
 
-    After the signal the worker takes no new tasks, and ends when the running ones have finished. A second signal ends
-    it at once, and other workers take over its tasks.
+    After the signal the worker accepts no new tasks, and exits when the running tasks have finished. A second signal
+    makes it exit immediately, and other workers take over its tasks.
     """
     import asyncio
 
@@ -67,7 +73,7 @@ def worker(
             sys.stdout.flush()
             os._exit(0)
     except ClientError as error:
-        typer.echo(f"kvstore: the cluster refuses this worker: {error.message}", err=True)
+        typer.echo(f"kvstore: the cluster rejected this worker: {error.message}", err=True)
         raise typer.Exit(1) from None
 
 
@@ -81,7 +87,7 @@ def _stop(made: object) -> None:
 
 
 def _find(where: str) -> "App":
-    """Ends the process with one line when there is none."""
+    """Import and return the app named by MODULE:APP. Raises BadParameter if there is no such app."""
     from kvstore.tasks import App
 
     module, _, name = where.partition(":")
@@ -91,9 +97,11 @@ def _find(where: str) -> "App":
     except ModuleNotFoundError as error:
         if error.name != module:
             raise
-        raise typer.BadParameter(f"there is no module {module} in {os.getcwd()} or among the installed ones") from None
+        raise typer.BadParameter(
+            f"there is no module {module} in {os.getcwd()} or among the installed packages"
+        ) from None
     except AttributeError:
         raise typer.BadParameter(f"{module} has no {name or 'app'}") from None
     if not isinstance(found, App):
-        raise typer.BadParameter(f"{where} is no kvstore.tasks.App")
+        raise typer.BadParameter(f"{where} is not a kvstore.tasks.App")
     return found

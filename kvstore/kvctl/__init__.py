@@ -1,1 +1,1 @@
-"""The command `kvctl`. Each verb is a file in commands/, main.py lists them, and session.py has what they share."""
+"""The `kvctl` command. main.py lists the subcommands, commands/ implements them, and session.py has what they share."""

@@ -14,11 +14,11 @@ if TYPE_CHECKING:
 
 
 RangeEnd: TypeAlias = Annotated[
-    str | None, typer.Argument(help="Take all keys from KEY up to this one, which is not included.")
+    str | None, typer.Argument(help="Select the keys from KEY up to, but not including, this key.")
 ]
 RangeEndOption: TypeAlias = Annotated[str | None, typer.Option("--range-end", help="The same as the second argument.")]
-Prefix: TypeAlias = Annotated[bool, typer.Option("--prefix", help="Take all keys that begin with KEY.")]
-FromKey: TypeAlias = Annotated[bool, typer.Option("--from-key", help="Take all keys from KEY on.")]
+Prefix: TypeAlias = Annotated[bool, typer.Option("--prefix", help="Select all keys that begin with KEY.")]
+FromKey: TypeAlias = Annotated[bool, typer.Option("--from-key", help="Select all keys greater than or equal to KEY.")]
 SORT_BY: "Final[dict[str, SortBy]]" = {
     "": "key",
     "key": "key",
@@ -32,16 +32,16 @@ ID_BITS: Final = 63
 
 
 def key_and_range(
-    verb: str, key: str, range_end: str | None, range_end_option: str | None, prefix: bool, from_key: bool
+    subcommand: str, key: str, range_end: str | None, range_end_option: str | None, prefix: bool, from_key: bool
 ) -> tuple[bytes, bytes | None]:
-    """(key, range_end) for the client."""
+    """Return the (key, range_end) pair to pass to the client."""
     if range_end is not None and range_end_option is not None:
-        raise usage(f"{verb}: give the end of the range either as an argument or with --range-end")
+        raise usage(f"{subcommand}: give the end of the range either as an argument or with --range-end")
     last = range_end if range_end is not None else range_end_option
     try:
         first, end = key_range(os.fsencode(key), None if last is None else os.fsencode(last), prefix, from_key)
     except ValueError:
-        raise usage(f"{verb}: choose one of: an end of the range, --prefix, --from-key") from None
+        raise usage(f"{subcommand}: choose only one of a range end, --prefix and --from-key") from None
     return first, end or None
 
 
@@ -55,5 +55,5 @@ def lease_id(text: str) -> int:
     except ValueError:
         number = 1 << ID_BITS
     if not -(1 << ID_BITS) <= number < 1 << ID_BITS:
-        raise usage(f"{text!r} is not a lease's id, which is hexadecimal; `kvctl lease list` prints them")
+        raise usage(f"{text!r} is not a hexadecimal lease ID; `kvctl lease list` prints the IDs")
     return number

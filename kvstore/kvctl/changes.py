@@ -22,25 +22,25 @@ if TYPE_CHECKING:
 
 TITLES: Final = ("REVISION", "TIME", "MEMBER", "TYPE", "KEY", "VALUE")
 
-Key: TypeAlias = Annotated[str, typer.Argument(help="The key; without it, all keys.", show_default=False)]
-User: TypeAlias = Annotated[str, typer.Option("--by", metavar="USER", help="Only the changes of this user.")]
-Only: TypeAlias = Annotated[str, typer.Option(metavar="put|delete", help="Only changes of this kind.")]
+Key: TypeAlias = Annotated[str, typer.Argument(help="The key. Default: all keys.", show_default=False)]
+User: TypeAlias = Annotated[str, typer.Option("--by", metavar="USER", help="Select only changes made by this user.")]
+Only: TypeAlias = Annotated[str, typer.Option(metavar="put|delete", help="Select only changes of this type.")]
 
 
 def when(flag: str, text: str) -> Any:
-    """The option for a point in time."""
+    """Return a typer option that takes a revision or a time."""
     return typer.Option(flag, metavar="WHEN", help=f"{text}: {EXAMPLES}.", show_default=False)
 
 
-def range_of(verb: str, key: str, *, prefix: bool) -> dict[str, Any]:
-    """The arguments of the client that name the keys."""
+def range_of(subcommand: str, key: str, *, prefix: bool) -> dict[str, Any]:
+    """Return the client's keyword arguments that select the keys."""
     if prefix and not key:
-        raise usage(f"{verb}: --prefix needs a KEY; leave out both for all keys")
+        raise usage(f"{subcommand}: --prefix requires a KEY; omit both to select all keys")
     return {"key": os.fsencode(key), "prefix": prefix}
 
 
 def point(name: str, text: str) -> dict[str, Any]:
-    """The client's argument for a point in time: `from_revision` or `from_time`, if the name is "from_"."""
+    """Parse a point in time into a client keyword argument: `from_revision` or `from_time` if `name` is "from_"."""
     if not text:
         return {}
     found = parse_point(text, datetime.now().astimezone())
@@ -49,12 +49,12 @@ def point(name: str, text: str) -> dict[str, Any]:
 
 def kind(only: str) -> Literal["PUT", "DELETE"] | None:
     if only.upper() not in ("", "PUT", "DELETE"):
-        raise usage(f"--only is put or delete, not {only!r}")
+        raise usage(f"--only must be put or delete, not {only!r}")
     return "PUT" if only.upper() == "PUT" else "DELETE" if only else None
 
 
 def say(text: str) -> None:
-    """For people, beside the output."""
+    """Print a message for the user on stderr, after any pending output."""
     sys.stdout.flush()
     print(text, file=sys.stderr, flush=True)
 
@@ -66,7 +66,7 @@ def revision_text(revision: int, time_ns: int) -> str:
 
 
 async def print_changes(session: Session, changes: AsyncIterator[Change]) -> tuple[Change | None, int]:
-    """Returns the last one, and how many there were."""
+    """Print the changes, and return the last change and the number printed."""
     rows: list[tuple[str, ...]] = []
     last, count = None, 0
     async for change in changes:
@@ -91,7 +91,7 @@ def print_change(session: Session, change: Change) -> None:
 
 
 def text_of(data: bytes) -> str:
-    """Control characters and what is no text come as escapes."""
+    """Decode `data` for display, escaping control characters and invalid UTF-8."""
     return quote(data)[1:-1]
 
 
@@ -114,7 +114,7 @@ def columns(change: Change) -> tuple[str, ...]:
 
 
 def iso_time(time_ns: int) -> str:
-    """UTC, to the microsecond."""
+    """Format a timestamp in UTC, with microsecond precision."""
     moment = datetime.fromtimestamp(time_ns // 10**9, UTC).replace(microsecond=time_ns // 1000 % 10**6)
     return moment.isoformat(timespec="microseconds").replace("+00:00", "Z")
 

@@ -1,4 +1,4 @@
-"""Finds out why no member has answered, so that the error says what to repair."""
+"""Diagnoses why no member responded, so that the error message can name the cause."""
 
 import asyncio
 from collections.abc import Sequence
@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from kvstore.rpc import ChannelTls
 
-# In gRPC's errors, this stands before the reason why the last attempt to connect has failed.
+# In gRPC's error details, this precedes the reason why the last connection attempt failed.
 _REASON: Final = "last error: UNKNOWN: "
 
 
 async def diagnose(urls: Sequence[str], tls: "ChannelTls | None", timeout: float) -> str:
-    """What is wrong with these endpoints; empty if nothing is."""
+    """Describe what is wrong with these endpoints, or return "" if nothing is."""
     return "; ".join(filter(None, await asyncio.gather(*[_problem(url, tls, timeout) for url in urls])))
 
 
 async def _problem(url: str, tls: "ChannelTls | None", timeout: float) -> str:
-    """Asks for the status, which a member tells even without a leader."""
+    """Probe one endpoint with a status request, which a member serves even without a leader."""
     from kvstore.pb.rpc_pb2 import StatusRequest
     from kvstore.pb.rpc_pb2_grpc import MaintenanceStub
     from kvstore.rpc import ChannelOptions, make_channel
@@ -26,11 +26,11 @@ async def _problem(url: str, tls: "ChannelTls | None", timeout: float) -> str:
     try:
         async with asyncio.timeout(timeout):
             status = await MaintenanceStub(channel).Status(StatusRequest())
-        return "" if status.leader else f"{url} knows no leader"
+        return "" if status.leader else f"{url} has no leader"
     except TimeoutError:
-        return f"{url} does not answer"
-    except Exception as error:  # an error of gRPC, which kvctl does not import
+        return f"{url} does not respond"
+    except Exception as error:  # a gRPC error; kvctl does not import grpc
         details: str = getattr(error, "details", str)()
-        return details.partition(_REASON)[2]  # without a reason the member has answered
+        return details.partition(_REASON)[2]  # empty if the member did respond
     finally:
         await channel.close(None)

@@ -1,4 +1,4 @@
-"""Asks several endpoints the same question at once, and returns their answers in the given order."""
+"""Sends the same request to several endpoints concurrently, and returns the responses in endpoint order."""
 
 import asyncio
 import sys
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 Cluster: TypeAlias = Annotated[
-    bool, typer.Option("--cluster", help="Ask all members of the cluster, not only --endpoints.")
+    bool, typer.Option("--cluster", help="Use all members of the cluster instead of --endpoints.")
 ]
 
 
@@ -31,28 +31,28 @@ async def targets(session: Session, cluster: bool) -> tuple[str, ...]:
     return tuple(url for member in found.members for url in member.client_urls)
 
 
-async def ask_each(
-    session: Session, urls: tuple[str, ...], question: Callable[["Client", str], Awaitable[R]]
+async def query_each(
+    session: Session, urls: tuple[str, ...], request: Callable[["Client", str], Awaitable[R]]
 ) -> list[tuple[str, R | ClientError]]:
     async with session.client(urls) as client:
 
-        async def ask(url: str) -> R | ClientError:
+        async def call(url: str) -> R | ClientError:
             try:
-                return await question(client, url)
+                return await request(client, url)
             except ClientError as error:
                 return error
 
-        return list(zip(urls, await asyncio.gather(*map(ask, urls)), strict=True))
+        return list(zip(urls, await asyncio.gather(*map(call, urls)), strict=True))
 
 
-async def complain(session: Session, what: str, answers: list[tuple[str, R | ClientError]]) -> None:
-    """If endpoints have failed, name them and end the command. what: they were asked for."""
-    failed = [(url, answer) for url, answer in answers if isinstance(answer, ClientError)]
+async def raise_failures(session: Session, what: str, responses: list[tuple[str, R | ClientError]]) -> None:
+    """If any endpoint failed, list the failures on stderr and raise Failure. `what` names the requested data."""
+    failed = [(url, response) for url, response in responses if isinstance(response, ClientError)]
     for url, error in failed:
         print(f"Failed to get the {what} of endpoint {url} ({await session.reason(error, url)})", file=sys.stderr)
     for _, error in failed:
-        if not isinstance(error, Unavailable):  # the member has answered: it refuses the request
+        if not isinstance(error, Unavailable):  # the member responded, but rejected the request
             raise explain(error)
     if failed:
-        text = f"{len(failed)} of {len(answers)} endpoints did not answer; start them, or correct --endpoints"
+        text = f"{len(failed)} of {len(responses)} endpoints did not respond; start them, or correct --endpoints"
         raise Failure(text, ExitCode.UNAVAILABLE)

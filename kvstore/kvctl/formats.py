@@ -1,4 +1,4 @@
-"""The four formats of -w, as etcdctl writes them: quoting, JSON, tables, sizes and durations.
+"""Output primitives that match etcdctl's: quoting, JSON, tables, sizes and durations.
 
 Values are written to stdout as bytes, so that `kvctl get KEY --print-value-only` returns exactly what was put.
 """
@@ -29,12 +29,12 @@ def write(*parts: bytes | str) -> None:
 
 
 def flush() -> None:
-    """Needed by verbs that print results as they come."""
+    """Flush stdout, for subcommands that stream their results."""
     sys.stdout.buffer.flush()
 
 
 def quote(data: bytes) -> str:
-    """In double quotes, with escapes for what is not printable, as Go prints strings (%q)."""
+    """Return `data` in double quotes with non-printable characters escaped, like Go's %q."""
     return '"' + "".join(map(_quoted, data.decode(errors="surrogateescape"))) + '"'
 
 
@@ -52,7 +52,7 @@ def _quoted(char: str) -> str:
 
 
 def escaped(text: str) -> str:
-    """For people: what is printable as it is, quotes too; the rest as escapes, so that it cannot steer a terminal."""
+    """Escape non-printable characters (but not quotes), so that the text cannot control a terminal."""
     return "".join(char if char in '"\\' else _quoted(char) for char in text)
 
 
@@ -61,7 +61,7 @@ def base64_text(data: bytes) -> str:
 
 
 def present(**fields: Any) -> dict[str, Any]:
-    """The fields that are not zero, empty or None, as Go's `omitempty` leaves them."""
+    """Return the fields that are not zero, empty or None, like Go's `omitempty`."""
     return {name.rstrip("_"): value for name, value in fields.items() if value not in (0, "", None, [], b"")}
 
 
@@ -91,7 +91,7 @@ def _centred(text: str, width: int) -> str:
 
 
 def size(count: int) -> str:
-    """Bytes for people: 999 B, 20 kB, 1.2 MB."""
+    """Format a byte count: 999 B, 20 kB, 1.2 MB."""
     if count < 10:
         return f"{count} B"
     value, units = float(count), ["B", "kB", "MB", "GB", "TB", "PB"]
@@ -103,7 +103,7 @@ def size(count: int) -> str:
 
 
 def duration(seconds: float) -> str:
-    """As Go prints a duration below a minute: 2.312284ms, 1.5s."""
+    """Format a duration of less than a minute as Go does: 2.312284ms, 1.5s."""
     nanoseconds = round(seconds * 1e9)
     for unit, scale in (("s", 10**9), ("ms", 10**6), ("µs", 10**3)):
         if nanoseconds >= scale:

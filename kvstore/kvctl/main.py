@@ -1,6 +1,7 @@
-"""The entry point of `kvctl`, and the list of its verbs.
+"""The entry point of `kvctl` and the table of its subcommands.
 
-Only the verb that is called is imported, so that kvctl starts quickly. Help texts and completion import the others.
+Only the module of the invoked subcommand is imported, so that kvctl starts quickly. Help and completion import the
+rest.
 """
 
 import importlib
@@ -16,7 +17,7 @@ from kvstore.cli.help import Command
 from kvstore.cli.help import Group as HelpGroup
 from kvstore.cli.process import end
 from kvstore.kvctl.failures import EXIT_CODES_HELP, ExitCode, Failure, usage
-from kvstore.kvctl.session import report, root_options, verb
+from kvstore.kvctl.session import report, root_options, subcommand
 
 # The subcommands of each module in commands/, in the order of the help text.
 MODULES: Final = {
@@ -88,7 +89,7 @@ MODULES: Final = {
     "completion": ("completion show", "completion install"),
     "version": ("version",),
 }
-VERBS: Final = {path: module for module, paths in MODULES.items() for path in paths}
+SUBCOMMANDS: Final = {path: module for module, paths in MODULES.items() for path in paths}
 # Hidden from the help text: etcdctl's names, and former names that scripts may still use.
 ALIASES: Final = {
     "compaction": "compact",
@@ -96,32 +97,32 @@ ALIASES: Final = {
     "subscription parked": "subscription dead-letters",
 }
 GROUPS: Final = {
-    "lease": "Leases: keys that are deleted when nobody keeps them alive.",
-    "topic": "Topics: publish messages, and follow them.",
-    "subscription": "Subscriptions with many readers: how far they are, and what could not be read.",
-    "task": "Tasks: submit, follow and repair the work of task queues.",
-    "job": "Have the members make a backup.",
+    "lease": "Manage leases, which delete their keys when they expire.",
+    "topic": "Publish and follow messages on topics.",
+    "subscription": "Manage consumer groups, and inspect their backlog and dead letters.",
+    "task": "Submit, inspect, cancel and retry tasks; manage queues and schedules.",
+    "job": "Run a built-in job, such as a backup.",
     "member": "List, add and remove members.",
-    "alarm": "Alarms: a member without space or with damaged data.",
-    "downgrade": "Go back one minor version while the cluster keeps running.",
-    "endpoint": "Status, health and data hash of each endpoint.",
-    "snapshot": "Save the data to a file, and start a new cluster from it.",
-    "auth": "Turn authentication on and off.",
-    "user": "Users, their passwords and their roles.",
-    "role": "Roles, and the keys that they give access to.",
-    "debug": "Look into a member's files and into traces.",
-    "completion": "Tab completion for bash, zsh and fish.",
+    "alarm": "List and clear alarms (quota exceeded, corrupt data).",
+    "downgrade": "Downgrade a running cluster by one minor version.",
+    "endpoint": "Print the status, health or data hash of each endpoint.",
+    "snapshot": "Save, check and restore snapshot files.",
+    "auth": "Enable or disable authentication.",
+    "user": "Manage users, their passwords and their roles.",
+    "role": "Manage roles and their permissions (RBAC).",
+    "debug": "Inspect a member's files and Raft traces.",
+    "completion": "Set up tab completion for bash, zsh or fish.",
 }
 _SETTINGS: Final = {"help_option_names": ["-h", "--help"]}
 
 
 def function_name(path: str) -> str:
-    """`lease keep-alive` is lease_keep_alive() in commands/lease.py; `del`, a Python keyword, is del_()."""
+    """Return the name of a subcommand's function: lease_keep_alive for `lease keep-alive`, del_ for `del`."""
     return path.replace(" ", "_").replace("-", "_") + "_" * keyword.iskeyword(path)
 
 
 class Group(HelpGroup):
-    """Builds a command when it is asked for: `commands` has the functions that do."""
+    """A group that builds its commands lazily: `commands` maps each name to a factory."""
 
     commands: Any
 
@@ -133,13 +134,13 @@ class Group(HelpGroup):
 
     def resolve_command(self, ctx: Any, args: list[str]) -> tuple[Any, Any, list[str]]:
         name, command, rest = super().resolve_command(ctx, args)
-        if isinstance(command, VerbWithGroup) and rest and rest[0] in command.group.commands:
+        if isinstance(command, SubcommandWithGroup) and rest and rest[0] in command.group.commands:
             return name, command.group, rest
         return name, command, rest
 
 
-class VerbWithGroup(Command):
-    """`kvctl history KEY` is a verb, and `kvctl history log` one of a group with the same name."""
+class SubcommandWithGroup(Command):
+    """A subcommand that is also a group, such as `kvctl history KEY` and `kvctl history log`."""
 
     @cached_property
     def group(self) -> Group:
@@ -164,12 +165,12 @@ def build() -> Group:
     # Typer needs its completion options to answer a shell. Users have `kvctl completion` instead.
     completing = "_KVCTL_COMPLETE" in os.environ
     app = typer.Typer(cls=Group, add_completion=completing, no_args_is_help=True, context_settings=_SETTINGS)
-    app.callback(help=f"Use a kvstore or etcd cluster from the shell.\n\n{EXIT_CODES_HELP}")(root_options)
+    app.callback(help=f"The command-line client for kvstore and etcd clusters.\n\n{EXIT_CODES_HELP}")(root_options)
     root = typer.main.get_command(app)
     assert isinstance(root, Group)
     root.commands = _subcommands("")
     for path in ("history", "check"):
-        root.commands[path] = partial(_verb, path, cls=VerbWithGroup)
+        root.commands[path] = partial(_subcommand, path, cls=SubcommandWithGroup)
     root.commands |= {name: partial(_group, name, text) for name, text in GROUPS.items()}
     return root
 
@@ -185,26 +186,26 @@ def _group(name: str, text: str) -> Group:
 
 def _subcommands(group: str) -> dict[str, Callable[[], Any]]:
     """Map each subcommand and alias of a group ("" is the top level) to a function that builds it."""
-    paths = [path for path in (*VERBS, *ALIASES) if path.rpartition(" ")[0] == group]
-    return {path.rpartition(" ")[2]: partial(_verb, path) for path in paths}
+    paths = [path for path in (*SUBCOMMANDS, *ALIASES) if path.rpartition(" ")[0] == group]
+    return {path.rpartition(" ")[2]: partial(_subcommand, path) for path in paths}
 
 
-def _verb(path: str, cls: type[Command] = Command) -> Any:
+def _subcommand(path: str, cls: type[Command] = Command) -> Any:
     target = ALIASES.get(path, path)
-    function = getattr(importlib.import_module(f"kvstore.kvctl.commands.{VERBS[target]}"), function_name(target))
-    return _command(path.rpartition(" ")[2], verb(function), cls, epilog=EXIT_CODES_HELP, hidden=path in ALIASES)
+    function = getattr(importlib.import_module(f"kvstore.kvctl.commands.{SUBCOMMANDS[target]}"), function_name(target))
+    return _command(path.rpartition(" ")[2], subcommand(function), cls, epilog=EXIT_CODES_HELP, hidden=path in ALIASES)
 
 
 def _restore() -> Any:
-    """The same command as `kvstore restore`."""
+    """Build `kvctl snapshot restore`, which is the same command as `kvstore restore`."""
     from kvstore.cli.restore import restore
 
     return _command("restore", restore)
 
 
-def _command(name: str, function: Callable[..., None], cls: type[Command] = Command, **looks: Any) -> Any:
+def _command(name: str, function: Callable[..., None], cls: type[Command] = Command, **options: Any) -> Any:
     app = typer.Typer(add_completion=False)
-    app.command(name, cls=cls, context_settings=_SETTINGS, **looks)(function)
+    app.command(name, cls=cls, context_settings=_SETTINGS, **options)(function)
     return typer.main.get_command(app)
 
 
@@ -212,10 +213,10 @@ def main() -> NoReturn:
     try:
         code = build().main(prog_name="kvctl", standalone_mode=False)
     except typer.TyperException as error:
-        # Such as an unknown option or a missing argument.
+        # A usage error, such as an unknown option or a missing argument.
         context = getattr(error, "ctx", None)
         path = context.command_path if context else "kvctl"
-        # There is no message if a group was called without a verb. Its help has been printed.
+        # A group without a subcommand has no message: its help has already been printed.
         text = error.format_message().rstrip(".")
         code = report(usage(f"{text}; see `{path} --help`")) if text else ExitCode.USAGE
     except typer.Abort:

@@ -1,6 +1,6 @@
-"""Prints results exactly as etcdctl 3.5 does, with a function for each kind of result.
+"""Prints results exactly as etcdctl 3.5 does.
 
-The JSON has the names and the order of etcd's Go structs, without empty fields. etcdctl has no table of keys.
+The JSON uses the field names and order of etcd's Go structs, and omits empty fields. The table of keys is kvctl's own.
 """
 
 from typing import Any

@@ -1,7 +1,7 @@
-"""What all verbs share: the global options, a client, and how failures are reported.
+"""What all subcommands share: the global options, the client, and error reporting.
 
-`verb` makes a function for typer from `async def get(session, key, ...)`. It adds the global options, so that they may
-stand after the verb as well as before it. grpc and protobuf are imported when a verb first needs a client.
+`subcommand` turns `async def get(session, key, ...)` into a function for typer. It adds the global options, so that
+they are accepted both before and after the subcommand. grpc and protobuf are imported only when a client is needed.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 GLOBAL_PARAMETERS: Final = {
-    # The name ends in _ because verbs have parameters of their own, such as `key`.
+    # The trailing underscore avoids clashes with the subcommands' own parameters, such as `key`.
     flag: option(setting, *(["-w"] if flag == "write-out" else []), of=bool if setting.kind == "bool" else str).replace(
         name=f"{flag.replace('-', '_')}_"
     )
@@ -39,28 +39,28 @@ _CONTEXT: Final = inspect.Parameter("ctx", inspect.Parameter.KEYWORD_ONLY, annot
 
 def _set_parameters(function: Callable[..., None], parameters: list[inspect.Parameter]) -> None:
     """Set the signature that typer reads, for a function that takes **arguments."""
-    # By keyword, so that parameters without a default may follow others.
+    # Keyword-only, so that a parameter without a default may follow one with a default.
     keywords = [parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY) for parameter in parameters]
     function.__signature__ = inspect.Signature(keywords)  # type: ignore[attr-defined]
     function.__annotations__ = {parameter.name: parameter.annotation for parameter in keywords}
 
 
-def _taken(arguments: dict[str, Any]) -> dict[str, str]:
-    """The global options that were given, by flag. They are removed from `arguments`."""
+def _pop_global_options(arguments: dict[str, Any]) -> dict[str, str]:
+    """Remove the global options from `arguments`, and return those that were given, by flag."""
     found = {flag: arguments.pop(parameter.name) for flag, parameter in GLOBAL_PARAMETERS.items()}
     return {flag: str(value) for flag, value in found.items() if value is not None}
 
 
 def root_options(ctx: typer.Context, **given: Any) -> None:
-    """Keep the options that stand before the verb."""
-    ctx.obj = _taken(given)
+    """Store the global options that precede the subcommand."""
+    ctx.obj = _pop_global_options(given)
 
 
 _set_parameters(root_options, [_CONTEXT, VERSION_OPTION, *GLOBAL_PARAMETERS.values()])
 
 
 class Session:
-    """One run of one verb."""
+    """The settings and client factory for one invocation of a subcommand."""
 
     def __init__(self, settings: Settings, name: str = "") -> None:
         self.settings = settings
@@ -99,7 +99,7 @@ class Session:
         )
 
     async def reason(self, error: ClientError, *urls: str) -> str:
-        """The error's message, with the reason if an endpoint did not answer."""
+        """Return the error's message, with a diagnosis if an endpoint was unavailable."""
         if not isinstance(error, Unavailable):
             return error.message
         found = await diagnose(urls or self.settings.endpoints, self.tls, self.settings.dial_timeout)
@@ -107,25 +107,25 @@ class Session:
             return found
         return f"{error.message} ({found})" if found else error.message
 
-    def simple_or_json(self, verb: str) -> None:
-        """Refuse other formats before anything is sent."""
+    def simple_or_json(self, subcommand: str) -> None:
+        """Reject every output format except simple and json, before any request is sent."""
         if self.write_out not in (WriteOut.SIMPLE, WriteOut.JSON):
-            raise Failure(f"{verb} prints no {self.write_out}; use -w simple or json", ExitCode.USAGE)
+            raise Failure(f"{subcommand} does not support -w {self.write_out}; use -w simple or json", ExitCode.USAGE)
 
-    def no_fields(self, verb: str) -> None:
-        """Refuse this format before anything is sent."""
+    def no_fields(self, subcommand: str) -> None:
+        """Reject `-w fields` before any request is sent."""
         if self.write_out is WriteOut.FIELDS:
-            raise Failure(f"{verb} prints no fields; use -w simple, json or table", ExitCode.USAGE)
+            raise Failure(f"{subcommand} does not support -w fields; use -w simple, json or table", ExitCode.USAGE)
 
-    def no_table(self, verb: str) -> None:
-        """Refuse this format before anything is sent."""
+    def no_table(self, subcommand: str) -> None:
+        """Reject `-w table` before any request is sent."""
         if self.write_out is WriteOut.TABLE:
-            raise Failure(f"{verb} prints no table; use -w simple, json or fields", ExitCode.USAGE)
+            raise Failure(f"{subcommand} does not support -w table; use -w simple, json or fields", ExitCode.USAGE)
 
 
-def verb(function: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+def subcommand(function: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     def run(ctx: typer.Context, **arguments: Any) -> None:
-        given = (ctx.find_root().obj or {}) | _taken(arguments)
+        given = (ctx.find_root().obj or {}) | _pop_global_options(arguments)
         raise typer.Exit(run_reporting(function, ctx.info_name or "", given, arguments))
 
     own = list(inspect.signature(function, eval_str=True).parameters.values())[1:]
@@ -138,7 +138,7 @@ def verb(function: Callable[..., Awaitable[None]]) -> Callable[..., None]:
 def run_reporting(
     function: Callable[..., Awaitable[None]], name: str, given: dict[str, str], arguments: dict[str, Any]
 ) -> ExitCode:
-    """Run a verb. A failure is reported as one line on stderr and by the exit code."""
+    """Run a subcommand. A failure is reported as one line on stderr and by the exit code."""
 
     async def main() -> None:
         try:
@@ -158,7 +158,7 @@ def run_reporting(
     except (KeyboardInterrupt, asyncio.CancelledError):
         return ExitCode.INTERRUPTED
     except BrokenPipeError:
-        # Whoever read the output has ended, such as `head`. Nothing can be written to it at exit, either.
+        # The reading process, such as `head`, has exited. Prevent the flush at exit from failing too.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return ExitCode.ERROR
     except (OSError, ValueError) as error:

@@ -17,7 +17,7 @@ class WriteOut(StrEnum):
     FIELDS = "fields"
 
 
-ENVIRONMENT_PREFIXES: Final = ("ETCDCTL_", "KVCTL_")  # the last one counts first
+ENVIRONMENT_PREFIXES: Final = ("ETCDCTL_", "KVCTL_")  # the last one takes precedence
 _PANEL: Final = "Global options"
 OPTIONS: Final = {
     setting.flag: setting
@@ -26,28 +26,36 @@ OPTIONS: Final = {
             "endpoints",
             "host:port,...",
             "127.0.0.1:2379",
-            "The members to ask. Write https:// in front of one to use TLS.",
+            "The members to connect to. Prefix an endpoint with https:// to use TLS.",
             _PANEL,
         ),
         Setting(
             "discovery-srv",
             "domain",
             "",
-            "Ask the members that SRV records of this domain name, not --endpoints.",
+            "Discover the endpoints from this domain's DNS SRV records instead of using --endpoints.",
             _PANEL,
         ),
-        Setting("discovery-srv-name", "text", "", "Which of them: those of _etcd-client-NAME._tcp.", _PANEL),
-        Setting("discovery-dns", "host[:port]", "", "The name server to ask. Default: those of this machine.", _PANEL),
-        Setting("insecure-discovery", "bool", "true", "Whether SRV records without TLS will do.", _PANEL),
-        Setting("write-out", f"choice:{'|'.join(WriteOut)}", "simple", "Format of the output.", _PANEL),
-        Setting("dial-timeout", "duration", "2s", "How long to try to connect.", _PANEL),
-        Setting("command-timeout", "duration", "5s", "How long to wait for the answer to a request.", _PANEL),
-        Setting("cacert", "path", "", "The authorities whose servers are trusted (PEM).", _PANEL),
-        Setting("cert", "path", "", "The certificate to show to servers (PEM).", _PANEL),
-        Setting("key", "path", "", "The private key of --cert (PEM).", _PANEL),
-        Setting("insecure-skip-tls-verify", "bool", "false", "Trust any server. For tests only.", _PANEL),
-        Setting("user", "name[:password]", "", "The user to log in as.", _PANEL),
-        Setting("password", "text", "", "The user's password. You are asked for it if it is missing.", _PANEL),
+        Setting("discovery-srv-name", "text", "", "Use the SRV records of _etcd-client-NAME._tcp.", _PANEL),
+        Setting(
+            "discovery-dns", "host[:port]", "", "The DNS server to query. Default: the system's resolvers.", _PANEL
+        ),
+        Setting("insecure-discovery", "bool", "true", "Accept SRV records for endpoints without TLS.", _PANEL),
+        Setting("write-out", f"choice:{'|'.join(WriteOut)}", "simple", "Output format.", _PANEL),
+        Setting("dial-timeout", "duration", "2s", "Timeout for establishing a connection.", _PANEL),
+        Setting("command-timeout", "duration", "5s", "Timeout for each request.", _PANEL),
+        Setting("cacert", "path", "", "CA certificates used to verify the servers (PEM).", _PANEL),
+        Setting("cert", "path", "", "Client certificate (PEM).", _PANEL),
+        Setting("key", "path", "", "Private key of --cert (PEM).", _PANEL),
+        Setting(
+            "insecure-skip-tls-verify",
+            "bool",
+            "false",
+            "Do not verify the server's certificate. For tests only.",
+            _PANEL,
+        ),
+        Setting("user", "name[:password]", "", "The user to authenticate as.", _PANEL),
+        Setting("password", "text", "", "The user's password. kvctl prompts for it if it is omitted.", _PANEL),
         Setting("config", "path", "", "YAML file with these options. Default: ~/.config/kvctl.yaml", _PANEL),
     )
 }
@@ -72,7 +80,7 @@ class Settings:
 
 
 def resolve(given: Mapping[str, str], environment: Mapping[str, str]) -> Settings:
-    """given: the options on the command line, by flag. Raises SettingsError."""
+    """Merge the command-line options (`given`), the environment and the config file. Raises SettingsError."""
     found: Found = {}
     for prefix in ENVIRONMENT_PREFIXES:
         found |= variables(prefix, environment)
@@ -80,13 +88,13 @@ def resolve(given: Mapping[str, str], environment: Mapping[str, str]) -> Setting
     values = Values(OPTIONS, _config_file(Values(OPTIONS, found), environment) | found)
     endpoints = _discovered(values) if values.text("discovery-srv") else values.listed("endpoints")
     if not endpoints:
-        raise values.error("endpoints", "there is no endpoint in it; give host:port,host:port,...")
+        raise values.error("endpoints", "the list is empty; use host:port,host:port,...")
     cert, key = _file(values, "cert"), _file(values, "key")
     if (cert is None) != (key is None):
-        raise SettingsError("--cert and --key belong together: give both or neither")
+        raise SettingsError("--cert and --key must be given together")
     user, password = values.text("user"), values.text("password")
     if password and not user:
-        raise values.error("password", "--user is needed too")
+        raise values.error("password", "also requires --user")
     if not password:  # NAME:PASSWORD; with --password, a colon belongs to the name, as in etcdctl
         user, _, password = user.partition(":")
     return Settings(
@@ -116,7 +124,7 @@ def _discovered(values: Values) -> tuple[str, ...]:
 def _timeout(values: Values, flag: str) -> float:
     timeout = values.seconds(flag)
     if not timeout:
-        raise values.error(flag, "must be above 0")
+        raise values.error(flag, "must be greater than 0")
     return timeout
 
 

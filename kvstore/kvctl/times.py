@@ -1,4 +1,4 @@
-"""Points in the past, as people write them: a revision, or a time in the zone of this machine if none is given.
+"""Parses a point in the past: a revision, or a time, which is local time unless it names a zone.
 
 1234        2026-12-18 18:00        2026-12-18 18:00 UTC        yesterday 18:00        tuesday        2h ago
 """
@@ -14,13 +14,16 @@ _AGO: Final = re.compile(r"((?:\d+ ?(?:s|m|h|d|w|(?:second|minute|min|hour|day|w
 _UNIT_WORD: Final = re.compile(r"([smhdw])[a-z]*")
 _ZONE: Final = re.compile(r"(.*\d|.*day|now) ?(z|utc|[+-]\d\d:?\d\d)")
 _DAYS: Final = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
-_AHEAD: Final = timedelta(minutes=1)  # by which clocks may differ
+_AHEAD: Final = timedelta(minutes=1)  # tolerated clock skew
 
 EXAMPLES: Final = '1234 (a revision), "2026-12-18 18:00", "yesterday 18:00 UTC", "tuesday 9:30" or "2h ago"'
 
 
 def parse_point(text: str, now: datetime) -> int | datetime:
-    """A revision or a time. now: with a time zone. Raises Failure for what is neither, and for the future."""
+    """Parse a revision or a time relative to `now`, which needs a time zone.
+
+    Raises Failure if the text is invalid or lies in the future.
+    """
     words = " ".join(text.lower().split())
     if words.isascii() and words.isdecimal():
         return int(words)
@@ -29,7 +32,7 @@ def parse_point(text: str, now: datetime) -> int | datetime:
     except (ValueError, OverflowError):
         found = None
     if found is None:
-        raise usage(f"{text!r} is no point in time; write {EXAMPLES}")
+        raise usage(f"{text!r} is not a revision or a time; use {EXAMPLES}")
     if found > now + _AHEAD:
         raise usage(f"{text!r} is in the future: {shown(found)}")
     return found
@@ -56,7 +59,7 @@ def _time(words: str, now: datetime) -> datetime | None:
         return moment.replace(tzinfo=zone) if zone else moment.astimezone()
     moment = datetime.combine(date, time.fromisoformat(clock.zfill(5)) if clock else time())
     if day in _DAYS and moment > (now.astimezone(zone) if zone else now).replace(tzinfo=None) + _AHEAD:
-        moment -= timedelta(weeks=1)  # it is that day today, and not so late yet
+        moment -= timedelta(weeks=1)  # today is that weekday, but the time is still to come
     return moment.replace(tzinfo=zone) if zone else moment.astimezone()
 
 
@@ -68,10 +71,10 @@ def _zone(text: str) -> tzinfo:
 
 
 def shown(moment: datetime) -> str:
-    """To the second, with its zone."""
+    """Format a time to the second, with its zone."""
     return f"{moment:%Y-%m-%d %H:%M:%S %Z}"
 
 
 def shown_ns(time_ns: int) -> str:
-    """A time of the cluster in the zone of this machine."""
+    """Format a cluster timestamp in the local time zone."""
     return shown(datetime.fromtimestamp(time_ns // 10**9, UTC).astimezone()) if time_ns else "at an unknown time"

@@ -33,14 +33,14 @@ _OPERATORS: Final = {"=": "equals", "!=": "not_equals", "<": "less", ">": "great
 
 
 def parse(lines: Iterable[str]) -> tuple[list[rpc_pb2.Compare], list[txn.Request], list[txn.Request]]:
-    """The three parts, for Client.txn."""
+    """Return the comparisons, success operations and failure operations for Client.txn."""
     source = iter(lines)
     compares = [compare(line) for line in part(source)]
     return compares, [operation(line) for line in part(source)], [operation(line) for line in part(source)]
 
 
 def part(lines: Iterator[str]) -> Iterator[str]:
-    """The lines up to a blank one, which is skipped, or up to the end."""
+    """Yield the lines up to the next blank line, which is consumed, or to the end of the input."""
     for line in lines:
         stripped = line.strip()
         if not stripped:
@@ -70,7 +70,7 @@ def compare(line: str) -> rpc_pb2.Compare:
     try:
         number = int(value, 16 if target == "lease" else 10)
     except ValueError:
-        raise Failure(f"malformed comparison: {line}; {target} is compared with a number in quotes") from None
+        raise Failure(f"malformed comparison: {line}; {target} must be compared with a quoted number") from None
     return _call(numbers[target](key), method, number)
 
 
@@ -81,11 +81,11 @@ def _call(target: object, method: str, operand: bytes | int) -> rpc_pb2.Compare:
 
 
 def operation(line: str) -> txn.Request:
-    verb, *arguments = words(line)
-    if verb not in _PARSERS:
+    subcommand, *arguments = words(line)
+    if subcommand not in _PARSERS:
         raise Failure(f"invalid txn request: {line}; it must begin with put, get or del")
-    options = _PARSERS[verb]().parse_args(arguments)
-    if verb == "put":
+    options = _PARSERS[subcommand]().parse_args(arguments)
+    if subcommand == "put":
         return txn.put(
             os.fsencode(options.key),
             os.fsencode(options.value),
@@ -94,8 +94,8 @@ def operation(line: str) -> txn.Request:
             ignore_value=options.ignore_value,
             ignore_lease=options.ignore_lease,
         )
-    first, end = key_and_range(verb, options.key, options.range_end, None, options.prefix, options.from_key)
-    if verb == "del":
+    first, end = key_and_range(subcommand, options.key, options.range_end, None, options.prefix, options.from_key)
+    if subcommand == "del":
         return txn.delete(first, end, prev_kv=options.prev_kv)
     if options.sort_by.lower() not in SORT_BY or options.order.lower() not in ORDERS:
         raise usage(f"invalid txn request: {line}; see --sort-by and --order in `kvctl get --help`")
@@ -127,8 +127,8 @@ def _put_parser() -> _Parser:
     return parser
 
 
-def _range_parser(verb: str) -> _Parser:
-    parser = _Parser(verb, add_help=False)
+def _range_parser(subcommand: str) -> _Parser:
+    parser = _Parser(subcommand, add_help=False)
     parser.add_argument("key")
     parser.add_argument("range_end", nargs="?")
     for flag in ("--prefix", "--from-key"):
@@ -158,7 +158,7 @@ _PARSERS: Final[dict[str, Callable[[], _Parser]]] = {"put": _put_parser, "get": 
 
 
 def words(line: str) -> list[str]:
-    """Split the line at blanks outside of quotes."""
+    """Split the line at whitespace outside quotes."""
     found, position = [], 0
     while position < len(line):
         match = _WORD.match(line, position)
@@ -173,7 +173,7 @@ def words(line: str) -> list[str]:
 
 
 def unquote(text: str) -> bytes:
-    """The bytes of a text in double quotes, which may have Go's escapes."""
+    """Decode a double-quoted string with Go's escape sequences."""
     result, position = b"", 1
     for match in _ESCAPE.finditer(text, 1, len(text) - 1):
         result += os.fsencode(text[position : match.start()])
@@ -188,6 +188,6 @@ def unquote(text: str) -> bytes:
         elif letter in _LETTERS:
             result += bytes((_LETTERS[letter],))
         else:
-            raise Failure(f"{text}: \\{letter} is not an escape; write \\\\ for a backslash")
+            raise Failure(f"{text}: \\{letter} is not an escape sequence; write \\\\ for a backslash")
         position = match.end()
     return result + os.fsencode(text[position:-1])

@@ -1,6 +1,6 @@
-"""Cipher suites: from the names that Go and etcd's flags use to OpenSSL's.
+"""Maps the cipher suite names of Go and etcd to OpenSSL's names.
 
-Only those of TLS 1.2 can be chosen. The suites of TLS 1.3 are all good, and neither Go nor Python lets one choose them.
+Only TLS 1.2 suites are configurable. All TLS 1.3 suites are secure, and neither Go nor Python can restrict them.
 """
 
 from typing import Final
@@ -31,7 +31,7 @@ _OPENSSL: Final = {
 
 
 def openssl_names(names: "list[str] | tuple[str, ...]") -> tuple[str, ...]:
-    """The suites of TLS 1.2 among the names, in order. Raises ValueError with the first name that is unknown."""
+    """Return the OpenSSL names of the TLS 1.2 suites, in order. Raises ValueError with the first unknown name."""
     for name in names:
         if name not in _OPENSSL and name not in TLS_1_3:
             raise ValueError(name)

@@ -1,7 +1,7 @@
-"""The settings that are accepted only because etcd has them: other names, and flags that are not supported.
+"""Settings that exist only for compatibility with etcd: aliases, and flags that kvstore does not implement.
 
-A flag that is not supported has a list of values that change nothing here (`accepts`). Any other value is refused, so
-that nobody relies on a setting without effect. Flags that only tune the inside of etcd, or ask for less safety, are
+An unsupported flag lists the values that match kvstore's behaviour (`accepts`). Any other value is rejected, so that
+nobody relies on a setting that has no effect. Flags that only tune etcd's internals, or that ask for less safety, are
 ignored with a note in the log.
 """
 
@@ -12,51 +12,47 @@ from kvstore.settings.values import Setting
 OTHER: Final = "For compatibility with etcd"
 
 
-def _unserved(flag: str, kind: str, *accepts: str) -> Setting:
+def _unsupported(flag: str, kind: str, *accepts: str) -> Setting:
     default = accepts[0] if accepts else ""
-    return Setting(flag, kind, default, "Not served yet.", OTHER, accepts=accepts or ("",))
+    return Setting(flag, kind, default, "Not supported.", OTHER, accepts=accepts or ("",))
 
 
 def _ignored(flag: str, kind: str = "text", *accepts: str) -> Setting:
-    """accepts: the values that need no note; for a bool, false unless told otherwise."""
+    """Define an ignored flag. `accepts` lists the values that need no log note; for a boolean the default is false."""
     anyway = accepts or (("false",) if kind == "bool" else ())
-    return Setting(flag, kind, "", "Accepted, without effect.", OTHER, accepts=anyway, ignored=True)
+    return Setting(flag, kind, "", "Accepted, but ignored.", OTHER, accepts=anyway, ignored=True)
 
 
-def _also(flag: str, kind: str, alias: str) -> Setting:
-    return Setting(flag, kind, "", f"Another name of --{alias}.", OTHER, alias=alias)
+def _alias(flag: str, kind: str, alias: str) -> Setting:
+    return Setting(flag, kind, "", f"Alias of --{alias}.", OTHER, alias=alias)
 
 
 COMPATIBLE: Final = [
     # Between releases, etcd has added or removed the prefix experimental-.
-    _also("max-learners", "int", "experimental-max-learners"),
-    _also("experimental-snapshot-catchup-entries", "int", "snapshot-catchup-entries"),
-    _also("experimental-snapshot-catch-up-entries", "int", "snapshot-catchup-entries"),  # the name in etcd's file
-    _also("experimental-watch-progress-notify-interval", "duration", "watch-progress-notify-interval"),
-    _also("compact-hash-check-time", "duration", "experimental-compact-hash-check-time"),
-    _also("corrupt-check-time", "duration", "experimental-corrupt-check-time"),
-    _also("experimental-peer-skip-client-san-verification", "bool", "peer-skip-client-san-verification"),
-    _also("experimental-enable-distributed-tracing", "bool", "enable-distributed-tracing"),
-    _also("experimental-distributed-tracing-address", "text", "distributed-tracing-address"),
-    _also("experimental-distributed-tracing-sampling-rate", "int", "distributed-tracing-sampling-rate"),
-    _also("experimental-distributed-tracing-service-name", "text", "distributed-tracing-service-name"),
-    _also("experimental-distributed-tracing-instance-id", "text", "distributed-tracing-instance-id"),
+    _alias("max-learners", "int", "experimental-max-learners"),
+    _alias("experimental-snapshot-catchup-entries", "int", "snapshot-catchup-entries"),
+    _alias("experimental-snapshot-catch-up-entries", "int", "snapshot-catchup-entries"),  # the name in etcd's file
+    _alias("experimental-watch-progress-notify-interval", "duration", "watch-progress-notify-interval"),
+    _alias("compact-hash-check-time", "duration", "experimental-compact-hash-check-time"),
+    _alias("corrupt-check-time", "duration", "experimental-corrupt-check-time"),
+    _alias("experimental-peer-skip-client-san-verification", "bool", "peer-skip-client-san-verification"),
+    _alias("experimental-enable-distributed-tracing", "bool", "enable-distributed-tracing"),
+    _alias("experimental-distributed-tracing-address", "text", "distributed-tracing-address"),
+    _alias("experimental-distributed-tracing-sampling-rate", "int", "distributed-tracing-sampling-rate"),
+    _alias("experimental-distributed-tracing-service-name", "text", "distributed-tracing-service-name"),
+    _alias("experimental-distributed-tracing-instance-id", "text", "distributed-tracing-instance-id"),
     Setting("feature-gates", "text", "", "etcd 3.6's feature gates, such as LeaseCheckpoint=true.", OTHER),
-    _ignored(
-        "client-cert-file"
-    ),  # for etcd's gateway, which is a client of its own server; here there is no connection
+    _ignored("client-cert-file"),  # etcd's gateway connects to its own server; kvstore's needs no connection
     _ignored("client-key-file"),
-    _ignored(
-        "skip-client-san-verification", "bool", "false", "true"
-    ),  # from the client section of etcd's file; has no meaning there
-    _unserved("wal-dir", "text"),
-    _unserved("force-new-cluster", "bool", "false"),
-    _unserved("enable-v2v3", "text"),
-    _unserved("proxy", "text", "off", "false"),  # YAML reads off as false
-    _unserved("discovery", "text"),
-    _unserved("discovery-proxy", "text"),
-    _unserved("discovery-endpoints", "text"),
-    _unserved("discovery-token", "text"),
+    _ignored("skip-client-san-verification", "bool", "false", "true"),  # meaningless in the file's client section
+    _unsupported("wal-dir", "text"),
+    _unsupported("force-new-cluster", "bool", "false"),
+    _unsupported("enable-v2v3", "text"),
+    _unsupported("proxy", "text", "off", "false"),  # YAML reads off as false
+    _unsupported("discovery", "text"),
+    _unsupported("discovery-proxy", "text"),
+    _unsupported("discovery-endpoints", "text"),
+    _unsupported("discovery-token", "text"),
     _ignored("experimental-enable-lease-checkpoint-persist", "bool"),  # always done
     _ignored("enable-v2", "bool"),  # test suites pass it to every etcd; there is no v2 API
     _ignored("logger", "text", "zap"),

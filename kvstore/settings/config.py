@@ -1,10 +1,10 @@
-"""Reads and checks the settings of a member.
+"""Reads and validates a member's settings.
 
-The first place that has a setting counts:
+The order of precedence is:
 
     --flag  >  KVSTORE_<FLAG>  >  ETCD_<FLAG>  >  the YAML file of --config-file (file.py)  >  the default
 
-Settings that contradict each other, or need another one that is missing, are refused.
+Settings that conflict, or that require another setting that is missing, are rejected.
 """
 
 import os
@@ -33,20 +33,20 @@ from kvstore.settings.values import (
 
 MEMBER_NAME_MAX: Final = 256
 GRPC_OVERHEAD_BYTES: Final = 512 * 1024  # how much larger a message may be than a request
-SNAPSHOT_PACE_MIN: Final = 64 * 1024  # bytes a second: below it a snapshot would never arrive
+SNAPSHOT_PACE_MIN: Final = 64 * 1024  # bytes per second; at a lower rate a snapshot would never finish
 HEARTBEATS_PER_ELECTION: Final = 5  # etcd's rule: an election timeout is at least this many heartbeats
 ELECTION_TIMEOUT_MS_MAX: Final = 50_000
-ANYWHERE: Final = "http://0.0.0.0:2380"  # where a member with --join listens for its peers, unless it is told
-PROGRESS_SECONDS: Final = 600.0  # between two notices; 0 means this as well, as at etcd
+ANYWHERE: Final = "http://0.0.0.0:2380"  # the default peer listener of a member with --join
+PROGRESS_SECONDS: Final = 600.0  # interval of watch progress notifications; as in etcd, 0 also selects it
 
 
 @dataclass(frozen=True, slots=True)
 class Discovery:
-    """Where SRV records name the members."""
+    """Settings for discovering members through DNS SRV records."""
 
     domain: str = ""  # "": not used
     name: str = ""  # of the cluster, if the domain has several
-    dns: str = ""  # the name server; "": those of this machine
+    dns: str = ""  # the DNS server; "" uses the system's resolvers
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,12 +54,12 @@ class TracingSettings:
     address: str  # HOST:PORT of a collector that speaks OTLP over gRPC
     service: str
     instance: str
-    samples_per_million: int  # of the requests whose callers do not decide
+    samples_per_million: int  # applies to requests without a sampling decision from the caller
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerConfig:
-    """The checked settings of one member, made by `resolve`."""
+    """The validated settings of one member, as returned by `resolve`."""
 
     name: str = "default"
     data_dir: Path = Path("default.kvstore")
@@ -82,19 +82,17 @@ class ServerConfig:
     initial_cluster_given: bool = False  # given by the user, so an existing data directory must agree with it
     initial_cluster_state: str = "new"
     join: tuple[str, ...] = ()  # peer URLs of members; initial_advertise_peer_urls may be empty with it
-    join_token: str = field(default="", repr=False)  # of an invitation
-    zone: str = ""  # members with the same one are lost together
+    join_token: str = field(default="", repr=False)  # from `kvctl member invite`
+    zone: str = ""  # members in the same zone tend to fail together
     discovery: Discovery = Discovery()
-    bootstrap_expect: int = 0  # how many found a cluster, at the URLs of `join`
+    bootstrap_expect: int = 0  # the number of members that bootstrap the cluster, at the URLs of `join`
     strict_reconfig_check: bool = True
     max_learners: int = 1
-    vote_after: float = (
-        0.0  # seconds for which this member, as a learner, wants to keep up before it gets a vote; 0: never
-    )
+    vote_after: float = 0.0  # seconds that this member must keep up as a learner before promotion; 0: never
     learner_forwards: bool = False  # while this member is a learner, it serves clients as a follower does
     autopilot: bool = True
     voters_max: int = 7
-    replace_after: float = 300.0  # seconds for which a voter has to be silent before a learner gets its vote; 0: never
+    replace_after: float = 300.0  # seconds that a voter must be unreachable before it is replaced; 0: never
     initial_cluster_token: str = "etcd-cluster"
     heartbeat_interval: int = 100  # milliseconds; also the length of a tick
     election_timeout: int = 1000  # milliseconds
@@ -103,7 +101,7 @@ class ServerConfig:
     snapshot_count: int = 10_000  # log entries
     snapshot_catchup_entries: int = 5000  # the kept part of the log is within both limits
     snapshot_catchup_bytes: int = 64 << 20
-    snapshot_bytes_per_second: int = 0  # 0: no limit
+    snapshot_bytes_per_second: int = 0  # 0: the default rate
     log_segment_bytes: int = 8 << 20  # the size of one file
     sync: str = "inline"
     max_txn_ops: int = 128
@@ -135,7 +133,7 @@ class ServerConfig:
 
     @property
     def request_timeout(self) -> float:
-        """How many seconds a request may wait: as at etcd, 5 for the disk and two elections."""
+        """The request timeout in seconds: as in etcd, 5 for the disk plus two election timeouts."""
         return 5.0 + 2 * self.election_timeout / 1000
 
     @property
@@ -151,9 +149,9 @@ def resolve(
     *,
     file_alone: bool = False,
 ) -> ServerConfig:
-    """The settings of one member, from the flags of its command line and from the environment. Raises SettingsError.
+    """Resolve a member's settings from its command-line flags and the environment. Raises SettingsError.
 
-    defaults: replace those of the table. file_alone: if there is a --config-file, ignore everything else, as etcd does.
+    `defaults` override the table's defaults. With `file_alone`, a --config-file replaces all other sources, as in etcd.
     """
     environment = os.environ if environment is None else environment
     for flag in flags:
@@ -164,9 +162,9 @@ def resolve(
         _add(found, _without_aliases(_variables(prefix, environment, notes)))
     empty = _take_file(found, environment, notes, alone=file_alone) if "config-file" in found else set()
     _add(found, {flag: (text, f"--{flag}") for flag, text in (defaults or {}).items()})
-    _open_gates(found)
+    _apply_feature_gates(found)
     for flag, (text, origin) in found.items():
-        note = _check_served(SETTINGS[flag], text, origin)
+        note = _check_supported(SETTINGS[flag], text, origin)
         if note:
             notes.append(note)
     config = _build(Values(SETTINGS, found), notes)
@@ -183,14 +181,16 @@ def _variables(prefix: str, environment: Mapping[str, str], notes: list[str]) ->
 
 
 def _add(found: Found, more: Found) -> None:
-    """Add only what has not been found before."""
+    """Add the settings from `more` that are not already in `found`."""
     for flag, value in more.items():
         found.setdefault(flag, value)
 
 
 def _take_file(found: Found, environment: Mapping[str, str], notes: list[str], *, alone: bool) -> set[str]:
-    """Add the settings of --config-file. alone: remove all others. Returns the keys without a value, which mean the
-    default."""
+    """Add the settings from --config-file; with `alone`, drop all others.
+
+    Returns the keys that have no value in the file, which means the default.
+    """
     from kvstore.settings.file import read_file
 
     name, by = found["config-file"]
@@ -199,7 +199,7 @@ def _take_file(found: Found, environment: Mapping[str, str], notes: list[str], *
     if alone:
         others = [origin for _, origin in found.values() if origin != by]
         if others:
-            notes.append(f"{', '.join(others)}: no effect, because with {by} only its file counts")
+            notes.append(f"{', '.join(others)}: no effect, because {by} overrides all other settings")
         found.clear()
     for flag, (text, where) in file.items():
         counts, origin = found.get(flag, (text, where))
@@ -209,18 +209,18 @@ def _take_file(found: Found, environment: Mapping[str, str], notes: list[str], *
     if "listen-client-urls" in file and "advertise-client-urls" not in found:
         where = f"advertise-client-urls, which is not in {name}"
         found["advertise-client-urls"] = (LOCAL_CLIENT, where)
-        notes.append(f"{where}, is {LOCAL_CLIENT}, as at etcd; clients on other machines cannot use it")
+        notes.append(f"{where}, is {LOCAL_CLIENT}, as in etcd; clients on other machines cannot use it")
     return {flag for flag, value in keys.items() if not value[0]}
 
 
 def _without_aliases(found: Found) -> Found:
-    """Replace other names by the real flags. If both are given, the real flag counts."""
+    """Replace aliases with their flags. If both are given, the flag takes precedence."""
     aliases = {SETTINGS[flag].alias: value for flag, value in found.items() if SETTINGS[flag].alias}
     return aliases | {flag: value for flag, value in found.items() if not SETTINGS[flag].alias}
 
 
-def _open_gates(found: Found) -> None:
-    """Replace feature gates by the flags that they stand for."""
+def _apply_feature_gates(found: Found) -> None:
+    """Set the flags that correspond to the enabled or disabled feature gates."""
     text, origin = found.get("feature-gates", ("", ""))
     for part in filter(None, (part.strip() for part in text.split(","))):
         gate, _, value = part.partition("=")
@@ -230,8 +230,8 @@ def _open_gates(found: Found) -> None:
             found.setdefault(GATES[gate], (value, f"{gate} in {origin}"))
 
 
-def _check_served(setting: Setting, text: str, origin: str) -> str:
-    """A note if the setting has no effect, else "". Raises SettingsError if it asks for what is not supported."""
+def _check_supported(setting: Setting, text: str, origin: str) -> str:
+    """Return a log note if the setting is ignored, else "". Raises SettingsError for an unsupported value."""
     if setting.accepts is None:
         return ""
     value = lower_bool(text) if setting.kind == "bool" else text
@@ -239,7 +239,7 @@ def _check_served(setting: Setting, text: str, origin: str) -> str:
         return "" if value in setting.accepts else f"{origin} has no effect in this version"
     if value not in setting.accepts:
         allowed = " or ".join(repr(value) for value in setting.accepts if value)
-        hint = f"; leave it out or set it to {allowed}" if allowed else "; leave it out"
+        hint = f"; omit it or set it to {allowed}" if allowed else "; omit it"
         raise SettingsError(f"{origin}={text}: not supported by this version{hint}")
     return ""
 
@@ -249,12 +249,12 @@ def _backup_url(values: Values) -> str:
     if url and "://" not in url:
         raise values.error("backup-url", "must be a URL such as s3://BUCKET/FOLDER")
     if url and values.path("backup-dir") is None:
-        raise values.error("backup-url", "needs backup-dir, where each backup is made first")
+        raise values.error("backup-url", "requires backup-dir, where each backup is written first")
     return url
 
 
 def _retention(values: Values) -> float:
-    """As at etcd, a number without a unit is hours in the mode periodic."""
+    """Parse the auto-compaction retention. As in etcd, a bare number means hours in periodic mode."""
     flag = "auto-compaction-retention"
     if values.text("auto-compaction-mode") == "revision":
         return values.integer(flag, 0)
@@ -269,7 +269,9 @@ def _retention(values: Values) -> float:
 def _pace(values: Values) -> int:
     pace = values.integer("snapshot-bytes-per-second", 0)
     if 0 < pace < SNAPSHOT_PACE_MIN:
-        raise values.error("snapshot-bytes-per-second", f"{pace} must be 0 (no limit) or at least {SNAPSHOT_PACE_MIN}")
+        raise values.error(
+            "snapshot-bytes-per-second", f"{pace} must be 0 (the default rate) or at least {SNAPSHOT_PACE_MIN}"
+        )
     return pace
 
 
@@ -296,7 +298,7 @@ def _check_listeners(values: Values) -> None:
         for url in values.urls(flag):
             address = url.partition("://")[2].rstrip("/")
             if address in seen and not address.endswith(":0"):
-                raise values.error(flag, f"{url} is an address of --{seen[address]} already")
+                raise values.error(flag, f"{url} is already used by --{seen[address]}")
             seen[address] = flag
     if len({url.partition("://")[0] for url in values.urls("listen-peer-urls")}) > 1:
         raise values.error("listen-peer-urls", "give either http:// or https:// URLs, not both")
@@ -310,7 +312,7 @@ def _name(values: Values) -> str:
     if not name or len(name) > MEMBER_NAME_MAX or "=" in name or "," in name:
         raise values.error(
             "name",
-            f"{name!r} cannot be a member's name: it needs 1 to {MEMBER_NAME_MAX} characters, without '=' and ','",
+            f"{name!r} is not a valid member name: it must have 1 to {MEMBER_NAME_MAX} characters and no '=' or ','",
         )
     return name
 
@@ -324,7 +326,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
     name = _name(values)
     if values.given("listen-client-urls") and not values.given("advertise-client-urls"):
         raise values.error(
-            "listen-client-urls", "--advertise-client-urls is needed too: where can clients reach this member?"
+            "listen-client-urls", "--advertise-client-urls is also required, to tell clients how to reach this member"
         )
     heartbeat = values.integer("heartbeat-interval", 1)
     election = values.integer("election-timeout", 1, ELECTION_TIMEOUT_MS_MAX)
@@ -337,7 +339,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
     listen_peer_urls = (
         (ANYWHERE,) if joins and not values.given("listen-peer-urls") else values.urls("listen-peer-urls")
     )
-    # A member that joins can see itself where the others reach it.
+    # A joining member can discover the address at which its peers reach it.
     finds_itself = joins and not values.given("initial-advertise-peer-urls")
     peer_urls = () if finds_itself else values.urls("initial-advertise-peer-urls")
     _check_listeners(values)
@@ -369,7 +371,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         join_token=values.text("join-token"),
         zone=values.text("zone"),
         discovery=discovery,
-        bootstrap_expect=_founders(values, joined, discovery),
+        bootstrap_expect=_bootstrap_expect(values, joined, discovery),
         strict_reconfig_check=values.boolean("strict-reconfig-check"),
         max_learners=values.integer("experimental-max-learners", 1, 100),
         vote_after=values.seconds("vote-after") if joins or values.given("vote-after") else 0.0,
@@ -418,52 +420,50 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
 
 
 def _joined(values: Values) -> tuple[str, ...]:
-    """The peer URLs of --join. An address without a scheme gets that of this member's own port."""
+    """Return the peer URLs of --join. An address without a scheme gets the scheme of this member's peer port."""
     scheme = values.urls("listen-peer-urls")[0].partition("://")[0]
     urls = tuple(part if "://" in part else f"{scheme}://{part}" for part in values.listed("join"))
     for url in urls:
         if url_problem(url):
             raise values.error("join", f"{url.partition('://')[2]!r} is not HOST:PORT, such as 10.0.0.1:2380")
     if urls and (values.given("initial-cluster") or values.text("initial-cluster-state") == "existing"):
-        raise values.error(
-            "join", "it takes the place of --initial-cluster and --initial-cluster-state; leave them out"
-        )
+        raise values.error("join", "replaces --initial-cluster and --initial-cluster-state; omit them")
     return urls
 
 
 def _discovery(values: Values) -> Discovery:
     found = Discovery(*[values.text(flag) for flag in ("discovery-srv", "discovery-srv-name", "discovery-dns")])
     if found.domain and (values.given("initial-cluster") or values.given("join")):
-        raise values.error("discovery-srv", "it takes the place of --initial-cluster and --join; leave them out")
+        raise values.error("discovery-srv", "replaces --initial-cluster and --join; omit them")
     return found
 
 
-def _founders(values: Values, joined: tuple[str, ...], discovery: Discovery) -> int:
+def _bootstrap_expect(values: Values, joined: tuple[str, ...], discovery: Discovery) -> int:
     count = values.integer("bootstrap-expect", 0, 100)
     if count not in (0, len(set(joined))) and not discovery.domain:
         raise values.error(
             "bootstrap-expect",
-            f"--join must have the peer addresses of all {count} members that found the cluster, this one included; it "
-            f"has {len(set(joined))}",
+            f"--join must list the peer addresses of all {count} members that bootstrap the cluster, including this "
+            f"one; it has {len(set(joined))}",
         )
     return count
 
 
 def _initial_cluster(values: Values, name: str, peer_urls: tuple[str, ...]) -> tuple[tuple[str, tuple[str, ...]], ...]:
-    """The members of a new cluster, sorted by name. Makes etcd's checks of this member's own entry."""
+    """Return the members of a new cluster, sorted by name, after etcd's checks of this member's own entry."""
     text = values.text("initial-cluster")
     if not text:
         return ((name, peer_urls),)
     members: dict[str, list[str]] = {}
     for part in text.split(","):
         member, separator, url = part.strip().partition("=")
-        problem = url_problem(url) if separator else "name=url is needed"
+        problem = url_problem(url) if separator else "expected name=url"
         if problem:
             raise values.error("initial-cluster", f"{part.strip()!r}: {problem}")
         members.setdefault(member, []).append(url)
     every_url = [url for urls in members.values() for url in urls]
     if len(set(every_url)) != len(every_url):
-        raise values.error("initial-cluster", "it has the same URL twice")
+        raise values.error("initial-cluster", "the list contains the same URL twice")
     if name not in members:
         raise values.error(
             "initial-cluster",

@@ -1,7 +1,7 @@
-"""Reads the YAML file of --config-file, which is written as etcd's: the keys are the names of the flags.
+"""Reads the YAML file of --config-file, in etcd's format: the keys are flag names.
 
-In etcd's file a duration is a number of nanoseconds. A small number cannot mean that, so it is read as seconds, with a
-note. A number in between is refused, because its unit is unclear.
+In etcd's file, a duration is a number of nanoseconds. A number too small to mean that is read as seconds, with a note
+in the log. A number in between is rejected, because its unit is ambiguous.
 """
 
 from collections.abc import Iterator
@@ -19,7 +19,7 @@ UNCLEAR_MIN: Final = 10**6  # a millisecond, or twelve days
 
 
 def read_file(path: Path, notes: list[str]) -> dict[str, tuple[str, str]]:
-    """By flag: its text ("" if the key has no value), and where it stands. Raises SettingsError."""
+    """Return (raw value, origin) by flag. A key without a value yields "". Raises SettingsError."""
     values = {}
     for flag, value, where in _keys(read_lines(path, "--config-file"), path):
         check_known(SETTINGS, flag, where)
@@ -33,7 +33,7 @@ def read_file(path: Path, notes: list[str]) -> dict[str, tuple[str, str]]:
 
 
 def read_lines(path: Path, option: str) -> dict[str, object]:
-    """The keys and values of a YAML file. option: names the file, for errors. Raises SettingsError."""
+    """Return the top-level mapping of a YAML file. `option` names the file in errors. Raises SettingsError."""
     try:
         document = yaml.safe_load(path.read_bytes())
     except OSError as error:
@@ -41,14 +41,14 @@ def read_lines(path: Path, option: str) -> dict[str, object]:
     except (yaml.YAMLError, ValueError) as error:  # ValueError: an impossible date
         raise SettingsError(f"{option}: {path} is not YAML: {' '.join(str(error).split())}") from None
     if not isinstance(document, dict | None):
-        raise SettingsError(f"{option}: {path} must hold `name: value` lines")
+        raise SettingsError(f"{option}: {path} must contain `name: value` lines")
     return {str(key): value for key, value in (document or {}).items()}
 
 
 def _keys(content: object, path: Path, prefix: str = "", section: str = "") -> Iterator[tuple[str, object, str]]:
-    """The flag, the value and its place, for each key. cert-file in peer-transport-security is --peer-cert-file."""
+    """Yield (flag, value, origin) for each key. cert-file in peer-transport-security is --peer-cert-file."""
     if not isinstance(content, dict | None):
-        raise SettingsError(f"{section.removesuffix(': ')} in {path} must hold `name: value` lines")
+        raise SettingsError(f"{section.removesuffix(': ')} in {path} must contain `name: value` lines")
     for key, value in (content or {}).items():
         where = f"{section}{key}"
         if not section and key in FILE_SECTIONS:
@@ -68,11 +68,11 @@ def as_text(value: object, where: str) -> str:
         return ""
     if isinstance(value, (str, int, float)):
         return str(value)
-    raise SettingsError(f"{where}: the value must be a text, a number, a list, true or false")
+    raise SettingsError(f"{where}: the value must be a string, a number, a list, true or false")
 
 
 def _plain(text: str) -> str:
-    """Some templates write 5000000000 as 5e+09."""
+    """Convert scientific notation to an integer, because some templates write 5000000000 as 5e+09."""
     try:
         number = float(text)
     except ValueError:

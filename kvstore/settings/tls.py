@@ -1,7 +1,7 @@
-"""The TLS settings of a member: which belong together, and which contradict each other.
+"""Validates a member's TLS settings.
 
-Whoever sets such a flag believes that it protects a port. So one that would have no effect is an error, and the message
-names the flag that is missing.
+A user who sets a TLS flag expects it to protect a port. So a flag that would have no effect is an error, and the
+message names the missing flag.
 """
 
 import ssl
@@ -20,23 +20,23 @@ GENERATED: Final = {"": "fixtures/client", "peer-": "fixtures/peer"}  # below th
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsFiles:
-    """TLS of the clients' ports or of the peers' port.
+    """The TLS settings of the client ports or of the peer port.
 
-    member/tls.py makes a ServerTls and a ChannelTls of it. Settings cannot hold those, because `kvstore --help` would
-    have to load kvstore.rpc for them.
+    member/tls.py builds a ServerTls and a ChannelTls from these. The settings cannot hold those objects, because
+    `kvstore --help` would then have to import kvstore.rpc.
     """
 
     cert_file: Path
     key_file: Path
     ca_file: Path | None = None
-    client_auth: bool = False  # whoever connects must show a certificate that ca_file's authority has signed ...
+    client_auth: bool = False  # the other side must present a certificate that is signed by ca_file ...
     crl_file: Path | None = None  # ... and not revoked ...
     allowed_names: tuple[str, ...] = ()  # ... with one of these common names ...
     allowed_hosts: tuple[str, ...] = ()  # ... or one of these host names ...
-    of_its_address: bool = False  # ... and which belongs to the machine that shows it
-    dialing_cert_file: Path | None = None  # shown to peers instead of cert_file
+    of_its_address: bool = False  # ... and that names the address it connects from
+    dialing_cert_file: Path | None = None  # presented to peers instead of cert_file
     dialing_key_file: Path | None = None
-    generated_years: int = 0  # the member makes certificate and key itself, valid for so long; 0: the user gives them
+    generated_years: int = 0  # validity of a self-signed certificate; 0 if the user provides the certificate
     minimum: ssl.TLSVersion = ssl.TLSVersion.TLSv1_2
     maximum: ssl.TLSVersion = ssl.TLSVersion.MAXIMUM_SUPPORTED
     ciphers: tuple[str, ...] = ()  # by OpenSSL's names
@@ -45,7 +45,10 @@ class TlsFiles:
 def tls_files(
     values: Values, prefix: str, listeners: tuple[str, ...], data_dir: Path, notes: list[str]
 ) -> TlsFiles | None:
-    """None without a certificate. prefix: "" or "peer-"; listeners: the flags of its URLs. Raises SettingsError."""
+    """Return the TLS settings, or None if there is no certificate. Raises SettingsError.
+
+    `prefix` is "" or "peer-", and `listeners` are the flags that hold the corresponding URLs.
+    """
     cert_flag, key_flag, ca_flag, auth_flag = (
         prefix + name for name in ("cert-file", "key-file", "trusted-ca-file", "client-cert-auth")
     )
@@ -56,23 +59,23 @@ def tls_files(
     folder = data_dir / GENERATED[prefix]
     cert, key = (folder / "cert.pem", folder / "key.pem") if years else _pair(values, cert_flag, key_flag)
     if values.boolean(auth_flag) and ca is None:
-        raise values.error(auth_flag, f"--{ca_flag} is needed too: who signs the certificates that are accepted?")
+        raise values.error(auth_flag, f"--{ca_flag} is also required, to name the CA that signs accepted certificates")
     if secure and cert is None:
         flag, url = secure[0]
         raise values.error(flag, f"{url}: https:// needs --{cert_flag} and --{key_flag}")
     if ca is not None and not secure:
         raise values.error(
             auth_flag if values.boolean(auth_flag) else ca_flag,
-            f"nobody is asked for a certificate at {urls[0][1]}: give --{urls[0][0]} an https:// URL, or leave it out",
+            f"certificates are not checked at {urls[0][1]}: give --{urls[0][0]} an https:// URL, or omit this flag",
         )
-    names, hosts, crl = _about_certificates(values, prefix, ca_flag, has_ca=ca is not None)
+    names, hosts, crl = _certificate_restrictions(values, prefix, ca_flag, has_ca=ca is not None)
     minimum, maximum, ciphers = _versions(values)
     dialing = _pair(values, "peer-client-cert-file", "peer-client-key-file") if prefix else (None, None)
     if cert is None or key is None:
         return None
     # etcd notes it too, and goes on.
     notes += [
-        f"--{flag}: {url} does not speak TLS, --{cert_flag} has no effect there"
+        f"--{flag}: {url} does not use TLS, so --{cert_flag} has no effect there"
         for flag, url in urls
         if (flag, url) not in secure
     ]
@@ -98,7 +101,7 @@ def _pair(values: Values, cert_flag: str, key_flag: str) -> tuple[Path | None, P
     cert, key = values.path(cert_flag), values.path(key_flag)
     if (cert is None) != (key is None):
         given, missing = (cert_flag, key_flag) if key is None else (key_flag, cert_flag)
-        raise values.error(given, f"--{missing} is needed too")
+        raise values.error(given, f"--{missing} is also required")
     return cert, key
 
 
@@ -112,18 +115,16 @@ def _generated_years(values: Values, prefix: str, *, has_secure: bool, notes: li
         return 0
     for other in ("trusted-ca-file", "client-cert-auth"):
         if values.given(prefix + other) and values.text(prefix + other) not in ("", "false"):
-            raise values.error(
-                flag, f"--{prefix}{other} contradicts it: no authority signs a certificate that a member makes itself"
-            )
+            raise values.error(flag, f"conflicts with --{prefix}{other}: a self-signed certificate has no CA")
     if not has_secure:
         raise values.error(flag, f"no URL of {'--listen-peer-urls' if prefix else '--listen-client-urls'} is https://")
     return years
 
 
-def _about_certificates(
+def _certificate_restrictions(
     values: Values, prefix: str, ca_flag: str, *, has_ca: bool
 ) -> tuple[tuple[str, ...], tuple[str, ...], Path | None]:
-    """What a signed certificate must fulfil as well: the allowed names, the allowed hosts, the list of revoked ones."""
+    """Return the extra checks on a signed certificate: allowed common names, allowed host names, and the CRL."""
     names_flag, hosts_flag, crl_flag = (
         f"{prefix or 'client-'}{name}" for name in ("cert-allowed-cn", "cert-allowed-hostname", "crl-file")
     )
@@ -132,18 +133,18 @@ def _about_certificates(
     crl = values.path(crl_flag)
     for flag, given in ((names_flag, names), (hosts_flag, hosts), (crl_flag, crl)):
         if given and not has_ca:
-            raise values.error(flag, f"--{ca_flag} is needed too: without it nobody is asked for a certificate")
+            raise values.error(flag, f"--{ca_flag} is also required: without it, certificates are not checked")
     if names and hosts:
-        raise values.error(names_flag, f"--{hosts_flag} contradicts it: give one of the two")
+        raise values.error(names_flag, f"conflicts with --{hosts_flag}: set only one of them")
     return names, hosts, crl
 
 
 def _versions(values: Values) -> tuple[ssl.TLSVersion, ssl.TLSVersion, tuple[str, ...]]:
-    """The oldest and the newest version, and the suites of TLS 1.2."""
+    """Return the minimum and maximum TLS versions, and the TLS 1.2 cipher suites."""
     oldest, newest = values.text("tls-min-version") or "TLS1.2", values.text("tls-max-version")
     for flag, version in (("tls-min-version", oldest), ("tls-max-version", newest)):
         if version and version not in VERSIONS:
-            raise values.error(flag, f"{version!r} is none of {', '.join(VERSIONS)}")
+            raise values.error(flag, f"{version!r} is not one of {', '.join(VERSIONS)}")
     minimum, maximum = VERSIONS[oldest], VERSIONS.get(newest, ssl.TLSVersion.MAXIMUM_SUPPORTED)
     if newest and maximum < minimum:
         raise values.error("tls-max-version", f"{newest} is below --tls-min-version={oldest}")
@@ -151,9 +152,11 @@ def _versions(values: Values) -> tuple[ssl.TLSVersion, ssl.TLSVersion, tuple[str
     try:
         ciphers = openssl_names(chosen)
     except ValueError as error:
-        raise values.error("cipher-suites", f"{str(error)!r} is no cipher suite that is served") from None
+        raise values.error("cipher-suites", f"{str(error)!r} is not a supported cipher suite") from None
     if chosen and oldest == "TLS1.3":
-        raise values.error("cipher-suites", "those of TLS1.3 cannot be chosen; leave it out")
+        raise values.error("cipher-suites", "TLS1.3 cipher suites are not configurable; omit this flag")
     if chosen and not ciphers:
-        raise values.error("cipher-suites", "it has no suite of TLS1.2; for TLS1.3 alone set --tls-min-version=TLS1.3")
+        raise values.error(
+            "cipher-suites", "the list has no TLS1.2 suite; to allow only TLS1.3, set --tls-min-version=TLS1.3"
+        )
     return minimum, maximum, ciphers

@@ -1,6 +1,6 @@
-"""What the settings of `kvstore serve` and the options of `kvctl` share: how they are described and read.
+"""Describes and parses settings, for both `kvstore serve` and the global options of `kvctl`.
 
-Each text is kept with the place where it was found, so that an error can name it.
+Each raw value is stored with its origin (flag, variable or file), so that an error can name it.
 """
 
 import difflib
@@ -20,7 +20,7 @@ Found: TypeAlias = dict[str, tuple[str, str]]  # by flag: the text, and where it
 
 
 class SettingsError(Exception):
-    """A setting is wrong. The message says which one, where it was set, and what to do."""
+    """A setting is invalid. The message says which setting, where it was set, and what to do."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +37,7 @@ class Setting:
 
 
 def variables(prefix: str, environment: Mapping[str, str]) -> Found:
-    """KVSTORE_DATA_DIR is data-dir. An empty variable counts as not set, as at etcd."""
+    """Map environment variables to flags: KVSTORE_DATA_DIR is data-dir. As in etcd, an empty variable is unset."""
     return {
         name.removeprefix(prefix).lower().replace("_", "-"): (text, name)
         for name, text in sorted(environment.items())
@@ -46,15 +46,15 @@ def variables(prefix: str, environment: Mapping[str, str]) -> Found:
 
 
 def check_known(settings: Mapping[str, Setting], flag: str, origin: str) -> None:
-    """Raises SettingsError."""
+    """Raise SettingsError, with a suggestion, if `flag` is not a known setting."""
     if flag not in settings:
         near = difflib.get_close_matches(flag, settings, n=1)
-        hint = f"did you mean {near[0]}?" if near else "--help lists all"
+        hint = f"did you mean {near[0]}?" if near else "--help lists all settings"
         raise SettingsError(f"{origin}: there is no such setting; {hint}")
 
 
 def lower_bool(text: str) -> str:
-    """ "true" or "false" if the text is one of Go's words for them, else the text in lower case."""
+    """Normalize Go's boolean spellings to "true" or "false". Other text is returned in lower case."""
     lowered = text.lower()
     if lowered in ("true", "1", "t"):
         return "true"
@@ -62,7 +62,7 @@ def lower_bool(text: str) -> str:
 
 
 def truth(text: str, origin: str) -> bool:
-    """Raises SettingsError."""
+    """Parse a boolean. Raises SettingsError."""
     value = lower_bool(text)
     if value not in ("true", "false"):
         raise SettingsError(f"{origin}: {value!r} is neither true nor false")
@@ -82,7 +82,7 @@ def seconds(text: str, origin: str) -> float:
 
 
 class Values:
-    """Reads the texts that were found, or the defaults, as numbers, paths and so on."""
+    """Parses raw values, or their defaults, as numbers, paths and other types."""
 
     def __init__(self, settings: Mapping[str, Setting], found: Found) -> None:
         self._settings = settings
@@ -134,7 +134,7 @@ class Values:
         text = self.text(flag)
         urls = tuple(part.strip() for part in text.split(",")) if text else ()
         if not urls and self._settings[flag].default:
-            raise self.error(flag, "a URL is needed")
+            raise self.error(flag, "a URL is required")
         for url in urls:
             is_local = unix_path(url) != "" and not flag.endswith("peer-urls")  # members are on other machines
             problem = "" if is_local else url_problem(url)

@@ -1,1 +1,1 @@
-"""One file per verb; each has one function named like the file, and its --help is that function's docstring."""
+"""The subcommands of kvctl, one module per noun. A subcommand's docstring is its help text."""

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 KINDS = ("read", "write", "readwrite")
 
 Interactive = Annotated[
-    str, typer.Option("--interactive", metavar="true|false", help="false: read the password from stdin.")
+    str, typer.Option("--interactive", metavar="true|false", help="With false, read the password from stdin.")
 ]
 
 _TYPES = {"read": 0, "write": 1, "readwrite": 2}
@@ -31,7 +31,9 @@ _OPEN_END = b"\0"
 
 
 async def auth_enable(session: Session) -> None:
-    """Turn authentication on: every request then needs a user. There must be a user root; it gets the role root.
+    """Enable authentication, so that every request requires a user.
+
+    The user root must exist, and is granted the root role if necessary.
 
     Example:
 
@@ -57,7 +59,7 @@ async def auth_enable(session: Session) -> None:
 
 
 async def auth_disable(session: Session) -> None:
-    """Turn authentication off: everybody may do everything. Users and roles are kept.
+    """Disable authentication, which gives every client full access. Users and roles are kept.
 
     Example:
 
@@ -70,7 +72,7 @@ async def auth_disable(session: Session) -> None:
 
 
 async def auth_status(session: Session) -> None:
-    """Print whether authentication is on, and the revision of users and roles. Needs no user.
+    """Print whether authentication is enabled, and the auth revision. No credentials are required.
 
     Example:
 
@@ -91,15 +93,18 @@ async def user_add(
     session: Session,
     wanted: Annotated[
         str,
-        typer.Argument(metavar="NAME[:PASSWORD]", help="Name and password. Without a password you are asked for it."),
+        typer.Argument(
+            metavar="NAME[:PASSWORD]", help="User name and password. kvctl prompts for the password if it is omitted."
+        ),
     ],
     no_password: Annotated[
         bool,
         typer.Option(
-            "--no-password", help="The user has no password, and logs in with a certificate whose common name is NAME."
+            "--no-password",
+            help="Create a user without a password, who authenticates with a certificate whose common name is NAME.",
         ),
     ] = False,
-    new_user_password: Annotated[str, typer.Option(help="The password, instead of asking for it.")] = "",
+    new_user_password: Annotated[str, typer.Option(help="The password, instead of prompting for it.")] = "",
     interactive: Interactive = "true",
 ) -> None:
     """Add a user.
@@ -116,7 +121,7 @@ async def user_add(
         raise usage("a user needs a name; give NAME or NAME:PASSWORD")
     password = None if no_password else given if colon else new_user_password or new_password(interactive)
     if password == "":
-        raise usage("an empty password is not allowed; --no-password makes a user that has none")
+        raise usage("an empty password is not allowed; use --no-password for a user without one")
     async with session.client() as client:
         header = await client.auth.user_add(name, password)
     write_done(session, header, f"User {name} created")
@@ -125,7 +130,7 @@ async def user_add(
 async def user_get(
     session: Session,
     name: Annotated[str, typer.Argument(help="The user.")],
-    detail: Annotated[bool, typer.Option("--detail", help="Also print what the roles allow.")] = False,
+    detail: Annotated[bool, typer.Option("--detail", help="Also print the permissions of each role.")] = False,
 ) -> None:
     """Print a user's roles.
 
@@ -155,7 +160,7 @@ async def user_get(
 
 
 async def user_list(session: Session) -> None:
-    """Print the names of all users.
+    """List all users.
 
     Example:
 
@@ -167,7 +172,7 @@ async def user_list(session: Session) -> None:
 
 
 async def user_delete(session: Session, name: Annotated[str, typer.Argument(help="The user.")]) -> None:
-    """Delete a user. Clients that are logged in as this user lose access at once.
+    """Delete a user. Clients that are authenticated as this user lose access immediately.
 
     Example:
 
@@ -184,7 +189,7 @@ async def user_passwd(
     name: Annotated[str, typer.Argument(help="The user.")],
     interactive: Interactive = "true",
 ) -> None:
-    """Change a user's password. Clients that are logged in as this user must log in again.
+    """Change a user's password. Clients that use this user must authenticate again.
 
     Example:
 
@@ -202,9 +207,9 @@ async def user_passwd(
 async def user_grant_role(
     session: Session,
     name: Annotated[str, typer.Argument(help="The user.")],
-    role: Annotated[str, typer.Argument(help="The role; root allows everything.")],
+    role: Annotated[str, typer.Argument(help="The role. The root role has all permissions.")],
 ) -> None:
-    """Give a user a role.
+    """Grant a role to a user.
 
     Example:
 
@@ -221,7 +226,7 @@ async def user_revoke_role(
     name: Annotated[str, typer.Argument(help="The user.")],
     role: Annotated[str, typer.Argument(help="The role.")],
 ) -> None:
-    """Take a role from a user.
+    """Revoke a role from a user.
 
     Example:
 
@@ -234,7 +239,7 @@ async def user_revoke_role(
 
 
 async def role_add(session: Session, name: Annotated[str, typer.Argument(help="The role.")]) -> None:
-    """Add a role. It allows nothing until it is granted permissions.
+    """Add a role. A new role has no permissions.
 
     Example:
 
@@ -247,7 +252,7 @@ async def role_add(session: Session, name: Annotated[str, typer.Argument(help="T
 
 
 async def role_get(session: Session, name: Annotated[str, typer.Argument(help="The role.")]) -> None:
-    """Print what a role allows.
+    """Print a role's permissions.
 
     Example:
 
@@ -258,7 +263,7 @@ async def role_get(session: Session, name: Annotated[str, typer.Argument(help="T
 
 
 async def role_list(session: Session) -> None:
-    """Print the names of all roles.
+    """List all roles.
 
     Example:
 
@@ -270,7 +275,7 @@ async def role_list(session: Session) -> None:
 
 
 async def role_delete(session: Session, name: Annotated[str, typer.Argument(help="The role.")]) -> None:
-    """Delete a role, and take it from all users.
+    """Delete a role, and revoke it from all users.
 
     Example:
 
@@ -285,13 +290,13 @@ async def role_delete(session: Session, name: Annotated[str, typer.Argument(help
 async def role_grant_permission(
     session: Session,
     role: Annotated[str, typer.Argument(help="The role.")],
-    kind: Annotated[str, typer.Argument(help="What to allow: read, write or readwrite.")],
+    kind: Annotated[str, typer.Argument(help="The permission: read, write or readwrite.")],
     key: Annotated[str, typer.Argument(help="The key, or the first key of a range.")],
     range_end: Annotated[str | None, typer.Argument(help="The end of the range, which is not included.")] = None,
-    prefix: Annotated[bool, typer.Option("--prefix", help="Take all keys that begin with KEY.")] = False,
-    from_key: Annotated[bool, typer.Option("--from-key", help="Take all keys from KEY on.")] = False,
+    prefix: Annotated[bool, typer.Option("--prefix", help="Select all keys that begin with KEY.")] = False,
+    from_key: Annotated[bool, typer.Option("--from-key", help="Select all keys greater than or equal to KEY.")] = False,
 ) -> None:
-    """Let a role read or write keys. This replaces an earlier permission for the same key or range.
+    """Grant a role permission to read or write keys, replacing any permission for the same key or range.
 
     Example:
 
@@ -314,10 +319,10 @@ async def role_revoke_permission(
     role: Annotated[str, typer.Argument(help="The role.")],
     key: Annotated[str, typer.Argument(help="The key, or the first key of the range.")],
     range_end: Annotated[str | None, typer.Argument(help="The end of the range.")] = None,
-    prefix: Annotated[bool, typer.Option("--prefix", help="Take all keys that begin with KEY.")] = False,
-    from_key: Annotated[bool, typer.Option("--from-key", help="Take all keys from KEY on.")] = False,
+    prefix: Annotated[bool, typer.Option("--prefix", help="Select all keys that begin with KEY.")] = False,
+    from_key: Annotated[bool, typer.Option("--from-key", help="Select all keys greater than or equal to KEY.")] = False,
 ) -> None:
-    """Take a permission from a role. Name the key or range exactly as it was granted.
+    """Revoke a permission from a role. Specify the key or range exactly as it was granted.
 
     Example:
 
@@ -334,7 +339,7 @@ async def role_revoke_permission(
 
 
 def write_done(session: Session, header: Header, text: str) -> None:
-    """Print that a change is done."""
+    """Print the confirmation of a change."""
     if session.write_out is WriteOut.JSON:
         write_json({"header": header_json(header)})
     else:
@@ -342,7 +347,7 @@ def write_done(session: Session, header: Header, text: str) -> None:
 
 
 def write_names(session: Session, field: str, found: "Names") -> None:
-    """Print users or roles, one a line. etcdctl has no table for them."""
+    """Print user or role names, one per line. The table format is kvctl's own."""
     if session.write_out is WriteOut.JSON:
         write_json({"header": header_json(found.header), **present(**{field: list(found.names)})})
     elif session.write_out is WriteOut.TABLE:
@@ -377,7 +382,7 @@ def write_role(session: Session, role: "Role") -> None:
 
 
 def write_permissions(roles: list["Role"]) -> None:
-    """Print a table of what the roles allow, one permission a row."""
+    """Print a table with one row per permission."""
     rows = [(role.name, one.kind, quote(one.key), quote(one.range_end)) for role in roles for one in role.permissions]
     write_table(("ROLE", "MAY", "KEY", "RANGE END"), rows)
 
@@ -396,7 +401,7 @@ def _prefix_text(permission: "Permission") -> bytes:
 
 
 def new_password(interactive: str) -> str:
-    """Asked for twice, or read from stdin. interactive: the text of the flag."""
+    """Prompt for a password twice, or read it from stdin if `interactive` (the flag's text) is false."""
     if not truth(interactive, "--interactive"):
         return sys.stdin.readline().rstrip("\r\n")
     password = getpass.getpass("Password: ")

@@ -26,14 +26,14 @@ if TYPE_CHECKING:
     from kvstore.pb.peer_pb2 import CheckResponse
 
 
-REPAIR_SECONDS: Final = 600.0  # the others are compared first
+REPAIR_SECONDS: Final = 600.0  # the healthy members are compared first
 TITLES: Final = ("member", "hash", "revision", "compact_revision", "wrong", "error")
 
 KEY_BYTES: Final = 256
 VALUE_BYTES: Final = 1024
 LOADS: Final = {"s": "s", "small": "s", "m": "m", "medium": "m", "l": "l", "large": "l", "xl": "xl", "xlarge": "xl"}
 
-RATES: Final = {"s": (150, 50), "m": (1000, 200), "l": (8000, 500), "xl": (15000, 1000)}  # puts a second, clients
+RATES: Final = {"s": (150, 50), "m": (1000, 200), "l": (8000, 500), "xl": (15000, 1000)}  # puts per second, clients
 SHARE_MIN: Final = 0.9  # of the rate
 SLOWEST_SECONDS: Final = 0.5
 DEVIATION_SECONDS: Final = 0.1
@@ -44,16 +44,14 @@ METRIC: Final = b"process_resident_memory_bytes"
 
 async def check(
     session: Session,
-    repair: Annotated[
-        bool, typer.Option("--repair", help="Have each member with wrong keys take the data of a healthy one.")
-    ] = False,
+    repair: Annotated[bool, typer.Option("--repair", help="Repair each corrupt member from a healthy one.")] = False,
 ) -> None:
-    """Compare the keys of all members at one revision. Prints who differs, and the first keys that do.
+    """Compare the keys of all members at one revision, and print the members and first keys that differ.
 
-    What most members have is right. The members go on serving; each reads its keys at half a core. The exit code is 1
-    if any differ or could not be compared. How fast a cluster is, `kvctl check perf` and `check datascale` tell.
+    The majority is taken to be correct. Members keep serving, and each uses up to half a core for the check. The exit
+    code is 1 if members differ or could not be compared. For load tests, see `kvctl check perf` and `check datascale`.
 
-    With --repair, a damaged member stops to serve until it has the data of a healthy one, and its alarm ends.
+    With --repair, a corrupt member stops serving until it has copied a healthy member's data, and its alarm is cleared.
 
     Examples:
 
@@ -80,22 +78,22 @@ async def check(
                 write(", ".join(f"{title}: {text}" for title, text in row.items()))
     if disputed:
         raise Failure(
-            f"the members' data differ, and no majority agrees on {_text(disputed)}: "
+            f"the members' data differs, and no majority agrees on {_text(disputed)}: "
             "compare `kvctl get --consistency=s` of each member, and keep the one that is right"
         )
     if any("wrong" in row for row in rows.values()):
         if repair:
             print(
-                "the members with wrong keys are being repaired; `kvctl check` shows when it is done", file=sys.stderr
+                "the corrupt members are being repaired; `kvctl check` shows when the repair is done", file=sys.stderr
             )
             return
-        raise Failure("the members' data differ: `kvctl check --repair` gives those with wrong keys a healthy one's")
+        raise Failure("the members' data differs: `kvctl check --repair` repairs the corrupt members")
     if any("error" in row for row in rows.values()):
         raise Failure("not every member could be compared")
 
 
 async def _compare(client: "Client") -> tuple[dict[int, dict[str, Any]], list[bytes]]:
-    """A row for each member, and the keys of which nobody can tell who is right."""
+    """Return a row per member, and the keys on which no majority agrees."""
     rows: dict[int, dict[str, Any]] = {}
     disputed: list[bytes] = []
     key, revision = b"", 0
@@ -117,7 +115,7 @@ async def _compare(client: "Client") -> tuple[dict[int, dict[str, Any]], list[by
         print("\r\x1b[K", end="", file=sys.stderr, flush=True)
     whole = ("hash", "revision", "compact_revision")
     for row in rows.values():
-        if "error" in row:  # what it has of the other parts says nothing
+        if "error" in row:  # the results of its other parts are meaningless
             for title in whole:
                 del row[title]
     return rows, disputed
@@ -156,7 +154,7 @@ class Outcome:
     """The result of one run."""
 
     seconds: float = 0.0
-    latencies: list[float] = field(default_factory=list)  # seconds, of the puts that were answered
+    latencies: list[float] = field(default_factory=list)  # in seconds, of successful puts
     failures: dict[str, int] = field(default_factory=dict)
 
     @property
@@ -173,7 +171,7 @@ class Outcome:
 
 
 async def put_all(clients: "list[Client]", prefix: bytes, count: int, rate: float, progress: Progress) -> Outcome:
-    """Put `count` random keys, at most `rate` a second (0: no limit). Each client sends one request at a time."""
+    """Put `count` random keys, at most `rate` per second (0 is unlimited). Each client has one request in flight."""
     outcome = Outcome()
     loop = asyncio.get_running_loop()
     numbers = iter(range(count))
@@ -184,13 +182,13 @@ async def put_all(clients: "list[Client]", prefix: bytes, count: int, rate: floa
             if rate:
                 await asyncio.sleep(began + number / rate - loop.time())
             key = prefix + random.randbytes(KEY_BYTES)
-            asked = loop.time()
+            sent = loop.time()
             try:
                 await client.put(key, bytes(VALUE_BYTES))
             except ClientError as error:
                 outcome.failures[error.message] = outcome.failures.get(error.message, 0) + 1
             else:
-                outcome.latencies.append(loop.time() - asked)
+                outcome.latencies.append(loop.time() - sent)
             progress.advance()
 
     async with asyncio.TaskGroup() as group:
@@ -202,19 +200,19 @@ async def put_all(clients: "list[Client]", prefix: bytes, count: int, rate: floa
 
 async def check_perf(
     session: Session,
-    load: Annotated[str, typer.Option(help="s, m, l or xl: 150, 1000, 8000 or 15000 puts a second.")] = "s",
+    load: Annotated[str, typer.Option(help="s, m, l or xl: 150, 1000, 8000 or 15000 puts per second.")] = "s",
     prefix: Annotated[
-        str, typer.Option(help="Put the keys under this prefix. It must be empty, and is emptied again at the end.")
+        str, typer.Option(help="Write the keys under this prefix. It must be empty, and is cleared afterwards.")
     ] = ("/etcdctl-check-perf/"),
-    duration: Annotated[int, typer.Option(min=1, help="How many seconds to write.")] = 60,
+    duration: Annotated[int, typer.Option(min=1, help="Duration of the test in seconds.")] = 60,
     auto_compact: Annotated[bool, typer.Option("--auto-compact", help="Compact at the end.")] = False,
     auto_defrag: Annotated[
-        bool, typer.Option("--auto-defrag", help="Accepted, as etcdctl has it; there is nothing to defragment.")
+        bool, typer.Option("--auto-defrag", help="Accepted for compatibility with etcdctl; has no effect.")
     ] = False,
 ) -> None:
-    """Write for a minute, and tell whether the cluster keeps up with the load.
+    """Write at a fixed rate for a minute, and report whether the cluster keeps up.
 
-    All clients run in this one process, so for the loads l and xl kvctl itself may be too slow.
+    All clients run in this one process, so kvctl itself may be the bottleneck for the loads l and xl.
 
     Examples:
 
@@ -236,7 +234,7 @@ async def check_perf(
             deleted = await clients[0].delete(where, prefix=True, timeout=60)
         if auto_compact:
             await clients[0].compact(deleted.header.revision)
-    lines, passed = judge(outcome, rate)
+    lines, passed = evaluate(outcome, rate)
     if session.write_out is WriteOut.JSON:
         write_json(
             {
@@ -254,8 +252,8 @@ async def check_perf(
         raise typer.Exit(ExitCode.ERROR)
 
 
-def judge(outcome: Outcome, rate: int) -> tuple[list[str], bool]:
-    """The lines that etcdctl prints, and whether its limits are kept."""
+def evaluate(outcome: Outcome, rate: int) -> tuple[list[str], bool]:
+    """Return the report lines that etcdctl would print, and whether its thresholds are met."""
     lines: list[str] = []
     passed = not outcome.failures
     if outcome.failures:
@@ -278,14 +276,14 @@ async def check_datascale(
     session: Session,
     load: Annotated[str, typer.Option(help="s, m, l or xl: 10,000, 100,000, a million or three million keys.")] = "s",
     prefix: Annotated[
-        str, typer.Option(help="Put the keys under this prefix. It must be empty, and is emptied again at the end.")
+        str, typer.Option(help="Write the keys under this prefix. It must be empty, and is cleared afterwards.")
     ] = ("/etcdctl-check-datascale/"),
     auto_compact: Annotated[bool, typer.Option("--auto-compact", help="Compact at the end.")] = False,
     auto_defrag: Annotated[
-        bool, typer.Option("--auto-defrag", help="Accepted, as etcdctl has it; there is nothing to defragment.")
+        bool, typer.Option("--auto-defrag", help="Accepted for compatibility with etcdctl; has no effect.")
     ] = False,
 ) -> None:
-    """Write many keys, and tell how much more memory the member at the first endpoint uses.
+    """Write many keys, and report how much the memory use of the first endpoint's member grows.
 
     Examples:
 
@@ -326,7 +324,7 @@ async def check_datascale(
 
 
 def resident_bytes(settings: Settings) -> float:
-    """The memory of the member at the first endpoint, from its /metrics."""
+    """Return the resident memory of the first endpoint's member, read from its /metrics."""
     endpoint = settings.endpoints[0]
     url = endpoint if "://" in endpoint else f"http{'s' if settings.asks_for_tls else ''}://{endpoint}"
     context = None
@@ -338,8 +336,8 @@ def resident_bytes(settings: Settings) -> float:
             context.load_cert_chain(settings.cert, settings.key)
         if settings.insecure_skip_tls_verify:
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    with urllib.request.urlopen(f"{url}/metrics", timeout=settings.command_timeout, context=context) as answer:
-        for line in answer:
+    with urllib.request.urlopen(f"{url}/metrics", timeout=settings.command_timeout, context=context) as response:
+        for line in response:
             if line.startswith(METRIC + b" "):
                 return float(line.split()[1])
-    raise Failure(f"{url}/metrics has no {METRIC.decode()}; the endpoint must be a member's port for clients")
+    raise Failure(f"{url}/metrics has no {METRIC.decode()}; the endpoint must be a member's client port")

@@ -15,9 +15,9 @@ class Shell(StrEnum):
 
 
 async def completion_show(_: Session, shell: Shell) -> None:
-    """Print the script for tab completion in a shell.
+    """Print the tab completion script for a shell.
 
-    Example, for the shell you are in:
+    Example, for the current shell:
 
     source <(kvctl completion show bash)
     """
@@ -31,7 +31,7 @@ def completion_script(shell: Shell) -> str:
 
 
 async def completion_install(_: Session, shell: Shell) -> None:
-    """Install tab completion for a shell. Its start-up files are not changed.
+    """Install tab completion for a shell, without changing its startup files.
 
     Example:
 

@@ -17,25 +17,23 @@ INDEX_MAX = 2**63 - 1
 
 async def debug_log(
     session: Session,
-    path: Annotated[Path, typer.Argument(metavar="DIR", help="A member's data directory, or the log/ in it.")],
+    path: Annotated[Path, typer.Argument(metavar="DIR", help="A member's data directory, or its log/ subdirectory.")],
     first: Annotated[int, typer.Option("--from", metavar="INDEX", help="The first entry to print.")] = 0,
     last: Annotated[
         int, typer.Option("--to", metavar="INDEX", show_default="the end", help="The last entry to print.")
     ] = INDEX_MAX,
     records: Annotated[
         bool,
-        typer.Option(
-            "--records", help="Print every record of the files, also votes and entries that were overwritten."
-        ),
+        typer.Option("--records", help="Print every record in the files, including votes and overwritten entries."),
     ] = False,
     show_values: Annotated[
         bool, typer.Option("--show-values", help="Print stored values, not only their size.")
     ] = False,
 ) -> None:
-    """Print a member's Raft log from its files: term, vote, positions, and every entry with its requests.
+    """Print a member's Raft log from its files: term, vote, indexes, and every entry with its requests.
 
-    Changes nothing. Damage is reported on stderr, and the exit code is 1. If the member is running, its newest entries
-    may be missing.
+    The command is read-only. Corruption is reported on stderr, with exit code 1. If the member is running, its latest
+    entries may be missing.
 
     Examples:
 
@@ -116,14 +114,14 @@ async def debug_state(
         Path, typer.Argument(metavar="DIR", help="A member's data directory, or the state directory in it.")
     ],
     keys: Annotated[bool, typer.Option("--keys", help="Also print the keys.")] = False,
-    prefix: Annotated[str, typer.Option("--prefix", help="With --keys: only those that begin with this text.")] = "",
+    prefix: Annotated[str, typer.Option("--prefix", help="With --keys: print only the keys with this prefix.")] = "",
     show_values: Annotated[
         bool, typer.Option("--show-values", help="Print stored values, not only their size.")
     ] = False,
 ) -> None:
-    """Print a member's data from its files: applied index, revisions, members, leases, and how many rows there are.
+    """Print a member's state from its files: applied index, revisions, members, leases and row counts.
 
-    Changes nothing. The member must be stopped. Changes since its last flush are in the Raft log only: see
+    The command is read-only, and the member must be stopped. Changes since its last flush are only in the Raft log: see
     `kvctl debug log`.
 
     Examples:
@@ -178,17 +176,21 @@ async def debug_trace(
         typer.Argument(metavar="FILE...", help="Traces, written by `kvstore serve --raft-trace` or `make trace`."),
     ],
     node: Annotated[
-        list[str] | None, typer.Option(help="Only events of this node: its id, or how the id begins. May be repeated.")
+        list[str] | None, typer.Option(help="Print only events of the node with this ID or ID prefix. Repeatable.")
     ] = None,
-    from_ms: Annotated[float, typer.Option("--from", metavar="MS", help="Only events from this time on.")] = 0.0,
-    to_ms: Annotated[float | None, typer.Option("--to", metavar="MS", help="Only events up to this time.")] = None,
+    from_ms: Annotated[
+        float, typer.Option("--from", metavar="MS", help="Print only events at or after this time.")
+    ] = 0.0,
+    to_ms: Annotated[
+        float | None, typer.Option("--to", metavar="MS", help="Print only events up to this time.")
+    ] = None,
     event: Annotated[
-        list[str] | None, typer.Option(metavar="TEXT", help="Only events that contain this text. May be repeated.")
+        list[str] | None, typer.Option(metavar="TEXT", help="Print only events that contain this text. Repeatable.")
     ] = None,
 ) -> None:
-    """Print the Raft events of one or more traces in the order of time.
+    """Print the Raft events of one or more traces in chronological order.
 
-    Times are milliseconds. Traces of members on one machine have the same clock, so they can be read together.
+    Times are in milliseconds. Members on one machine share a clock, so their traces can be merged.
 
     Examples:
 
@@ -198,11 +200,11 @@ async def debug_trace(
     """
     from kvstore.debug import trace
 
-    events, strange = trace.read_trace(files)
-    if strange:
-        print(f"{strange} lines are not events, and were skipped", file=sys.stderr)
+    events, skipped_count = trace.read_trace(files)
+    if skipped_count:
+        print(f"{skipped_count} lines are not events, and were skipped", file=sys.stderr)
     if not events:
-        raise Failure("there are no events in it; traces come from `kvstore serve --raft-trace FILE`")
+        raise Failure("the files contain no events; `kvstore serve --raft-trace FILE` writes traces")
     for one in trace.chosen(events, node or [], from_ms, to_ms, event or []):
         if session.write_out is WriteOut.JSON:
             write_json({"ms": round(one.ms, 3), "node": one.node, "text": one.text})

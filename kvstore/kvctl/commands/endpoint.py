@@ -9,7 +9,7 @@ import typer
 
 from kvstore.client.errors import ClientError, PermissionDenied
 from kvstore.client.types import HashKv, Status
-from kvstore.kvctl.endpoints import Cluster, ask_each, complain, targets
+from kvstore.kvctl.endpoints import Cluster, query_each, raise_failures, targets
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import duration, present, quote, size, write, write_json, write_table
 from kvstore.kvctl.printers import header_fields, header_json
@@ -42,8 +42,8 @@ async def endpoint_status(session: Session, cluster: Cluster = False) -> None:
     kvctl endpoint status --cluster -w table
     """
     urls = await targets(session, cluster)
-    answers = await ask_each(session, urls, lambda client, url: client.status(url))
-    found = [(url, status) for url, status in answers if isinstance(status, Status)]
+    responses = await query_each(session, urls, lambda client, url: client.status(url))
+    found = [(url, status) for url, status in responses if isinstance(status, Status)]
     if session.write_out is WriteOut.JSON:
         write_json([{"Endpoint": url, "Status": _status_json(status)} for url, status in found])
     elif session.write_out is WriteOut.TABLE:
@@ -54,7 +54,7 @@ async def endpoint_status(session: Session, cluster: Cluster = False) -> None:
                 _status_fields(url, status)
             else:
                 write(", ".join(_status_row(url, status)))
-    await complain(session, "status", answers)
+    await raise_failures(session, "status", responses)
 
 
 def _status_row(url: str, status: Status) -> tuple[str, ...]:
@@ -113,7 +113,7 @@ class Health:
 
 
 async def endpoint_health(session: Session, cluster: Cluster = False) -> None:
-    """Check that each endpoint answers a read and has no alarm. The exit code is 1 if one is unhealthy.
+    """Check that each endpoint serves a read and has no alarm. The exit code is 1 if any endpoint is unhealthy.
 
     Example:
 
@@ -124,37 +124,39 @@ async def endpoint_health(session: Session, cluster: Cluster = False) -> None:
     async def probe(_: "Client", url: str) -> Health:
         began = time.monotonic()
         error = ""
-        # With a client for this endpoint only, since another member could answer for it.
+        # Use a client for this endpoint alone, or another member could respond in its place.
         async with session.client((url,)) as client:
             try:
                 await client.get("health")
                 error = ", ".join(f"{alarm.type} of {alarm.member_id:x}" for alarm in (await client.alarms()).alarms)
             except PermissionDenied:
-                pass  # also an answer of the cluster, so it is healthy
+                pass  # a rejection is still a response, so the endpoint is healthy
             except ClientError as failure:
                 error = await session.reason(failure, url)
         return Health(duration(time.monotonic() - began), error)
 
-    answers = [(url, answer) for url, answer in await ask_each(session, urls, probe) if isinstance(answer, Health)]
+    responses = [
+        (url, response) for url, response in await query_each(session, urls, probe) if isinstance(response, Health)
+    ]
     if session.write_out is WriteOut.JSON:
         write_json(
             [
                 {"endpoint": url, "health": not health.error, "took": health.took, **present(error=health.error)}
-                for url, health in answers
+                for url, health in responses
             ]
         )
     elif session.write_out is WriteOut.TABLE:
-        rows = [(url, str(not health.error).lower(), health.took, health.error) for url, health in answers]
+        rows = [(url, str(not health.error).lower(), health.took, health.error) for url, health in responses]
         write_table(("ENDPOINT", "HEALTH", "TOOK", "ERROR"), rows)
     else:
-        for url, health in answers:
+        for url, health in responses:
             if session.write_out is WriteOut.FIELDS:
                 _health_fields(url, health)
             elif health.error:
                 print(f"{url} is unhealthy: failed to commit proposal: {health.error}", file=sys.stderr)
             else:
                 write(f"{url} is healthy: successfully committed proposal: took = {health.took}")
-    if any(health.error for _, health in answers):
+    if any(health.error for _, health in responses):
         raise Failure("unhealthy cluster; see `kvctl endpoint status --cluster`")
 
 
@@ -169,7 +171,7 @@ def _health_fields(url: str, health: Health) -> None:
 async def endpoint_hashkv(
     session: Session,
     cluster: Cluster = False,
-    rev: Annotated[int, typer.Option(help="Hash the data up to this revision; 0: the newest.")] = 0,
+    rev: Annotated[int, typer.Option(help="Hash the data up to this revision; 0 means the latest.")] = 0,
 ) -> None:
     """Print a hash of each endpoint's data. Members with the same hash have the same data.
 
@@ -178,30 +180,30 @@ async def endpoint_hashkv(
     kvctl endpoint hashkv --cluster
     """
     urls = await targets(session, cluster)
-    answers = await ask_each(session, urls, lambda client, url: client.hash_kv(url, revision=rev))
-    found = [(url, answer) for url, answer in answers if isinstance(answer, HashKv)]
+    responses = await query_each(session, urls, lambda client, url: client.hash_kv(url, revision=rev))
+    found = [(url, response) for url, response in responses if isinstance(response, HashKv)]
     if session.write_out is WriteOut.JSON:
         write_json(
             [
                 {
                     "Endpoint": url,
                     "HashKV": {
-                        "header": header_json(answer.header),
-                        **present(hash=answer.hash, compact_revision=answer.compact_revision),
+                        "header": header_json(response.header),
+                        **present(hash=response.hash, compact_revision=response.compact_revision),
                     },
                 }
-                for url, answer in found
+                for url, response in found
             ]
         )
     elif session.write_out is WriteOut.TABLE:
-        write_table(("ENDPOINT", "HASH"), [(url, str(answer.hash)) for url, answer in found])
+        write_table(("ENDPOINT", "HASH"), [(url, str(response.hash)) for url, response in found])
     else:
-        for url, answer in found:
+        for url, response in found:
             if session.write_out is WriteOut.FIELDS:
-                header_fields(answer.header)
+                header_fields(response.header)
                 write(f'"Endpoint" : {quote(url.encode())}')
-                write(f'"Hash" : {answer.hash}')
+                write(f'"Hash" : {response.hash}')
                 write()
             else:
-                write(f"{url}, {answer.hash}")
-    await complain(session, "hash", answers)
+                write(f"{url}, {response.hash}")
+    await raise_failures(session, "hash", responses)

@@ -22,21 +22,21 @@ if TYPE_CHECKING:
     from kvstore.client import Client
 
 
-PAGE_BYTES: Final = 4 * 1024 * 1024  # the aim, estimated from the last page
+PAGE_BYTES: Final = 4 * 1024 * 1024  # target size, estimated from the previous page
 PAGE_KEYS_MAX: Final = 1000
 PAGE_KEYS_FIRST: Final = 16
 
 
 async def export(
     session: Session,
-    destination: Annotated[Path, typer.Argument(metavar="DEST", help="A folder, or a file that ends in .jsonl.")],
-    prefix: Annotated[str, typer.Option("--prefix", help="Export the keys that begin with this text.")],
-    rev: Annotated[int, typer.Option(help="Export the keys as they were at this revision; 0: now.")] = 0,
+    destination: Annotated[Path, typer.Argument(metavar="DEST", help="A directory, or a file named *.jsonl.")],
+    prefix: Annotated[str, typer.Option("--prefix", help="Export the keys with this prefix.")],
+    rev: Annotated[int, typer.Option(help="Export the keys as of this revision; 0 means the latest.")] = 0,
 ) -> None:
-    """Write all keys under a prefix to a folder, one file a key, or to one file with JSON lines.
+    """Export the keys under a prefix to a directory (one file per key) or to a JSON Lines file.
 
-    All values are of the same revision. In a folder, the path of a file is its key without the prefix. Keys that are
-    no path inside the folder are left out. They are listed on stderr, and the exit code is 5.
+    All values are read at the same revision. In a directory, a file's path is its key without the prefix. Keys that are
+    not a valid path inside the directory are skipped. They are listed on stderr, and the exit code is 5.
 
     Examples:
 
@@ -61,12 +61,12 @@ async def export(
         write(f"exported {count} keys of revision {revision} to {destination}")
     if left_out.reasons:
         raise Failure(
-            f"{len(left_out.reasons)} keys were left out, see above; a .jsonl file can hold them", ExitCode.PARTIAL
+            f"{len(left_out.reasons)} keys were skipped, see above; a .jsonl file can hold them", ExitCode.PARTIAL
         )
 
 
 async def pages(client: "Client", prefix: bytes, revision: int) -> AsyncIterator[KeyValue]:
-    """All keys in order, read in pages of limited size."""
+    """Yield all keys under the prefix in order, reading them in pages of limited size."""
     key, end, limit = prefix or b"\0", prefix_end(prefix), PAGE_KEYS_FIRST
     while True:
         page = await client.get(key, end, revision=revision, limit=limit)
@@ -80,7 +80,7 @@ async def pages(client: "Client", prefix: bytes, revision: int) -> AsyncIterator
 
 
 async def to_lines(file: Path, kvs: AsyncIterator[KeyValue], cut: int, progress: Progress) -> int:
-    """The keys are written without the prefix, so that they can be imported under another one."""
+    """Write the keys without their prefix, so that they can be imported under another prefix."""
     count = 0
     with replacing(str(file)) as out:
         async for kv in kvs:
@@ -112,7 +112,7 @@ async def to_folder(
 
 
 def refusal(name: bytes) -> str:
-    """Why this name cannot be a path in the folder; empty if it can."""
+    """Return why `name` cannot be a path inside the directory, or "" if it can."""
     if not name:
         return "the key is the prefix itself"
     if name.startswith(b"/"):
@@ -145,7 +145,7 @@ def _make_root(root: Path) -> str:
 
 @contextmanager
 def replacing(path: str) -> Iterator[IO[bytes]]:
-    """A new file that replaces `path` at the end of the block, or is deleted if the block fails."""
+    """Yield a new file that atomically replaces `path` when the block exits, or is deleted if the block fails."""
     temporary = os.path.join(os.path.dirname(path), f".kvctl-{secrets.token_hex(8)}.tmp")
     try:
         with open(temporary, "xb") as out:

@@ -38,7 +38,7 @@ from kvstore.kvctl.settings import WriteOut
 
 if TYPE_CHECKING:
     from kvstore.client import Client
-    from kvstore.client.history import Difference, Differences, HistoryBudget
+    from kvstore.client.history import Difference, Differences, HistoryRetention
 
 
 KEYS_MAX: Final = 10_000  # more than any sensible --max-txn-ops
@@ -48,19 +48,18 @@ _SIZE: Final = re.compile(r"(\d+(?:\.\d+)?) ?([kmgt]?)(i?)b?", re.IGNORECASE)
 
 async def history(
     session: Session,
-    key: Annotated[str, typer.Argument(help="The key; without it, all keys.", show_default=False)] = "",
+    key: Annotated[str, typer.Argument(help="The key. Default: all keys.", show_default=False)] = "",
     prefix: Prefix = False,
     from_revision: Annotated[int, typer.Option("--from", metavar="REV", help="The first revision to print.")] = 0,
     to_revision: Annotated[
-        int, typer.Option("--to", metavar="REV", help="The last revision to print; 0: the newest.")
+        int, typer.Option("--to", metavar="REV", help="The last revision to print; 0 means the latest.")
     ] = 0,
-    limit: Annotated[int, typer.Option(help="Print at most this many changes; 0: all.")] = 0,
+    limit: Annotated[int, typer.Option(help="Print at most this many changes; 0 means no limit.")] = 0,
 ) -> None:
-    """Print every change of a key, of a prefix or of all keys, oldest first, with its time.
+    """Print every change to a key, a prefix or all keys, oldest first, with timestamps.
 
-    Changes that were compacted are printed too. `kvctl history log --help` has more ways to choose them, and these
-    show what there was: `kvctl history state`, `diff`, `follow`, `export` and `restore`. For a key with such a name,
-    write `kvctl history -- log`.
+    Compacted changes are included for as long as the retention policy keeps them. `kvctl history log` has more filters.
+    For a key that has the name of a subcommand, write `kvctl history -- log`.
 
     Examples:
 
@@ -69,7 +68,7 @@ async def history(
     kvctl history config/ --prefix --from 3 --to 9 -w table
     """
     if prefix and not key:
-        raise usage("history: --prefix needs a KEY; leave out both for all keys")
+        raise usage("history: --prefix requires a KEY; omit both to select all keys")
     async with session.client() as client:
         await print_changes(
             session,
@@ -87,15 +86,17 @@ async def history_log(
     session: Session,
     key: Key = "",
     prefix: Prefix = False,
-    from_: Annotated[str, when("--from", "Begin here")] = "",
-    to: Annotated[str, when("--to", "End here")] = "",
+    from_: Annotated[str, when("--from", "Start at this point")] = "",
+    to: Annotated[str, when("--to", "Stop at this point")] = "",
     backwards: Annotated[bool, typer.Option("--reverse", help="Print the newest change first.")] = False,
     by: User = "",
     only: Only = "",
-    limit: Annotated[int, typer.Option(help="Print at most this many changes; 0: all.")] = 0,
-    after: Annotated[str, typer.Option(metavar="PLACE", help="Go on there: the page before ends with it.")] = "",
+    limit: Annotated[int, typer.Option(help="Print at most this many changes; 0 means no limit.")] = 0,
+    after: Annotated[
+        str, typer.Option(metavar="POSITION", help="Resume after this position, which the previous page printed.")
+    ] = "",
 ) -> None:
-    """Print who changed what, and when; also before the last compaction.
+    """Print who changed what and when, including compacted changes.
 
     Examples:
 
@@ -103,9 +104,9 @@ async def history_log(
 
     kvctl history log --reverse --limit 20 --only delete
     """
-    place = re.fullmatch(r"(\d{1,18})(?:\.(\d{1,9}))?", after)
-    if after and place is None:
-        raise usage(f"--after is a place such as 1234.0, not {after!r}")
+    position = re.fullmatch(r"(\d{1,18})(?:\.(\d{1,9}))?", after)
+    if after and position is None:
+        raise usage(f"--after must be a position such as 1234.0, not {after!r}")
     async with session.client() as client:
         changes = client.history(
             **range_of("history log", key, prefix=prefix),
@@ -115,7 +116,7 @@ async def history_log(
             backwards=backwards,
             user=by,
             only=kind(only),
-            after=(int(place[1]), int(place[2] or 0)) if place else None,
+            after=(int(position[1]), int(position[2] or 0)) if position else None,
         )
         last, count = await print_changes(session, changes)
     if last is not None and count == limit:
@@ -126,11 +127,11 @@ async def history_state(
     session: Session,
     key: Key = "",
     prefix: Prefix = False,
-    at: Annotated[str, when("--at", "Show the keys as they were here")] = "",
-    keys_only: Annotated[bool, typer.Option("--keys-only", help="Print no values.")] = False,
-    limit: Annotated[int, typer.Option(help="Print at most this many keys; 0: all.")] = 0,
+    at: Annotated[str, when("--at", "Print the keys as of this point")] = "",
+    keys_only: Annotated[bool, typer.Option("--keys-only", help="Print only the keys.")] = False,
+    limit: Annotated[int, typer.Option(help="Print at most this many keys; 0 means no limit.")] = 0,
 ) -> None:
-    """Print the keys as they were at a revision or a time; also before the last compaction.
+    """Print the keys as of a revision or a time, even one before the last compaction.
 
     Examples:
 
@@ -171,12 +172,12 @@ async def history_diff(
     from_: Annotated[str, when("--from", "The first point")],
     key: Key = "",
     prefix: Prefix = False,
-    to: Annotated[str, when("--to", "The second point; without it, now")] = "",
-    limit: Annotated[int, typer.Option(help="Print at most this many keys; 0: all.")] = 0,
+    to: Annotated[str, when("--to", "The second point (default: now)")] = "",
+    limit: Annotated[int, typer.Option(help="Print at most this many keys; 0 means no limit.")] = 0,
 ) -> None:
-    """Print the keys whose values differ between two points; also before the last compaction.
+    """Print the keys whose values differ between two points, even before the last compaction.
 
-    A line that begins with - is what there was, and one with + what there is at the other point.
+    Lines that begin with - show the value at the first point, and lines with + the value at the second.
 
     Examples:
 
@@ -207,13 +208,13 @@ async def history_follow(
     session: Session,
     key: Key = "",
     prefix: Prefix = False,
-    from_: Annotated[str, when("--from", "Print the changes since then first")] = "",
+    from_: Annotated[str, when("--from", "First print the changes since this point")] = "",
     by: User = "",
     only: Only = "",
 ) -> None:
-    """Print each new change as it comes, until Ctrl-C.
+    """Print new changes as they happen, until Ctrl-C.
 
-    When the past is printed, stderr says so, or with -w json a line {"caught_up": REVISION}.
+    Once all past changes are printed, a notice appears on stderr, or with -w json a line {"caught_up": REVISION}.
 
     Examples:
 
@@ -227,26 +228,27 @@ async def history_follow(
         begin = point("from_", from_)
         if not begin:
             begin = {"from_revision": (await client.state_at(**range_, keys_only=True, limit=1)).revision + 1}
-        async for news in client.follow(**range_, **begin, user=by, only=kind(only)):
-            if isinstance(news, Change):
-                print_change(session, news)
+        async for item in client.follow(**range_, **begin, user=by, only=kind(only)):
+            if isinstance(item, Change):
+                print_change(session, item)
             elif session.write_out is WriteOut.JSON:
-                write_json({"caught_up": news.revision})
+                write_json({"caught_up": item.revision})
                 flush()
             else:
-                say(f"Caught up at revision {news.revision}; new changes follow")
+                say(f"Caught up at revision {item.revision}; new changes follow")
 
 
 async def history_restore(
     session: Session,
-    prefix: Annotated[str, typer.Argument(help="Restore the keys that begin with this text.", show_default=False)],
-    at: Annotated[str, when("--at", "Make them what they were here")],
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    prefix: Annotated[str, typer.Argument(help="Restore the keys with this prefix.", show_default=False)],
+    at: Annotated[str, when("--at", "Restore the keys to this point")],
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not prompt for confirmation.")] = False,
 ) -> None:
-    """Make the keys under a prefix what they were: show what will change, ask, and write it as one new change.
+    """Restore the keys under a prefix to an earlier state, in one transaction.
 
-    A line that begins with - is what there is now, and one with + what there will be. Nothing is written if one of the
-    keys has changed since. Keys that have a lease, now or then, stay as they are, since a program keeps them.
+    The command prints the differences and prompts for confirmation. Lines that begin with - show the current value, and
+    lines with + the restored value. Nothing is written if a key is written in the meantime. Keys that have a lease, or
+    had one at that point, are skipped because a running program owns them.
 
     Examples:
 
@@ -256,12 +258,12 @@ async def history_restore(
     """
     session.simple_or_json("history restore")
     if not yes and not sys.stdin.isatty():
-        raise usage("history restore asks before it writes; add --yes where nobody can answer")
+        raise usage("history restore prompts for confirmation; add --yes when stdin is not a terminal")
     raw = os.fsencode(prefix)
     async with session.client() as client:
         found, wanted, leased = await _differences(client, raw, point("from_", at))
         if leased:
-            say(f"Keys that stay as they are, since they have a lease or had one: {leased}")
+            say(f"Keys skipped because they have or had a lease: {leased}")
         then = revision_text(found.from_revision, found.from_time_ns)
         for one in wanted:
             if session.write_out is WriteOut.JSON:
@@ -273,21 +275,21 @@ async def history_restore(
         if not wanted:
             say(f"Nothing to restore: the keys are as they were at {then}")
             return
-        await _write(client, raw, found.to_revision, wanted, is_rehearsal=True)
+        await _write(client, raw, found.to_revision, wanted, dry_run=True)
         if not yes:
-            typer.confirm(f"Change {_keys(wanted)} to what there was at {then}?", abort=True, err=True)
+            typer.confirm(f"Restore {_keys(wanted)} to {then}?", abort=True, err=True)
         revision = await _write(client, raw, found.to_revision, wanted)
-        say(f"Changed {_keys(wanted)} in revision {revision}; `--at {revision - 1}` takes it back")
-        # The comparison does not see a key that is gone.
+        say(f"Changed {_keys(wanted)} in revision {revision}; `--at {revision - 1}` undoes this")
+        # The transaction's comparison cannot detect a key that was deleted in the meantime.
         _, left, _ = await _differences(client, raw, {"from_revision": found.from_revision})
     if left:
-        raise Failure(f"{_keys(left)} more changed meanwhile: run it again to restore them too")
+        raise Failure(f"{_keys(left)} more changed in the meantime: run the command again to restore them too")
 
 
 async def _differences(
     client: "Client", prefix: bytes, from_: dict[str, Any]
 ) -> "tuple[Differences, list[Difference], int]":
-    """What is different now, how each key has to change back, and the number of keys with a lease."""
+    """Return the diff, the changes that revert it, and the number of keys skipped because of a lease."""
     from kvstore.client.history import Difference
 
     found = await client.diff(prefix, prefix=True, limit=KEYS_MAX, **from_)
@@ -299,16 +301,16 @@ async def _differences(
 
 
 async def _write(
-    client: "Client", prefix: bytes, revision: int, changes: "list[Difference]", *, is_rehearsal: bool = False
+    client: "Client", prefix: bytes, revision: int, changes: "list[Difference]", *, dry_run: bool = False
 ) -> int:
-    """Change the keys if nothing under the prefix is newer than `revision`. Returns the new revision.
+    """Apply the changes if nothing under the prefix is newer than `revision`, and return the new revision.
 
-    In a rehearsal the comparison is false. So the server looks at the size of the change and at the user's rights, and
-    writes nothing.
+    A dry run uses a comparison that is always false, so the server checks the request's size and the user's permissions
+    but writes nothing.
     """
     from kvstore.client import txn
 
-    unchanged = txn.mod_revision(prefix, prefix=True).less(0 if is_rehearsal else revision + 1)
+    unchanged = txn.mod_revision(prefix, prefix=True).less(0 if dry_run else revision + 1)
     operations = [txn.put(one.key, one.after.value) if one.after else txn.delete(one.key) for one in changes]
     try:
         result = await client.txn(when=[unchanged], then=operations)
@@ -318,7 +320,7 @@ async def _write(
         if "too many operations" not in error.message:
             raise
         raise _too_large(_keys(changes)) from None
-    if not result.succeeded and not is_rehearsal:
+    if not result.succeeded and not dry_run:
         raise Failure("nothing was restored: a key has changed since the differences were read; run it again")
     return result.header.revision
 
@@ -336,17 +338,27 @@ def _too_large(what: str) -> Failure:
 
 async def history_retention(
     session: Session,
-    size: Annotated[str, typer.Option(metavar="BYTES", help="Forget what exceeds this size: 10GB; 0: all.")] = "",
-    age: Annotated[str, typer.Option(metavar="AGE", help="Forget what is older: 12h, 30d or 4w.")] = "",
+    size: Annotated[
+        str,
+        typer.Option(
+            metavar="BYTES", help="Prune history beyond this size, such as 10GB; 0 keeps no compacted history."
+        ),
+    ] = "",
+    age: Annotated[
+        str, typer.Option(metavar="AGE", help="Prune history older than this, such as 12h, 30d or 4w.")
+    ] = "",
     prefix: Annotated[
         list[str] | None,
-        typer.Option(metavar="PREFIX=AGE", help="Give these keys another age: audit/=52w. May be repeated."),
+        typer.Option(
+            metavar="PREFIX=AGE", help="Use a different age for keys with this prefix, such as audit/=52w. Repeatable."
+        ),
     ] = None,
-    none: Annotated[bool, typer.Option("--none", help="Keep everything.")] = False,
+    none: Annotated[bool, typer.Option("--none", help="Keep all history.")] = False,
 ) -> None:
-    """Show how much of the history is kept, since when, and what it takes; or change how much is kept.
+    """Show or set the history retention policy, and show how much history is stored.
 
-    Only what a compaction has hidden counts, and is forgotten: the oldest first, on all members, and for ever.
+    The policy applies only to compacted revisions. They are pruned permanently on all members, oldest first. Setting
+    any option replaces the whole policy.
 
     Examples:
 
@@ -358,16 +370,16 @@ async def history_retention(
     """
     session.simple_or_json("history retention")
     if none and (size or age or prefix):
-        raise usage("history retention: --none keeps everything; give it alone")
+        raise usage("history retention: --none cannot be combined with other options")
     async with session.client() as client:
         if size or age or prefix or none:
-            found = await client.set_history_budget(
+            found = await client.set_history_retention(
                 None if not size else parse_size(size),
                 None if not age else parse_age(age),
                 prefixes=_parse_prefixes(prefix or []),
             )
         else:
-            found = await client.history_budget()
+            found = await client.history_retention()
     if session.write_out is WriteOut.JSON:
         write_json(
             {
@@ -392,27 +404,30 @@ async def history_retention(
         write(f"  keys that begin with {quote(key)}: {_age_text(own)}")
     write(f"history takes {shown_size(found.bytes)}, and begins at {revision_text(*_begin(found))}")
     if found.whole_revision > found.first_revision:
-        write(f"  that of some keys begins later, at revision {found.whole_revision} at most")
+        write(f"  the history of some keys begins later, at revision {found.whole_revision} at most")
     write(f"this member's store takes {shown_size(found.disk_bytes)} on disk")
     if found.disk_full is not None:
-        write(f"its disk will be full in about {_age_text(found.disk_full)}; set a budget: --size 10GB")
+        write(f"its disk will be full in about {_age_text(found.disk_full)}; set a retention policy: --size 10GB")
 
 
 def parse_size(text: str) -> int:
-    """Raises Failure."""
+    """Parse a size such as 10GB or 500MiB into bytes. Raises Failure."""
     found = _SIZE.fullmatch(text.strip())
     if found is None:
-        raise usage(f"--size is a number of bytes such as 10GB or 500MiB, not {text!r}")
+        raise usage(f"--size must be a size such as 10GB or 500MiB, not {text!r}")
     return int(float(found[1]) * (1024 if found[3] else 1000) ** " kmgt".index(found[2].lower() or " "))
 
 
 def parse_age(text: str, what: str = "--age") -> timedelta:
-    """Raises Failure. Only whole hours are accepted: a user who writes 6m for six months must not lose history."""
+    """Parse an age. Raises Failure.
+
+    Only whole hours are accepted, so that a user who writes 6m for six months does not lose history.
+    """
     with suppress(ValueError, OverflowError):
         age = timedelta(seconds=parse_duration(text.strip().lower()))
         if not age % timedelta(hours=1):
             return age
-    raise usage(f"{what} is a number of hours, days or weeks such as 12h, 30d or 4w, not {text!r}")
+    raise usage(f"{what} must be a number of hours, days or weeks such as 12h, 30d or 4w, not {text!r}")
 
 
 def _parse_prefixes(texts: list[str]) -> dict[bytes, timedelta]:
@@ -420,12 +435,12 @@ def _parse_prefixes(texts: list[str]) -> dict[bytes, timedelta]:
     for text in texts:
         prefix, _, age = text.rpartition("=")
         if not prefix or os.fsencode(prefix) in found:
-            raise usage(f"--prefix names each prefix once, with its age, such as audit/=52w; not {text!r}")
+            raise usage(f"--prefix takes PREFIX=AGE, such as audit/=52w, once per prefix; got {text!r}")
         found[os.fsencode(prefix)] = parse_age(age, "the age of a prefix")
     return found
 
 
-def _policy_text(found: "HistoryBudget") -> str:
+def _policy_text(found: "HistoryRetention") -> str:
     bounds = [shown_size(found.size)] if found.size is not None else []
     if found.age is not None:
         bounds.append(_age_text(found.age))
@@ -438,5 +453,5 @@ def _age_text(age: timedelta) -> str:
     return f"{hours} hour{'s' * (hours != 1)}" if hours < 48 else f"{round(hours / 24)} days"
 
 
-def _begin(found: "HistoryBudget") -> tuple[int, int]:
+def _begin(found: "HistoryRetention") -> tuple[int, int]:
     return found.first_revision, found.first_time_ns

@@ -21,8 +21,8 @@ from kvstore.kvctl.printers import change_json
 from kvstore.kvctl.session import Session
 
 TITLES: Final = ("revision", "time", "type", "key", "value", "user", "member", "request_id", "version", "lease")
-GROUP_ROWS: Final = 10_000  # of a Parquet file, which are in memory together
-_FORMULA: Final = re.compile("[-=+@\uff0d\uff1d\uff0b\uff20]")  # what a spreadsheet may begin to compute at
+GROUP_ROWS: Final = 10_000  # rows per Parquet row group, which is buffered in memory
+_FORMULA: Final = re.compile("[-=+@\uff0d\uff1d\uff0b\uff20]")  # characters that can start a spreadsheet formula
 _NUMBER: Final = re.compile(r"-?\d+(\.\d+)?")
 
 
@@ -34,18 +34,18 @@ class Writer(Protocol):
 
 async def history_export(
     session: Session,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="Its end is .jsonl, .csv or .parquet.")],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The output file: *.jsonl, *.csv or *.parquet.")],
     key: Key = "",
     prefix: Prefix = False,
-    from_: Annotated[str, when("--from", "Begin here")] = "",
-    to: Annotated[str, when("--to", "End here")] = "",
+    from_: Annotated[str, when("--from", "Start at this point")] = "",
+    to: Annotated[str, when("--to", "Stop at this point")] = "",
     by: User = "",
     only: Only = "",
 ) -> None:
-    """Write all changes to a file: JSON lines, CSV for spreadsheets, or Parquet.
+    """Export changes to a JSON Lines, CSV or Parquet file.
 
-    JSON lines have keys and values in base64, as `-w json` prints them, and Parquet has their bytes. In a CSV file
-    they are text to read: what cannot be shown is an escape, and a cell that could be a formula begins with '.
+    JSON Lines encodes keys and values in base64, like `-w json`, and Parquet stores the raw bytes. CSV stores them as
+    readable text: non-printable characters are escaped, and a cell that could be a formula is prefixed with '.
 
     Examples:
 
@@ -55,7 +55,7 @@ async def history_export(
     """
     make = WRITERS.get(file.suffix)
     if make is None:
-        raise usage(f"history export: the file ends in {', '.join(WRITERS)}, not in {file.suffix!r}")
+        raise usage(f"history export: the file extension must be one of {', '.join(WRITERS)}, not {file.suffix!r}")
     count = 0
     async with session.client() as client:
         changes = client.history(
@@ -117,7 +117,7 @@ def row(change: Change) -> tuple[Any, ...]:
 
 
 def cell(value: Any) -> Any:
-    """As text that no spreadsheet takes for a formula."""
+    """Return the value in a form that a spreadsheet will not evaluate as a formula."""
     if isinstance(value, int):
         return value
     text = escaped(value.decode(errors="surrogateescape") if isinstance(value, bytes) else value)

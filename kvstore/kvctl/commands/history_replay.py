@@ -1,9 +1,8 @@
-"""A store that is rebuilt from nothing but its changes, in an SQLite file, to be read or compared with the real one.
+"""`kvctl history replay` and `verify`: rebuild the store from its changes alone, in an SQLite file.
 
-What history has forgotten is replaced by the oldest state that it knows.
-
-It is on the disk, so a cluster of any size can be rebuilt. Each change has to follow from the one before: a put whose
-key has version 5 from a put with version 4. So a change that is missing is found, and named.
+If history has been pruned, the rebuild starts from the oldest retained state. The file is on disk, so the store need
+not fit in memory. Each change must follow from the previous one (version 5 of a key from version 4), so a missing
+change is detected and reported.
 """
 
 import hashlib
@@ -20,7 +19,7 @@ import typer
 from kvstore.client.errors import Unimplemented
 from kvstore.client.types import Change, KeyValue
 from kvstore.kvctl.changes import point, revision_text, when
-from kvstore.kvctl.endpoints import Cluster, ask_each, complain, targets
+from kvstore.kvctl.endpoints import Cluster, query_each, raise_failures, targets
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import quote, write, write_json
 from kvstore.kvctl.session import Session
@@ -33,11 +32,11 @@ if TYPE_CHECKING:
 _KEYS: Final = """CREATE TABLE keys (
     key BLOB PRIMARY KEY, value BLOB, create_revision INTEGER, mod_revision INTEGER, version INTEGER, lease INTEGER
 ) WITHOUT ROWID"""
-_BATCH: Final = 1000  # changes that are written together
+_BATCH: Final = 1000  # changes per SQLite transaction
 
 Row = tuple[bytes, bytes, int, int, int, int]
 
-_REVISIONS: Final = 20_000  # that members read for one answer
+_REVISIONS: Final = 20_000  # revisions per digest request
 
 
 def row_of(kv: KeyValue) -> Row:
@@ -46,7 +45,7 @@ def row_of(kv: KeyValue) -> Row:
 
 @final
 class Digest:
-    """SHA-256 over keys in their order, with all that the store knows of them."""
+    """A SHA-256 digest of keys in sorted order, including their values and metadata."""
 
     def __init__(self) -> None:
         self._sha256 = hashlib.sha256()
@@ -63,11 +62,11 @@ class Digest:
 
 @contextmanager
 def new_replica(path: Path) -> Iterator["Replica"]:
-    """Makes the file, which only this user may read. Raises OSError if it exists."""
+    """Create the SQLite file, readable only by its owner. Raises OSError if it exists."""
     os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
     try:
         with closing(sqlite3.connect(path, isolation_level=None)) as database:
-            # A file that is left half done is removed, so nothing has to be safe from a crash.
+            # An incomplete file is removed, so crash safety is not needed.
             database.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
             database.execute(_KEYS)
             yield Replica(database)
@@ -83,10 +82,10 @@ class Replica:
         self.changes = 0
 
     async def rebuild(self, client: "Client", revision: int) -> None:
-        """Make the keys of this revision. Raises Failure if a change does not follow from those before it."""
+        """Rebuild the keys as of `revision`. Raises Failure if a change does not follow from the previous ones."""
         try:
-            first = (await client.history_budget()).whole_revision
-        except Unimplemented:  # a member of a version that forgets nothing
+            first = (await client.history_retention()).whole_revision
+        except Unimplemented:  # an older member, which never prunes history
             first = 1
         if first == 1:
             await self.replay(client.history(to_revision=revision))
@@ -99,7 +98,7 @@ class Replica:
             await self.replay(client.history(from_revision=first + 1, to_revision=revision))
 
     async def replay(self, changes: AsyncIterator[Change]) -> None:
-        """changes: all of the store's, from the first one on. Raises Failure if one does not follow from the others."""
+        """Apply `changes`, which must cover all keys. Raises Failure if a change does not follow from earlier ones."""
         batch: list[Change] = []
         async for change in changes:
             batch.append(change)
@@ -116,10 +115,10 @@ class Replica:
             if kv.key not in now:
                 now[kv.key] = self._database.execute("SELECT * FROM keys WHERE key = ?", (kv.key,)).fetchone()
             before = now[kv.key]
-            if change.time_ns and not _follows(change, before):  # of a snapshot file, older changes may be missing
-                what = f"that in revision {before[3]}" if before else "a key that does not exist"
+            if change.time_ns and not _follows(change, before):  # a restored snapshot may lack older changes
+                what = f"the change in revision {before[3]}" if before else "a key that does not exist"
                 raise Failure(
-                    f"the history is damaged: {quote(kv.key)} in revision {kv.mod_revision} does not follow from {what}"
+                    f"the history is corrupt: {quote(kv.key)} in revision {kv.mod_revision} does not follow from {what}"
                 )
             now[kv.key] = None if change.event.type == "DELETE" else row_of(kv)
         self._database.execute("BEGIN")
@@ -150,10 +149,10 @@ def _follows(change: Change, before: Row | None) -> bool:
 
 async def history_replay(
     session: Session,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="A new SQLite file.", show_default=False)],
-    at: Annotated[str, when("--at", "Stop here; without it, now")] = "",
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The SQLite file to create.", show_default=False)],
+    at: Annotated[str, when("--at", "Stop at this point (default: now)")] = "",
 ) -> None:
-    """Rebuild all keys from nothing but their changes, into an SQLite file that has them in the table `keys`.
+    """Rebuild all keys from their changes alone, into the table `keys` of a new SQLite file.
 
     Examples:
 
@@ -177,13 +176,13 @@ async def history_replay(
 
 async def history_verify(
     session: Session,
-    at: Annotated[str, when("--at", "Compare the keys as they were here; without it, as they are now")] = "",
+    at: Annotated[str, when("--at", "Compare the keys as of this point (default: now)")] = "",
     cluster: Cluster = False,
 ) -> None:
-    """Prove that the changes make the keys: rebuild all keys from the changes alone, and compare them with the store's.
+    """Rebuild all keys from their changes, and verify that the result matches the store.
 
-    Exit code 1 and the first key that differs, if one does. It needs room in TMPDIR for all keys. With --cluster, each
-    member also reads all of its changes from its disk, and all must have the same.
+    On a mismatch, the command prints the first differing key and exits with code 1. TMPDIR needs space for all keys.
+    With --cluster, it also checks that all members have the same changes on disk.
 
     Examples:
 
@@ -201,7 +200,9 @@ async def history_verify(
             await replica.rebuild(client, past.revision)
             if str(replica.digest()) != str(live):
                 key = await _first_difference(await client.state_at(revision=past.revision), replica)
-                raise Failure(f"the changes do not make the keys of revision {past.revision}: {quote(key)} differs")
+                raise Failure(
+                    f"replaying the changes does not reproduce revision {past.revision}: {quote(key)} differs"
+                )
     members = await _compare_members(session, past.revision) if cluster else 0
     if session.write_out is WriteOut.JSON:
         found = {"revision": past.revision, "changes": replica.changes, "keys": live.count, "sha256": str(live)}
@@ -224,14 +225,14 @@ async def _first_difference(past: "PastKeys", replica: Replica) -> bytes:
 
 
 async def _compare_members(session: Session, last: int) -> int:
-    """Returns how many there are. Raises Failure if one does not answer or has other changes."""
+    """Return the number of members. Raises Failure if a member does not respond or its changes differ."""
     urls = await targets(session, cluster=True)
     async with session.client() as client:
-        first = (await client.history_budget()).first_revision
+        first = (await client.history_retention()).first_revision
     while first <= last:
         end = min(first + _REVISIONS - 1, last)
         digests = await _digests(session, urls, first, end)
-        while len(set(digests)) > 1 and first < end:  # halve what differs until one revision is left
+        while len(set(digests)) > 1 and first < end:  # bisect down to the first differing revision
             middle = (first + end) // 2
             half = await _digests(session, urls, first, middle)
             if len(set(half)) > 1:
@@ -247,6 +248,6 @@ async def _compare_members(session: Session, last: int) -> int:
 
 
 async def _digests(session: Session, urls: tuple[str, ...], first: int, last: int) -> list[bytes]:
-    answers = await ask_each(session, urls, lambda client, url: client.history_digest(url, first, last))
-    await complain(session, "history", answers)
-    return [answer for _, answer in answers if isinstance(answer, bytes)]
+    responses = await query_each(session, urls, lambda client, url: client.history_digest(url, first, last))
+    await raise_failures(session, "history", responses)
+    return [response for _, response in responses if isinstance(response, bytes)]

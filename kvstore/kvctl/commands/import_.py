@@ -1,15 +1,12 @@
 """`kvctl import`: load a directory or a JSON Lines file, and resume after an interruption.
 
-Notes which files an import has put, one JSON line each, so that it can continue after an interruption.
+An input line is the object that `kvctl get -w json` prints for a key: {"key": BASE64, "value": BASE64, ...}.
+Hand-written files may use {"key_utf8": TEXT, "value_utf8": TEXT} instead. Other fields are ignored.
 
-A finished import deletes its journal. An incomplete line is ignored. An entry is valid only if the cluster is the same,
-the file has the same size and time, and the key still has that revision or a newer one. So a new cluster at the same
-addresses gets all files, and a deleted key is put again.
-
-What import and export share: JSON lines, and reports of progress.
-
-A line is the object that `kvctl get -w json` prints for a key: {"key": BASE64, "value": BASE64, ...}. An import also
-accepts {"key_utf8": TEXT, "value_utf8": TEXT}, for files made by hand, and ignores other fields.
+A journal records each imported file as one JSON line and is deleted when the import completes. An incomplete line is
+ignored. An entry is valid only if the cluster is the same, the file has the same size and modification time, and the
+key still has that revision or a newer one. So a new cluster at the same addresses receives all files, and a deleted key
+is put again.
 """
 
 import asyncio
@@ -52,7 +49,7 @@ R = TypeVar("R")
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    name: str  # for people and for the journal: relative path, or "line N"
+    name: str  # for messages and the journal: a relative path, or "line N"
     key: bytes
     size: int  # bytes of the value
     mtime_ns: int
@@ -60,7 +57,7 @@ class Item:
 
 
 def scan_folder(root: Path, prefix: bytes, left_out: LeftOut) -> Iterator[Item]:
-    """The files in the order of their paths, without symbolic links and what cannot be read."""
+    """Yield the files in path order, skipping symbolic links and unreadable entries."""
 
     def refuse(error: OSError) -> None:
         left_out.add(os.path.relpath(error.filename or root, root), error.strerror or str(error))
@@ -83,7 +80,7 @@ def scan_folder(root: Path, prefix: bytes, left_out: LeftOut) -> Iterator[Item]:
 
 
 def scan_lines(file: Path, prefix: bytes, left_out: LeftOut) -> Iterator[Item]:
-    """Keys are `prefix` + the line's key."""
+    """Yield one item per line, with `prefix` prepended to its key."""
     mtime_ns = file.stat().st_mtime_ns
     with file.open("rb") as lines:
         for number, line in enumerate(lines, 1):
@@ -119,11 +116,11 @@ class Journal:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             raise Failure(
-                f"{path}: another import of the same files is running; wait for it, or give another --journal"
+                f"{path}: another import of the same files is running; wait for it, or use another --journal"
             ) from None
 
     def load(self, cluster_id: int, resume: bool) -> dict[str, Entry]:
-        """The entries by name. Without `resume`, or if the file is for another cluster or format, it is emptied."""
+        """Return the entries by name. The journal is reset without `resume`, or if its cluster or format differs."""
         self._file.seek(0)
         lines = [record for record in map(_record, self._file) if record is not None]
         if resume and lines and lines[0].get("format") == FORMAT and lines[0].get("cluster_id") == cluster_id:
@@ -157,34 +154,33 @@ def _record(line: bytes) -> dict[str, Any] | None:
 
 async def import_(
     session: Session,
-    source: Annotated[Path, typer.Argument(metavar="SRC", help="A folder, or a file with JSON lines.")],
+    source: Annotated[Path, typer.Argument(metavar="SRC", help="A directory, or a JSON Lines file.")],
     prefix: Annotated[
-        str, typer.Option("--prefix", help="Text to put before each file's path to get its key, such as site/.")
+        str, typer.Option("--prefix", help="Prefix to prepend to each file's path to form its key, such as site/.")
     ],
-    concurrency: Annotated[int, typer.Option(min=1, max=1024, help="How many files to put at the same time.")] = 32,
-    retry_for: Annotated[
-        str, typer.Option(help="How long to try to put a file while the cluster does not answer.")
-    ] = "5m",
+    concurrency: Annotated[int, typer.Option(min=1, max=1024, help="Number of concurrent puts.")] = 32,
+    retry_for: Annotated[str, typer.Option(help="How long to retry a put while the cluster is unavailable.")] = "5m",
     max_request_bytes: Annotated[
-        int, typer.Option(help="Leave out files that make larger requests.")
+        int, typer.Option(help="Skip files whose request would exceed this size.")
     ] = REQUEST_BYTES_MAX,
     resume: Annotated[
-        bool, typer.Option("--resume/--no-resume", help="Skip the files that an interrupted import has put.")
+        bool, typer.Option("--resume/--no-resume", help="Skip files that an interrupted import already put.")
     ] = True,
     journal: Annotated[
-        Path | None, typer.Option(help="File that notes what has been put.", show_default="below ~/.local/state/kvctl")
+        Path | None,
+        typer.Option(help="File that records the import's progress.", show_default="under ~/.local/state/kvctl"),
     ] = None,
     acked: Annotated[
-        Path | None, typer.Option(help="File to which each put file and its revision are written.")
+        Path | None, typer.Option(help="File in which to log each acknowledged put and its revision.")
     ] = None,
 ) -> None:
-    """Put every file of a folder, or every line of a JSON lines file, under a prefix.
+    """Import every file of a directory, or every line of a JSON Lines file, under a prefix.
 
-    After an interruption, run the same command again: it goes on where it was. Let nobody else write under the prefix
-    meanwhile, since a put without an answer is sent again.
+    After an interruption, run the same command again to resume. Other clients must not write under the prefix during
+    the import, because a put that gets no response is retried.
 
-    Files that are too large or cannot be read, and symbolic links, are left out. They are listed on stderr, and the
-    exit code is 5.
+    Symbolic links and files that are too large or unreadable are skipped. They are listed on stderr, and the exit code
+    is 5.
 
     Examples:
 
@@ -192,9 +188,9 @@ async def import_(
 
     kvctl import backup.jsonl --prefix ''
     """
-    patience = seconds(retry_for, "--retry-for")
+    retry_seconds = seconds(retry_for, "--retry-for")
     if not source.exists():
-        raise Failure(f"{source}: no such file or folder; check the path")
+        raise Failure(f"{source}: no such file or directory; check the path")
     raw_prefix = os.fsencode(prefix)
     left_out = LeftOut()
     scan = scan_folder if source.is_dir() else scan_lines
@@ -204,7 +200,7 @@ async def import_(
     try:
         with _create(acked) as acked_file:
             async with session.client() as client:
-                run = Import(client, book, acked_file, left_out, patience, max_request_bytes)
+                run = Import(client, book, acked_file, left_out, retry_seconds, max_request_bytes)
                 await run.prepare(raw_prefix, resume)
                 with Progress("import", total) as progress:
                     await run.put_all(scan(source, raw_prefix, left_out), concurrency, progress)
@@ -220,7 +216,7 @@ async def import_(
     else:
         write(run.tally())
     if left_out.reasons:
-        raise Failure(f"{len(left_out.reasons)} files or lines were left out, see above", ExitCode.PARTIAL)
+        raise Failure(f"{len(left_out.reasons)} files or lines were skipped, see above", ExitCode.PARTIAL)
 
 
 def _create(file: Path | None) -> IO[bytes]:
@@ -233,13 +229,13 @@ class Import:
     book: Journal
     acked_file: IO[bytes]
     left_out: LeftOut
-    patience: float  # seconds that one put is tried
+    retry_seconds: float  # how long each put is retried
     request_bytes_max: int
     acknowledged: int = 0
     acknowledged_bytes: int = 0
-    resumed: int = 0  # of these, put by an earlier run
-    done: dict[str, Entry] = field(default_factory=dict)  # what the journal says of earlier runs
-    revisions: dict[bytes, int] = field(default_factory=dict)  # what the cluster says of the same keys
+    resumed: int = 0  # acknowledged items that an earlier run put
+    done: dict[str, Entry] = field(default_factory=dict)  # journal entries of earlier runs
+    revisions: dict[bytes, int] = field(default_factory=dict)  # current mod revisions in the cluster
 
     def tally(self) -> str:
         resumed = f", {self.resumed} of them by an earlier run" if self.resumed else ""
@@ -247,7 +243,7 @@ class Import:
 
     async def prepare(self, prefix: bytes, resume: bool) -> None:
         """Load the journal, and find out which of its keys the cluster still has."""
-        first = await self._patiently(lambda: self.client.get(prefix, prefix=True, limit=1, keys_only=True))
+        first = await self._with_retries(lambda: self.client.get(prefix, prefix=True, limit=1, keys_only=True))
         self.done = self.book.load(first.header.cluster_id, resume)
         if self.done:
             self.revisions = {kv.key: kv.mod_revision async for kv in self._keys(prefix)}
@@ -255,7 +251,7 @@ class Import:
     async def _keys(self, prefix: bytes) -> AsyncIterator[KeyValue]:
         key, end = prefix or b"\0", prefix_end(prefix)
         while True:
-            page = await self._patiently(
+            page = await self._with_retries(
                 lambda key=key: self.client.get(key, end, limit=PAGE_KEYS, keys_only=True)  # type: ignore[misc]
             )
             for kv in page.kvs:
@@ -297,7 +293,7 @@ class Import:
             return
         try:
             value = item.load()
-            result = await self._patiently(lambda: self.client.put(item.key, value))
+            result = await self._with_retries(lambda: self.client.put(item.key, value))
         except errors.RequestTooLarge:
             self.left_out.add(item.name, f"{item.size} bytes are over the server's request limit")
         except OSError as error:
@@ -307,18 +303,18 @@ class Import:
             self.book.add(item.name, Entry(item.size, item.mtime_ns, revision))
             self._acknowledge(item, revision)
 
-    async def _patiently(self, call: Callable[[], Awaitable[R]]) -> R:
-        """Again and again while no answer comes or the answer is "later".
+    async def _with_retries(self, call: Callable[[], Awaitable[R]]) -> R:
+        """Retry `call` while the cluster is unavailable or overloaded, or the outcome is unknown.
 
-        The client never sends a write twice; that an unknown one may be sent again is this command's own
-        knowledge: the same file gives the same value under the same key, however often it is put.
+        The client never retries a write with an unknown outcome. This command can, because its puts are idempotent: the
+        same file always yields the same key and value.
         """
         import tenacity
 
         async for attempt in tenacity.AsyncRetrying(
-            retry=tenacity.retry_if_exception(_passes),
+            retry=tenacity.retry_if_exception(_is_transient),
             wait=tenacity.wait_random_exponential(multiplier=0.1, max=BACKOFF_SECONDS_MAX),
-            stop=tenacity.stop_after_delay(self.patience),
+            stop=tenacity.stop_after_delay(self.retry_seconds),
             reraise=True,
         ):
             with attempt:
@@ -333,14 +329,14 @@ class Import:
         self.acked_file.flush()
 
 
-def _passes(error: BaseException) -> bool:
+def _is_transient(error: BaseException) -> bool:
     if not isinstance(error, errors.ClientError) or isinstance(error, errors.NoSpace):
         return False
     return error.outcome_unknown or isinstance(error, errors.Unavailable | errors.Overloaded)
 
 
 def decode_line(line: bytes) -> tuple[bytes, bytes]:
-    """(key, value). Raises ValueError with a reason for the user."""
+    """Return (key, value). Raises ValueError with a message for the user."""
     try:
         record = json.loads(line)
     except ValueError as error:

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from kvstore.client.tasks import TaskInfo
 
 
-ASK_SECONDS: Final = 30.0  # for the end of a job, at a time
-START_SECONDS: Final = 20.0  # for a member to begin
+WAIT_SECONDS: Final = 30.0  # timeout of each request that waits for the job to complete
+START_SECONDS: Final = 20.0  # how long to wait for a member to start the job
 
 
 class Job(StrEnum):
@@ -33,15 +33,15 @@ class Job(StrEnum):
 
 async def job_run(
     session: Session,
-    job: Annotated[Job, typer.Argument(help="What the members are to do.")],
-    keep: Annotated[int, typer.Option(min=0, help="How many backups to keep; 0: all.")] = 7,
+    job: Annotated[Job, typer.Argument(help="The job to run.")],
+    keep: Annotated[int, typer.Option(min=0, help="Number of backups to keep; 0 keeps all.")] = 7,
     try_restore: Annotated[
-        bool, typer.Option("--try-restore", help="Restore the backup once, beside its file, before it counts.")
+        bool, typer.Option("--try-restore", help="Verify the backup with a trial restore next to its file.")
     ] = False,
 ) -> None:
-    """Have a member store the data in its --backup-dir, and print what came of it.
+    """Make one member write a backup to its --backup-dir, and print the result.
 
-    The exit code is 1 if the job failed. `check` is the same as `kvctl check`.
+    The exit code is 1 if the job failed. `kvctl job run check` is the same as `kvctl check`.
 
     Examples:
 
@@ -51,7 +51,7 @@ async def job_run(
     if job is Job.CHECK:
         await check(session)
         return
-    arguments = {"keep": keep} | ({"try_restore": True} if try_restore else {})  # earlier members do not know it
+    arguments = {"keep": keep} | ({"try_restore": True} if try_restore else {})  # older members reject it
     async with session.client() as client:
         row = _result(await _run(client, BACKUP_QUEUE, "backup", arguments))
     if session.write_out is WriteOut.JSON:
@@ -61,11 +61,11 @@ async def job_run(
     else:
         write(", ".join(f"{title}: {escaped(str(value))}" for title, value in row.items()))
     if "error" in row:
-        raise Failure(f"{job}: no member has done it")
+        raise Failure(f"{job}: no member completed the job")
 
 
 async def _run(client: "Client", queue: str, name: str, arguments: dict[str, Any]) -> "TaskInfo":
-    """Returns the task when it has ended."""
+    """Submit the job as a task, and return the task once it has completed."""
     from kvstore.tasks.function import TaskOptions, make_task
 
     options = TaskOptions(start_timeout=START_SECONDS, retries=1, queue=queue)
@@ -73,7 +73,7 @@ async def _run(client: "Client", queue: str, name: str, arguments: dict[str, Any
     print(f"waiting for a member; see `kvctl task show {id_}`", file=sys.stderr)
     while True:
         with suppress(DeadlineExceeded):
-            task = await client.tasks.get(id_, wait=True, timeout=ASK_SECONDS)
+            task = await client.tasks.get(id_, wait=True, timeout=WAIT_SECONDS)
             if task.state in ENDED:
                 return task
 

@@ -46,11 +46,11 @@ PRINTERS: Final[dict[WriteOut, Callable[[WatchResponse], None]]] = {
 async def put(
     session: Session,
     key: str,
-    value: Annotated[str | None, typer.Argument(help="The value; read from stdin if it is missing or -.")] = None,
-    lease: Annotated[str, typer.Option(help="Delete the key when this lease ends (a hexadecimal id).")] = "0",
+    value: Annotated[str | None, typer.Argument(help="The value. Read from stdin if omitted or -.")] = None,
+    lease: Annotated[str, typer.Option(help="Attach the key to this lease (a hexadecimal ID).")] = "0",
     prev_kv: Annotated[bool, typer.Option("--prev-kv", help="Also print the key's previous value.")] = False,
     ignore_value: Annotated[
-        bool, typer.Option("--ignore-value", help="Keep the key's value, and only change its lease.")
+        bool, typer.Option("--ignore-value", help="Keep the current value and change only the lease.")
     ] = False,
     ignore_lease: Annotated[bool, typer.Option("--ignore-lease", help="Keep the key's lease.")] = False,
 ) -> None:
@@ -93,23 +93,27 @@ async def get(
     range_end_option: RangeEndOption = None,
     prefix: Prefix = False,
     from_key: FromKey = False,
-    rev: Annotated[int, typer.Option(help="Read the keys as they were at this revision; 0: now.")] = 0,
-    limit: Annotated[int, typer.Option(help="Print at most this many keys; 0: all.")] = 0,
+    rev: Annotated[int, typer.Option(help="Read the keys as of this revision; 0 means the latest.")] = 0,
+    limit: Annotated[int, typer.Option(help="Print at most this many keys; 0 means no limit.")] = 0,
     sort_by: Annotated[str, typer.Option(help="Sort by CREATE, KEY, MODIFY, VALUE or VERSION.")] = "",
     order: Annotated[str, typer.Option(help="Sort order: ASCEND or DESCEND.")] = "",
-    keys_only: Annotated[bool, typer.Option("--keys-only", help="Print no values.")] = False,
-    count_only: Annotated[bool, typer.Option("--count-only", help="Print only how many keys there are.")] = False,
+    keys_only: Annotated[bool, typer.Option("--keys-only", help="Print only the keys.")] = False,
+    count_only: Annotated[bool, typer.Option("--count-only", help="Print only the number of keys.")] = False,
     consistency: Annotated[
-        Consistency, typer.Option(help="l: linearizable, the newest data; s: serializable, what the asked member has.")
+        Consistency, typer.Option(help="l for a linearizable read; s for a serializable read, which may be stale.")
     ] = Consistency.LINEARIZABLE,
     max_staleness: Annotated[
-        str, typer.Option(help="How old the answer may be, such as 5s: any member, also a learner, can give it.")
+        str,
+        typer.Option(
+            help="Accept data that is stale by up to this duration, such as 5s, so that any member or learner "
+            "can serve the read."
+        ),
     ] = "0s",
-    print_value_only: Annotated[bool, typer.Option("--print-value-only", help="Print no keys.")] = False,
+    print_value_only: Annotated[bool, typer.Option("--print-value-only", help="Print only the values.")] = False,
 ) -> None:
     """Read a key or a range of keys.
 
-    Nothing is printed for a key that does not exist; this is no error.
+    A key that does not exist prints nothing and is not an error.
 
     Examples:
 
@@ -127,7 +131,7 @@ async def get(
         raise usage(f"get: --order {order}: must be ASCEND or DESCEND")
     staleness = seconds(max_staleness, "get: --max-staleness")
     if staleness and consistency is Consistency.SERIALIZABLE:
-        raise usage("get: --consistency=s takes data of any age; leave out --max-staleness, or --consistency")
+        raise usage("get: --consistency=s accepts data of any age; omit either --max-staleness or --consistency")
     if print_value_only and session.write_out is not WriteOut.SIMPLE:
         raise usage("get: --print-value-only works with -w simple only")
     first, end = key_and_range("get", key, range_end, range_end_option, prefix, from_key)
@@ -169,7 +173,9 @@ async def del_(
     prev_kv: Annotated[bool, typer.Option("--prev-kv", help="Also print the deleted keys and values.")] = False,
     chunk_size: Annotated[
         int,
-        typer.Option(min=0, help="Delete so many keys at a time, so that others can write in between; 0: all at once."),
+        typer.Option(
+            min=0, help="Delete this many keys per request, so that other writes can interleave; 0 deletes all at once."
+        ),
     ] = 0,
 ) -> None:
     """Delete a key or a range of keys, and print how many were deleted.
@@ -193,7 +199,7 @@ async def del_(
 
 
 async def _in_chunks(client: "Client", first: bytes, end: bytes, size: int, prev_kv: bool) -> DeleteResult:
-    """One result for all. Each chunk is a change of its own, so others may see some keys gone and some still there."""
+    """Delete a range in chunks and merge the results. This is not atomic: each chunk has its own revision."""
     deleted = 0
     prev_kvs: tuple[KeyValue, ...] = ()
     while True:
@@ -209,13 +215,15 @@ async def _in_chunks(client: "Client", first: bytes, end: bytes, size: int, prev
 
 async def txn(
     session: Session,
-    file: Annotated[Path | None, typer.Argument(help="The transaction; read from stdin if it is missing or -.")] = None,
+    file: Annotated[
+        Path | None, typer.Argument(help="File with the transaction. Read from stdin if omitted or -.")
+    ] = None,
     interactive: Annotated[bool, typer.Option("--interactive", "-i", help="Prompt for each part.")] = False,
 ) -> None:
     """Run a transaction: compare keys, then run one of two lists of operations.
 
-    The input has three parts, each ended by a blank line: the comparisons, what to do if all of them are true, and what
-    to do otherwise. All operations get the same revision.
+    The input has three parts, each terminated by a blank line: the comparisons, the operations to run if all of them
+    are true, and the operations to run otherwise. All writes share one revision.
 
     Example:
 
@@ -238,7 +246,7 @@ async def txn(
 
 
 def _stdin(prompt: bool) -> Iterator[str]:
-    """The lines as they are typed. prompt: print the name of each part before it."""
+    """Yield lines from stdin. With `prompt`, print the name of each part before reading it."""
     sys.stdin.reconfigure(errors="surrogateescape")  # type: ignore[union-attr]
     prompts = list(PROMPTS) if prompt else []
     if prompts:
@@ -256,15 +264,16 @@ async def watch(
     range_end_option: RangeEndOption = None,
     prefix: Prefix = False,
     from_key: FromKey = False,
-    rev: Annotated[int, typer.Option(help="Start with the changes of this revision; 0: from now on.")] = 0,
+    rev: Annotated[int, typer.Option(help="Start at this revision; 0 watches only new changes.")] = 0,
     prev_kv: Annotated[bool, typer.Option("--prev-kv", help="Also print the previous value.")] = False,
     progress_notify: Annotated[
-        bool, typer.Option("--progress-notify", help="Print the newest revision now and then, even without changes.")
+        bool,
+        typer.Option("--progress-notify", help="Periodically print the current revision while there are no changes."),
     ] = False,
 ) -> None:
-    """Print every change of a key or a range of keys, until Ctrl-C.
+    """Print every change to a key or a range of keys, until Ctrl-C.
 
-    When a member fails, the watch goes on at another one and misses nothing.
+    If a member fails, the watch resumes on another member without missing events.
 
     Examples:
 

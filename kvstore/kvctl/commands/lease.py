@@ -12,17 +12,15 @@ from kvstore.kvctl.printers import header_fields, header_json
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
-LeaseId = Annotated[str, typer.Argument(help="The lease's id, in hexadecimal.")]
+LeaseId = Annotated[str, typer.Argument(help="The lease ID, in hexadecimal.")]
 
 
 async def lease_grant(
     session: Session,
-    ttl: Annotated[
-        int, typer.Argument(help="How many seconds it lives unless it is kept alive. The server may make it longer.")
-    ],
-    lease: Annotated[str, typer.Option("--id", help="The id to give it, in hexadecimal; 0: any.")] = "0",
+    ttl: Annotated[int, typer.Argument(help="Time to live in seconds. The server may increase it.")],
+    lease: Annotated[str, typer.Option("--id", help="The lease ID to use, in hexadecimal; 0 generates one.")] = "0",
 ) -> None:
-    """Create a lease. When it ends, the keys that were put with it are deleted.
+    """Create a lease. When it expires, the keys attached to it are deleted.
 
     Example:
 
@@ -45,7 +43,7 @@ async def lease_grant(
 
 
 async def lease_revoke(session: Session, lease: LeaseId) -> None:
-    """End a lease now, and delete all its keys.
+    """Revoke a lease, and delete its keys.
 
     Example:
 
@@ -66,11 +64,11 @@ async def lease_revoke(session: Session, lease: LeaseId) -> None:
 async def lease_keep_alive(
     session: Session,
     lease: LeaseId,
-    once: Annotated[bool, typer.Option("--once", help="Renew the lease once, and end.")] = False,
+    once: Annotated[bool, typer.Option("--once", help="Renew the lease once and exit.")] = False,
 ) -> None:
-    """Keep a lease alive until Ctrl-C, or until somebody revokes it.
+    """Keep a lease alive until Ctrl-C, or until it is revoked.
 
-    When a member fails, another one is asked.
+    If a member fails, renewals continue on another member.
 
     Examples:
 
@@ -93,16 +91,16 @@ async def lease_keep_alive(
                     write_kept(renewal, session.write_out)
                     flush()
         except NotFound:
-            pass  # it had ended before the first renewal
+            pass  # the lease expired before the first renewal
     write(f"lease {number:016x} expired or revoked.")
 
 
 async def lease_timetolive(
     session: Session,
     lease: LeaseId,
-    keys: Annotated[bool, typer.Option("--keys", help="Also print its keys.")] = False,
+    keys: Annotated[bool, typer.Option("--keys", help="Also print the attached keys.")] = False,
 ) -> None:
-    """Print how many seconds a lease has left.
+    """Print the remaining time to live of a lease.
 
     Examples:
 
@@ -140,7 +138,7 @@ def _simple(result: LeaseTtl, keys: bool) -> None:
 
 
 async def lease_list(session: Session) -> None:
-    """Print the ids of all leases that the asked member knows.
+    """List the IDs of all leases known to the contacted member.
 
     Example:
 
@@ -162,7 +160,7 @@ async def lease_list(session: Session) -> None:
 
 
 def write_flat(header: Header, **more: Any) -> None:
-    """JSON in which the header's fields stand beside the others."""
+    """Print JSON with the header's fields at the top level."""
     write_json({**header_json(header), **more})
 
 

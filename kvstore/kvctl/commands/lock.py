@@ -23,12 +23,12 @@ STOPPING: Final = (signal.SIGINT, signal.SIGTERM)
 Stopped: TypeAlias = "asyncio.Future[signal.Signals]"
 T = TypeVar("T")
 
-LOST: Final = "the lock was lost: the cluster did not hear from kvctl for the whole --ttl"
+LOST: Final = "the lock was lost: kvctl could not renew its lease within --ttl"
 
 
 @contextmanager
 def stopping() -> Iterator[Stopped]:
-    """In this block the signals do not end the process. The first one becomes the result of the future."""
+    """Catch SIGINT and SIGTERM within the block. The first signal becomes the result of the yielded future."""
     loop = asyncio.get_running_loop()
     stopped: Stopped = loop.create_future()
     for number in STOPPING:
@@ -46,7 +46,7 @@ def _signalled(stopped: Stopped, number: signal.Signals) -> None:
 
 
 async def unless(stopped: Stopped, work: Coroutine[Any, Any, T]) -> T:
-    """The result of `work`. If a signal comes first, `work` is cancelled and CancelledError is raised."""
+    """Return the result of `work`. If a signal arrives first, cancel `work` and raise CancelledError."""
     task = asyncio.create_task(work)
     try:
         await first(task, stopped)
@@ -56,7 +56,7 @@ async def unless(stopped: Stopped, work: Coroutine[Any, Any, T]) -> T:
 
 
 async def until(stopped: Stopped, lost: Coroutine[Any, Any, None]) -> bool:
-    """Whether a signal came before `lost` ended."""
+    """Return whether a signal arrived before `lost` completed."""
     task = asyncio.create_task(lost)
     try:
         await first(task, stopped)
@@ -66,26 +66,28 @@ async def until(stopped: Stopped, lost: Coroutine[Any, Any, None]) -> bool:
 
 
 async def first(*futures: "asyncio.Future[Any]") -> None:
-    """Wait until one of them is done."""
+    """Wait until any of the futures is done."""
     await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
 
 
 async def lock(
     session: Session,
-    name: Annotated[str, typer.Argument(help="Name of the lock. Whoever holds it or waits for it has a key NAME/...")],
+    name: Annotated[str, typer.Argument(help="Name of the lock. The holder and each waiter have a key under NAME/.")],
     command: Annotated[
         list[str] | None,
         typer.Argument(help="Command to run while the lock is held. Write -- before it if it has options."),
     ] = None,
     ttl: Annotated[
         int,
-        typer.Option(min=1, help="Seconds after which the lock is lost if the cluster does not hear from its holder."),
+        typer.Option(
+            min=1, help="TTL of the lock's lease in seconds. The lock is lost if the lease is not renewed in time."
+        ),
     ] = 10,
 ) -> None:
-    """Wait for a lock, and hold it while a command runs, or until Ctrl-C.
+    """Acquire a lock, and hold it while a command runs or until Ctrl-C.
 
-    Excludes users of `etcdctl lock` as well. The command has ETCD_LOCK_KEY and ETCD_LOCK_REV in its environment, and
-    kvctl ends with its exit code. If the lock is lost, the command gets SIGTERM.
+    The lock is compatible with `etcdctl lock`. The command's environment has ETCD_LOCK_KEY and ETCD_LOCK_REV, and kvctl
+    exits with the command's exit code. If the lock is lost, the command receives SIGTERM.
 
     Examples:
 
@@ -113,7 +115,7 @@ async def lock(
 
 
 async def run_held(held: "Lock", command: list[str], stopped: Stopped) -> int:
-    """The command's exit code. As in shells, it is 128 plus the number of the signal that ended the command."""
+    """Run the command and return its exit code, or 128 plus the signal number if a signal killed it."""
     if stopped.done():
         raise asyncio.CancelledError
     own = {"ETCD_LOCK_KEY": os.fsdecode(held.key), "ETCD_LOCK_REV": str(held.header.revision)}
@@ -143,15 +145,13 @@ def terminate(process: asyncio.subprocess.Process) -> None:
 
 async def elect(
     session: Session,
-    name: Annotated[
-        str, typer.Argument(help="Name of the election. The leader and the other candidates each have a key NAME/...")
-    ],
-    proposal: Annotated[str | None, typer.Argument(help="What to publish as the leader, such as an address.")] = None,
-    listen: Annotated[bool, typer.Option("--listen", "-l", help="Only watch: print each leader's proposal.")] = False,
+    name: Annotated[str, typer.Argument(help="Name of the election. Each candidate has a key under NAME/.")],
+    proposal: Annotated[str | None, typer.Argument(help="The value to publish as leader, such as an address.")] = None,
+    listen: Annotated[bool, typer.Option("--listen", "-l", help="Only observe: print each leader's proposal.")] = False,
 ) -> None:
-    """Take part in an election and lead until Ctrl-C, or watch who leads.
+    """Campaign in an election and lead until Ctrl-C, or observe who leads.
 
-    Users of `etcdctl elect` take part in the same election.
+    The election is compatible with `etcdctl elect`.
 
     Examples:
 
@@ -175,7 +175,7 @@ async def campaign(session: Session, name: bytes, proposal: bytes) -> None:
             write_result(await client.get(election.key), session.write_out)
             flush()
             if not await until(stopped, election.lost()):
-                raise Failure("the cluster did not hear from kvctl in time: another candidate may lead by now")
+                raise Failure("kvctl could not renew its lease in time: another candidate may now be the leader")
 
 
 async def observe(session: Session, name: bytes) -> None:

@@ -17,17 +17,22 @@ from kvstore.kvctl.printers import header_fields, header_json
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
-Version = Annotated[str, typer.Argument(help="The version to go back to, such as 3.5.")]
+Version = Annotated[str, typer.Argument(help="The target version, such as 3.5.")]
 
 
 async def compact(
     session: Session,
     revision: int,
     physical: Annotated[
-        bool, typer.Option("--physical", help="Wait until what history no longer keeps is removed.")
+        bool,
+        typer.Option(
+            "--physical", help="Wait until the revisions that history does not retain are physically removed."
+        ),
     ] = False,
 ) -> None:
-    """Drop all revisions below REVISION: get and watch no longer see them, `kvctl history` does.
+    """Compact all revisions below REVISION.
+
+    get and watch can no longer read them. `kvctl history` can, for as long as the retention policy keeps them.
 
     Example:
 
@@ -39,9 +44,9 @@ async def compact(
 
 
 async def defrag(session: Session, cluster: Cluster = False) -> None:
-    """Give freed disk space back to the file system, one member after the other.
+    """Return freed disk space to the file system, one member at a time.
 
-    Takes seconds for some gigabytes. A member of kvstore serves meanwhile, one of etcd does not.
+    This takes seconds for a few gigabytes. A kvstore member keeps serving in the meantime; an etcd member does not.
 
     Example:
 
@@ -67,7 +72,7 @@ async def defrag(session: Session, cluster: Cluster = False) -> None:
 
 
 async def alarm_list(session: Session) -> None:
-    """Print the alarms: NOSPACE for a member whose quota is used up, CORRUPT for one whose data are damaged.
+    """List the alarms: NOSPACE if a member has exceeded its quota, CORRUPT if its data is corrupt.
 
     Example:
 
@@ -79,27 +84,28 @@ async def alarm_list(session: Session) -> None:
 
 
 async def alarm_disarm(session: Session) -> None:
-    """End all alarms, so that writes are accepted again. Free space first: `kvctl compact`, then `kvctl defrag`.
+    """Clear all alarms, so that writes are accepted again.
 
-    Prints the alarms that it ended. If there is still no space, the next write raises the alarm again.
+    Free space first with `kvctl compact` and `kvctl defrag`, or the next write raises NOSPACE again. The command prints
+    the alarms that it cleared.
 
     Example:
 
     kvctl alarm disarm
     """
-    ended: list[Alarm] = []
+    cleared: list[Alarm] = []
     async with session.client() as client:
         found = await client.alarms()
         header = found.header
         for alarm in found.alarms:
-            answer = await client.alarm_disarm(alarm)
-            header = answer.header
-            ended += answer.alarms
-    write_alarms(header, tuple(ended), session.write_out)
+            response = await client.alarm_disarm(alarm)
+            header = response.header
+            cleared += response.alarms
+    write_alarms(header, tuple(cleared), session.write_out)
 
 
 async def downgrade_validate(session: Session, version: Version) -> None:
-    """Check whether the cluster can go back to a version, which must be one minor version below its own.
+    """Check whether the cluster can be downgraded to a version, which must be one minor version lower.
 
     Example:
 
@@ -112,9 +118,9 @@ async def downgrade_validate(session: Session, version: Version) -> None:
 
 
 async def downgrade_enable(session: Session, version: Version) -> None:
-    """Start a downgrade: the members can then be replaced by older ones, one by one.
+    """Start a downgrade, so that members can be replaced with the older version one by one.
 
-    It ends by itself once all members have the older version. `kvctl downgrade cancel` ends it before.
+    The downgrade completes when all members run the older version. `kvctl downgrade cancel` cancels it.
 
     Example:
 
@@ -127,7 +133,7 @@ async def downgrade_enable(session: Session, version: Version) -> None:
 
 
 async def downgrade_cancel(session: Session) -> None:
-    """End a downgrade before all members have the older version.
+    """Cancel a downgrade that is in progress.
 
     Example:
 

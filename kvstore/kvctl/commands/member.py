@@ -13,7 +13,7 @@ from kvstore.client.types import (
     Status,
 )
 from kvstore.errors import LEADER_CHANGED
-from kvstore.kvctl.endpoints import Cluster, ask_each, targets
+from kvstore.kvctl.endpoints import Cluster, query_each, targets
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import present, quote, write, write_json, write_table
 from kvstore.kvctl.printers import header_fields, header_json
@@ -32,7 +32,7 @@ _NUMBER: Final = re.compile(r"[1-9][0-9]{0,3}")
 
 
 async def member_list(session: Session) -> None:
-    """Print the members of the cluster.
+    """List the members of the cluster.
 
     Example:
 
@@ -78,9 +78,9 @@ def _fields(result: MemberList) -> None:
 async def member_add(
     session: Session,
     name: Annotated[str, typer.Argument(help="Name of the new member.")],
-    peer_urls: Annotated[str, typer.Option(help="The URLs that the other members reach it at, comma-separated.")],
+    peer_urls: Annotated[str, typer.Option(help="The new member's peer URLs, comma-separated.")],
     learner: Annotated[
-        bool, typer.Option("--learner", help="Add it as a learner, which does not vote until it is promoted.")
+        bool, typer.Option("--learner", help="Add the member as a learner, which does not vote until it is promoted.")
     ] = False,
 ) -> None:
     """Add a member to the cluster, and print the settings to start it with.
@@ -112,26 +112,26 @@ async def member_add(
 def split_urls(text: str) -> list[str]:
     urls = [url for url in text.split(",") if url]
     if not urls:
-        raise usage("--peer-urls has no URL; give for example http://10.0.0.4:2380")
+        raise usage("--peer-urls is empty; use for example http://10.0.0.4:2380")
     return urls
 
 
 def hex_id(text: str) -> int:
-    """A member's id, from its hexadecimal form."""
+    """Parse a hexadecimal member ID."""
     try:
         return int(text, 16)
     except ValueError:
-        raise usage(f"{text!r} is not a member's id, which is hexadecimal; `kvctl member list` prints them") from None
+        raise usage(f"{text!r} is not a hexadecimal member ID; `kvctl member list` prints the IDs") from None
 
 
 async def member_voters(
     session: Session,
-    number: Annotated[str, typer.Argument(help="How many there shall be; any: as many as come.")] = "",
+    number: Annotated[str, typer.Argument(help="The target number of voters, or `any` for no target.")] = "",
 ) -> None:
-    """Show how many members shall vote, or change it.
+    """Show or set the target number of voting members.
 
-    The cluster then changes one member after the other. Members with data but without a vote are spares: one of them
-    takes over when a voter is lost. `kvctl peers` tells what happens next.
+    The autopilot then promotes or demotes one member at a time. The remaining members are standby learners, which
+    replace a voter that is lost. `kvctl peers` shows the next planned step.
 
     Examples:
 
@@ -155,9 +155,9 @@ async def member_voters(
 
 async def member_invite(
     session: Session,
-    ttl: Annotated[str, typer.Option(help="For how long it is good, such as 10m or 24h.")] = "1h",
+    ttl: Annotated[str, typer.Option(help="How long the token is valid, such as 10m or 24h.")] = "1h",
 ) -> None:
-    """Print a token with which one new member may join.
+    """Print a join token that admits one new member.
 
     Example, on the new machine:
 
@@ -169,7 +169,7 @@ async def member_invite(
     except SettingsError as error:
         raise usage(str(error)) from None
     if time < 1:
-        raise usage("--ttl must be a second or more")
+        raise usage("--ttl must be at least one second")
     async with session.client() as client:
         token = await client.member_invite(time)
     if session.write_out is WriteOut.JSON:
@@ -180,9 +180,9 @@ async def member_invite(
 
 async def member_promote(
     session: Session,
-    member: Annotated[str, typer.Argument(help="The member's id, in hexadecimal.")],
+    member: Annotated[str, typer.Argument(help="The member ID, in hexadecimal.")],
 ) -> None:
-    """Give a learner a vote, once it has caught up with the leader.
+    """Promote a learner that has caught up with the leader to a voter.
 
     Example:
 
@@ -199,10 +199,10 @@ async def member_promote(
 
 async def member_update(
     session: Session,
-    member: Annotated[str, typer.Argument(help="The member's id, in hexadecimal.")],
-    peer_urls: Annotated[str, typer.Option(help="The URLs that the others reach it at from now on, comma-separated.")],
+    member: Annotated[str, typer.Argument(help="The member ID, in hexadecimal.")],
+    peer_urls: Annotated[str, typer.Option(help="The member's new peer URLs, comma-separated.")],
 ) -> None:
-    """Change the URLs that the other members reach a member at.
+    """Change a member's peer URLs.
 
     Example:
 
@@ -219,9 +219,9 @@ async def member_update(
 
 async def member_remove(
     session: Session,
-    member: Annotated[str, typer.Argument(help="The member's id, in hexadecimal.")],
+    member: Annotated[str, typer.Argument(help="The member ID, in hexadecimal.")],
 ) -> None:
-    """Remove a member for ever. Its process ends, and its id is never used again.
+    """Remove a member permanently. Its process exits, and its ID is never reused.
 
     Example:
 
@@ -237,7 +237,7 @@ async def member_remove(
 
 
 async def removed(client: "Client", member: int) -> MemberList:
-    """Ask again after a change of the leader. That does no harm, since ids are never used again."""
+    """Remove a member, retrying once after a leader change. The retry is safe because IDs are never reused."""
     try:
         return await client.member_remove(member)
     except Unavailable as error:
@@ -245,16 +245,18 @@ async def removed(client: "Client", member: int) -> MemberList:
             raise
     try:
         return await client.member_remove(member)
-    except NotFound:  # the first request was carried out
+    except NotFound:  # the first request succeeded
         return await client.member_list()
 
 
 async def move_leader(
     session: Session,
-    member: Annotated[str, typer.Argument(help="The id of the new leader, in hexadecimal.")],
+    member: Annotated[str, typer.Argument(help="The member ID of the new leader, in hexadecimal.")],
     cluster: Cluster = False,
 ) -> None:
-    """Make another member the leader. The present one must be among --endpoints, or give --cluster.
+    """Transfer leadership to another member.
+
+    The current leader must be among --endpoints, unless --cluster is given.
 
     Example:
 
@@ -263,10 +265,10 @@ async def move_leader(
     session.simple_or_json("move-leader")
     target = hex_id(member)
     urls = await targets(session, cluster)
-    answers = await ask_each(session, urls, lambda client, url: client.status(url))
-    leader = next(((url, one) for url, one in answers if isinstance(one, Status) and one.is_leader), None)
+    responses = await query_each(session, urls, lambda client, url: client.status(url))
+    leader = next(((url, one) for url, one in responses if isinstance(one, Status) and one.is_leader), None)
     if leader is None:
-        raise Failure(f"the leader is not among {', '.join(urls)}; add its endpoint, or give --cluster")
+        raise Failure(f"the leader is not among {', '.join(urls)}; add its endpoint, or use --cluster")
     url, status = leader
     async with session.client((url,)) as client:
         await client.move_leader(target)
@@ -287,5 +289,5 @@ def member_json(member: Member) -> dict[str, Any]:
 
 
 def write_members_json(header: Header, members: tuple[Member, ...], **fields: Any) -> None:
-    """Print the answer to a request about members."""
+    """Print the response to a membership request."""
     write_json({"header": header_json(header), **fields, **present(members=[member_json(one) for one in members])})

@@ -23,32 +23,31 @@ if TYPE_CHECKING:
 
 PAGE_KEYS: Final = 1000
 TXN_BYTES_MAX: Final = 512 * 1024
-TOLD_SECONDS: Final = 30.0
+REPORT_SECONDS: Final = 30.0
 RETRY_SECONDS: Final = 1.0
 
 
 async def make_mirror(
     session: Session,
-    destination: Annotated[str, typer.Argument(help="Endpoints of the other cluster: host:port,...")],
-    prefix: Annotated[str, typer.Option(help="Copy only the keys that begin with this text.")] = "",
+    destination: Annotated[str, typer.Argument(help="Endpoints of the destination cluster: host:port,...")],
+    prefix: Annotated[str, typer.Option(help="Copy only the keys with this prefix.")] = "",
     dest_prefix: Annotated[
-        str | None, typer.Option(help="The text that replaces --prefix in the other cluster.")
+        str | None, typer.Option(help="Replace --prefix with this prefix in the destination.")
     ] = None,
     no_dest_prefix: Annotated[
-        bool, typer.Option("--no-dest-prefix", help="Leave --prefix out in the other cluster.")
+        bool, typer.Option("--no-dest-prefix", help="Strip --prefix from the keys in the destination.")
     ] = False,
-    rev: Annotated[
-        int, typer.Option(help="Do not copy the keys there are; start with the changes of this revision.")
-    ] = 0,
-    max_txn_ops: Annotated[int, typer.Option(min=1, help="Most changes to put into one transaction.")] = 128,
-    dest_cacert: Annotated[Path | None, typer.Option(help="Like --cacert, for the other cluster.")] = None,
-    dest_cert: Annotated[Path | None, typer.Option(help="Like --cert, for the other cluster.")] = None,
-    dest_key: Annotated[Path | None, typer.Option(help="Like --key, for the other cluster.")] = None,
+    rev: Annotated[int, typer.Option(help="Skip the initial copy, and start with the changes at this revision.")] = 0,
+    max_txn_ops: Annotated[int, typer.Option(min=1, help="Maximum number of changes per transaction.")] = 128,
+    dest_cacert: Annotated[Path | None, typer.Option(help="Like --cacert, for the destination.")] = None,
+    dest_cert: Annotated[Path | None, typer.Option(help="Like --cert, for the destination.")] = None,
+    dest_key: Annotated[Path | None, typer.Option(help="Like --key, for the destination.")] = None,
 ) -> None:
-    """Copy all keys to another cluster, then every change as it happens, until Ctrl-C.
+    """Copy all keys to another cluster, then replicate every change until Ctrl-C.
 
-    Changes of one revision are copied in one transaction. Leases are not copied, and keys that only the other cluster
-    has are left alone. The number of copied changes is printed every 30 seconds.
+    The changes of one revision are copied in one transaction, unless they exceed --max-txn-ops or 512 KiB. Leases are
+    not copied, and keys that exist only in the destination are left alone. The number of copied changes is printed
+    every 30 seconds.
 
     Examples:
 
@@ -58,38 +57,38 @@ async def make_mirror(
     """
     if no_dest_prefix and dest_prefix is not None:
         raise usage("make-mirror: give either --dest-prefix or --no-dest-prefix")
-    there = "" if no_dest_prefix else prefix if dest_prefix is None else dest_prefix
+    target_prefix = "" if no_dest_prefix else prefix if dest_prefix is None else dest_prefix
     endpoints = tuple(filter(None, (part.strip() for part in destination.split(","))))
     if not endpoints:
         raise usage("make-mirror: name an endpoint of the other cluster, such as 10.0.1.1:2379")
     if (dest_cert is None) != (dest_key is None):
-        raise usage("make-mirror: --dest-cert and --dest-key belong together: give both or neither")
+        raise usage("make-mirror: --dest-cert and --dest-key must be given together")
     settings = replace(session.settings, endpoints=endpoints, cacert=dest_cacert, cert=dest_cert, key=dest_key)
     async with session.client() as source, Session(settings).client() as target:
-        mirror = Mirror(source, target, os.fsencode(prefix), os.fsencode(there), max_txn_ops)
+        mirror = Mirror(source, target, os.fsencode(prefix), os.fsencode(target_prefix), max_txn_ops)
         async with asyncio.TaskGroup() as group:
-            telling = group.create_task(mirror.tell())
+            reporting = group.create_task(mirror.report())
             try:
                 await mirror.follow(rev if rev else await mirror.copy() + 1)
             finally:
-                telling.cancel()
+                reporting.cancel()
 
 
 class Mirror:
-    """Writes the changes one after the other, so it does no harm to write one twice."""
+    """Writes changes strictly in order, so retrying a write is idempotent."""
 
-    def __init__(self, source: "Client", target: "Client", prefix: bytes, there: bytes, ops_max: int) -> None:
+    def __init__(self, source: "Client", target: "Client", prefix: bytes, target_prefix: bytes, ops_max: int) -> None:
         self._source = source
         self._target = target
         self._prefix = prefix
-        self._there = there
+        self._target_prefix = target_prefix
         self._ops_max = ops_max
-        self._changes: dict[bytes, Request] = {}  # of one transaction, which may name a key only once
+        self._changes: dict[bytes, Request] = {}  # the pending transaction, which may contain a key only once
         self._bytes = 0
         self.total = 0
 
     async def copy(self) -> int:
-        """Copy all keys as they are now. Returns their revision."""
+        """Copy all current keys, and return the revision at which they were read."""
         key, end, revision = self._prefix or b"\0", prefix_end(self._prefix), 0
         while True:
             page = await self._source.get(key, end, limit=PAGE_KEYS, revision=revision)
@@ -102,7 +101,7 @@ class Mirror:
             key = page.kvs[-1].key + b"\0"
 
     async def follow(self, revision: int) -> None:
-        """Copy every change from a revision on."""
+        """Copy every change, starting at `revision`."""
         async with self._source.watch(self._prefix, prefix=True, start_revision=revision) as watch:
             async for response in watch:
                 last = 0
@@ -116,7 +115,7 @@ class Mirror:
     async def _add(self, key: bytes, value: bytes | None) -> None:
         from kvstore.client import txn
 
-        key = self._there + key.removeprefix(self._prefix)
+        key = self._target_prefix + key.removeprefix(self._prefix)
         size = len(key) + len(value or b"")
         if key in self._changes or len(self._changes) >= self._ops_max or self._bytes + size > TXN_BYTES_MAX:
             await self._commit()
@@ -126,21 +125,21 @@ class Mirror:
     async def _commit(self) -> None:
         if self._changes:
             changes = list(self._changes.values())
-            await patiently(lambda: self._target.txn(then=changes))
+            await with_retries(lambda: self._target.txn(then=changes))
             self.total += len(changes)
             self._changes.clear()
             self._bytes = 0
 
-    async def tell(self) -> None:
+    async def report(self) -> None:
         while True:
-            await asyncio.sleep(TOLD_SECONDS)
+            await asyncio.sleep(REPORT_SECONDS)
             write(str(self.total))
             flush()
 
 
-async def patiently(call: Callable[[], Awaitable[object]]) -> None:
-    """Repeat a call until the other cluster answers. That it does not answer is reported once."""
-    told = False
+async def with_retries(call: Callable[[], Awaitable[object]]) -> None:
+    """Retry a call until the destination responds. The first failure is reported on stderr."""
+    reported = False
     while True:
         try:
             await call()
@@ -148,7 +147,7 @@ async def patiently(call: Callable[[], Awaitable[object]]) -> None:
         except (errors.Unavailable, errors.Overloaded) as error:
             if isinstance(error, errors.NoSpace):
                 raise
-            if not told:
-                print(f"the other cluster does not answer, trying again: {error}", file=sys.stderr)
-                told = True
+            if not reported:
+                print(f"the destination cluster is unavailable, retrying: {error}", file=sys.stderr)
+                reported = True
         await asyncio.sleep(RETRY_SECONDS)

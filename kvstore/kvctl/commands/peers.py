@@ -15,19 +15,20 @@ from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
 TITLES: Final = ("ID", "NAME", "ROLE", "VERSION", "ZONE", "LAG", "REACHES", "NEXT")
-LOOK_SECONDS: Final = 1.0
-CLEAR: Final = "\x1b[H\x1b[J"  # the terminal
+POLL_SECONDS: Final = 1.0
+CLEAR: Final = "\x1b[H\x1b[J"  # clears the terminal
 
 
 async def peers(
     session: Session,
     watch: Annotated[
-        bool, typer.Option("--watch", help="Go on until Ctrl-C; if not on a terminal, print only what changes.")
+        bool,
+        typer.Option("--watch", help="Refresh until Ctrl-C. Without a terminal, print only when something changes."),
     ] = False,
 ) -> None:
-    """Show how the members see each other: who reaches whom and since when, who lags, and what the autopilot does next.
+    """Show connectivity between members, replication lag, and the autopilot's next step.
 
-    It works without a leader, too. LAG is in log entries.
+    This also works without a leader. LAG is measured in log entries.
 
     Examples:
 
@@ -43,28 +44,28 @@ async def peers(
                 found = await client.peers()
             except Unimplemented:
                 raise Failure(
-                    "these members are of a version without `kvctl peers`; name an upgraded one with --endpoints"
+                    "these members are too old for `kvctl peers`; use --endpoints to name an upgraded member"
                 ) from None
             except Unavailable as error:
                 if not watch:
                     raise
                 print(await session.reason(error), file=sys.stderr)
-                await asyncio.sleep(LOOK_SECONDS)
+                await asyncio.sleep(POLL_SECONDS)
                 continue
-            news = [_lasting(one) for one in found.peers]
-            if news != before or is_screen:
-                before = news
+            current = [_stable_fields(one) for one in found.peers]
+            if current != before or is_screen:
+                before = current
                 if is_screen:
                     sys.stdout.buffer.write(CLEAR.encode())
                 _write(found, WriteOut.TABLE if is_screen else session.write_out)
                 flush()
             if not watch:
                 return
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
 
-def _lasting(peer: Peer) -> tuple[Any, ...]:
-    """What is news if it changes: neither times nor the lag."""
+def _stable_fields(peer: Peer) -> tuple[Any, ...]:
+    """Return the fields whose change triggers new output, which excludes durations and lag."""
     links = {link.member_id: link.answers for link in peer.links}
     return peer.member.id, peer.member.name, _role(peer), peer.version, peer.zone, links
 
@@ -102,7 +103,7 @@ def _role(peer: Peer) -> str:
 
 
 def _reaches(peer: Peer, names: dict[int, str]) -> str:
-    """Those that it does not reach are named, since there are few of them or they matter."""
+    """Summarize a member's links, naming only the peers that it cannot reach."""
     links = peer.links
     lost = [
         f"{names.get(one.member_id, f'{one.member_id:x}')} ({_time(one.seconds)})" for one in links if not one.answers
@@ -113,7 +114,7 @@ def _reaches(peer: Peer, names: dict[int, str]) -> str:
 
 
 def _time(seconds: float) -> str:
-    """For people: 12s, 5m, 3h, 2d."""
+    """Format a duration briefly: 12s, 5m, 3h, 2d."""
     for unit, size in (("d", 86400), ("h", 3600), ("m", 60)):
         if seconds >= 2 * size:
             return f"{seconds // size:.0f}{unit}"

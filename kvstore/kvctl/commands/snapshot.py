@@ -17,11 +17,11 @@ from kvstore.kvctl.settings import WriteOut
 
 async def snapshot_save(
     session: Session,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="The file to write. An older one is replaced.")],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The file to write. An existing file is replaced.")],
 ) -> None:
-    """Save the data of one member to a file: keys and their revisions since the last compaction, leases and users.
+    """Save a snapshot of one member: keys, their revisions since the last compaction, leases and users.
 
-    `kvstore restore` and `etcdutl snapshot restore` start a new cluster from it. The file is called FILE.part until it
+    `kvstore restore` or `etcdutl snapshot restore` creates a new cluster from the file. It is named FILE.part until it
     is complete.
 
     Example:
@@ -30,7 +30,7 @@ async def snapshot_save(
     """
     session.simple_or_json("snapshot save")
     size = 0
-    with _arriving(file) as out, Progress("save", None, in_bytes=True) as progress:
+    with _partial_file(file) as out, Progress("save", None, in_bytes=True) as progress:
         async with session.client() as client, aclosing(client.snapshot()) as parts:
             async for piece in parts:
                 if not size:
@@ -45,8 +45,8 @@ async def snapshot_save(
 
 
 @contextmanager
-def _arriving(file: Path) -> Iterator[IO[bytes]]:
-    """FILE.part, which replaces FILE at the end of the block, or is deleted if the block fails."""
+def _partial_file(file: Path) -> Iterator[IO[bytes]]:
+    """Yield FILE.part, which replaces FILE when the block exits, or is deleted if the block fails."""
     part = file.with_name(file.name + ".part")
     try:
         with open(part, "wb", opener=_private) as out:
@@ -61,13 +61,13 @@ def _arriving(file: Path) -> Iterator[IO[bytes]]:
 
 
 def _private(path: str, flags: int) -> int:
-    """Readable by its owner only, because it holds stored values and hashes of passwords."""
+    """Create the file readable only by its owner, because it contains values and password hashes."""
     return os.open(path, flags, 0o600)
 
 
 async def snapshot_status(
     session: Session,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="The snapshot file, of kvstore or etcd.")],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="A kvstore or etcd snapshot file.")],
 ) -> None:
     """Check a snapshot file, and print its hash, newest revision, number of keys and size, as etcdutl does.
 
@@ -108,7 +108,7 @@ async def snapshot_status(
 
 
 def sync_folder(path: Path) -> None:
-    """Make the names of its files durable."""
+    """Fsync a directory, which makes its entries durable."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)

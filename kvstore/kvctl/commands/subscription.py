@@ -19,11 +19,13 @@ if TYPE_CHECKING:
 
 
 TITLES: Final = ("NAME", "READS", "WAITING", "DELAYED", "RUNNING", "PARKED", "READERS")
-COUNTED: Final = 10_000  # from there on there may be more
+COUNTED: Final = 10_000  # the server stops counting waiting messages here
 
 
 async def subscription_list(session: Session) -> None:
-    """Print the subscriptions with many readers, and how many messages each has still to read.
+    """List the consumer groups and their backlog.
+
+    In the output, "parked" counts dead letters and "readers" counts consumers.
 
     Examples:
 
@@ -41,9 +43,7 @@ async def subscription_list(session: Session) -> None:
         else:
             name, reads, waiting, delayed, running, parked, readers = _row(one)
             counts = f"{waiting} waiting, {delayed} delayed, {running} running, {parked} parked, {readers} readers"
-            missed = (
-                f"; history had forgotten some before revision {one.missed_revision}" if one.missed_revision else ""
-            )
+            missed = f"; some messages were pruned before revision {one.missed_revision}" if one.missed_revision else ""
             write(f"{name}: {counts} of {reads}{missed}")
 
 
@@ -57,18 +57,20 @@ def _row(one: "SubscriptionInfo") -> tuple[str, ...]:
 
 async def subscription_set(
     session: Session,
-    name: Annotated[str, typer.Argument(help="The name of the subscription.")],
-    key: Annotated[str, typer.Argument(help="Read the changes of this key.", show_default=False)] = "",
+    name: Annotated[str, typer.Argument(help="The name of the consumer group.")],
+    key: Annotated[str, typer.Argument(help="Consume the changes to this key.", show_default=False)] = "",
     prefix: Prefix = False,
-    topic: Annotated[str, typer.Option(help="Read this topic, or all with such a name: * is any text.")] = "",
-    from_: Annotated[str, when("--from", "Begin with the messages since then")] = "",
-    only_new: Annotated[bool, typer.Option("--only-new", help="Begin with the next message.")] = False,
-    retries: Annotated[int, typer.Option(min=0, help="How often a message is tried again before it is parked.")] = 3,
-    backoff: Annotated[float, typer.Option(min=0, help="Seconds before the first of these, then twice as many.")] = 1,
+    topic: Annotated[str, typer.Option(help="Consume this topic, or all topics that match a pattern with *.")] = "",
+    from_: Annotated[str, when("--from", "Start with the messages since this point")] = "",
+    only_new: Annotated[bool, typer.Option("--only-new", help="Start with the next new message.")] = False,
+    retries: Annotated[int, typer.Option(min=0, help="Number of retries before a message is dead-lettered.")] = 3,
+    backoff: Annotated[
+        float, typer.Option(min=0, help="Seconds before the first retry. The delay doubles with each retry.")
+    ] = 1,
 ) -> None:
-    """Make a subscription with many readers, or change one.
+    """Create or update a consumer group.
 
-    It goes on where it was, unless --from or --only-new says otherwise. A new one begins with the first message.
+    An existing group keeps its offset unless --from or --only-new is given. A new group starts at the first message.
 
     Examples:
 
@@ -97,12 +99,16 @@ async def subscription_set(
 
 async def subscription_dead_letters(
     session: Session,
-    name: Annotated[str, typer.Argument(help="The name of the subscription.")],
-    ids: Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="Only these.", show_default=False)] = None,
-    retry: Annotated[bool, typer.Option("--retry", help="Have them read again.")] = False,
-    discard: Annotated[bool, typer.Option("--discard", help="Throw them away.")] = False,
+    name: Annotated[str, typer.Argument(help="The name of the consumer group.")],
+    ids: Annotated[
+        list[str] | None, typer.Argument(metavar="[ID]...", help="Select only these dead letters.", show_default=False)
+    ] = None,
+    retry: Annotated[bool, typer.Option("--retry", help="Redeliver the selected messages.")] = False,
+    discard: Annotated[bool, typer.Option("--discard", help="Discard the selected messages.")] = False,
 ) -> None:
-    """Print the messages that have failed too often, and why. They are kept for a week.
+    """List, retry or discard the dead letters of a consumer group.
+
+    A message is dead-lettered when it has used up its retries. Dead letters are kept for a week.
 
     Examples:
 
@@ -130,9 +136,9 @@ async def subscription_dead_letters(
 
 
 async def subscription_delete(
-    session: Session, name: Annotated[str, typer.Argument(help="The name of the subscription.")]
+    session: Session, name: Annotated[str, typer.Argument(help="The name of the consumer group.")]
 ) -> None:
-    """Delete a subscription with many readers, and what is parked in it. The messages stay in their topic."""
+    """Delete a consumer group and its dead letters. The messages remain in their topic."""
     session.simple_or_json("subscription delete")
     async with session.client() as client:
         await client.tasks.delete_subscription(name)

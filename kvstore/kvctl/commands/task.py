@@ -27,13 +27,13 @@ if TYPE_CHECKING:
 
 PAGE_TASKS: Final = 1000
 
-ASK_SECONDS: Final = 30.0  # for the end of a task, at a time
+WAIT_SECONDS: Final = 30.0  # timeout of each request that waits for a task to complete
 
-LOOK_SECONDS: Final = 1.0  # workers tell no more often how far they are
-WATCHED_MAX: Final = 100  # when none is named
+POLL_SECONDS: Final = 1.0  # workers report progress at most this often
+WATCHED_MAX: Final = 100  # applies when no task ID is given
 _SHARE: Final = re.compile(r"(\d+(?:\.\d+)?) ?(?:%|(?:/|of) ?(\d+(?:\.\d+)?))")  # 40%, 4/10, 4 of 10
 
-AT_ONCE: Final = 100  # requests
+RETRY_CONCURRENCY: Final = 100  # requests
 
 
 class State(StrEnum):
@@ -51,7 +51,7 @@ TASK_TITLES: Final = ("ID", "STATE", "QUEUE", "NAME", "ATTEMPT", "TIME", "PROGRE
 
 
 async def find(client: "Client", queue: str, state: str, page_tasks: int = PAGE_TASKS) -> AsyncIterator["TaskInfo"]:
-    """All tasks of a queue that are in a state; "" is any."""
+    """Yield all tasks in `queue` that are in `state`. An empty string matches any queue or state."""
     after = ""
     while True:
         page, after = await client.tasks.find(queue, state, limit=page_tasks, after=after)
@@ -68,7 +68,7 @@ def task_row(task: "TaskInfo") -> tuple[str, ...]:
 
 
 def note(task: "TaskInfo") -> str:
-    """In a line: how far it is, or why its last attempt failed, which is the last line of a traceback."""
+    """Return a one-line summary: the task's progress, or the last line of its last error."""
     return escaped(task.progress or task.error.strip().rpartition("\n")[2])
 
 
@@ -95,61 +95,72 @@ def _field(value: Any) -> str:
     return quote(value) if isinstance(value, bytes) else str(value)
 
 
-def parse_arguments(verb: str, arguments: list[str]) -> tuple[list[Any], dict[str, Any]]:
-    """Of a task, as JSON: lists, and objects with named ones."""
+def parse_arguments(subcommand: str, arguments: list[str]) -> tuple[list[Any], dict[str, Any]]:
+    """Parse a task's arguments: JSON lists are positional arguments, and JSON objects are keyword arguments."""
     positional: list[Any] = []
     named: dict[str, Any] = {}
     for text in arguments:
         try:
             value = json.loads(text)
         except ValueError as error:
-            raise usage(f"{verb}: {text!r} is not JSON: {error}") from None
+            raise usage(f"{subcommand}: {text!r} is not JSON: {error}") from None
         if isinstance(value, list):
             positional += value
         elif isinstance(value, dict):
             named |= value
         else:
-            raise usage(f"{verb}: {text!r} is neither a list nor an object; want for example '[{text}]'")
+            raise usage(f"{subcommand}: {text!r} is neither a list nor an object; use for example '[{text}]'")
     return positional, named
 
 
 async def task_submit(
     session: Session,
-    name: Annotated[str, typer.Argument(help="The task's name: that of the function to run.")],
+    name: Annotated[str, typer.Argument(help="The name of the task function to run.")],
     arguments: Annotated[
         list[str] | None,
-        typer.Argument(help="Its arguments as JSON: a list, an object with named ones, or both.", show_default=False),
+        typer.Argument(
+            help="Arguments as JSON: a list of positional arguments, an object of keyword arguments, or both.",
+            show_default=False,
+        ),
     ] = None,
-    queue: Annotated[str, typer.Option(help="The queue to put it in.")] = "default",
+    queue: Annotated[str, typer.Option(help="The queue to submit the task to.")] = "default",
     priority: Annotated[int, typer.Option(min=0, max=255, help="Tasks with a higher priority start first.")] = 0,
-    delay: Annotated[str, typer.Option(help="How long to wait before it may start, such as 90s or 1h30m.")] = "0",
+    delay: Annotated[str, typer.Option(help="Delay before the task may start, such as 90s or 1h30m.")] = "0",
     unique_key: Annotated[
-        str, typer.Option(help="While a task of the queue has this key, no second one is made with it.")
+        str, typer.Option(help="Deduplication key: no new task is created while a task in the queue holds this key.")
     ] = "",
     retries: Annotated[
-        int | None, typer.Option(min=0, help="How often to try again when an attempt fails.", show_default="3")
+        int | None, typer.Option(min=0, help="Number of retries after a failed attempt.", show_default="3")
     ] = None,
     backoff: Annotated[
         str,
-        typer.Option(help="How long to wait before the first retry; each further wait is longer.", show_default="1s"),
+        typer.Option(help="Delay before the first retry. Later delays grow.", show_default="1s"),
     ] = "0",
-    backoff_max: Annotated[str, typer.Option(help="The longest wait before a retry.", show_default="10m")] = "0",
-    run_timeout: Annotated[str, typer.Option(help="How long an attempt may take; 0: no limit.")] = "0",
+    backoff_max: Annotated[str, typer.Option(help="Maximum delay before a retry.", show_default="10m")] = "0",
+    run_timeout: Annotated[str, typer.Option(help="Time limit for each attempt; 0 means no limit.")] = "0",
     heartbeat_timeout: Annotated[
-        str, typer.Option(help="How long an attempt may be silent; 0: as long as its worker is alive.")
+        str,
+        typer.Option(
+            help="Fail an attempt that sends no heartbeat for this long; 0 waits for as long as its worker is alive."
+        ),
     ] = "0",
-    start_timeout: Annotated[str, typer.Option(help="Fail if no worker takes it in this time; 0: no limit.")] = "0",
+    start_timeout: Annotated[
+        str, typer.Option(help="Fail the task if no worker starts it within this time; 0 means no limit.")
+    ] = "0",
     keep: Annotated[
-        str, typer.Option(help="How long to keep it and its result after its end.", show_default="24h; failed: 168h")
+        str,
+        typer.Option(
+            help="How long to retain the task and its result after it completes.", show_default="24h; failed: 168h"
+        ),
     ] = "0",
     id_: Annotated[
-        str, typer.Option("--id", help="The id to give it. If there is a task with this id, no second one is made.")
+        str, typer.Option("--id", help="The task ID. If a task with this ID exists, no new task is created.")
     ] = "",
     wait: Annotated[
-        bool, typer.Option("--wait", help="Wait for its end, and print its result instead of its id.")
+        bool, typer.Option("--wait", help="Wait for the task to complete, and print its result instead of its ID.")
     ] = False,
 ) -> None:
-    """Submit a task for a worker to run, and print its id.
+    """Submit a task, and print its ID.
 
     Examples:
 
@@ -180,19 +191,19 @@ async def task_submit(
     async with session.client() as client:
         made = (await client.tasks.submit([task])).ids[0]
         if wait:
-            await _print_end(session, client, made)
+            await _print_result(session, client, made)
         elif session.write_out is WriteOut.JSON:
             write_json({"id": made})
         else:
             write(made)
 
 
-async def _print_end(session: Session, client: "Client", id_: str) -> None:
-    print(f"waiting for task {escaped(id_)}", file=sys.stderr)  # whoever interrupts this can ask for it later
+async def _print_result(session: Session, client: "Client", id_: str) -> None:
+    print(f"waiting for task {escaped(id_)}", file=sys.stderr)  # so that the user can look it up after Ctrl-C
     task: TaskInfo | None = None
     while task is None or task.state not in ENDED:
         with suppress(DeadlineExceeded):
-            task = await client.tasks.get(id_, wait=True, timeout=ASK_SECONDS)
+            task = await client.tasks.get(id_, wait=True, timeout=WAIT_SECONDS)
     if session.write_out is WriteOut.JSON:
         write_json_of(task)
     elif task.result:
@@ -205,11 +216,11 @@ async def task_list(
     session: Session,
     queue: Annotated[str, typer.Option(help="Print only tasks of this queue.")] = "",
     state: Annotated[State | None, typer.Option(help="Print only tasks in this state.")] = None,
-    limit: Annotated[int, typer.Option(min=0, help="Print at most this many tasks; 0: all.")] = 100,
+    limit: Annotated[int, typer.Option(min=0, help="Print at most this many tasks; 0 means no limit.")] = 100,
 ) -> None:
-    """Print tasks, also those that have ended, until they are forgotten.
+    """List tasks, including completed tasks that are still retained.
 
-    They are sorted by id, not by time.
+    Tasks are sorted by ID, not by time.
 
     Examples:
 
@@ -222,7 +233,7 @@ async def task_list(
     async with session.client() as client:
         async for task in find(client, queue, state or "", min(limit + 1 if limit else PAGE_TASKS, PAGE_TASKS)):
             if limit and count == limit:
-                print("there are more; see --limit", file=sys.stderr)
+                print("there are more tasks; see --limit", file=sys.stderr)
                 break
             count += 1
             if session.write_out is WriteOut.JSON:
@@ -237,8 +248,8 @@ async def task_list(
         write_table(TASK_TITLES, rows)
 
 
-async def task_show(session: Session, id_: Annotated[str, typer.Argument(metavar="ID", help="The task's id.")]) -> None:
-    """Print everything about a task: its arguments, its state, and its result or last error.
+async def task_show(session: Session, id_: Annotated[str, typer.Argument(metavar="ID", help="The task ID.")]) -> None:
+    """Print a task's arguments, state, and result or last error.
 
     Example:
 
@@ -287,12 +298,14 @@ def _text(data: bytes) -> str:
 async def task_watch(
     session: Session,
     ids: Annotated[
-        list[str] | None, typer.Argument(metavar="[ID]...", help="Which tasks; without an id, those that run now.")
+        list[str] | None,
+        typer.Argument(metavar="[ID]...", help="The tasks to watch. Default: the tasks that are running now."),
     ] = None,
 ) -> None:
-    """Show the progress of tasks until they have ended: bars on a terminal, elsewhere a line for each change.
+    """Show the progress of tasks until they complete.
 
-    The exit code is 1 if one of them failed or was cancelled.
+    A terminal gets progress bars, and other outputs get one line per change. The exit code is 1 if a task failed or was
+    cancelled.
 
     Examples:
 
@@ -314,7 +327,7 @@ async def task_watch(
                 lost += sum(task.state in (State.FAILED, State.CANCELLED) for task in tasks)
                 tasks = [task for task in tasks if task.state not in ENDED]
                 if tasks:
-                    await asyncio.sleep(LOOK_SECONDS)
+                    await asyncio.sleep(POLL_SECONDS)
                     tasks = await asyncio.gather(*[client.tasks.get(task.id) for task in tasks])
     if lost:
         raise Failure(f"tasks that failed or were cancelled: {lost}; see `kvctl task show ID`")
@@ -363,17 +376,15 @@ def _bars() -> Iterator[Show]:
 
 
 def share(progress: str) -> tuple[float, float | None]:
-    """What is done, and of how much, where a worker's text says it."""
+    """Parse (completed, total) from a worker's progress text. The total is None if the text has no such numbers."""
     found = _SHARE.search(progress)
     if found is None:
         return 0, None
     return float(found[1]), float(found[2] or 100) or None
 
 
-async def task_cancel(
-    session: Session, id_: Annotated[str, typer.Argument(metavar="ID", help="The task's id.")]
-) -> None:
-    """Cancel a task, and print the state that it is in now. If it is running, its worker is told to stop it.
+async def task_cancel(session: Session, id_: Annotated[str, typer.Argument(metavar="ID", help="The task ID.")]) -> None:
+    """Cancel a task, and print its new state. If it is running, its worker is asked to stop it.
 
     Example:
 
@@ -390,13 +401,15 @@ async def task_cancel(
 
 async def task_retry(
     session: Session,
-    id_: Annotated[str, typer.Argument(metavar="[ID]", help="The task's id.", show_default=False)] = "",
-    queue: Annotated[str, typer.Option(help="The queue whose tasks to run again, with --all.")] = "",
-    every: Annotated[bool, typer.Option("--all", help="Run all dead tasks of the queue again.")] = False,
+    id_: Annotated[str, typer.Argument(metavar="[ID]", help="The task ID.", show_default=False)] = "",
+    queue: Annotated[str, typer.Option(help="With --all: the queue whose tasks to retry.")] = "",
+    every: Annotated[
+        bool, typer.Option("--all", help="Retry all failed (failed-lettered) tasks in the queue.")
+    ] = False,
 ) -> None:
-    """Run a task again that has failed or was cancelled, or all dead tasks of a queue.
+    """Retry a failed or cancelled task, or all failed tasks in a queue.
 
-    Prints how many tasks will run again. Each has all its attempts again.
+    Prints the number of retried tasks. Each task gets its full number of attempts again.
 
     Examples:
 
@@ -410,7 +423,7 @@ async def task_retry(
     async with session.client() as client:
 
         async def retry(one: str) -> bool:
-            """False: it is no longer dead."""
+            """Return False if the task is no longer in the failed state."""
             try:
                 await client.tasks.retry(one)
             except (NotFound, PreconditionFailed):
@@ -418,10 +431,10 @@ async def task_retry(
             return True
 
         if every:
-            dead = [task.id async for task in find(client, queue, State.FAILED)]
+            failed = [task.id async for task in find(client, queue, State.FAILED)]
             count = 0
-            for at in range(0, len(dead), AT_ONCE):
-                count += sum(await asyncio.gather(*[retry(one) for one in dead[at : at + AT_ONCE]]))
+            for at in range(0, len(failed), RETRY_CONCURRENCY):
+                count += sum(await asyncio.gather(*[retry(one) for one in failed[at : at + RETRY_CONCURRENCY]]))
         else:
             await client.tasks.retry(id_)
             count = 1

@@ -23,18 +23,20 @@ SCHEDULE_TITLES: Final = ("SCHEDULE", "WHEN", "TASK", "QUEUE", "NEXT", "LAST", "
 
 async def task_queue(
     session: Session,
-    name: Annotated[str, typer.Argument(help="The queue; without it, all queues.", show_default=False)] = "",
+    name: Annotated[str, typer.Argument(help="The queue. Default: all queues.", show_default=False)] = "",
     paused: Annotated[
-        bool | None, typer.Option("--pause/--resume", help="Stop or resume giving its tasks to workers.")
+        bool | None, typer.Option("--pause/--resume", help="Pause or resume assigning the queue's tasks to workers.")
     ] = None,
     concurrency: Annotated[
-        int | None, typer.Option(min=0, help="How many of its tasks may run at once; 0: no limit.")
+        int | None, typer.Option(min=0, help="Maximum number of running tasks; 0 means no limit.")
     ] = None,
     rate: Annotated[
-        float | None, typer.Option(min=0, help="How many of its tasks may start in a second; 0: no limit.")
+        float | None, typer.Option(min=0, help="Maximum number of tasks started per second; 0 means no limit.")
     ] = None,
 ) -> None:
-    """Print the tasks and workers of each queue, or change the limits of one. Limits that are not given stay.
+    """Print task and worker counts per queue, or change a queue's limits.
+
+    Limits that are not given stay unchanged. In the output, "dead" counts failed (dead-lettered) tasks.
 
     Examples:
 
@@ -46,13 +48,13 @@ async def task_queue(
     """
     has_limits = not (paused is None and concurrency is None and rate is None)
     if has_limits and not name:
-        raise usage("task queue: name the queue that the limits are for")
+        raise usage("task queue: name the queue whose limits you want to change")
     async with session.client() as client:
         if has_limits:
             await client.tasks.set_queue(name, paused=paused, concurrency=concurrency, rate=rate)
         queues = [queue for queue in await client.tasks.queues() if name in ("", queue.name)]
     if name and not queues and not has_limits:
-        raise Failure(f"there is no queue {name!r}: nothing is in it, and no worker takes from it")
+        raise Failure(f"there is no queue {name!r}: it has no tasks and no workers")
     for queue in queues:
         if session.write_out is WriteOut.JSON:
             write_json_of(queue)
@@ -86,24 +88,30 @@ def _queue_line(queue: "QueueInfo") -> str:
 
 async def task_schedule(
     session: Session,
-    name: Annotated[str, typer.Argument(help="The schedule; without it, all are printed.", show_default=False)] = "",
-    task: Annotated[str, typer.Argument(help="The task's name: that of the function to run.", show_default=False)] = "",
+    name: Annotated[
+        str, typer.Argument(help="The schedule's name. Default: list all schedules.", show_default=False)
+    ] = "",
+    task: Annotated[str, typer.Argument(help="The name of the task function to run.", show_default=False)] = "",
     arguments: Annotated[
-        list[str] | None, typer.Argument(help="Its arguments, as for `task submit`.", show_default=False)
+        list[str] | None, typer.Argument(help="The task's arguments, as for `task submit`.", show_default=False)
     ] = None,
-    cron: Annotated[str, typer.Option(help="When: minute hour day month weekday, such as '0 3 * * MON-FRI'.")] = "",
-    every: Annotated[str, typer.Option(help="Or how often, such as 10m.")] = "",
+    cron: Annotated[
+        str, typer.Option(help="Cron expression (minute hour day month weekday), such as '0 3 * * MON-FRI'.")
+    ] = "",
+    every: Annotated[str, typer.Option(help="Fixed interval, such as 10m, instead of --cron.")] = "",
     time_zone: Annotated[
         str, typer.Option(help="The time zone of --cron, such as Europe/Berlin.", show_default="UTC")
     ] = "",
-    queue: Annotated[str, typer.Option(help="The queue to put its tasks in.")] = "default",
+    queue: Annotated[str, typer.Option(help="The queue to submit the tasks to.")] = "default",
     overlap: Annotated[
-        bool, typer.Option("--overlap", help="Make a task also while the one before has not ended.")
+        bool, typer.Option("--overlap", help="Submit a task even if the previous one has not completed.")
     ] = False,
-    paused: Annotated[bool, typer.Option("--paused", help="Store it, but make no tasks.")] = False,
-    delete: Annotated[bool, typer.Option("--delete", help="Delete the schedule. Its tasks stay.")] = False,
+    paused: Annotated[bool, typer.Option("--paused", help="Store the schedule, but do not submit tasks.")] = False,
+    delete: Annotated[
+        bool, typer.Option("--delete", help="Delete the schedule. Tasks that it already submitted remain.")
+    ] = False,
 ) -> None:
-    """Have a task made again and again, or print the schedules that do so.
+    """Create, delete or list recurring tasks.
 
     Examples:
 
@@ -131,7 +139,7 @@ async def task_schedule(
                 may_overlap=overlap,
             )
         elif cron or every:
-            raise usage("task schedule: name the task that is to be made")
+            raise usage("task schedule: name the task to schedule")
         found = [schedule for schedule in await client.tasks.schedules() if name in ("", schedule.name)]
     for schedule in found:
         if session.write_out is WriteOut.JSON:

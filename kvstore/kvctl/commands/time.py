@@ -16,12 +16,15 @@ from kvstore.kvctl.settings import WriteOut
 async def time(
     session: Session,
     correct: Annotated[
-        bool, typer.Option("--correct", help="Set a time that has run ahead back to that of the clocks. Needs root.")
+        bool,
+        typer.Option(
+            "--correct", help="If the cluster time has run ahead, reset it to the members' clocks. Requires root."
+        ),
     ] = False,
 ) -> None:
-    """Show the cluster's time and the skew of each member's clock, or correct a time that has run ahead.
+    """Show the cluster time and each member's clock skew, or correct a cluster time that has run ahead.
 
-    Differences are from the time that a majority of the voters' clocks confirms. A positive one means ahead.
+    Differences are relative to the time that a majority of the voters' clocks confirms. Positive means ahead.
 
     Examples:
 
@@ -35,7 +38,7 @@ async def time(
             corrected = await client.correct_time() if correct else None
             found = await client.cluster_time()
         except Unimplemented:
-            raise Failure("this member is of a version without `kvctl time`: upgrade it") from None
+            raise Failure("this member is too old for `kvctl time`: upgrade it") from None
     if session.write_out is WriteOut.JSON:
         write_json(_json(found) | ({} if corrected is None else {"corrected_seconds": corrected}))
         return

@@ -16,7 +16,7 @@ from kvstore.kvctl.settings import WriteOut
 
 
 async def topic_list(session: Session) -> None:
-    """Print the names of all topics that have messages."""
+    """List all topics that have messages."""
     session.simple_or_json("topic list")
     async with session.client() as client:
         names = await client.topics()
@@ -29,12 +29,20 @@ async def topic_list(session: Session) -> None:
 
 async def topic_publish(
     session: Session,
-    topic: Annotated[str, typer.Argument(metavar="TOPIC[/KEY]", help="Messages with the same key are read in order.")],
-    value: Annotated[str | None, typer.Argument(help="The message; read from stdin if it is missing or -.")] = None,
-    header: Annotated[list[str] | None, typer.Option(metavar="NAME=TEXT", help="A header; may be repeated.")] = None,
-    id_: Annotated[str, typer.Option("--id", help="Publish a message with this id once in ten minutes.")] = "",
+    topic: Annotated[
+        str,
+        typer.Argument(
+            metavar="TOPIC[/KEY]",
+            help="The topic and an optional key. Messages with the same key are consumed in order.",
+        ),
+    ],
+    value: Annotated[str | None, typer.Argument(help="The message. Read from stdin if omitted or -.")] = None,
+    header: Annotated[list[str] | None, typer.Option(metavar="NAME=TEXT", help="A message header. Repeatable.")] = None,
+    id_: Annotated[
+        str, typer.Option("--id", help="Idempotency key: another message with this ID within ten minutes is dropped.")
+    ] = "",
     expected: Annotated[
-        int | None, typer.Option(min=0, help="Publish only if the key has had so many messages.")
+        int | None, typer.Option(min=0, help="Publish only if the key has had exactly this many messages.")
     ] = None,
 ) -> None:
     """Publish a message, and print its revision.
@@ -48,7 +56,7 @@ async def topic_publish(
     session.simple_or_json("topic publish")
     headers = dict(one.partition("=")[::2] for one in header or ())
     if any("=" not in one for one in header or ()):
-        raise usage("topic publish: a header is NAME=TEXT")
+        raise usage("topic publish: --header must be NAME=TEXT")
     name, _, key = topic.partition("/")
     try:
         async with session.client() as client:
@@ -65,9 +73,9 @@ async def topic_publish(
 async def topic_follow(
     session: Session,
     topic: Annotated[str, typer.Argument(help="The name of the topic.")],
-    from_: Annotated[str, when("--from", "Print the messages since then first")] = "",
+    from_: Annotated[str, when("--from", "First print the messages since this point")] = "",
 ) -> None:
-    """Print each new message of a topic, until Ctrl-C.
+    """Print new messages on a topic, until Ctrl-C.
 
     Examples:
 
@@ -84,9 +92,9 @@ async def topic_follow(
         begin = point("from_", from_)
         if not begin:
             begin = {"from_revision": (await client.get(key)).header.revision + 1}
-        async for news in client.follow(key, prefix=True, **begin, only="PUT"):
-            if isinstance(news, Change):
-                message = Message.of(news)
+        async for item in client.follow(key, prefix=True, **begin, only="PUT"):
+            if isinstance(item, Change):
+                message = Message.of(item)
                 if session.write_out is WriteOut.JSON:
                     write_json(message_json(message))
                 else:
@@ -106,7 +114,7 @@ def message_line(message: Message) -> str:
 
 
 def message_json(message: Message) -> dict[str, Any]:
-    """Key and value in base64, as everywhere."""
+    """Return a message as JSON fields, with the key and value in base64."""
     return present(
         topic=message.topic,
         revision=message.change.revision,

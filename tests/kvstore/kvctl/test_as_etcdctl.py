@@ -73,16 +73,16 @@ def test_reads_of_one_format(filled: Cluster, arguments: list[str]) -> None:
 
 
 @pytest.mark.parametrize("write_out", [*FORMATS, "table"])
-@pytest.mark.parametrize("verb", ["status", "hashkv", "health"])
-def test_endpoints(filled: Cluster, write_out: str, verb: str) -> None:
+@pytest.mark.parametrize("subcommand", ["status", "hashkv", "health"])
+def test_endpoints(filled: Cluster, write_out: str, subcommand: str) -> None:
     def lines(outcome: bytes) -> list[bytes]:
         # Both ask all at once; etcdctl prints health in the order of the answers. Widths follow the times.
         outcome = re.sub(rb',"(storageVersion|dbSizeQuota)":("[^"]*"|\d+)', b"", outcome)  # etcdctl 3.6 prints these
         return sorted(re.sub(rb"[ -]+", b" ", steady(outcome)).replace(b'"health"', b'"health"').splitlines())
 
-    arguments = ["endpoint", verb, "-w", write_out]
+    arguments = ["endpoint", subcommand, "-w", write_out]
     ours, theirs = kvctl(filled, *arguments).ok(), etcdctl(filled, arguments).ok()
-    if verb == "health" and write_out == "json":
+    if subcommand == "health" and write_out == "json":
         assert sorted(re.findall(rb"\{[^}]*\}", steady(ours))) == sorted(re.findall(rb"\{[^}]*\}", steady(theirs)))
     else:
         assert lines(ours) == lines(theirs)
@@ -154,10 +154,10 @@ async def test_watch(cluster: Cluster, write_out: str) -> None:
 
 
 def test_compaction_under_both_names(cluster: Cluster) -> None:
-    for verb in ("compact", "compaction"):
+    for subcommand in ("compact", "compaction"):
         header = kvctl(cluster, "put", "x", "1", "-w", "fields").ok()
         [revision] = re.findall(rb'"Revision" : (\d+)', header)
-        assert kvctl(cluster, verb, revision.decode()).ok() == b"compacted revision " + revision + b"\n"
+        assert kvctl(cluster, subcommand, revision.decode()).ok() == b"compacted revision " + revision + b"\n"
         kvctl(cluster, "get", "x", "--rev=1").failed(1, "required revision has been compacted", "kvctl history")
 
 

@@ -48,9 +48,9 @@ def test_an_expired_certificate_is_named(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr(certificates, "VALID", datetime.timedelta(minutes=-1))
     expired = certificates.Authority(tmp_path, "old").sign("server")
     with greeting(expired) as url:
-        for verb in (["get", "k"], ["endpoint", "status"], ["endpoint", "health"]):
-            outcome = run("kvctl", f"--endpoints={url}", f"--cacert={tmp_path / 'old.pem'}", *verb)
-            assert "certificate has expired" in outcome.error, verb
+        for subcommand in (["get", "k"], ["endpoint", "status"], ["endpoint", "health"]):
+            outcome = run("kvctl", f"--endpoints={url}", f"--cacert={tmp_path / 'old.pem'}", *subcommand)
+            assert "certificate has expired" in outcome.error, subcommand
 
 
 def test_a_refused_connection_is_named() -> None:

@@ -60,11 +60,11 @@ def kvctl(member: RunningMember, capfd: pytest.CaptureFixture[str]) -> Kvctl:
     return run
 
 
-async def test_the_verb_from_before_the_group(kvctl: Kvctl) -> None:
+async def test_the_subcommand_from_before_the_group(kvctl: Kvctl) -> None:
     lines = (await kvctl("history", "c/a")).out.splitlines()
     assert [line.split("\t")[3:] for line in lines] == [["PUT", "c/a", "1"], ["PUT", "c/a", "2"]]
     assert (await kvctl("history", "--from", "4", "-w", "json")).documents[0]["type"] == 1
-    assert await kvctl("history", "--", "log") == Outcome(0, "", ""), "a key with the name of a verb"
+    assert await kvctl("history", "--", "log") == Outcome(0, "", ""), "a key with the name of a subcommand"
 
 
 async def test_log_in_pages(kvctl: Kvctl) -> None:
@@ -222,7 +222,9 @@ async def test_retention(kvctl: Kvctl, member: RunningMember) -> None:
     shown = (await kvctl("history", "retention")).out
     assert "retention: none, everything is kept\nhistory takes " in shown
     assert "begins at revision 1, which is before the first change\n" in shown
-    assert "retention: 10 GB and 30 days\n" in (await kvctl("history", "retention", "--size", "10GB", "--age", "30d")).out
+    assert (
+        "retention: 10 GB and 30 days\n" in (await kvctl("history", "retention", "--size", "10GB", "--age", "30d")).out
+    )
     await kvctl("history", "retention", "--size", "0")
     await member.server.history.forget()
     [found] = (await kvctl("history", "retention", "-w", "json")).documents

@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from kvstore.kvctl.commands import check
-from kvstore.kvctl.commands.check import Outcome, judge
+from kvstore.kvctl.commands.check import Outcome, evaluate
 from kvstore.kvctl.main import build
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.rpc_pb2_grpc import KVStub
@@ -115,15 +115,15 @@ def test_check_perf(cluster: Cluster) -> None:
 
 def test_what_passes() -> None:
     good = Outcome(1.0, [0.1] * 150, {})
-    assert judge(good, 150)[1]
-    assert judge(good, 150)[0][0] == "PASS: Throughput is 151 writes/s"
+    assert evaluate(good, 150)[1]
+    assert evaluate(good, 150)[0][0] == "PASS: Throughput is 151 writes/s"
     for bad, text in [
         (Outcome(1.0, [0.1] * 135, {}), "FAIL: Throughput too low: 136 writes/s"),
         (Outcome(1.0, [0.1] * 149 + [0.51], {}), "Slowest request took too long: 0.510000s"),
         (Outcome(1.0, [0.0, 0.3] * 75, {}), "Stddev too high: 0.150000s"),
         (Outcome(1.0, [0.1] * 150, {"x": 2}), "FAIL: ERROR(x) -> 2"),
     ]:
-        lines, passed = judge(bad, 150)
+        lines, passed = evaluate(bad, 150)
         assert text in lines
         assert not passed
 

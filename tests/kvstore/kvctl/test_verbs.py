@@ -1,4 +1,4 @@
-"""What is kvctl's own: exit codes, errors, options before and behind the verb, completion, history."""
+"""What is kvctl's own: exit codes, errors, options before and behind the subcommand, completion, history."""
 
 import json
 import subprocess
@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from kvstore.kvctl.main import ALIASES, GROUPS, VERBS, build
+from kvstore.kvctl.main import ALIASES, GROUPS, SUBCOMMANDS, build
 from tests.kvstore.client.clusters import Cluster
 from tests.kvstore.kvctl.processes import environment, kvctl, program, run
 from tests.support.ports import free_ports
@@ -35,7 +35,7 @@ def test_a_delete_in_chunks_is_many_changes(cluster: Cluster) -> None:
     assert done["header"]["revision"] == before + 3
 
 
-def test_global_options_stand_before_or_behind_the_verb(cluster: Cluster) -> None:
+def test_global_options_stand_before_or_behind_the_subcommand(cluster: Cluster) -> None:
     endpoints = ",".join(cluster.endpoints)
     assert run("kvctl", "put", "g", "1", "--endpoints", endpoints).ok() == b"OK\n"
     before = run("kvctl", "--endpoints", endpoints, "-w", "json", "get", "g").ok()
@@ -105,8 +105,8 @@ def test_an_unhealthy_endpoint_is_told_beside_the_healthy(cluster: Cluster) -> N
 
 def test_endpoints_of_the_whole_cluster(cluster: Cluster) -> None:
     one = f"--endpoints={cluster.endpoints[0]}"
-    for verb in ("status", "hashkv", "health"):
-        lines = run("kvctl", one, "endpoint", verb, "--cluster").ok().decode().splitlines()
+    for subcommand in ("status", "hashkv", "health"):
+        lines = run("kvctl", one, "endpoint", subcommand, "--cluster").ok().decode().splitlines()
         assert {line.split(",")[0].split(" ")[0] for line in lines} == {f"http://{url}" for url in cluster.endpoints}
 
 
@@ -152,7 +152,7 @@ def test_completion(tmp_path: object, shell: str) -> None:
         assert file.read().strip() == script.strip()
 
 
-def test_completion_knows_verbs_and_options() -> None:
+def test_completion_knows_subcommands_and_options() -> None:
     def words(line: str) -> list[str]:
         more = {"_KVCTL_COMPLETE": "complete_bash", "COMP_WORDS": line, "COMP_CWORD": str(len(line.split(" ")) - 1)}
         return run("kvctl", **more).out.decode().split()
@@ -164,21 +164,33 @@ def test_completion_knows_verbs_and_options() -> None:
 
 def test_help_has_examples_and_exit_codes() -> None:
     top = run("kvctl", "--help").ok().decode()
-    verbs = ["put", "get", "del", "txn", "watch", "compact", "history", "import", "export", "member list", "version"]
-    for verb in [*verbs, "endpoint status", "endpoint health", "endpoint hashkv", "completion install"]:
-        assert verb.split()[0] in top
-        text = run("kvctl", *verb.split(), "--help").ok().decode()
+    subcommands = [
+        "put",
+        "get",
+        "del",
+        "txn",
+        "watch",
+        "compact",
+        "history",
+        "import",
+        "export",
+        "member list",
+        "version",
+    ]
+    for subcommand in [*subcommands, "endpoint status", "endpoint health", "endpoint hashkv", "completion install"]:
+        assert subcommand.split()[0] in top
+        text = run("kvctl", *subcommand.split(), "--help").ok().decode()
         assert "Exit codes" in text
-        assert f"kvctl {verb}" in text.replace("Usage: kvctl", "") or verb == "version"
+        assert f"kvctl {subcommand}" in text.replace("Usage: kvctl", "") or subcommand == "version"
 
 
-def test_every_verb_of_the_table_can_be_built() -> None:
+def test_every_subcommand_of_the_table_can_be_built() -> None:
     root = build()
     built = {name: root.get_command(None, name) for name in root.list_commands(None)}
     for group in ("history", "check", *GROUPS):
         below = built.pop(group) if group in GROUPS else built[group]
         built |= {f"{group} {name}": below.get_command(None, name) for name in below.list_commands(None)}
-    assert set(built) == {*VERBS, *ALIASES, "snapshot restore"}
+    assert set(built) == {*SUBCOMMANDS, *ALIASES, "snapshot restore"}
     assert all(command.help for command in built.values())
     assert {path for path, command in built.items() if command.hidden} == set(ALIASES)
 
@@ -190,7 +202,7 @@ def test_it_starts_as_a_module_too() -> None:
     assert done.stdout == run("kvctl", "version").ok()
 
 
-def test_a_command_loads_its_own_verb_and_no_grpc() -> None:
+def test_a_command_loads_its_own_subcommand_and_no_grpc() -> None:
     code = (
         "import os, sys; from kvstore.kvctl.main import main\n"
         "slow = ('kvstore.kvctl.commands.', 'grpc', 'google.protobuf', 'tenacity', 'yaml', 'rich')\n"
@@ -202,7 +214,7 @@ def test_a_command_loads_its_own_verb_and_no_grpc() -> None:
     assert output.splitlines()[-1] == b"['kvstore.kvctl.commands.version']"
 
 
-def test_no_verb_loads_grpc_before_it_runs() -> None:
+def test_no_subcommand_loads_grpc_before_it_runs() -> None:
     slow = ("grpc", "google.protobuf", "tenacity", "yaml")
     code = (
         "import importlib, sys; from kvstore.kvctl.main import MODULES\n"
