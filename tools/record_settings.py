@@ -1,5 +1,6 @@
 """Generates the tables of docs/reference/settings.md: `python -m tools.record_settings`. A test keeps them current."""
 
+import textwrap
 from itertools import groupby
 from pathlib import Path
 from typing import Final
@@ -64,7 +65,13 @@ def of_etcd() -> str:
             *("", "| alias | setting |", "|---|---|", *names),
             *("", "These etcd settings are not supported. Any value other than those listed prevents startup:", ""),
             *("| setting | accepted values |", "|---|---|", *refused),
-            *("", "These etcd settings are ignored, with a note in the log where it matters:", "", ignored(), ""),
+            *(
+                "",
+                "These etcd settings are ignored, with a note in the log where it matters:",
+                "",
+                textwrap.fill(ignored(), 120, break_on_hyphens=False),
+                "",
+            ),
         ]
     )
 

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from kvstore.client.txn import Order, SortBy
 
 
+FirstKey: TypeAlias = Annotated[str, typer.Argument(help="The key, or the first key of a range.")]
 RangeEnd: TypeAlias = Annotated[
     str | None, typer.Argument(help="Select the keys from KEY up to, but not including, this key.")
 ]

@@ -81,7 +81,7 @@ def test_serve_help_lists_the_settings() -> None:
     ("arguments", "text"),
     [
         (["serve", "--snapshot-cont=3"], "--snapshot-count"),
-        (["serve", "--cert-file=x"], "--key-file is needed too"),
+        (["serve", "--cert-file=x"], "--key-file is also required"),
         (["serve", "--heartbeat-interval=x"], "'x' is not a whole number"),
         (["local", "--size=0"], "--size"),
         (["sevre"], "serve"),

@@ -78,12 +78,12 @@ def test_the_members_are_sorted_and_one_may_have_two_urls() -> None:
     ("flags", "text"),
     [
         ({"nam": "x"}, "--nam: there is no such setting; did you mean name?"),
-        ({"name": ""}, "cannot be a member's name"),
+        ({"name": ""}, "is not a valid member name"),
         ({"snapshot-count": "many"}, "--snapshot-count: 'many' is not a whole number"),
         ({"snapshot-count": "0"}, "--snapshot-count: must be at least 1, not 0"),
         ({"pre-vote": "maybe"}, "--pre-vote: 'maybe' is neither true nor false"),
         ({"initial-cluster-state": "old"}, "must be one of new, existing"),
-        ({"listen-peer-urls": ""}, "--listen-peer-urls: a URL is needed"),
+        ({"listen-peer-urls": ""}, "--listen-peer-urls: a URL is required"),
         ({"listen-metrics-urls": "unixs:///x"}, "unixs:///x: TLS is not possible there"),
         ({"listen-peer-urls": "unix:///x"}, "a URL such as http://127.0.0.1:2379"),
         ({"listen-metrics-urls": "unix://"}, "a URL such as http://127.0.0.1:2379"),
@@ -93,16 +93,16 @@ def test_the_members_are_sorted_and_one_may_have_two_urls() -> None:
         ({"listen-peer-urls": "http://a"}, "host and port are needed"),
         ({"listen-peer-urls": "http://a:99999"}, "ort"),
         ({"listen-peer-urls": "http://a:1/x"}, "nothing may follow the port"),
-        ({"listen-client-urls": "http://a:2379"}, "--advertise-client-urls is needed too"),
+        ({"listen-client-urls": "http://a:2379"}, "--advertise-client-urls is also required"),
         ({"election-timeout": "400"}, "must be at least 5 times --heartbeat-interval"),
         ({"election-timeout": "60000"}, "must be between 1 and 50000"),
         ({"watch-progress-notify-interval": "soon"}, "is not a duration"),
         ({"initial-cluster": "b=http://b:1"}, "this member, --name=default, is not in it; it has b"),
         ({"initial-cluster": "default=http://b:1"}, "but --initial-advertise-peer-urls is http://localhost:2380"),
-        ({"initial-cluster": "default"}, "name=url is needed"),
+        ({"initial-cluster": "default"}, "expected name=url"),
         ({"initial-cluster": "default=http://b:1,b=http://b:1"}, "the same URL twice"),
         ({"join": "10.0.0.1"}, "--join: '10.0.0.1' is not HOST:PORT"),
-        ({"join": "a:1", "initial-cluster": "default=http://localhost:2380"}, "takes the place of --initial-cluster"),
+        ({"join": "a:1", "initial-cluster": "default=http://localhost:2380"}, "replaces --initial-cluster"),
         ({"wal-dir": "x"}, "--wal-dir=x: not supported by this version"),
         ({"auto-compaction-retention": "-1"}, "'-1' is not a duration"),
         ({"auto-compaction-retention": "1h", "auto-compaction-mode": "revision"}, "'1h' is not a whole number"),
@@ -122,11 +122,11 @@ def test_a_wrong_setting_is_named_with_what_to_do(flags: dict[str, str], text: s
     ("content", "text"),
     [
         ("nme: x", "nme in {file}: there is no such setting; did you mean name?"),
-        ("- a", "must hold `name: value` lines"),
+        ("- a", "must contain `name: value` lines"),
         ("a: [", "is not YAML"),
-        ("name: {a: b}", "must be a text, a number, a list, true or false"),
-        ("client-transport-security: {cert-file: x}", "cert-file in {file}: --key-file is needed too"),
-        ("peer-transport-security: [x]", "peer-transport-security in {file} must hold `name: value` lines"),
+        ("name: {a: b}", "must be a string, a number, a list, true or false"),
+        ("client-transport-security: {cert-file: x}", "cert-file in {file}: --key-file is also required"),
+        ("peer-transport-security: [x]", "peer-transport-security in {file} must contain `name: value` lines"),
         ("peer-transport-security: {cert: x}", "cert in {file}: there is no such setting"),
         ("peer-transport-security: {auto-tls: true}", "auto-tls in {file}: no URL of --listen-peer-urls is https://"),
     ],
@@ -224,20 +224,20 @@ def test_tls_files(flags: dict[str, str], client: TlsFiles | None, peer: TlsFile
         ({**SECURE_PEER, **PAIR}, "https:// needs --peer-cert-file"),
         ({"listen-metrics-urls": "https://a:3"}, "https:// needs --cert-file"),
         ({"listen-client-http-urls": "https://a:3"}, "https:// needs --cert-file"),
-        ({**SECURE, "cert-file": "c"}, "--cert-file: --key-file is needed too"),
-        ({**SECURE, "key-file": "k"}, "--key-file: --cert-file is needed too"),
-        ({"peer-cert-file": "c"}, "--peer-cert-file: --peer-key-file is needed too"),
-        ({**SECURE, **PAIR, "client-cert-auth": "true"}, "--client-cert-auth: --trusted-ca-file is needed too"),
+        ({**SECURE, "cert-file": "c"}, "--cert-file: --key-file is also required"),
+        ({**SECURE, "key-file": "k"}, "--key-file: --cert-file is also required"),
+        ({"peer-cert-file": "c"}, "--peer-cert-file: --peer-key-file is also required"),
+        ({**SECURE, **PAIR, "client-cert-auth": "true"}, "--client-cert-auth: --trusted-ca-file is also required"),
         (
             {**SECURE_PEER, **PEER_PAIR, "peer-client-cert-auth": "true"},
-            "--peer-client-cert-auth: --peer-trusted-ca-file is needed too",
+            "--peer-client-cert-auth: --peer-trusted-ca-file is also required",
         ),
         (
             {**PAIR, "client-cert-auth": "true", "trusted-ca-file": "a"},
-            "--client-cert-auth: nobody is asked for a certificate at http://localhost:2379",
+            "--client-cert-auth: certificates are not checked at http://localhost:2379",
         ),
-        ({**PAIR, "trusted-ca-file": "a"}, "--trusted-ca-file: nobody is asked for a certificate"),
-        ({"trusted-ca-file": "a"}, "--trusted-ca-file: nobody is asked for a certificate"),
+        ({**PAIR, "trusted-ca-file": "a"}, "--trusted-ca-file: certificates are not checked"),
+        ({"trusted-ca-file": "a"}, "--trusted-ca-file: certificates are not checked"),
         ({"client-cert-auth": "maybe"}, "'maybe' is neither true nor false"),
         (
             {**PEER_PAIR, "listen-peer-urls": "https://127.0.0.1:2,http://127.0.0.1:4"},
@@ -245,9 +245,9 @@ def test_tls_files(flags: dict[str, str], client: TlsFiles | None, peer: TlsFile
         ),
         (
             {"listen-metrics-urls": "http://localhost:2379"},
-            "--listen-metrics-urls: http://localhost:2379 is an address of --listen-client-urls already",
+            "--listen-metrics-urls: http://localhost:2379 is already used by --listen-client-urls",
         ),
-        ({"listen-client-http-urls": "http://localhost:2380/"}, "is an address of --listen-client-http-urls already"),
+        ({"listen-client-http-urls": "http://localhost:2380/"}, "is already used by --listen-client-http-urls"),
     ],
 )
 def test_half_of_tls_is_none(flags: dict[str, str], text: str) -> None:
@@ -277,7 +277,7 @@ def test_http_beside_https_is_taken_with_a_note() -> None:
     """As etcd, which ignores the certificate there."""
     config = resolve({**SECURE, **PAIR, "listen-client-http-urls": "http://127.0.0.1:3"}, {})
     assert config.notes == (
-        "--listen-client-http-urls: http://127.0.0.1:3 does not speak TLS, --cert-file has no effect there",
+        "--listen-client-http-urls: http://127.0.0.1:3 does not use TLS, so --cert-file has no effect there",
     )
     assert config.listen_client_http_urls == ("http://127.0.0.1:3",)
 

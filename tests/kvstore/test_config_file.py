@@ -139,7 +139,7 @@ def test_the_file_need_not_say_where_clients_reach_the_member(write: Write) -> N
         "http://localhost:2379",
     )
     [note] = config.notes
-    assert "is http://localhost:2379, as at etcd; clients on other machines cannot use it" in note
+    assert "is http://localhost:2379, as in etcd; clients on other machines cannot use it" in note
 
 
 def test_a_directory_of_a_cluster_without_a_token_is_still_taken(write: Write) -> None:
@@ -210,7 +210,7 @@ def test_as_etcd_the_file_counts_alone(write: Write, by: str) -> None:
     origin = "--config-file" if by == "flag" else "ETCD_CONFIG_FILE"
     assert config.notes == (
         "--quota-backend-bytes, KVSTORE_NAME, ETCD_DATA_DIR, ETCD_SNAPSHOT_COUNT: no effect, because "
-        f"with {origin} only its file counts",
+        f"{origin} overrides all other settings",
     )
 
 

@@ -29,10 +29,10 @@ PEER_ASKED = PEER | {"peer-trusted-ca-file": "a"}
 @pytest.mark.parametrize(
     ("flags", "text"),
     [
-        (CLIENT | {"client-crl-file": "x"}, "--client-crl-file: --trusted-ca-file is needed too"),
-        ({"client-crl-file": "x"}, "--client-crl-file: --trusted-ca-file is needed too"),
-        (PEER | {"peer-crl-file": "x"}, "--peer-crl-file: --peer-trusted-ca-file is needed too"),
-        (PEER | {"peer-cert-allowed-cn": "m"}, "--peer-cert-allowed-cn: --peer-trusted-ca-file is needed too"),
+        (CLIENT | {"client-crl-file": "x"}, "--client-crl-file: --trusted-ca-file is also required"),
+        ({"client-crl-file": "x"}, "--client-crl-file: --trusted-ca-file is also required"),
+        (PEER | {"peer-crl-file": "x"}, "--peer-crl-file: --peer-trusted-ca-file is also required"),
+        (PEER | {"peer-cert-allowed-cn": "m"}, "--peer-cert-allowed-cn: --peer-trusted-ca-file is also required"),
         (PEER | {"peer-cert-allowed-hostname": "m"}, "--peer-cert-allowed-hostname: --peer-trusted-ca-file is needed"),
         (CLIENT | {"client-cert-allowed-hostname": "m"}, "--client-cert-allowed-hostname: --trusted-ca-file is needed"),
         (
@@ -51,20 +51,20 @@ PEER_ASKED = PEER | {"peer-trusted-ca-file": "a"}
             "--auto-tls: --trusted-ca-file contradicts it",
         ),
         ({"self-signed-cert-validity": "0"}, "--self-signed-cert-validity: must be between 1 and 100, not 0"),
-        ({"tls-min-version": "TLS1.1"}, "--tls-min-version: 'TLS1.1' is none of TLS1.2, TLS1.3"),
-        ({"tls-max-version": "1.3"}, "--tls-max-version: '1.3' is none of TLS1.2, TLS1.3"),
+        ({"tls-min-version": "TLS1.1"}, "--tls-min-version: 'TLS1.1' is not one of TLS1.2, TLS1.3"),
+        ({"tls-max-version": "1.3"}, "--tls-max-version: '1.3' is not one of TLS1.2, TLS1.3"),
         (
             {"tls-min-version": "TLS1.3", "tls-max-version": "TLS1.2"},
             "--tls-max-version: TLS1.2 is below --tls-min-version=TLS1.3",
         ),
-        ({"cipher-suites": "NOPE"}, "--cipher-suites: 'NOPE' is no cipher suite that is served"),
-        ({"cipher-suites": "TLS_AES_128_GCM_SHA256"}, "--cipher-suites: it has no suite of TLS1.2"),
+        ({"cipher-suites": "NOPE"}, "--cipher-suites: 'NOPE' is not a supported cipher suite"),
+        ({"cipher-suites": "TLS_AES_128_GCM_SHA256"}, "--cipher-suites: the list has no TLS1.2 suite"),
         (
             {"cipher-suites": "TLS_RSA_WITH_AES_128_GCM_SHA256", "tls-min-version": "TLS1.3"},
-            "--cipher-suites: those of TLS1.3 cannot be chosen",
+            "--cipher-suites: TLS1.3 cipher suites are not configurable",
         ),
-        ({"peer-client-cert-file": "x"}, "--peer-client-cert-file: --peer-client-key-file is needed too"),
-        ({"peer-client-key-file": "x"}, "--peer-client-key-file: --peer-client-cert-file is needed too"),
+        ({"peer-client-cert-file": "x"}, "--peer-client-cert-file: --peer-client-key-file is also required"),
+        ({"peer-client-key-file": "x"}, "--peer-client-key-file: --peer-client-cert-file is also required"),
     ],
 )
 def test_what_is_refused(flags: dict[str, str], text: str) -> None:

@@ -14,6 +14,7 @@ from kvstore.kvctl import formats, printers
 from kvstore.kvctl.arguments import (
     ORDERS,
     SORT_BY,
+    FirstKey,
     FromKey,
     Prefix,
     RangeEnd,
@@ -45,7 +46,7 @@ PRINTERS: Final[dict[WriteOut, Callable[[WatchResponse], None]]] = {
 
 async def put(
     session: Session,
-    key: str,
+    key: Annotated[str, typer.Argument(help="The key.")],
     value: Annotated[str | None, typer.Argument(help="The value. Read from stdin if omitted or -.")] = None,
     lease: Annotated[str, typer.Option(help="Attach the key to this lease (a hexadecimal ID).")] = "0",
     prev_kv: Annotated[bool, typer.Option("--prev-kv", help="Also print the key's previous value.")] = False,
@@ -88,7 +89,7 @@ class Consistency(StrEnum):
 
 async def get(
     session: Session,
-    key: str,
+    key: FirstKey,
     range_end: RangeEnd = None,
     range_end_option: RangeEndOption = None,
     prefix: Prefix = False,
@@ -165,7 +166,7 @@ def _print(result: "GetResult", write_out: WriteOut, count_only: bool, values_on
 
 async def del_(
     session: Session,
-    key: str,
+    key: FirstKey,
     range_end: RangeEnd = None,
     range_end_option: RangeEndOption = None,
     prefix: Prefix = False,
@@ -259,7 +260,7 @@ def _stdin(prompt: bool) -> Iterator[str]:
 
 async def watch(
     session: Session,
-    key: str,
+    key: FirstKey,
     range_end: RangeEnd = None,
     range_end_option: RangeEndOption = None,
     prefix: Prefix = False,

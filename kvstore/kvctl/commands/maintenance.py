@@ -22,7 +22,7 @@ Version = Annotated[str, typer.Argument(help="The target version, such as 3.5.")
 
 async def compact(
     session: Session,
-    revision: int,
+    revision: Annotated[int, typer.Argument(help="The oldest revision to keep readable.")],
     physical: Annotated[
         bool,
         typer.Option(

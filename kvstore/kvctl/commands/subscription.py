@@ -52,7 +52,7 @@ def _row(one: "SubscriptionInfo") -> tuple[str, ...]:
         escaped(one.topic) if one.topic else text_of(one.key) + (f"..{text_of(one.range_end)}" if one.range_end else "")
     )
     waiting = f"{one.waiting}{'+' * (one.waiting >= COUNTED)}"
-    return (escaped(one.name), reads, waiting, *map(str, (one.delayed, one.running, one.parked, one.readers)))
+    return (escaped(one.name), reads, waiting, *map(str, (one.delayed, one.running, one.dead_letters, one.consumers)))
 
 
 async def subscription_set(
@@ -120,7 +120,7 @@ async def subscription_dead_letters(
     if retry and discard:
         raise usage("subscription dead-letters: give either --retry or --discard")
     async with session.client() as client:
-        async for one in client.parked(name):
+        async for one in client.dead_letters(name):
             if ids and one.id not in ids:
                 continue
             if session.write_out is WriteOut.JSON:

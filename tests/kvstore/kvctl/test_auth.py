@@ -98,7 +98,7 @@ def test_tables(guarded: Cluster) -> None:
     assert rows("user", "get", "ann") == [["ROLE"], ["own"]]
     what = [["ROLE", "MAY", "KEY", "RANGE END"], ["own", "readwrite", '"a/"', '"a0"']]
     assert rows("role", "get", "own") == rows("user", "get", "ann", "--detail") == what
-    kvctl(guarded, "--user=root:rootpw", "user", "list", "-w", "fields").failed(2, "prints no fields")
+    kvctl(guarded, "--user=root:rootpw", "user", "list", "-w", "fields").failed(2, "does not support -w fields")
 
 
 def test_failures_say_what_to_do(guarded: Cluster) -> None:
@@ -106,7 +106,7 @@ def test_failures_say_what_to_do(guarded: Cluster) -> None:
     kvctl(guarded, "endpoint", "status").failed(1, "user name is empty", "--user")
     kvctl(guarded, "--user=ann:wrong", "get", "a/1").failed(1, "invalid user ID or password", "--password")
     kvctl(guarded, "--user=ann:secret", "get", "b").failed(1, "permission denied", "kvctl user get")
-    kvctl(guarded, "--password=x", "get", "b").failed(2, "--user is needed too")
+    kvctl(guarded, "--password=x", "get", "b").failed(2, "also requires --user")
     kvctl(guarded, "user", "add", ":x").failed(2, "needs a name")
     kvctl(guarded, "user", "add", "eve", "--interactive=false").failed(2, "empty password")
     kvctl(guarded, "role", "grant-permission", "own", "all", "k").failed(2, "no such permission")

@@ -71,7 +71,7 @@ def test_without_a_majority_the_missing_leader_is_named(tmp_path: Path) -> None:
         cluster.kill(0)
         cluster.kill(1)
         outcome = run("kvctl", f"--endpoints={','.join(cluster.endpoints)}", "get", "k")
-        outcome.failed(3, f"{cluster.endpoints[2]} knows no leader", f"{cluster.endpoints[0]}: ", "refused")
+        outcome.failed(3, f"{cluster.endpoints[2]} has no leader", f"{cluster.endpoints[0]}: ", "refused")
 
 
 def test_a_damaged_snapshot_file_is_refused_before_it_is_restored(tmp_path: Path) -> None:

@@ -119,7 +119,7 @@ async def test_export(kvctl: Kvctl, tmp_path: Path) -> None:
     await kvctl("history", "export", str(tmp_path / "a.jsonl"))
     printed = (await kvctl("history", "log", "-w", "json")).documents
     assert [json.loads(line) for line in (tmp_path / "a.jsonl").read_text().splitlines()] == printed
-    for name, text in (("a.parquet", "pip install pyarrow"), ("a.txt", "ends in .jsonl, .csv, .parquet")):
+    for name, text in (("a.parquet", "pip install pyarrow"), ("a.txt", "must be one of .jsonl, .csv, .parquet")):
         assert text in (await kvctl("history", "export", str(tmp_path / name))).err
         assert not (tmp_path / name).exists()
 
@@ -163,8 +163,8 @@ async def test_restore(kvctl: Kvctl, member: RunningMember, monkeypatch: pytest.
         done = await kvctl("history", "restore", "c/", "--at", "2", "--yes")
         assert done.out == "- c/=x\ta\\tb\\x1b[31m\n- c/a\t2\n+ c/a\t1\n+ c/b\t1\n"
         assert done.err == (
-            "Keys that stay as they are, since they have a lease or had one: 1\n"
-            "Changed 3 keys in revision 7; `--at 6` takes it back\n"
+            "Keys skipped because they have or had a lease: 1\n"
+            "Changed 3 keys in revision 7; `--at 6` undoes this\n"
         )
         assert [(kv.key, kv.value) for kv in (await client.get("", prefix=True)).kvs] == [
             *((b"c/a", b"1"), (b"c/b", b"1"), (b"c/held", b"1"), (b"d", b"1"))
@@ -181,7 +181,7 @@ async def test_restore(kvctl: Kvctl, member: RunningMember, monkeypatch: pytest.
         loop = asyncio.get_running_loop()
         monkeypatch.setattr(typer, "confirm", meanwhile)
         late = await kvctl("history", "restore", "c/", "--at", "3")
-        assert asked[0].startswith("Change 1 key to what there was at revision 3, made 1970-")
+        assert asked[0].startswith("Restore 1 key to revision 3, made 1970-")
         assert (late.code, "nothing was restored: a key has changed" in late.err) == (1, True)
         assert (await client.get("c/a")).value == b"1"
 

@@ -79,9 +79,9 @@ def test_refusals_say_what_to_do(cluster: Cluster) -> None:
     voter = f"{known['m1']:x}"
     kvctl(cluster, "member", "promote", voter).failed(1, "can only promote a learner member")
     kvctl(cluster, "member", "remove", "abc").failed(1, "member not found", "kvctl member list")
-    kvctl(cluster, "member", "remove", "xyz").failed(2, "not a member's id", "kvctl member list")
+    kvctl(cluster, "member", "remove", "xyz").failed(2, "not a hexadecimal member ID", "kvctl member list")
     kvctl(cluster, "member", "add", "m9").failed(2, "--peer-urls")
-    kvctl(cluster, "member", "add", "m9", "--peer-urls=,").failed(2, "has no URL")
+    kvctl(cluster, "member", "add", "m9", "--peer-urls=,").failed(2, "--peer-urls is empty")
     kvctl(cluster, "member", "add", "m9", "--peer-urls=x").failed(1, "given member URLs are invalid", "http://")
     kvctl(cluster, "member", "add", "m9", "--peer-urls=http://a:1", "-w", "table").failed(2, "use -w simple or json")
     kvctl(cluster, "move-leader", "abc").failed(1, "bad leader transferee")

@@ -78,7 +78,7 @@ async def test_schedules_are_made_shown_and_deleted() -> None:
         in (await task(*nightly, "--time-zone=Europe/Berlin")).ok()
     )
     (await task("schedule", "x", "thumbnail", "--cron=a b c d e")).failed(1, "cron 'a b c d e': invalid minute")
-    (await task("schedule", "x", "--every=10m")).failed(2, "name the task that is to be made")
+    (await task("schedule", "x", "--every=10m")).failed(2, "name the task to schedule")
     shown = json.loads((await task("schedule", "-w", "json")).ok())
     assert (shown["name"], shown["task"]) == ("nightly", "thumbnail")
     assert (await task("schedule", "nightly", "--delete")).ok() == b""
@@ -112,7 +112,7 @@ async def test_list_show_cancel_and_retry() -> None:
     assert [line.split("|")[1].strip() for line in table[1:2] + table[3:5]] == ["ID", "a", "b"]
     assert b'"Error" : "Traceback' in (await task("list", "-w", "fields")).ok()
     shortened = await task("list", "--limit=1")
-    assert (shortened.ok().split(b"\t")[0], shortened.error) == (b"a", "there are more; see --limit\n")
+    assert (shortened.ok().split(b"\t")[0], shortened.error) == (b"a", "there are more tasks; see --limit\n")
 
     assert (await task("retry", "--queue=images", "--all")).ok() == b"1\n"
     assert (await task("retry", "a", "-w", "json")).ok() == b'{"retried":1}\n'
@@ -175,7 +175,7 @@ def test_how_far_a_text_says_it_is(text: str, wanted: tuple[float, float | None]
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
-        (["submit", "x", "3"], "want for example '[3]'"),
+        (["submit", "x", "3"], "use for example '[3]'"),
         (["submit", "x", "{a"], "not JSON"),
         (["submit", "x", "--delay=soon"], "--delay: 'soon' is not a duration"),
         (["submit", "x", "--priority=256"], "--priority"),

@@ -63,7 +63,7 @@ def test_revisions() -> None:
     "text", ["", "soon", "25:00", "2026-13-01", "-5", "ago", "2x ago", "9" * 30 + "d ago", "monday x"]
 )
 def test_nonsense(text: str) -> None:
-    with pytest.raises(Failure, match="is no point in time; write"):
+    with pytest.raises(Failure, match="is not a revision or a time; use"):
         parse_point(text, now())
 
 

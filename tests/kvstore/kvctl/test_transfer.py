@@ -62,17 +62,17 @@ def test_what_cannot_be_imported_is_listed(cluster: Cluster, tmp_path: Path) -> 
     (root / "linked folder").symlink_to("folder")
     os.mkfifo(root / "pipe")
     outcome = kvctl(cluster, "import", str(root), "--prefix=o/", "-w", "json", XDG_STATE_HOME=str(tmp_path))
-    outcome.failed(5, "4 files or lines were left out")
+    outcome.failed(5, "4 files or lines were skipped")
     told = json.loads(outcome.out)
     assert told["acknowledged"] == 1
     assert sorted(told["left_out"]) == ["larger", "link", "linked folder", "pipe"]
-    assert "left out: larger: 1572864 bytes are over the request limit" in outcome.error
+    assert "skipped: larger: 1572864 bytes are over the request limit" in outcome.error
     assert kvctl(cluster, "get", "o/", "--prefix", "--keys-only").ok() == b"o/fits\n\n"
     # With the limit lifted here it is the server that says no.
     outcome = kvctl(
         cluster, "import", str(root), "--prefix=o/", "--max-request-bytes=9999999", XDG_STATE_HOME=str(tmp_path)
     )
-    outcome.failed(5, "4 files or lines were left out")
+    outcome.failed(5, "4 files or lines were skipped")
     assert "larger: 1572864 bytes are over the server's request limit" in outcome.error
 
 
@@ -82,7 +82,7 @@ def test_lines_made_by_hand(cluster: Cluster, tmp_path: Path) -> None:
         '{"key_utf8": "a", "value_utf8": "\u20ac"}\n\n{"key": "Yg==", "value": "/w=="}\nnonsense\n{"value": ""}\n'
     )
     outcome = kvctl(cluster, "import", str(file), "--prefix=l/", XDG_STATE_HOME=str(tmp_path))
-    outcome.failed(5, "2 files or lines were left out")
+    outcome.failed(5, "2 files or lines were skipped")
     assert "line 4" in outcome.error
     assert "line 5" in outcome.error
     assert kvctl(cluster, "get", "l/", "--prefix").ok() == "l/a\n€\nl/b\n".encode() + b"\xff\n"
@@ -95,7 +95,7 @@ def test_keys_that_leave_the_folder_are_refused(cluster: Cluster, tmp_path: Path
     for key in ("e/../up", "e//abs", "e/", "e/a", "e/a/b", "e/leads out/x", "e/sub", "e/ok/../../x"):
         kvctl(cluster, "put", key, "v").ok()
     outcome = kvctl(cluster, "export", "--prefix=e/", str(out), "-w", "json")
-    outcome.failed(5, "7 keys were left out")
+    outcome.failed(5, "7 keys were skipped")
     assert json.loads(outcome.out)["exported"] == 1
     assert (out / "a").read_bytes() == b"v"
     assert not (tmp_path / "x").exists()

@@ -51,8 +51,8 @@ def test_global_options_stand_before_or_behind_the_subcommand(cluster: Cluster) 
         (["lease", "grnt"], "Did you mean 'grant'"),
         (["get"], "kvctl get --help"),
         (["get", "k", "--bogus"], "--bogus"),
-        (["get", "k", "--prefix", "--from-key"], "choose one"),
-        (["get", "k", "l", "--prefix"], "choose one"),
+        (["get", "k", "--prefix", "--from-key"], "choose only one"),
+        (["get", "k", "l", "--prefix"], "choose only one"),
         (["get", "k", "--sort-by=x"], "--sort-by"),
         (["get", "k", "--order=x"], "--order"),
         (["get", "k", "--consistency=x"], "consistency"),
@@ -99,7 +99,7 @@ def test_an_unhealthy_endpoint_is_told_beside_the_healthy(cluster: Cluster) -> N
     outcome.failed(1, "unhealthy cluster")
     assert [entry["health"] for entry in json.loads(outcome.out)] == [True, False]
     outcome = run("kvctl", both, "--dial-timeout=200ms", "endpoint", "status")
-    outcome.failed(3, "1 of 2 endpoints did not answer")
+    outcome.failed(3, "1 of 2 endpoints did not respond")
     assert outcome.out.startswith(cluster.endpoints[0].encode())
 
 
