@@ -37,7 +37,7 @@ PEER_ASKED = PEER | {"peer-trusted-ca-file": "a"}
         (CLIENT | {"client-cert-allowed-hostname": "m"}, "--client-cert-allowed-hostname: --trusted-ca-file is needed"),
         (
             PEER_ASKED | {"peer-cert-allowed-cn": "m", "peer-cert-allowed-hostname": "h"},
-            "--peer-cert-allowed-cn: --peer-cert-allowed-hostname contradicts it",
+            "--peer-cert-allowed-cn: conflicts with --peer-cert-allowed-hostname",
         ),
         ({"auto-tls": "true"}, "--auto-tls: no URL of --listen-client-urls is https://"),
         ({"peer-auto-tls": "true"}, "--peer-auto-tls: no URL of --listen-peer-urls is https://"),
@@ -48,7 +48,7 @@ PEER_ASKED = PEER | {"peer-trusted-ca-file": "a"}
                 "listen-client-urls": "https://a:1",
                 "advertise-client-urls": "https://a:1",
             },
-            "--auto-tls: --trusted-ca-file contradicts it",
+            "--auto-tls: conflicts with --trusted-ca-file",
         ),
         ({"self-signed-cert-validity": "0"}, "--self-signed-cert-validity: must be between 1 and 100, not 0"),
         ({"tls-min-version": "TLS1.1"}, "--tls-min-version: 'TLS1.1' is not one of TLS1.2, TLS1.3"),

@@ -66,7 +66,7 @@ async def peers(
 
 def _stable_fields(peer: Peer) -> tuple[Any, ...]:
     """Return the fields whose change triggers new output, which excludes durations and lag."""
-    links = {link.member_id: link.answers for link in peer.links}
+    links = {link.member_id: link.is_reachable for link in peer.links}
     return peer.member.id, peer.member.name, _role(peer), peer.version, peer.zone, links
 
 
@@ -88,7 +88,7 @@ def _write(found: PeerList, write_out: WriteOut) -> None:
 
 
 def _row(peer: Peer, names: dict[int, str]) -> tuple[str, ...]:
-    if not peer.answers:
+    if not peer.is_reachable:
         seen = ("", "", "", "does not answer")
     elif not peer.version:
         seen = ("older", "", "", "")
@@ -106,7 +106,9 @@ def _reaches(peer: Peer, names: dict[int, str]) -> str:
     """Summarize a member's links, naming only the peers that it cannot reach."""
     links = peer.links
     lost = [
-        f"{names.get(one.member_id, f'{one.member_id:x}')} ({_time(one.seconds)})" for one in links if not one.answers
+        f"{names.get(one.member_id, f'{one.member_id:x}')} ({_time(one.seconds)})"
+        for one in links
+        if not one.is_reachable
     ]
     if lost:
         return f"not {', '.join(lost)}"
@@ -126,7 +128,7 @@ def _json(peer: Peer, names: dict[int, str]) -> dict[str, Any]:
         {
             "member": link.member_id,
             "name": names.get(link.member_id, ""),
-            "answers": link.answers,
+            "answers": link.is_reachable,
             "sinceMs": round(link.seconds * 1000),
         }
         for link in peer.links
@@ -135,7 +137,7 @@ def _json(peer: Peer, names: dict[int, str]) -> dict[str, Any]:
         "ID": peer.member.id,
         "name": peer.member.name,
         "role": _role(peer),
-        "answers": peer.answers,
+        "answers": peer.is_reachable,
         "lag": peer.lag,
         **present(version=peer.version, zone=peer.zone, links=links, next=peer.next),
     }

@@ -3,8 +3,7 @@
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import grpc
@@ -14,6 +13,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.rpc_pb2_grpc import KVStub
 from tests.kvstore.client.clusters import Cluster
 from tests.kvstore.kvctl.processes import environment, kvctl, program
+from tests.support.waiting import wait_for
 
 PATIENCE = 30.0
 
@@ -66,13 +66,6 @@ def queued(cluster: Cluster, prefix: bytes) -> list[bytes]:
     return [kv.key for kv in found.kvs]
 
 
-def until(condition: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + PATIENCE
-    while not condition():
-        assert time.monotonic() < deadline, what
-        time.sleep(0.05)
-
-
 def finished(process: subprocess.Popen[str], code: int = 0) -> str:
     out, err = process.communicate(timeout=PATIENCE)
     assert process.returncode == code, (process.args, process.returncode, out, err)
@@ -91,7 +84,7 @@ def test_kvctl_and_etcdctl_take_turns(cluster: Cluster, tmp_path: Path) -> None:
     for number, tool in enumerate(["kvctl", "etcdctl", "kvctl", "kvctl", "etcdctl", "etcdctl"]):
         command = ["lock", "turns", "--", sys.executable, str(script), str(journal), str(number)]
         processes.append(start(cluster, tool, *command))
-        until(lambda wanted=number + 2: len(queued(cluster, b"turns/")) == wanted, f"{tool} does not wait")  # type: ignore[misc]
+        wait_for(lambda wanted=number + 2: len(queued(cluster, b"turns/")) == wanted, f"{tool} does not wait")  # type: ignore[misc]
     keys = [key.decode() for key in queued(cluster, b"turns/")][1:]
     assert not journal.exists(), "in, while another one holds it"
     holder.send_signal(signal.SIGINT)
@@ -114,7 +107,7 @@ def test_the_commands_exit_code_is_ours(cluster: Cluster) -> None:
     assert kvctl(cluster, "lock", "x", "--", "sh", "-c", "kill -TERM $$").code == 128 + signal.SIGTERM
     kvctl(cluster, "lock", "x", "/nonexistent/program").failed(1, "/nonexistent/program: No such file")
     assert queued(cluster, b"x/") == [], "given back whatever became of it"
-    kvctl(cluster, "lock", "x", "-w", "table").failed(2, "no table")
+    kvctl(cluster, "lock", "x", "-w", "table").failed(2, "does not support -w table")
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
@@ -123,7 +116,7 @@ def test_a_signal_gives_it_back(cluster: Cluster, number: signal.Signals) -> Non
     assert holder.stdout is not None
     key = holder.stdout.readline().strip().encode()
     waiter = start(cluster, "kvctl", "lock", "s", "true")
-    until(lambda: len(queued(cluster, b"s/")) == 2, "the second one waits")
+    wait_for(lambda: len(queued(cluster, b"s/")) == 2, "the second one waits")
     assert queued(cluster, b"s/")[0] == key
     waiter.send_signal(number)
     finished(waiter, 130)
@@ -155,9 +148,9 @@ def test_a_command_ends_when_the_lock_is_lost(cluster: Cluster) -> None:
 def test_kvctl_and_etcdctl_elect_one_leader(cluster: Cluster) -> None:
     observer, others = start(cluster, "kvctl", "elect", "boss", "-l"), start(cluster, "etcdctl", "elect", "-l", "boss")
     first = start(cluster, "etcdctl", "elect", "boss", "one")
-    until(lambda: len(queued(cluster, b"boss/")) == 1, "the first one leads")
+    wait_for(lambda: len(queued(cluster, b"boss/")) == 1, "the first one leads")
     second = start(cluster, "kvctl", "elect", "boss", "two")
-    until(lambda: len(queued(cluster, b"boss/")) == 2, "the second one waits")
+    wait_for(lambda: len(queued(cluster, b"boss/")) == 2, "the second one waits")
     keys = [key.decode() for key in queued(cluster, b"boss/")]
     for one in (observer, others):  # one that starts late would not see the first leader any more
         assert one.stdout is not None

@@ -68,7 +68,9 @@ def test_downgrade(cluster: Cluster) -> None:
     if cluster.kind != "kvstore":
         pytest.skip("not applicable: etcd 3.5.1 never answers a downgrade that it enables")
     assert kvctl(cluster, "downgrade", "validate", "3.5").ok() == b"Downgrade validate success, cluster version 3.6\n"
-    kvctl(cluster, "downgrade", "validate", "3.3").failed(1, "invalid downgrade target version", "below the cluster version")
+    kvctl(cluster, "downgrade", "validate", "3.3").failed(
+        1, "invalid downgrade target version", "below the cluster version"
+    )
     kvctl(cluster, "downgrade", "validate", "x").failed(1, "wrong downgrade target version format", "such as 3.5")
     assert kvctl(cluster, "downgrade", "cancel").ok() == b"Downgrade cancel success, cluster version 3.6\n"
     assert json.loads(kvctl(cluster, "downgrade", "enable", "3.5", "-w", "json").ok())["version"] == "3.6"

@@ -183,7 +183,7 @@ def test_how_far_a_text_says_it_is(text: str, wanted: tuple[float, float | None]
         (["retry"], "give the ID of one task, or --queue QUEUE --all"),
         (["retry", "--queue=q"], "give the ID of one task, or --queue QUEUE --all"),
         (["queue", "--pause"], "name the queue"),
-        (["watch", "-w", "table"], "no table"),
+        (["watch", "-w", "table"], "does not support -w table"),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )

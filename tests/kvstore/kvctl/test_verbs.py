@@ -58,7 +58,7 @@ def test_global_options_stand_before_or_behind_the_subcommand(cluster: Cluster) 
         (["get", "k", "--consistency=x"], "consistency"),
         (["get", "k", "--print-value-only", "-w", "json"], "-w simple"),
         (["get", "k", "-w", "xml"], "xml"),
-        (["put", "k", "v", "-w", "table"], "no table"),
+        (["put", "k", "v", "-w", "table"], "does not support -w table"),
         (["put", "k", "v", "--ignore-value"], "--ignore-value"),
         (["put", "k", "v", "--lease=xyz"], "hexadecimal"),
         (["get", "k", "--command-timeout=soon"], "duration"),
