@@ -33,7 +33,7 @@ def test_the_tour_plays_without_a_terminal_and_exits_0(tmp_path: Path) -> None:
         env=clean_environment(),
     )
     assert result.returncode == 0, result.stdout + result.stderr
-    for text in ("put greeting hello", "hello, watcher", "kill -9", "leads now", "survived", "That was the tour."):
+    for text in ("put greeting hello", "hello, watcher", "kill -9", "new leader", "survived", "That was the tour."):
         assert text in result.stdout
     assert re.search(r"\d{4}-\d\d-\d\dT.*PUT\s+greeting\s+hello", result.stdout)
     assert result.stderr == ""
@@ -62,7 +62,7 @@ def test_a_member_that_dies_is_shown_and_not_restarted_and_the_data_stays(tmp_pa
         text = log.read_text()
         assert "member m1 exited with code -9; its last log lines" in text
         assert READY in text
-        assert "no member is left" in text
+        assert "all members have exited" in text
 
 
 def test_ctrl_c_stops_all_members(tmp_path: Path) -> None:

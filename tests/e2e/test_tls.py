@@ -222,7 +222,7 @@ def test_http_on_a_port_of_its_own_asks_for_a_certificate_as_well(
             with pytest.raises(OSError, match=r".*"):
                 get(f"{url}/health", own, who)
         assert "etcd_server_has_leader 1.0" in get(f"http://127.0.0.1:{metrics}/metrics", own)[1]
-        assert "does not speak TLS, --cert-file has no effect there" in cluster.members[0].log()
+        assert "does not use TLS, so --cert-file has no effect there" in cluster.members[0].log()
 
         def serial() -> int:
             shown = ssl.get_server_certificate(("127.0.0.1", own_port))

@@ -220,10 +220,10 @@ def test_the_command(tmp_path: Path, file: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "code", "text"),
     [
-        (["--bump-revision", "5"], 2, "belong together"),
-        (["--mark-compacted"], 2, "belong together"),
+        (["--bump-revision", "5"], 2, "must be given together"),
+        (["--mark-compacted"], 2, "must be given together"),
         (["--name", "x", "--initial-cluster", "y=http://y:2380"], 2, "--name=x, is not in it"),
-        (["--initial-cluster", "nonsense"], 2, "name=url is needed"),
+        (["--initial-cluster", "nonsense"], 2, "expected name=url"),
         (["--data-dir", "file.db"], 1, "already exists"),
     ],
 )
