@@ -1,15 +1,15 @@
-"""Gossip: how members find out which of them answer. SWIM, with the extensions of Lifeguard.
+"""The gossip protocol with which members detect failures: SWIM, with the Lifeguard extensions.
 
-    probe     each second a member pings another one, all in turn. Without an answer it asks three others to ping it
-    suspect   whoever none of them reaches is suspected. Everybody hears of it, and the suspect can object
-    dead      a suspect that has not objected in time. It goes on being probed, and comes back when it answers
+    probe     every second a member pings another one, round-robin. Without an ack it asks three others to ping it
+    suspect   a member that none of them reaches is suspected. The suspicion spreads, and the suspect can refute it
+    dead      a suspect that has not refuted in time. It is still probed, and is alive again when it responds
 
-What a member hears travels on with the next messages, so all know it after a few. What is said of a member counts only
-for the same incarnation of it or an older one, and an objection comes with a new incarnation.
+Claims are piggybacked on the next messages, so they reach all members after a few rounds. A claim about a member
+applies only to the same or an older incarnation, and a refutation comes with a new incarnation.
 
-Lifeguard adds that a member doubts itself: while its own probes fail and it hears nothing of its helpers, it gives the
-others more time. A suspicion ends later if nobody else confirms it, and a suspect hears first what is said of it.
+Lifeguard adds local health awareness: while a member's own probes fail and its helpers do not respond, it gives the
+others more time. An unconfirmed suspicion lasts longer, and a suspect is the first to be notified of it.
 
-This package is a pure state machine: time, messages and random numbers go in, messages come out. It never decides who
-is a member: it is told so, and ignores everybody else.
+This package is a pure state machine: time, messages and random numbers go in, and messages come out. It never decides
+the membership: it is given the members and ignores all other senders.
 """

@@ -1,4 +1,4 @@
-"""The numbers of the protocol. The defaults are those that HashiCorp's memberlist has for a local network."""
+"""The parameters of the protocol. The defaults are those of HashiCorp's memberlist for a local network."""
 
 from dataclasses import dataclass
 from math import ceil, log, log10

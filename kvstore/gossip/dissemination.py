@@ -1,4 +1,4 @@
-"""News: the claims that a member still has to pass on, the least spread ones first."""
+"""The queue of claims that a member still has to broadcast, ordered by how often each has been sent."""
 
 from typing import final
 
@@ -6,7 +6,7 @@ from kvstore.gossip.messages import Claim
 
 
 @final
-class News:
+class Broadcasts:
     def __init__(self) -> None:
         # By how often they were passed on, and by the member they are about.
         self._rounds: list[dict[int, Claim]] = [{}]

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import final
 
 from kvstore.gossip.config import Config
-from kvstore.gossip.dissemination import News
+from kvstore.gossip.dissemination import Broadcasts
 from kvstore.gossip.messages import Claim, Kind, Message, State
 
 
@@ -41,7 +41,7 @@ class _Probe:
 
 
 @dataclass(slots=True, frozen=True)
-class _Errand:
+class _IndirectPing:
     """A ping for somebody else."""
 
     asker: int
@@ -62,13 +62,13 @@ class Gossip:
         self.records: dict[int, Record] = {}
         self.on_change: Callable[[int, State, State], None] | None = None  # for a member, from one state to another
         self._below = below
-        self._news = News()
-        self._news.add(Claim(own, State.ALIVE, incarnation, own))
+        self._broadcasts = Broadcasts()
+        self._broadcasts.add(Claim(own, State.ALIVE, incarnation, own))
         self._everybody: list[int] = []  # in an order that changes with every choice
         self._turn: list[int] = []  # whom to probe next, from the end
         self._suspicions: dict[int, _Suspicion] = {}  # by member
         self._probe: _Probe | None = None
-        self._errands: dict[int, _Errand] = {}  # by the number of our own ping
+        self._indirect_pings: dict[int, _IndirectPing] = {}  # by the number of our own ping
         self._number = 0
         # Members that start together should not probe together.
         self._next_probe = now + self.config.probe_interval * below(1000) / 1000
@@ -80,7 +80,7 @@ class Gossip:
         for gone in self.records.keys() - wanted:
             del self.records[gone]
             self._suspicions.pop(gone, None)
-            self._news.drop(gone)
+            self._broadcasts.drop(gone)
         for new in sorted(wanted - self.records.keys()):
             self.records[new] = Record(now)
             self._turn.insert(self._below(len(self._turn) + 1), new)
@@ -90,7 +90,7 @@ class Gossip:
 
     def tick(self, now: float) -> list[Message]:
         """Call it often, about ten times a second."""
-        out = self._end_errands(now) if self._errands else []
+        out = self._end_errands(now) if self._indirect_pings else []
         if self._suspicions:
             self._end_suspicions(now)
         probe = self._probe
@@ -99,10 +99,10 @@ class Gossip:
         if now >= self._next_probe:
             self._judge(now)
             self._begin_probe(now, out)
-        if self._news and now >= self._next_spread:
+        if self._broadcasts and now >= self._next_spread:
             self._next_spread = now + self.config.spread_interval
             for member in self._choose(self.config.spread_members, self._is_reachable):
-                if self._news:
+                if self._broadcasts:
                     out.append(self._message(member, Kind.NEWS))
         return out
 
@@ -149,8 +149,8 @@ class Gossip:
             self._hear(now, Claim(member, State.DEAD, self.records[member].incarnation, self.own))
 
     def _end_errands(self, now: float) -> list[Message]:
-        over = [number for number, errand in self._errands.items() if now >= errand.until]
-        errands = [self._errands.pop(number) for number in over]
+        over = [number for number, indirect in self._indirect_pings.items() if now >= indirect.until]
+        errands = [self._indirect_pings.pop(number) for number in over]
         return [self._message(one.asker, Kind.NACK, one.number) for one in errands if one.asker in self.records]
 
     # Messages
@@ -167,9 +167,9 @@ class Gossip:
             return [self._message(sender, Kind.ACK, number)]
         if kind is Kind.ASK:
             return self._go_errand(now, message)
-        if kind is Kind.ACK and number in self._errands:
-            errand = self._errands.pop(number)
-            return [self._message(errand.asker, Kind.ACK, errand.number)] if errand.asker in self.records else []
+        if kind is Kind.ACK and number in self._indirect_pings:
+            indirect = self._indirect_pings.pop(number)
+            return [self._message(indirect.asker, Kind.ACK, indirect.number)] if indirect.asker in self.records else []
         if probe is not None and number == probe.number:
             if kind is Kind.ACK:
                 probe.answered = True
@@ -182,11 +182,13 @@ class Gossip:
             return [self._message(message.sender, Kind.NACK, message.number)]
         number = self._next_number()
         # Early enough that the asker hears of it before it judges.
-        self._errands[number] = _Errand(message.sender, message.number, now + 0.6 * self.config.probe_timeout)
+        self._indirect_pings[number] = _IndirectPing(
+            message.sender, message.number, now + 0.6 * self.config.probe_timeout
+        )
         return [self._message(message.about, Kind.PING, number)]
 
     def _message(self, to: int, kind: Kind, number: int = 0, about: int = 0) -> Message:
-        claims = self._news.take(self.config.claims_max, self.config.spread_times(len(self.records) + 1))
+        claims = self._broadcasts.take(self.config.claims_max, self.config.spread_times(len(self.records) + 1))
         record = self.records[to]
         if record.state is not State.ALIVE:  # it has to know, so that it can object
             claims.append(Claim(to, record.state, record.incarnation, self.own))
@@ -201,7 +203,7 @@ class Gossip:
             if state is not State.ALIVE and incarnation >= self.incarnation:
                 self.incarnation = incarnation + 1
                 self._doubt(1)
-                self._news.add(Claim(self.own, State.ALIVE, self.incarnation, self.own))
+                self._broadcasts.add(Claim(self.own, State.ALIVE, self.incarnation, self.own))
             return
         record = self.records.get(member)
         if record is None or incarnation < record.incarnation:
@@ -218,7 +220,7 @@ class Gossip:
         if (state is State.DEAD) != (before is State.DEAD):
             record.since = now
         if state is not before or not is_first:  # else it is only new to us, who have just started
-            self._news.add(claim)
+            self._broadcasts.add(claim)
         if state is not before and self.on_change is not None:
             self.on_change(member, before, state)
 
@@ -228,7 +230,7 @@ class Gossip:
         if claim.by not in accusers and len(accusers) <= self.config.confirmations:
             accusers.add(claim.by)
             suspicion.ends = suspicion.began + self._suspicion_seconds(len(accusers) - 1)
-            self._news.add(claim)
+            self._broadcasts.add(claim)
 
     def _suspicion_seconds(self, confirmed: int) -> float:
         return self.config.suspicion_seconds(len(self.records) + 1, confirmed)

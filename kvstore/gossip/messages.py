@@ -1,4 +1,4 @@
-"""What members tell each other, and what they say about a third one."""
+"""The messages of the gossip protocol, and the claims about members that they carry."""
 
 from enum import IntEnum
 from typing import NamedTuple

@@ -1,16 +1,16 @@
 """Runs one member as a process: starts it, serves, and stops it.
 
-    settings -> data directory -> node -> replay -> clients' port -> published -> "ready to serve client requests"
+    settings -> data directory -> node -> replay -> client port -> published -> "ready to serve client requests"
 
-The clients' port opens once everything known to be committed has been applied again. That needs no quorum, and neither
-do serializable reads. "ready" is logged when this member's name and URLs have gone through the log, which proves that
+The client port opens once all entries known to be committed have been replayed. That needs no quorum, and neither do
+serializable reads. "ready" is logged when this member's name and URLs have gone through the log, which proves that
 there is a quorum.
 
-Exit codes: 0 after SIGTERM or SIGINT, 1 when the process cannot go on. The first signal hands leadership over, lets
-calls under way finish and makes the state durable. A second one ends the process at once.
+The exit code is 0 after SIGTERM or SIGINT, and 1 after a fatal error. The first signal transfers leadership, lets calls
+in flight finish and makes the state durable. A second signal exits immediately.
 
-After an error of the disk or of apply it is unknown what is stored, so nothing more may be answered. The process logs
-one line and ends with os._exit, which skips all handlers that could still send something.
+After a disk error or an error in apply, the stored state is unknown, so no further response may be sent. The process
+logs one line and calls os._exit, which skips all handlers that could still send something.
 """
 
 import asyncio

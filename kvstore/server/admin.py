@@ -1,6 +1,6 @@
-"""The admin socket: looks into a running member and sets failpoints. It is off unless --admin-socket names a path.
+"""The admin socket, for inspecting a running member and setting failpoints. It is off without --admin-socket.
 
-Each line is a request in JSON, and is answered by a line: {"ok": true, ...} or {"ok": false, "error": "..."}.
+Each line is a JSON request, and the response is one line: {"ok": true, ...} or {"ok": false, "error": "..."}.
 
     {"do": "failpoints"}                                       all failpoints, their actions, how often each was passed
     {"do": "set", "name": "walBeforeSync", "actions": "error"}
@@ -9,7 +9,7 @@ Each line is a request in JSON, and is answered by a line: {"ok": true, ...} or 
     {"do": "lag"}                                              the longest stall of the event loop since last asked
     {"do": "tasks"}                                            what each asyncio task is waiting for
 
-Anyone who can open the socket can end the process. So only this user can (mode 0600), and there is no port.
+Anyone who can open the socket can crash the process, so it is a Unix socket that only its owner can open (mode 0600).
 
     echo '{"do": "status"}' | nc -UN data/admin.sock
 """

@@ -1,12 +1,12 @@
-"""Auth: finds out who is calling. The front, the services and the gateway ask it.
+"""Authentication: identifies the caller for the RPC server, the services and the gateway.
 
     call --metadata--> identify --> Identity(user, revision) --> Proposal(user, auth_revision) --> decided in apply
                                                              --> table.refuse_read(...)        --> decided at the read
 
-While authentication is on, the front asks the `Guard` (rpc/server/base.py) before each handler. The rules for all
-methods are one table (kvstore/auth/methods.py). A token may come from a member that has applied more than this one; its
-index says how far this member has to apply before it knows the token, and the call waits for that. kvstore/DESIGN.md
-says what a service must do.
+While authentication is enabled, the RPC server consults the `Guard` (rpc/server/base.py) before each handler. The rules
+for all methods are in one table (kvstore/auth/methods.py). A token may have been issued by a member that has applied
+more than this one. The token contains the index that this member must apply before it knows the token, and the call
+waits for that. kvstore/DESIGN.md lists what a service must do.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Background tasks of one part, which end with it."""
+"""Background tasks that belong to one component and are cancelled with it."""
 
 import asyncio
 from collections.abc import Coroutine

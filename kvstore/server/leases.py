@@ -1,18 +1,20 @@
-"""The leases of one member: connects the lessor to the clock, the log and the leader.
+"""Connects the lessor of one member to the clock, the log and the leader.
 
     keep_alive(ids) --> [ list ] --> leads: one read round for all of the list, then the lessor's table
                            ^         else:  one call to the leader for all of the list
     a follower's call -----+
 
-Keep-alives are not logged. Instead the leader first makes a read round that begins after they came in. It proves that
-a quorum still followed this leader, so no successor can have revoked what it renews; and a leader elected later gives
-every lease its full TTL again. All keep-alives that come in during a round share the next one.
+Keep-alives are not logged. Instead the leader runs a read round (ReadIndex) that begins after they arrived. The round
+proves that a quorum still followed this leader, so no successor can have revoked the leases that it renews, and a
+leader that is elected later gives every lease its full TTL again. All keep-alives that arrive during a round share the
+next one.
 
-While there is no leader, keep-alives stay in the list and are tried again until the request timeout, so clients do not
-notice a change of leader.
+While there is no leader, keep-alives stay queued and are retried until the request timeout, so clients do not notice a
+leader change.
 
-One task renews leases and another one lets time pass. What is due is proposed like any other request, many leases in
-one proposal, with one proposal of each kind under way at a time. It carries the term, see kvstore/state/leases.py.
+One task renews leases and another one expires them. Revocations and checkpoints are proposed like any other request,
+with many leases in one proposal and one proposal of each kind in flight. The proposal carries the term (see
+kvstore/state/leases.py).
 """
 
 import asyncio
@@ -44,7 +46,7 @@ from kvstore.rpc.server.base import UNEXPECTED
 from kvstore.server.lessor import CHECKPOINTED, REVOKING, SLOT_SECONDS, Due, Lessor
 from kvstore.server.members.leader_calls import KEEP_ALIVE_LEASES, TIME_TO_LIVE, LeaderCalls
 from kvstore.server.replica import Replica
-from kvstore.server.requests.linger import Company
+from kvstore.server.requests.linger import BatchLinger
 from kvstore.server.requests.proposal import Proposal
 from kvstore.settings.config import ServerConfig
 from kvstore.state.applier import Result
@@ -57,7 +59,7 @@ RENEWALS_MAX: Final = 4000  # in one step, which takes about 2 ms
 RETRY_SECONDS: Final = 0.05
 NO_LEASE: Final = -1  # the TTL that etcd answers for a lease that does not exist
 # Errors that may go away with another leader or a moment later. Asking again does no harm.
-PASSING: Final = frozenset({NO_LEADER, NOT_LEADER, LEADER_CHANGED, TIMEOUT_LEADER_FAIL, TIMEOUT_CONNECTION_LOST})
+TRANSIENT: Final = frozenset({NO_LEADER, NOT_LEADER, LEADER_CHANGED, TIMEOUT_LEADER_FAIL, TIMEOUT_CONNECTION_LOST})
 NOT_PROPOSED: Final = frozenset({TOO_MANY_REQUESTS, STOPPED})
 
 Renewed = Callable[[list[int] | KvError], None]  # gets the TTL of each lease, 0 if it does not exist
@@ -121,7 +123,7 @@ class Leases:
         self._asked: list[_KeepAlive] = []
         self._asked_ids = 0
         self._wakeup = asyncio.Event()
-        self._company = Company(asyncio.get_running_loop().call_later, self._wakeup.set)
+        self._linger = BatchLinger(asyncio.get_running_loop().call_later, self._wakeup.set)
         self._leads = asyncio.Event()
         self._proposing: set[Op] = set()  # kinds of proposals under way
         self._loading: set[int] | None = None  # leases that changed while the table was being read
@@ -192,7 +194,7 @@ class Leases:
         else:
             self._asked_ids += len(ids)
             self._asked.append(_KeepAlive(ids, done, self._replica.now(), forwarded))
-            if not self._company.is_expected(self._asked_ids):
+            if not self._linger.should_wait(self._asked_ids):
                 self._wakeup.set()
 
     async def run_keep_alives(self) -> None:
@@ -200,7 +202,7 @@ class Leases:
             await self._wakeup.wait()
             self._wakeup.clear()
             count = self._asked_ids
-            if not count or self._company.is_expected(count):
+            if not count or self._linger.should_wait(count):
                 continue
             asked, self._asked, self._asked_ids = self._asked, [], 0
             try:
@@ -213,7 +215,7 @@ class Leases:
             except KvError as error:
                 failure = error.with_traceback(None)
             else:
-                self._company.answered(count, self._asked_ids)
+                self._linger.answered(count, self._asked_ids)
                 continue
             await self._retry(asked, failure)
 
@@ -283,7 +285,7 @@ class Leases:
         now = self._replica.now()
         kept = []
         for one in asked:
-            if one.forwarded or error not in PASSING:
+            if one.forwarded or error not in TRANSIENT:
                 one.done(error)
             elif now - one.since >= self._timeout:
                 one.done(TIMEOUT)
@@ -314,7 +316,7 @@ class Leases:
             try:
                 return await self._calls.call(TIME_TO_LIVE, request, self._timeout / 2)
             except KvError as error:
-                if error not in PASSING and error != TIMEOUT:
+                if error not in TRANSIENT and error != TIMEOUT:
                     raise
                 if self._replica.now() + RETRY_SECONDS >= deadline:
                     raise TIMEOUT.fresh() from None

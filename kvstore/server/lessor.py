@@ -1,33 +1,34 @@
-"""Lessor: knows when leases expire. It does no IO: it is told the time and returns lists of what is due.
+"""The lessor tracks when leases expire. It does no I/O: it receives the time and returns lists of what is due.
 
-The lessor of every member knows all leases, but only the leader's keeps time. Even that one decides nothing: it names
-the leases to propose for revocation. Until the proposal is made, a lease can still be kept alive, even after its time
-is over. While the proposal is under way it cannot, and a keep-alive has to wait for the outcome.
+The lessor of every member knows all leases, but only the leader's tracks time. Even the leader's lessor does not revoke
+anything: it names the leases to propose for revocation. Until the proposal is made, a lease can still be kept alive,
+even after its TTL has passed. While the proposal is in flight, a keep-alive has to wait for its outcome.
 
-    follower          a table of leases, without times
-      promote         every lease gets its full TTL and an election timeout: nobody knows how much was left
+    follower          a table of leases, without expiry times
+      promote         every lease gets its full TTL plus an election timeout, since the remaining time is unknown
       tick            -> leases to revoke (at most RATE per second), checkpoints to write
       renew, changed  the expiry moves
-      demote          back to the plain table; proposals under way are forgotten
+      demote          back to the plain table; proposals in flight are dropped
 
 Expiry. A grant or a keep-alive sets `lease.expiry`. A promotion sets one number for all leases, `_floor`: a lease lives
 until its own expiry or `_floor` plus the time that the log gives it, whichever is later. So a promotion costs the
 same for one lease and for a million.
 
-Each lease is in one slot of a wheel, which says when to look at it again: at its expiry or in a minute, whichever comes
-first. A keep-alive only moves the expiry and leaves the wheel alone; when the slot's turn comes, a lease that is still
-alive moves to a later slot. For 100,000 leases, one such round measured 33 ms (97 ms for a heap with lazy deletion) and
-takes 8 bytes per lease (80 for the heap). The order within a slot does not matter, since the rate limit spreads
-revocations anyway. A revoked lease stays in the wheel until its turn, which is why that is at most a minute away.
+Each lease is in one slot of a timer wheel, which says when to check it again: at its expiry or in a minute, whichever
+comes first. A keep-alive only moves the expiry and does not touch the wheel; when the slot is due, a lease that is
+still alive moves to a later slot. For 100,000 leases, one such round measured 33 ms (97 ms for a heap with lazy
+deletion) and takes 8 bytes per lease (80 for the heap). The order within a slot does not matter, since the rate limit
+spreads revocations anyway. A revoked lease stays in the wheel until its slot is due, which is why that is at most a
+minute away.
 
-Checkpoints: a new leader would begin every lease anew, so one whose holder has died would never end if leaders changed
-more often than its TTL. So when half the TTL has passed without a keep-alive, the time that remains is written to the
-log. Holders that live are heard from earlier, as a rule each third of the TTL. With `checkpoints` (off by default, as
-etcd's alpha feature) it is also written each five minutes, which matters for leases of a week. The first keep-alive
-after that must clear it from the log before it is answered.
+Checkpoints. A new leader restarts every TTL, so the lease of a dead client would never expire if leaders changed more
+often than its TTL. Therefore, when half the TTL has passed without a keep-alive, the remaining time is written to the
+log. Live clients send keep-alives earlier, usually after a third of the TTL. With `checkpoints` (off by default, like
+etcd's alpha feature) the remaining time is also written every five minutes, which matters for leases that last a week.
+The first keep-alive after a checkpoint must clear it through the log before it is acknowledged.
 
-When this process was stalled, keep-alives may still wait in its sockets. So after a stall nothing expires for an
-election timeout.
+After this process has stalled, keep-alives may still be waiting in its sockets, so no lease expires for one election
+timeout.
 """
 
 from collections import deque
@@ -40,7 +41,7 @@ from kvstore.errors import LEADER_CHANGED, KvError
 from kvstore.mvcc.leases import LeaseChange, LeaseRow
 
 SLOT_SECONDS: Final = 0.25
-LOOK_SECONDS_MAX: Final = 60.0  # until a lease is looked at again
+REVISIT_SECONDS_MAX: Final = 60.0  # until a lease is looked at again
 RATE: Final = 1000  # leases revoked per second, as in etcd
 REVOKES_MAX: Final = RATE // 2  # in one proposal
 CHECKPOINT_SECONDS: Final = 300  # by which the time in the log may be too long, with `checkpoints`
@@ -231,7 +232,7 @@ class Lessor:
     def _place(self, lease: Lease, now: float, earliest: float = 0.0) -> None:
         """Put the lease into the slot in which to look at it next."""
         expiry = self._expiry(lease)
-        at = min(expiry, now + LOOK_SECONDS_MAX)
+        at = min(expiry, now + REVISIT_SECONDS_MAX)
         at = min(at, expiry - (lease.remaining or lease.ttl) + self._silence(lease))
         slot = max(int(max(at, earliest) / SLOT_SECONDS), self._next_slot)
         turn = self._slots.get(slot)

@@ -26,7 +26,7 @@ class Passwords:
         self._cost = cost
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="bcrypt")
         self._waiting = 0
-        self._nobodys = b""  # the hash that is checked for a user who does not exist
+        self._dummy_hash = b""  # the hash that is checked for a user who does not exist
         self._stopped = False
 
     async def hash(self, password: str) -> str:
@@ -51,8 +51,8 @@ class Passwords:
         import bcrypt
 
         if not hashed:
-            self._nobodys = self._nobodys or self._hash(b"")
-            bcrypt.checkpw(password, self._nobodys)
+            self._dummy_hash = self._dummy_hash or self._hash(b"")
+            bcrypt.checkpw(password, self._dummy_hash)
             return False
         try:
             return bcrypt.checkpw(password, hashed)

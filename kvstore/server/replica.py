@@ -1,7 +1,7 @@
-"""Replica: what every part of a member builds on: the state, the way to the log, who leads, and the time.
+"""Replica is the interface that all components of a member use: the state, proposals, leadership and time.
 
-KvServer is the replica. It gives itself to each part, together with the other parts that this one uses. So a part
-never imports KvServer, and imports point in one direction.
+KvServer implements it and passes itself to each component, together with the other components that this one needs. So
+no component imports KvServer, and imports point in one direction.
 """
 
 from collections.abc import Callable

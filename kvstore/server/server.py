@@ -1,16 +1,16 @@
-"""KvServer: one member of the cluster, as its services see it.
+"""KvServer is one member of the cluster, as its gRPC services see it.
 
-It makes the parts and connects them: the raft node, the batcher in front of it, the applier behind it, the read
+It creates and connects the components: the Raft node, the batcher in front of it, the applier behind it, the read
 barrier and the store. Services call `propose`, `linearizable` and `header`, and read the store.
 
     propose -> Batcher -> Node -> (log, followers) -> Machine -> Applier -> events to the hub
                   ^                                                  |----> results to the batcher
                   +---------------------------------------------------
 
-In the background run one coarse timer for all deadlines, the publication of this member's name and URLs through the
-log, and the housekeeper, which flushes the store from time to time and then compacts the log.
+The background work includes one coarse timer for all deadlines, the publication of this member's name and URLs through
+the log, and the housekeeper, which periodically flushes the store and then compacts the log.
 
-Everything that must end the process (a disk error, an error in apply, peers that refuse us) arrives in `wait_failed`.
+Every fatal error (a disk error, an error in apply, rejection by the peers) is reported through `wait_failed`.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ from kvstore.mvcc.watch import WatchHub, WatchLimits
 from kvstore.pb import rpc_pb2
 from kvstore.pb.command_pb2 import MemberPublish
 from kvstore.server.auth import Auth
-from kvstore.server.data.catching_up import CatchingUp
+from kvstore.server.data.catching_up import CatchUp
 from kvstore.server.data.directory import OpenMember
 from kvstore.server.data.sharing import StateSource
 from kvstore.server.data.snapshots import Snapshots
@@ -45,12 +45,12 @@ from kvstore.server.maintenance import compaction as auto_compaction
 from kvstore.server.maintenance.alarms import Alarms
 from kvstore.server.maintenance.corruption import Corruption
 from kvstore.server.maintenance.defragment import Defragmenter
-from kvstore.server.maintenance.history_retention import HistoryKeeper
+from kvstore.server.maintenance.history_retention import HistoryPruner
 from kvstore.server.maintenance.quota import Quota
 from kvstore.server.members.admission import Admission
-from kvstore.server.members.autopilot_loop import Steering
+from kvstore.server.members.autopilot_loop import AutopilotLoop
 from kvstore.server.members.clocks import Clocks
-from kvstore.server.members.failure_detector import Presence
+from kvstore.server.members.failure_detector import FailureDetector
 from kvstore.server.members.features import FeatureGate
 from kvstore.server.members.leader_calls import GrpcLeaderCalls, LeaderCalls
 from kvstore.server.members.membership import Membership
@@ -61,7 +61,7 @@ from kvstore.server.queues import schedule_check
 from kvstore.server.queues.timers import TaskClock
 from kvstore.server.requests.batcher import SLOT_SECONDS, Batcher
 from kvstore.server.requests.headers import Headers
-from kvstore.server.requests.linger import Company
+from kvstore.server.requests.linger import BatchLinger
 from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.server.requests.reads import ReadBarrier
 from kvstore.server.state_machine import Housekeeper, Machine, read_configuration
@@ -136,12 +136,12 @@ class KvServer:
         self.wall_clock = wall_clock  # nanoseconds since 1970
         self.transport = transport
         self.leader_calls = calls = self._peer_calls() if make_leader_calls is None else make_leader_calls(self)
-        self.peers = Peers(self, calls, transport, member.told)
-        self.presence = Presence(self, calls, self.peers, self.identity.boot, runtime.rng)
-        self.membership = Membership(self, calls, self.peers, self.presence)
+        self.peers = Peers(self, calls, transport, member.reported)
+        self.failure_detector = FailureDetector(self, calls, self.peers, self.identity.boot, runtime.rng)
+        self.membership = Membership(self, calls, self.peers, self.failure_detector)
         self.admission = Admission(self, calls, self.peers, self.membership, transport)
-        self.steering = Steering(self, calls, self.peers, self.membership, self.presence)
-        self.overview = Overview(self, calls, self.peers, self.steering)
+        self.autopilot = AutopilotLoop(self, calls, self.peers, self.membership, self.failure_detector)
+        self.overview = Overview(self, calls, self.peers, self.autopilot)
         self.versions = ClusterVersions(self, calls, self.peers)
         self.published = asyncio.Event()  # set once this member's name and URLs have gone through the log
         self.features = FeatureGate(self, calls, self.peers, self.published)
@@ -150,7 +150,7 @@ class KvServer:
         self.quota = Quota(self, self.alarms)
         self.corruption = Corruption(self, calls, self.peers, self.alarms)
         self.defragmenter = Defragmenter(self)
-        self.history = HistoryKeeper(self, self.features)
+        self.history = HistoryPruner(self, self.features)
         self.leases = Leases(self, calls)
         self.auth = Auth(self, config.auth)
         self.leader_changes = 0  # how often a new leader became known
@@ -192,15 +192,15 @@ class KvServer:
             stamp=self.clocks.stamp,
             knows_time=self.clocks.is_ready,
             timeout_error=self._timeout_error,
-            company=Company(asyncio.get_running_loop().call_later, lambda: self.node.wake()),  # noqa: PLW0108 -- made later
+            linger=BatchLinger(asyncio.get_running_loop().call_later, lambda: self.node.wake()),  # noqa: PLW0108 -- made later
         )
         if bootstraps_with_features and not self.store.seen:
             batcher.first_request = self.features.first_request
         return batcher
 
     def _make_machine(self) -> Machine:
-        told = (self.leases.changed, self.auth.changed)
-        applier = Applier(self.store, self.member_id, self.identity.boot, self, read_configuration, *told)
+        reported = (self.leases.changed, self.auth.changed)
+        applier = Applier(self.store, self.member_id, self.identity.boot, self, read_configuration, *reported)
         self.tasks = applier.tasks
         return Machine(applier, self.housekeeper, self.snapshots, self.now)
 
@@ -208,7 +208,7 @@ class KvServer:
         """Subscribe to the store, the node and the transport."""
         self.tasks.on_mark.append(self.corruption.tasks.marked)
         self.store.on_swap.append(self._swapped)
-        self.catching_up = CatchingUp(self, self.leader_calls, self.peers)
+        self.catching_up = CatchUp(self, self.leader_calls, self.peers)
         self.node.depute(self.catching_up.depute)
         self.node.on_change.append(self._changed)
         self.node.on_configuration.append(self.peers.on_configuration)
@@ -333,10 +333,10 @@ class KvServer:
         self._spawn(self.leases.run_time())
         self._spawn(self.reads.run())
         self._spawn(self.peers.run())
-        self._spawn(self.presence.run())
+        self._spawn(self.failure_detector.run())
         self._spawn(self.versions.run())
         self._spawn(self.features.run())
-        self._spawn(self.steering.run())
+        self._spawn(self.autopilot.run())
         self._spawn(self.clocks.run())
         self._spawn(TaskClock(self, self.tasks, self.clocks.is_ready).run())
         self._spawn(schedule_check.run(self))

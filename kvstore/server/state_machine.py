@@ -1,12 +1,12 @@
 """The state machine that the raft node drives, and the housekeeper that keeps log and store small.
 
-The store has no log of its own: what was applied since its last flush is only in memory and in the Raft log. When that
-has grown large, in entries, bytes or seconds, the housekeeper flushes the store and then compacts the log up to what is
-now durable. The order matters: if the log were compacted first, a crash would lose what was only in memory. The node
-keeps some older entries for members that are slightly behind; a member further behind gets a snapshot
-(data/snapshots.py).
+The store has no write-ahead log of its own: whatever was applied since its last flush exists only in memory and in the
+Raft log. When that exceeds a limit in entries, bytes or seconds, the housekeeper flushes the store and then compacts
+the log up to the index that is now durable. The order matters: if the log were compacted first, a crash would lose what
+was only in memory. The node keeps some older entries for members that are slightly behind; a member that is further
+behind gets a snapshot (data/snapshots.py).
 
-The housekeeper also removes, in the background, what history has forgotten.
+The housekeeper also deletes the rows of pruned history in the background.
 """
 
 import asyncio

@@ -20,7 +20,7 @@ from kvstore.services.lock_queue import Waiters
 from kvstore.services.maintenance import MaintenanceService
 from kvstore.services.peers import PeersService
 from kvstore.services.permissions import is_only_learner
-from kvstore.services.queues.dispatch import Feeders
+from kvstore.services.queues.dispatch import Dispatchers
 from kvstore.services.queues.jobs import MemberJobs
 from kvstore.services.queues.subscriptions import SubscriptionService
 from kvstore.services.queues.tasks import TaskService
@@ -38,7 +38,7 @@ class Services:
         watch: WatchService,
         lease: LeaseService,
         tasks: TaskService,
-        feeders: Feeders,
+        dispatchers: Dispatchers,
         jobs: MemberJobs,
         waiters: Waiters,
     ) -> None:
@@ -47,14 +47,14 @@ class Services:
         self._watch = watch
         self._lease = lease
         self._tasks = tasks
-        self._feeders = feeders
+        self._dispatchers = dispatchers
         self._jobs = jobs
 
     def start(self) -> None:
         self._watch.start()
         self._lease.start()
         self._tasks.start()
-        self._feeders.start()
+        self._dispatchers.start()
         self._jobs.start()
 
     async def stop(self) -> None:
@@ -63,7 +63,7 @@ class Services:
         await self._jobs.stop()
         await self._watch.stop()
         await self._lease.stop()
-        await self._feeders.stop()
+        await self._dispatchers.stop()
         await self._tasks.stop()
         await self._kv.stop()
 
@@ -100,7 +100,7 @@ def register(rpc: RpcServer, server: KvServer) -> Services:
         from kvstore.services import reflection
 
         reflection.register(rpc)
-    return Services(kv, watch, lease, tasks, subscriptions.feeders, MemberJobs(server), waiters)
+    return Services(kv, watch, lease, tasks, subscriptions.dispatchers, MemberJobs(server), waiters)
 
 
 # What every learner answers: reads that may be stale, and questions about itself. Range also checks the request.

@@ -1,7 +1,7 @@
-"""--max-delete-keys: a delete of more keys is refused before it is proposed, since other writes would wait for it.
+"""--max-delete-keys: a larger delete is refused before it is proposed, because it would block other writes.
 
-The limit is a setting of the member that the client is connected to, and counts the keys that this member has. So it
-protects the others' writes from a mistake. It is no promise, and apply does not know it.
+The limit is a setting of the member that the client is connected to, and counts the keys in that member's state. It
+protects other clients from a mistake, but is not a guarantee: apply does not enforce it.
 """
 
 from collections.abc import Callable, Iterator

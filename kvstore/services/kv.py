@@ -1,15 +1,15 @@
-"""etcdserverpb.KV. The front delivers calls in lists, and answers are bytes.
+"""etcdserverpb.KV. The RPC server delivers calls in lists, and responses are bytes.
 
-Each request is checked, but goes to the log as the bytes that the client sent. An answer is the
-member's header followed by a body that apply or the store has already encoded.
+Each request is validated, but goes to the log as the bytes that the client sent. A response is the member's header
+followed by a body that apply or the store has already encoded.
 
     Put, DeleteRange, Txn, Compact -> server.propose(all of the list)     -> header + body of the result
     Range, Txn of ranges only      -> one read barrier for the whole list -> header + body from the store
         serializable               -> at once, from what this member has
         with max-staleness         -> the same, if what it has is known to be no older; else as the others
 
-A small read is answered at once. One that may be long gets a task, which reads a fixed view in slices. The revision in
-the header of a read is that of the state that was read, not the one asked for.
+A small read is served at once. A read that may be long gets a task, which reads a fixed view in slices. The revision in
+the header of a read is that of the state that was read, not the requested one.
 """
 
 import asyncio

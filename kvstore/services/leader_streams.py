@@ -1,7 +1,7 @@
-"""Ends streams while this member has no leader, so that their clients go to another member.
+"""Closes streams while this member has no leader, so that their clients move to another member.
 
-A client asks for this with the metadata `hasleader` (etcd's WithRequireLeader; its Go client does so for all watches
-and keep-alives). An open stream ends after three election timeouts without a leader. A new one is refused at once.
+A client requests this with the metadata `hasleader` (etcd's WithRequireLeader; its Go client sets it for all watches
+and keep-alives). An open stream is closed after three election timeouts without a leader. A new one is refused at once.
 """
 
 from typing import Final, final

@@ -1,13 +1,13 @@
-"""The queue of those who want a lock or stand for election, on plain keys (etcd client/v3/concurrency).
+"""The queue of contenders for a lock or an election, built on plain keys (etcd client/v3/concurrency).
 
     name/<lease in hexadecimal>     created once, bound to the claimant's lease; the oldest key holds the lock, or leads
 
-A claimant waits until no key is older than its own. It watches only the youngest of those, so a key that goes wakes one
-claimant and not all.
+A claimant waits until no key is older than its own. It watches only the newest of the older keys, so a deletion wakes
+one claimant and not all of them.
 
-The Python client has the same queue (client/lock_queue.py). There every step is repeated until a member answers or the
-session is lost; here a call that fails or is cancelled ends the claim and deletes its key, even if the key was just
-being created. Only when the whole process ends is the key left to its lease.
+The Python client has the same queue (client/lock_queue.py). There, every step is retried until a member responds or the
+session is lost. Here, a call that fails or is cancelled withdraws the claim and deletes its key, even if the key was
+still being created. The key is left to expire with its lease only if the whole process exits.
 """
 
 import asyncio

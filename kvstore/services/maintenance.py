@@ -1,4 +1,4 @@
-"""etcdserverpb.Maintenance: the state of this member, its alarms and upkeep. Most of it needs no quorum."""
+"""etcdserverpb.Maintenance: this member's status, alarms and maintenance operations. Most need no quorum."""
 
 from collections.abc import AsyncIterator
 from typing import Any

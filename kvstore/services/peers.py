@@ -1,4 +1,4 @@
-"""kvstore.v1.Peers: how the members see themselves and each other."""
+"""kvstore.v1.Peers: the status of all members, invitations, consistency checks, repair and the cluster time."""
 
 from typing import Any
 

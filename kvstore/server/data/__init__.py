@@ -1,1 +1,1 @@
-"""A member's directory on the disk: found or made at the start, sent to others, restored from a file."""
+"""A member's data directory: creating and opening it, snapshots, repair, and restoring it from a backup."""

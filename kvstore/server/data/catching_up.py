@@ -1,9 +1,9 @@
-"""Catching up: a member that needs a snapshot gets it from followers, so that the leader has time for the writes.
+"""Catch-up: a member that needs a snapshot fetches it from followers, so that the leader has time for writes.
 
     leader --CatchUp(followers)--> the member --OpenState, ReadState--> followers     (fetching.py)
 
-The rest is as with a snapshot of the leader (raft/receiving.py). When no follower can help, or the member is of a
-version that does not know this call, the leader sends its own.
+Installation is the same as for a snapshot from the leader (raft/receiving.py). The leader sends its own snapshot if no
+follower can provide one, or if the member runs a release without this RPC.
 """
 
 import asyncio
@@ -25,14 +25,14 @@ from raft.snapshot import SnapshotArrival, SnapshotFailed, SnapshotHeader
 
 log = structlog.get_logger(__name__)
 
-ANSWER_SECONDS: Final = 2.0  # so that the leader soon notices when the member is gone
+RESPONSE_SECONDS: Final = 2.0  # so that the leader soon notices when the member is gone
 ASK_SECONDS: Final = 10.0
 
 ANOTHER_LEADER: Final = KvError(Code.ABORTED, "etcdserver: the catch-up was superseded by another leader's request")
 
 
 @final
-class CatchingUp:
+class CatchUp:
     def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers) -> None:
         self._replica = replica
         self._calls = calls
@@ -83,7 +83,7 @@ class CatchingUp:
             self._leader = wanted.leader, wanted.term
             self._fetching = asyncio.create_task(self._fetch(wanted))
         fetching = self._fetching
-        await asyncio.wait([fetching], timeout=ANSWER_SECONDS)
+        await asyncio.wait([fetching], timeout=RESPONSE_SECONDS)
         if not fetching.done():
             return CatchUpResponse().SerializeToString()
         if self._fetching is not fetching:

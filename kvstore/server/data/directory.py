@@ -1,27 +1,28 @@
-"""Opens a member's data directory: creates it at the first start, and checks it at every one.
+"""Opens a member's data directory: creates it at the first start, and validates it at every start.
 
     DATA/LOCK          flock: one process at a time
-    DATA/member.json   who this is: format, cluster, member, name, instance, boot
+    DATA/member.json   the member's identity: format, cluster, member, name, instance, boot
     DATA/log/          the Raft log, term and vote (raft/storage)
     DATA/CURRENT       which state-INDEX/ is the store (kvstore/mvcc; folders.py)
     DATA/bootstrap-with-features
                        empty; this release bootstrapped or restored the directory, so the cluster's first entry may set
                        the feature level (members/features.py)
 
-`instance` is a random number, drawn when the directory is created. The cluster learns it through the log, and peers
-refuse a member that comes back with another one. Such a member has lost its disk: it has forgotten its votes and what
-it acknowledged, and could elect a leader that lacks acknowledged writes (RethinkDB #5289).
+`instance` is a random number that is drawn when the directory is created. The cluster learns it through the log, and
+peers reject a member that returns with a different one. Such a member has lost its disk, and with it its votes and the
+entries that it acknowledged, so it could elect a leader that lacks acknowledged writes (RethinkDB #5289).
 
-`boot` grows at every start and is on the disk before anything is sent, so (member, boot, sequence) identifies a request
-for ever.
+`boot` increases at every start and is durable before anything is sent, so (member, boot, sequence) identifies a request
+permanently.
 
-If the process ended while a snapshot was being installed, the store may be ahead of the log or have another history.
-Then the log is reset to the snapshot (S-25). In all other cases, a store that does not fit its log is damaged.
+If the process exited while a snapshot was being installed, the store may be ahead of the log or have a different
+history. The log is then reset to the snapshot (scenario S-25). In all other cases, a store that does not match its log
+is corrupt.
 
-member.json says `bootstrapped` once log and store hold their first rows durably. Before that nothing was promised to
-anybody, so both are created again. After that, a missing log or store is damage.
+member.json says `bootstrapped` once the log and the store hold their first rows durably. Before that, the member has
+promised nothing, so both are created again. After that, a missing log or store is corruption.
 
-Each refusal to start is a BootstrapError, one line that says what to do.
+Every refusal to start is a BootstrapError with a one-line message that says what to do.
 """
 
 import fcntl
@@ -40,12 +41,12 @@ from kvstore.common.histogram import FSYNCS, WRITES
 from kvstore.mvcc.store import MvccStore, StoreCorrupt, StoreError, StoreOptions
 from kvstore.rpc import make_peer_channel, make_peer_server
 from kvstore.server.data.folders import CURRENT_FILE, OLD_STATE, FolderError, StateFolders
-from kvstore.server.data.repair import Repair, is_damaged, mark
+from kvstore.server.data.repair import Repair, is_marked_corrupt, mark
 from kvstore.server.fsync import sync_directory
 from kvstore.server.members.auto_join import ServerFactory, check_cluster, join
 from kvstore.server.members.bootstrap import agree_on_members
 from kvstore.server.members.leader_calls import ChannelFactory
-from kvstore.server.members.peers import Told, configuration_of
+from kvstore.server.members.peers import ReportedMembers, configuration_of
 from kvstore.server.members.srv_records import discovered
 from kvstore.server.members.static_join import Joining, JoinRefused, ask_to_join, hear
 from kvstore.settings.config import ServerConfig
@@ -96,7 +97,7 @@ class OpenMember:
     cluster: ClusterTable
     folders: StateFolders
     lock: int  # file descriptor; the lock is held until it is closed
-    told: Told | None = None  # the members as another one knows them, if this one is known to be behind
+    reported: ReportedMembers | None = None  # the members as another one knows them, if this one is known to be behind
     bootstraps_with_features: bool = False  # FEATURES_FILE exists
 
     def release(self) -> None:
@@ -142,7 +143,7 @@ async def open_member(
         has_history = joining is None or joining.has_history
         open_ = partial(_open, path, identity, members, has_history, lock, open_log, options)
         member = await _open_healthy(config, identity, options, open_, channel_factory)
-        return await _with_told(config, member, joining, channel_factory)
+        return await _with_reported_members(config, member, joining, channel_factory)
     except BaseException as error:
         os.close(lock)
         if isinstance(error, JoinRefused):
@@ -183,7 +184,7 @@ async def _open_healthy(
     """Open the directory, with another member's state if its own is damaged."""
     own = PeerIdentity(identity.cluster_id, identity.member_id, identity.instance)
     repair = Repair(config=config, identity=own, options=options, channel_factory=channel_factory)
-    if is_damaged(config.data_dir):
+    if is_marked_corrupt(config.data_dir):
         await repair.run()
     try:
         return await open_()
@@ -267,15 +268,15 @@ def _identify(
     return identity
 
 
-async def _with_told(
+async def _with_reported_members(
     config: ServerConfig, member: OpenMember, joining: Joining | None, channel_factory: ChannelFactory
 ) -> OpenMember:
     """Add what others know of the members if this one is behind its own addition, as it may not know where they are."""
     identity = member.identity
     if joining is not None:
-        return replace(member, told=joining.told)
+        return replace(member, reported=joining.reported)
     if identity.joined and member.cluster.member(identity.member_id) is None:
-        return replace(member, told=await hear(config, identity.cluster_id, channel_factory))
+        return replace(member, reported=await hear(config, identity.cluster_id, channel_factory))
     return member
 
 

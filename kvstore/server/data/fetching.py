@@ -1,15 +1,15 @@
-"""Fetching: a member that needs a state takes it from several others at once.
+"""Fetches a snapshot from several members in parallel.
 
-    the first one   OpenState: a checkpoint, and the checksums of the files in it
-                    ReadState: their pieces
-    all others      OpenState: which of these files they have too
-                    ReadState: pieces of those
+    the first source   OpenState: a checkpoint, and the checksums of its files
+                       ReadState: chunks of those files
+    all other sources  OpenState: which of these files they have too
+                       ReadState: chunks of those files
 
-RocksDB never changes a file. So members whose stores began as snapshots of one another have the older files in common,
-under the same names. Members that were founded together have none; then the first one gives everything.
+RocksDB never modifies a file, so members whose stores began as snapshots of one another share their older files, under
+the same names. Members that were bootstrapped together share none; then the first source provides everything.
 
-A file counts when its checksum is right, whoever has given which part of it. When the first member is lost, the next
-one opens its state, and what has arrived of files that this one has too is not sent again (FolderWriter).
+A file is accepted when its checksum matches, no matter which member sent which chunk. If the first source fails, the
+next one makes a checkpoint, and data already received for files that it also has is not sent again (FolderWriter).
 """
 
 import asyncio
@@ -24,7 +24,7 @@ from google.protobuf.message import DecodeError
 from kvstore.errors import TIMEOUT_CONNECTION_LOST, Code, KvError
 from kvstore.mvcc.slices import in_thread
 from kvstore.pb.peer_pb2 import OpenStateRequest, OpenStateResponse, ReadStateRequest, ReadStateResponse
-from kvstore.server.data.snapshots import DamagedFile, FolderWriter
+from kvstore.server.data.snapshots import CorruptFile, FolderWriter
 from kvstore.server.members.leader_calls import OPEN_STATE, READ_STATE
 from raft.errors import MalformedMessage
 from raft.snapshot import SnapshotArrival, SnapshotFile, SnapshotHeader
@@ -40,12 +40,12 @@ Begin: TypeAlias = Callable[[SnapshotHeader], Awaitable[SnapshotArrival]]  # as 
 OPEN_SECONDS: Final = 600.0  # for the checksums of a large state
 COMPARE_SECONDS: Final = 5.0
 READ_SECONDS: Final = 60.0  # the other member may have a speed limit
-AT_ONCE: Final = 4  # files from each member, so that a long way between them does not slow it down
+CONCURRENT_FILES: Final = 4  # files from each member, so that a long way between them does not slow it down
 WRITE_BYTES: Final = 256 << 10  # at a time, since each one costs a change of threads
 TRIES: Final = 5  # of a piece of the first member, a second apart
 
 NOBODY: Final = KvError(Code.NOT_FOUND, "etcdserver: no other member could provide a snapshot")
-_OF_THE_OTHER: Final = (KvError, DecodeError, MalformedMessage, DamagedFile)  # what is wrong with another member
+_PEER_ERRORS: Final = (KvError, DecodeError, MalformedMessage, CorruptFile)  # what is wrong with another member
 
 
 async def fetch(ask: Ask, own: int, members: list[int], begin: Begin, watch: Watch = nullcontext) -> SnapshotMeta:
@@ -68,7 +68,7 @@ async def fetch(ask: Ask, own: int, members: list[int], begin: Begin, watch: Wat
                     await arrival.finish()
                 finally:
                     arrival.abandon()
-        except _OF_THE_OTHER as error:
+        except _PEER_ERRORS as error:
             log.warning("could not fetch a snapshot from a member", member=f"{first:x}", reason=str(error))
         else:
             done = ReadStateRequest(number=opened.number, done=True).SerializeToString()
@@ -98,8 +98,8 @@ class _Transfer:
         found = await asyncio.gather(*[self._compare(other) for other in others])
         self._common = dict(zip(others, found, strict=True))
         self._left.sort(key=lambda at: -sum([at in common for common in found]))
-        work = [self._take_rest() for _ in range(AT_ONCE)]
-        work += [self._take_common(other) for other in others for _ in range(AT_ONCE)]
+        work = [self._take_rest() for _ in range(CONCURRENT_FILES)]
+        work += [self._take_common(other) for other in others for _ in range(CONCURRENT_FILES)]
         tasks = [asyncio.create_task(one) for one in work]
         try:
             await asyncio.gather(*tasks)
@@ -114,7 +114,7 @@ class _Transfer:
         request = OpenStateRequest(header=encode_header(self._header)).SerializeToString()
         try:
             answer = OpenStateResponse.FromString(await self._ask(member, OPEN_STATE, request, COMPARE_SECONDS))
-        except _OF_THE_OTHER as error:
+        except _PEER_ERRORS as error:
             log.info("member cannot provide snapshot files", member=f"{member:x}", reason=str(error))
             return set()
         return set(answer.common)
@@ -129,7 +129,7 @@ class _Transfer:
             self._left.remove(at)
             try:
                 await self._take(at, member)
-            except _OF_THE_OTHER as error:
+            except _PEER_ERRORS as error:
                 log.info("could not fetch a snapshot file from a member", member=f"{member:x}", reason=str(error))
                 self._left.append(at)
                 if isinstance(error, KvError) and error.code is Code.NOT_FOUND:
@@ -145,7 +145,7 @@ class _Transfer:
                 await self._arrival.write(at, self._here[at], data)
                 self._here[at] += len(data)
                 self._given[member] = self._given.get(member, 0) + len(data)
-        except DamagedFile:
+        except CorruptFile:
             self._here[at] = 0
             if not began:
                 raise

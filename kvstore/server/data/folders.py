@@ -1,24 +1,24 @@
-"""The folders for a member's state, and the file CURRENT, which says which of them is in use.
+"""The state directories of a member, and the file CURRENT, which names the one in use.
 
     DATA/CURRENT          "1 state-120": the format, and the folder in use
     DATA/state-120/       a state that was installed as the snapshot of entry 120; state-0 began with the log
     DATA/state-560.part/  a snapshot that is being received; its files are named by their checksums
     DATA/snapshot-3/      a checkpoint of the state that is being sent, the third one of this process
 
-One rename of CURRENT replaces the state: before it the old folder is in use, after it the new one. Both are complete
-and on the disk at that moment. A folder that CURRENT does not name is removed at the next start.
+One rename of CURRENT replaces the state: the old directory is in use before it, and the new one after it. Both are
+complete and durable at that moment. A directory that CURRENT does not name is removed at the next start.
 
     state-560.part/ created, filled, fsynced -> renamed to state-560/ -> CURRENT.new fsynced -> renamed to CURRENT
 
-The folder's name also tells the next start how the log may differ. If a state was installed and nothing has been
-applied to it since (its applied index is the one in the name), it may be ahead of the log or in conflict with it,
-because the process ended before the log was reset. Any other state that is ahead of its log means that the log was
-lost.
+The directory's name also tells the next start how the log may differ. If a snapshot was installed and nothing has been
+applied since (the applied index equals the index in the name), the state may be ahead of the log or conflict with it,
+because the process exited before the log was reset. In any other case, a state that is ahead of its log means that the
+log was lost.
 
-What was received of a snapshot stays after a restart, since the next one has many of the same files.
+A partially received snapshot is kept across a restart, since the next snapshot has many of the same files.
 
-CURRENT is written before the first folder is created, so folders without it are damage. Directories of older versions
-have one folder `state/` and no CURRENT.
+CURRENT is written before the first state directory is created, so state directories without it indicate corruption.
+Data directories of older versions have one directory `state/` and no CURRENT.
 """
 
 import os

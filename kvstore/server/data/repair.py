@@ -1,14 +1,14 @@
-"""Repair: a member whose state is damaged takes a healthy one's before it serves again.
+"""Repair: a member with a corrupt state copies the state of a healthy member before it serves again.
 
-    DATA/damaged    its state must not be used, and why. Written when other members or RocksDB find the damage
-    DATA/repaired   the state was replaced, and is compared with the others' once more before the member serves
+    DATA/damaged    the state must not be used, and why; written when other members or RocksDB detect corruption
+    DATA/repaired   the state was replaced, and is compared with the peers once more before the member serves
 
-The log stays, with the term and the vote: a member that forgot these could elect a leader without acknowledged writes.
-The new state has everything that was committed when it was asked for. So the log goes on behind it, or has nothing that
-it lacks (bootstrap.py).
+The log, term and vote are kept, because a member that lost them could elect a leader without acknowledged writes. The
+new state contains everything that was committed when it was requested, so the log either continues after it or holds
+nothing that it lacks (directory.py).
 
-It comes from a member whose keys a majority of all members has. If there is none, nobody can tell who is right, and
-nothing is replaced.
+The state comes from a member whose keys match those of a majority. Without such a majority the correct state is
+unknown, and nothing is replaced.
 """
 
 import asyncio
@@ -60,7 +60,7 @@ def mark(path: Path, reason: str, members: list[Member]) -> None:
     sync_directory(path)
 
 
-def is_damaged(path: Path) -> bool:
+def is_marked_corrupt(path: Path) -> bool:
     return (path / DAMAGED).exists()
 
 
@@ -129,14 +129,14 @@ class Repair:
         await in_thread(lambda: sync_directory(path))
 
     async def _try(self, urls: list[str]) -> bool:
-        told = await hear(self.config, self.identity.cluster_id, self.channel_factory, urls)
-        if told is None:
+        reported = await hear(self.config, self.identity.cluster_id, self.channel_factory, urls)
+        if reported is None:
             log.warning("no other member is reachable yet")
             return False
-        urls_of = {member.id: list(member.peer_urls) for member in told.members}
+        urls_of = {member.id: list(member.peer_urls) for member in reported.members}
         channels = MemberChannels(self.identity, self.channel_factory, urls_of.__getitem__)
         try:
-            return await self._take(channels.ask, await agreeing(channels.ask, told.members, self.identity.node_id))
+            return await self._take(channels.ask, await agreeing(channels.ask, reported.members, self.identity.node_id))
         except KvError as error:
             log.warning("this member cannot be repaired yet", reason=error.message)
         finally:

@@ -1,11 +1,11 @@
 """Restore: creates the data directory of a member of a new cluster from a snapshot file.
 
-Each member of the new cluster is restored from the same file, with the same --initial-cluster and token. So all begin
-with the same state, as if it were the snapshot of an entry that all of them have (kvstore/backup/load.py), and their
-logs begin after it. Their ids are those that a new cluster with these settings would have.
+Each member of the new cluster is restored from the same file, with the same --initial-cluster and token. So all members
+begin with the same state, as if it were the snapshot of an entry that they all have (kvstore/backup/load.py), and their
+logs begin after that entry. Their IDs are those that a new cluster with these settings would have.
 
-The directory is created under another name and renamed when it is complete and on the disk. If the process ends before,
-no member can take the rest for a data directory, and the next attempt removes it.
+The directory is created under a temporary name and renamed when it is complete and durable. If the process exits
+earlier, no member can mistake the remains for a data directory, and the next attempt removes them.
 """
 
 import asyncio

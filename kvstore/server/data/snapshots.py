@@ -117,7 +117,7 @@ class FolderReader(SnapshotReader):
         shutil.rmtree(self._folder)
 
 
-class DamagedFile(SnapshotFailed):
+class CorruptFile(SnapshotFailed):
     """A file is not what its checksum says. It has been removed, and can be had from another member."""
 
 
@@ -179,7 +179,7 @@ class FolderWriter(SnapshotWriter):
             return size
         try:
             self._verify(file)  # the process may have ended before that
-        except DamagedFile:
+        except CorruptFile:
             return 0
         return size
 
@@ -222,7 +222,7 @@ class FolderWriter(SnapshotWriter):
         part = self.folder / (file.sha256 + PART)
         if part.stat().st_size != file.size or _checksum(part) != file.sha256:
             part.unlink()
-            raise DamagedFile(f"{file.name} of the snapshot of entry {self.index} failed its checksum")
+            raise CorruptFile(f"{file.name} of the snapshot of entry {self.index} failed its checksum")
         sync_file(part)
         part.rename(self.folder / file.sha256)
 

@@ -1,1 +1,1 @@
-"""What a member does by itself: compaction, defragmenting, the search for corruption, quota, alarms."""
+"""Background maintenance: compaction, history retention, defragmentation, corruption checks, quota and alarms."""

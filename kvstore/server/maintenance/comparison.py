@@ -1,10 +1,10 @@
-"""Comparison: which keys differ between the members, and who is wrong. For `kvctl check` and corruption.py.
+"""Finds the keys that differ between members, and the members that are wrong, for `kvctl check` and corruption.py.
 
-    the asked member: hashes of its own next 64 ranges --> hashes of the same ranges from all others
-    for a range that differs: a hash for each of its keys, from everybody
+    the coordinating member: hashes of its next 64 ranges --> hashes of the same ranges from all others
+    for a range that differs: a hash for each of its keys, from every member
 
-Nothing is stored for it: the hashes are made when they are asked for, at half a core. What a majority of all members
-has is right. Without one, a key is `disputed`, and nobody can tell who is damaged.
+No hashes are stored: they are computed on request, using at most half a core. The data of a majority of all members is
+considered correct. Without a majority a key is `disputed`, and the corrupt member is unknown.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ ENDS_BYTES_MAX: Final = 1 << 20  # of the keys that name them
 KEYS_MAX: Final = 10_000  # of one range, for which a member gives a hash each
 KEYS_BYTES_MAX: Final = 1 << 20
 WRONG_MAX: Final = 10  # keys that are named
-ANSWER_SECONDS: Final = 60.0
+RESPONSE_SECONDS: Final = 60.0
 ATTEMPTS: Final = 5  # when compactions come in between
 # The channel to a member that has just restarted fails every call until its back-off ends, which takes up to 1.2 s.
 RECONNECT_ATTEMPTS: Final = 12
@@ -148,7 +148,7 @@ class Comparison:
 
     async def _ask(self, member: int, wanted: HashRangesRequest) -> HashRangesResponse | KvError:
         try:
-            raw = await self._calls.ask(member, HASH_RANGES, wanted.SerializeToString(), ANSWER_SECONDS)
+            raw = await self._calls.ask(member, HASH_RANGES, wanted.SerializeToString(), RESPONSE_SECONDS)
             answer = HashRangesResponse.FromString(raw)
         except DecodeError:
             return MALFORMED

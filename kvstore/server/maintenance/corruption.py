@@ -1,15 +1,15 @@
-"""Corruption: checks that all members hold the same data, before a member serves and regularly while it leads.
+"""Corruption checks: verifies that all members hold the same data, at startup and periodically on the leader.
 
     leader: its own hash at revision R --> HashKV(R) of all others --> a CORRUPT alarm for each member that differs
-    each member, before it hashes: do its own rows agree with each other (corrupt_key in mvcc/hash.py)?
+    each member, before it hashes: are its own rows consistent (mvcc/hash.py)?
 
-Only hashes of the same revision and the same compact revision are compared; a member at another one is checked next
-time. What the majority has is right. Without a majority nobody can tell which member is damaged, and the alarm names
-member 0.
+Only hashes with the same revision and compact revision are compared; a member at another revision is checked next time.
+The majority's data is considered correct. Without a majority the corrupt member is unknown, and the alarm names member
+0.
 
-Tasks are compared too, in a way of their own (task_hashes.py), and judged alike.
+Tasks are hashed differently (task_hashes.py), but judged by the same rule.
 
-A member whose own rows contradict each other knows that it is damaged. It says so, and gets the alarm without a vote.
+A member whose own rows are inconsistent reports itself as corrupt, and gets the alarm without a comparison.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ from kvstore.server.replica import Replica
 
 log = structlog.get_logger(__name__)
 
-ANSWER_SECONDS: Final = 600.0  # for a member to read all of its data
+RESPONSE_SECONDS: Final = 600.0  # for a member to read all of its data
 KEY_BYTES: Final = 100  # of a key in the log
 RETRY_SECONDS: Final = 1.0
 START_SECONDS: Final = 60.0  # the same at a start, since this member does not serve meanwhile
@@ -130,7 +130,7 @@ class Corruption:
         if member == self._replica.member_id:
             await self._answer_repair(request)
         else:
-            await self._calls.ask(member, REPAIR, request, ANSWER_SECONDS)
+            await self._calls.ask(member, REPAIR, request, RESPONSE_SECONDS)
 
     async def _answer_repair(self, request: bytes) -> bytes:
         """Raises KvError, and goes on serving then, when nobody can tell who is right."""
@@ -201,7 +201,7 @@ class Corruption:
                 log.warning("could not compare the members", reason=error.message)  # compacted meanwhile
                 return
             damaged.add(replica.member_id)
-        answers = await self._others(revision, ANSWER_SECONDS)
+        answers = await self._others(revision, RESPONSE_SECONDS)
         damaged |= {member for member, answer in answers.items() if answer == CORRUPT}
         if own is not None:
             hashes = _comparable(own, answers) | {replica.member_id: own.hash}

@@ -18,7 +18,7 @@ log = structlog.get_logger(__name__)
 
 WAITING_MAX: Final = 16
 POLL_SECONDS: Final = 0.05
-NEWS_SECONDS: Final = 5.0  # between lines in the log about a long run
+PROGRESS_SECONDS: Final = 5.0  # between lines in the log about a long run
 
 
 @final
@@ -53,7 +53,7 @@ class Defragmenter:
         async with engine.merging():
             while engine.merges_left and replica.store.engine is engine:
                 await asyncio.sleep(POLL_SECONDS)
-                if replica.now() - told >= NEWS_SECONDS:
+                if replica.now() - told >= PROGRESS_SECONDS:
                     told = replica.now()
                     log.info("still defragmenting", bytes=engine.size_bytes(), seconds=round(told - begun, 1))
         log.info("defragmented", bytes=engine.size_bytes(), before=before, seconds=round(replica.now() - begun, 3))

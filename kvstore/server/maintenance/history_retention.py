@@ -1,7 +1,8 @@
-"""Keeps history within its budget: the leader decides what all members forget, the oldest first.
+"""Enforces the history retention policy: the leader decides what all members prune, oldest first.
 
-The budget is part of the state. As long as nobody has set one, history may take as much as the quota gives the keys. A
-cluster that was founded when there was no budget keeps everything, and its members say when their disks will be full.
+The policy is part of the replicated state. Until one is set, history may use as much space as the quota allows the
+keys. A cluster that was bootstrapped before retention policies existed keeps everything, and its members warn before
+their disks fill up.
 """
 
 import asyncio
@@ -25,14 +26,14 @@ from kvstore.state.command import Op
 log = structlog.get_logger(__name__)
 
 CHECK_SECONDS: Final = 10.0
-TELL_SECONDS: Final = 86_400.0
+WARN_SECONDS: Final = 86_400.0
 PREFIXES_MAX: Final = 64  # each age costs a walk over the changes that have become old
 PREFIX_BYTES_MAX: Final = 1024
 FULL_DAYS: Final = 30  # a disk that lasts longer is no news
 
 
 @final
-class HistoryKeeper:
+class HistoryPruner:
     def __init__(self, replica: Replica, features: FeatureGate) -> None:
         self._replica = replica
         self._features = features
@@ -67,19 +68,19 @@ class HistoryKeeper:
         compacted = self._replica.store.compacted_revision
         if compacted:
             log.info("indexing history that an earlier version compacted", up_to_revision=compacted)
-        told = -TELL_SECONDS
+        told = -WARN_SECONDS
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(CHECK_SECONDS):
                     await self._compacted.wait()
             self._compacted.clear()
             if self._replica.leads:
-                await self.forget()
-            if self._replica.now() >= told + TELL_SECONDS:
+                await self.prune()
+            if self._replica.now() >= told + WARN_SECONDS:
                 told = self._replica.now()
-                self._tell()
+                self._warn_if_filling()
 
-    async def forget(self) -> None:
+    async def prune(self) -> None:
         """Propose what has to be forgotten now, if anything has."""
         store = self._replica.store
         if store.compacted_revision:
@@ -121,7 +122,7 @@ class HistoryKeeper:
         rate = daily_bytes(self._replica.store, self._now())
         return shutil.disk_usage(self._replica.config.data_dir).free * 86_400 // rate if rate > 0 else 0
 
-    def _tell(self) -> None:
+    def _warn_if_filling(self) -> None:
         days = self.full_seconds() / 86_400
         if 0 < days < FULL_DAYS:
             log.warning(

@@ -1,11 +1,11 @@
-"""The space quota of this member: when its store is full, it raises the alarm NOSPACE, which all members obey.
+"""This member's space quota. When its store is full, it raises the NOSPACE alarm, which all members obey.
 
-mvcc/live.py says what counts. The quota is a setting, and members may have different ones. So it does not decide by
-itself what is refused; the alarm does, which goes through the log (state/alarms.py). Requests are also refused here,
-before they are proposed, so that they fail early and the alarm is active when the first client hears of it.
+mvcc/live.py defines what counts. The quota is a setting and may differ between members, so apply does not use it. Apply
+refuses writes because of the alarm, which goes through the log (state/alarms.py). Requests are also refused here,
+before they are proposed, so that they fail early and the alarm is already active when the first client sees the error.
 
-Services look at one attribute for each list of calls: `tight` is true when a single request could exceed the quota.
-Only then do they ask for the cost of each request.
+Services read one attribute for each list of calls: `tight` is true when a single request could exceed the quota. Only
+then do they compute the cost of each request.
 """
 
 from collections.abc import Callable

@@ -1,7 +1,7 @@
-"""Hashes of the tasks, for the search for corruption: HashKV covers keys only.
+"""Hashes of the task rows for corruption checks, since HashKV covers only keys.
 
-Tasks have no revision that could say of which moment a hash is. So whoever compares the members puts a mark into the
-log, and each member hashes what it has right after that entry.
+Tasks have no revision that could identify the moment of a hash. So the comparing member proposes a mark, and each
+member hashes its state immediately after that entry.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ from kvstore.state.command import Op
 
 log = structlog.get_logger(__name__)
 
-ANSWER_SECONDS: Final = 600.0  # for a member to read all of its tasks
+RESPONSE_SECONDS: Final = 600.0  # for a member to read all of its tasks
 _CHUNK: Final = 128
 _MARK: Final = Struct(">Q")
 _HASH: Final = Struct(">I")
@@ -88,7 +88,7 @@ class TaskHashes:
 
     async def _ask(self, member: int, mark: int) -> int | None:
         try:
-            answer = await self._calls.ask(member, HASH_TASKS, _MARK.pack(mark), ANSWER_SECONDS)
+            answer = await self._calls.ask(member, HASH_TASKS, _MARK.pack(mark), RESPONSE_SECONDS)
         except KvError:
             return None
         return int(_HASH.unpack(answer)[0])

@@ -1,1 +1,1 @@
-"""Who belongs to the cluster, where the others are, and what they are asked."""
+"""Cluster membership: bootstrap, joining, peer RPCs, the autopilot, clocks, versions and the feature gate."""

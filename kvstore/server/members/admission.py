@@ -1,14 +1,14 @@
-"""Admission: lets in the processes that ask for it with --join.
+"""Admits new members that were started with --join.
 
-    newcomer --Join--> any member --Join--> the leader --Members--> the newcomer's own peer URLs
-             <- its id, the cluster's id, the members <- adds it as a learner <- its ticket
+    new member --Join--> any member --Join--> the leader --Members--> the new member's peer URLs
+               <- its ID, the cluster ID, the members <- adds it as a learner <- its ticket
 
-The leader calls back first. So a wrong address is refused with its reason, instead of becoming a member that nobody can
-reach. A newcomer that asks again gets the same id until it has started.
+The leader calls back first, so a wrong address is refused with a reason instead of becoming an unreachable member. A
+new member that repeats its request gets the same ID until it has started.
 
-Where clients have to prove who they are, newcomers have to do so too, since a member sees every key. Their proof is the
-certificate that the peers' port has checked, or the token of an invitation. Only its hash is in the state, so every
-leader can check it. It names the id that the new member gets. Ids are used only once, and so is a token.
+If clients must authenticate, new members must too, since a member sees every key. They present either a certificate,
+which the peer port verifies, or the token of an invitation. The state holds only the token's hash, so that every leader
+can check it. The token determines the new member's ID. IDs are never reused, so a token works only once.
 """
 
 import secrets

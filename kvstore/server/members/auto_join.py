@@ -1,7 +1,8 @@
-"""A newcomer: --join with an empty data directory. It asks any member to let it in (admission.py).
+"""Joins a cluster with --join and an empty data directory, by asking any member for admission (admission.py).
 
-Until it is a member, its peers' port answers one call: Members, with the ticket that it has sent. So the leader can see
-that the newcomer is where it says. It never founds a cluster: without an answer it ends, and can be started again.
+Until the process is a member, its peer port serves one RPC: Members, which returns the ticket of its join request. This
+lets the leader verify the advertised address. The process never bootstraps a cluster: if no member responds, it exits
+and can be started again.
 """
 
 import asyncio
@@ -21,7 +22,7 @@ from kvstore.mvcc import schema
 from kvstore.pb.peer_pb2 import Founder, JoinRequest, JoinResponse, MemberView
 from kvstore.rpc import peer_calls
 from kvstore.server.members.leader_calls import JOIN, MEMBERS, SERVICE, ChannelFactory, ask_members, ask_peer
-from kvstore.server.members.peers import Told
+from kvstore.server.members.peers import ReportedMembers
 from kvstore.server.members.static_join import Joining, JoinRefused
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster import Member
@@ -29,11 +30,11 @@ from raft.transport.grpc import SERVER_OPTIONS, address_of
 
 log = structlog.get_logger(__name__)
 
-ANSWER_SECONDS: Final = 15.0  # the leader calls back, and writes to its log
-LOOK_SECONDS: Final = 1.0  # for whether a member is there, and between two attempts
+RESPONSE_SECONDS: Final = 15.0  # the leader calls back, and writes to its log
+POLL_SECONDS: Final = 1.0  # for whether a member is there, and between two attempts
 WAIT_SECONDS: Final = 30.0  # for what may pass by itself, such as an election
 ANY_HOST: Final = ("0.0.0.0", "::")
-MAY_PASS: Final = frozenset((Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED))
+TRANSIENT_CODES: Final = frozenset((Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED))
 
 ServerFactory = Callable[[list[tuple[str, Any]]], Any]  # of the peers' port
 
@@ -48,14 +49,14 @@ async def join(config: ServerConfig, channel_factory: ChannelFactory, server_fac
         )
     ticket = secrets.token_hex(16)
     request = JoinRequest(name=config.name, peer_urls=own, ticket=ticket, token=config.join_token).SerializeToString()
-    async with at_home(config, server_factory, ticket):
+    async with serve_identity(config, server_factory, ticket):
         answer = await _ask(others, request, channel_factory)
     return Joining(
         cluster_id=answer.view.cluster_id,
         member_id=answer.member_id,
         first=[Member.of(one) for one in answer.view.first],
         has_history=answer.view.has_history_state,
-        told=Told(answer.view),
+        reported=ReportedMembers(answer.view),
     )
 
 
@@ -97,7 +98,7 @@ def _own_address(url: str) -> str:
 
 
 @asynccontextmanager
-async def at_home(
+async def serve_identity(
     config: ServerConfig, server_factory: ServerFactory, ticket: str, founder: Founder | None = None
 ) -> AsyncIterator[None]:
     """Serve the Members RPC on the peer port, so that others can verify that this process is at its address."""
@@ -127,22 +128,22 @@ async def _ask(urls: list[str], request: bytes, channel_factory: ChannelFactory)
         reasons, may_pass = [], False
         for url in urls:
             try:
-                return _checked(await ask_peer(url, JOIN, request, ANSWER_SECONDS, channel_factory))
+                return _checked(await ask_peer(url, JOIN, request, RESPONSE_SECONDS, channel_factory))
             except KvError as error:
-                may_pass = may_pass or error.code in MAY_PASS
+                may_pass = may_pass or error.code in TRANSIENT_CODES
                 reasons.append(f"{url}: {await _explained(url, error, channel_factory)}")
         reason = "; ".join(reasons)
         if not may_pass or loop.time() >= until:
             raise JoinRefused(f"cannot join: {reason}")
         log.warning("cannot join yet", reason=reason)
-        await asyncio.sleep(LOOK_SECONDS)
+        await asyncio.sleep(POLL_SECONDS)
 
 
 def _checked(answer: bytes) -> JoinResponse:
     """Raises KvError."""
     try:
         response = JoinResponse.FromString(answer)
-        Told(response.view)
+        ReportedMembers(response.view)
     except (DecodeError, ValueError) as error:
         raise KvError(Code.INTERNAL, f"invalid response: {error}") from None
     return response
@@ -171,7 +172,7 @@ async def look(urls: tuple[str, ...], channel_factory: ChannelFactory) -> dict[s
 
     async def one(url: str) -> MemberView | None:
         try:
-            return MemberView.FromString(await ask_members(url, LOOK_SECONDS, channel_factory))
+            return MemberView.FromString(await ask_members(url, POLL_SECONDS, channel_factory))
         except (KvError, DecodeError):
             return None
 

@@ -1,25 +1,26 @@
-"""The autopilot: what the leader should change about the members, and why. It is told the time and what is seen.
+"""The autopilot decides which membership change the leader should make, and why. It does no I/O.
 
-    a learner that asks for a vote --keeps up for as long as it wants to--> a voter
-    a voter that is silent for long, beside such a learner ---------------> a learner, whose vote the other one gets
-    a voter more than are wanted -----------------------------------------> a learner, which can get a vote again
+    a learner with --vote-after that has kept up for that long --------> becomes a voter
+    a voter that has long been unreachable, if there is such a learner -> becomes a learner and is replaced by it
+    a voter beyond the target number ----------------------------------> becomes a learner, and can be promoted again
 
-A learner keeps up if it has, at each look, everything that was in the leader's log at the look before. So it may be a
-second behind, however much is written. If several do, the one whose zone has the fewest voters comes first.
+A learner keeps up if, at each poll, it has everything that was in the leader's log at the previous poll. So it may be a
+second behind, whatever the write rate. If several learners keep up, the one whose zone has the fewest voters comes
+first.
 
-Some wait all the same: when there are enough voters, and while one of those is silent. One vote more would need a
-larger majority, which could then be missing. The vote of the silent one does not: there are as many voters as before,
-and more of them answer.
+A learner stays on standby if there are enough voters, and is not added while a voter is unreachable: an additional
+voter would need a larger majority, which might then be missing. Replacing the unreachable voter is safe, because the
+number of voters stays the same and more of them are reachable.
 
-Of too many voters, those that are silent for long go first. One that answers goes only while all others keep up, or
-writes might have to wait for one that is behind. It comes from the zone with the most voters. The leader stays, and so
-does a member that would refuse its clients as a learner.
+If there are too many voters, those that have long been unreachable are demoted first. A reachable voter is demoted only
+while all others keep up, since writes might otherwise wait for a lagging voter. It is chosen from the zone with the
+most voters. The leader is never demoted, nor is a member that would refuse its clients as a learner.
 
-Votes go where members were replaced. So a zone that was lost and is back gets one again: there is one voter more than
-wanted for a moment, and then the zone with the most voters gives one away.
+Replacements can move all votes out of a zone. When the zone returns, one of its learners is promoted, so that there is
+briefly one voter too many, and then a voter of the zone with the most voters is demoted.
 
-A voter is silent if no member reaches it, as gossip tells (presence.py). For how long counts from what this leader has
-seen: a new one begins anew, and so does one that was suspended.
+A voter is unreachable if no member can reach it, according to gossip (failure_detector.py). The duration counts from
+this leader's own observations: it restarts with a new leader, and after the leader was suspended.
 """
 
 from collections.abc import Iterable
@@ -64,7 +65,7 @@ class Autopilot:
         """replace_after: how many seconds a voter has to be silent before it is replaced; 0: never."""
         self._voters_max = voters_max
         self._replace_after = replace_after
-        self._silent: dict[int, float] = {}  # by voter: since when
+        self._unreachable_since: dict[int, float] = {}  # by voter: since when
         self._looked = float("-inf")
         self._last_index = 0  # of the leader's log at that time
         self._keeps_up: dict[int, float] = {}  # by member: since when
@@ -76,7 +77,7 @@ class Autopilot:
         """
         if now - self._looked > PAUSE_SECONDS:
             self._keeps_up.clear()
-            self._silent.clear()
+            self._unreachable_since.clear()
             self._last_index = last_index
         members = list(members)
         learners = [one for one in members if one.is_learner]
@@ -84,7 +85,9 @@ class Autopilot:
         current = [one.id for one in members if one.answers and one.match_index >= self._last_index]
         self._keeps_up = {one: self._keeps_up.get(one, now) for one in current}
         away = [one for one in voters if not one.answers]
-        self._silent = {one.id: self._silent.get(one.id, now) for one in away if not one.is_reached}
+        self._unreachable_since = {
+            one.id: self._unreachable_since.get(one.id, now) for one in away if not one.is_reached
+        }
         self._looked, self._last_index = now, last_index
         too_many = f"there are {len(voters)} voters, and {wanted} are wanted" if 0 < wanted < len(voters) else ""
         plans = [self._of_away(now, one, too_many) for one in away]
@@ -99,19 +102,19 @@ class Autopilot:
         return sum([one.zone == learner.zone and not self._is_lost(now, one) for one in voters])
 
     def _is_lost(self, now: float, voter: Seen) -> bool:
-        return 0 < self._replace_after <= now - self._silent.get(voter.id, now)
+        return 0 < self._replace_after <= now - self._unreachable_since.get(voter.id, now)
 
     def _of_away(self, now: float, voter: Seen, too_many: str) -> Plan:
         if voter.is_reached:
             return Plan(member=voter.id, text=f"stays a voter: {CUT_OFF}")
-        silent = now - self._silent[voter.id]
-        left = self._replace_after - silent
+        unreachable = now - self._unreachable_since[voter.id]
+        left = self._replace_after - unreachable
         if not self._replace_after:
             text = "stays a voter"
         elif too_many and left > 0:
             text = f"stays a voter for {left:.0f} s, then becomes a learner, as {too_many}"
         elif too_many:
-            text = f"becomes a learner: it has been unreachable for {silent:.0f} s, and {too_many}"
+            text = f"becomes a learner: it has been unreachable for {unreachable:.0f} s, and {too_many}"
             return Plan(member=voter.id, demote=True, text=text)
         elif left > 0:
             text = f"stays a voter for {left:.0f} s, then a learner that keeps up can take its vote"
@@ -147,8 +150,8 @@ class Autopilot:
         beside = self._in_zone(now, learner, voters)
         where = f"; zone {learner.zone} has {beside or 'no'} other voter{'s' * (beside != 1)}" if learner.zone else ""
         if lost and not 0 < wanted < len(voters):
-            silent = now - self._silent[lost[0].id]
-            text = f"takes the vote of {lost[0].name}, which has been unreachable for {silent:.0f} s{where}"
+            unreachable = now - self._unreachable_since[lost[0].id]
+            text = f"takes the vote of {lost[0].name}, which has been unreachable for {unreachable:.0f} s{where}"
             return Plan(member=learner.id, promote=True, text=text, replaces=lost[0].id)
         waits = self._no_room(learner, voters, away, wanted)
         text = waits or f"becomes a voter: it has kept up for {learner.vote_after:g} s{where}"

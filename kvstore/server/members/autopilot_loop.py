@@ -1,4 +1,4 @@
-"""Steering: while this member leads, it looks at the members each second and does what the autopilot says."""
+"""The autopilot loop: on the leader, it polls the members every second and carries out the autopilot's plan."""
 
 import asyncio
 from typing import Final, final
@@ -11,7 +11,7 @@ from kvstore.pb.command_pb2 import MemberChange
 from kvstore.pb.peer_pb2 import MembersRequest, MemberView
 from kvstore.pb.rpc_pb2 import Member as MemberMessage
 from kvstore.server.members.autopilot import Autopilot, Plan, Seen
-from kvstore.server.members.failure_detector import Presence
+from kvstore.server.members.failure_detector import FailureDetector
 from kvstore.server.members.leader_calls import MEMBERS, LeaderCalls
 from kvstore.server.members.membership import Membership
 from kvstore.server.members.peers import Peers
@@ -20,20 +20,25 @@ from kvstore.state.cluster import Member
 
 log = structlog.get_logger(__name__)
 
-LOOK_SECONDS: Final = 1.0
-ANSWER_SECONDS: Final = 1.0
+POLL_SECONDS: Final = 1.0
+RESPONSE_SECONDS: Final = 1.0
 
 
 @final
-class Steering:
+class AutopilotLoop:
     def __init__(
-        self, replica: Replica, calls: LeaderCalls, peers: Peers, membership: Membership, presence: Presence
+        self,
+        replica: Replica,
+        calls: LeaderCalls,
+        peers: Peers,
+        membership: Membership,
+        failure_detector: FailureDetector,
     ) -> None:
         self._replica = replica
         self._calls = calls
         self._peers = peers
         self._membership = membership
-        self._presence = presence
+        self._failure_detector = failure_detector
         self._autopilot = self._new_autopilot()
         self._term = 0
         self.plans: list[Plan] = []  # of the last look; empty while another member leads
@@ -43,7 +48,7 @@ class Steering:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
             if self._replica.leads:
                 await self._look()
             else:
@@ -66,7 +71,7 @@ class Steering:
                 is_learner=one.is_learner,
                 leads=one.id == replica.member_id,
                 answers=self._peers.answers(one.id),
-                is_reached=self._presence.is_reached(one.id),
+                is_reached=self._failure_detector.is_reached(one.id),
                 zone=self._peers.zone_of(one.id),
                 match_index=status.progress[one.id].match_index,
                 vote_after=views[one.id].vote_after_ms / 1000 if one.id in views else 0.0,
@@ -85,7 +90,7 @@ class Steering:
         if not member.name or self._peers.connected_since(member.id) is None:
             return MemberView()
         try:
-            answer = await self._calls.ask(member.id, MEMBERS, MembersRequest().SerializeToString(), ANSWER_SECONDS)
+            answer = await self._calls.ask(member.id, MEMBERS, MembersRequest().SerializeToString(), RESPONSE_SECONDS)
             return MemberView.FromString(answer)
         except (KvError, DecodeError) as error:
             log.debug("could not query a member's autopilot settings", peer=member.name, reason=str(error))

@@ -1,12 +1,12 @@
-"""Founding: --bootstrap-expect with an empty data directory. All founders have the same --join, with all addresses.
+"""Bootstraps a cluster with --bootstrap-expect. All initial members list all of their addresses in --join.
 
-    look      all of them answer, and were told the same addresses
-    promise   the list of their names and addresses is on this member's disk, and it will found no other cluster
-    found     all have promised the same list
+    poll       all initial members respond, and were started with the same addresses
+    promise    the list of their names and addresses is on this member's disk; it will bootstrap no other cluster
+    bootstrap  all have promised the same list
 
-So there is one cluster or none: two halves would each need the promise of a member of the other. A founder that
-restarts goes on with its promise. One that has lost it has lost its disk, and one that is not on the list never makes
-any: both wait for the cluster, and join it.
+The result is one cluster or none, because two clusters would each need the promise of a member of the other. An initial
+member that restarts keeps its promise. A member that has lost its promise has lost its disk, and a member that is not
+on the list never makes one; both wait for the cluster and then join it.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ import structlog
 
 from kvstore.pb.peer_pb2 import Founder, MemberView
 from kvstore.server.fsync import sync_directory
-from kvstore.server.members.auto_join import LOOK_SECONDS, ServerFactory, at_home, look
+from kvstore.server.members.auto_join import POLL_SECONDS, ServerFactory, look, serve_identity
 from kvstore.server.members.features import supports_level
 from kvstore.server.members.leader_calls import ChannelFactory
 from kvstore.server.members.static_join import JoinRefused
@@ -36,17 +36,17 @@ PROMISE_FILE: Final = "founding.json"
 FORMAT: Final = 1  # of that file
 
 
-class Do(Enum):
+class Action(Enum):
     WAIT = "wait"
     PROMISE = "promise"
-    FOUND = "found"
+    BOOTSTRAP = "found"
     JOIN = "join"
     REFUSE = "refuse"
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    do: Do
+    action: Action
     text: str = ""  # the list to promise or to found; else the reason
 
 
@@ -72,26 +72,26 @@ async def agree_on_members(
     )
     if own.promise and own.name not in dict(members_of(own.promise)):
         raise JoinRefused(f"this member has promised to bootstrap {own.promise}, where it has a different --name")
-    told = ""
-    async with at_home(config, server_factory, ticket, own):
+    logged = ""
+    async with serve_identity(config, server_factory, ticket, own):
         while True:
             seen = await look(config.join, channel_factory)
             step = next_step(own, ticket, seen)
-            if step.do is Do.FOUND:
+            if step.action is Action.BOOTSTRAP:
                 log.info("bootstrapping cluster", members=step.text)
-                return Agreement(_with_founders(config, step.text), not all(map(supports_level, seen.values())))
-            if step.do is Do.JOIN:
+                return Agreement(_with_initial_members(config, step.text), not all(map(supports_level, seen.values())))
+            if step.action is Action.JOIN:
                 return None
-            if step.do is Do.REFUSE:
+            if step.action is Action.REFUSE:
                 raise JoinRefused(step.text)
-            if step.do is Do.PROMISE:
+            if step.action is Action.PROMISE:
                 _write_promise(config.data_dir, step.text)
                 own.promise = step.text
                 continue
-            if step.text != told:
-                told = step.text
-                log.info("waiting to bootstrap the cluster", reason=told)
-            await asyncio.sleep(LOOK_SECONDS)
+            if step.text != logged:
+                logged = step.text
+                log.info("waiting to bootstrap the cluster", reason=logged)
+            await asyncio.sleep(POLL_SECONDS)
 
 
 def next_step(own: Founder, ticket: str, seen: Mapping[str, MemberView]) -> Step:
@@ -100,20 +100,20 @@ def next_step(own: Founder, ticket: str, seen: Mapping[str, MemberView]) -> Step
     if clusters:
         return _beside(own, clusters)
     if problem := _problem(own, ticket, seen):
-        return Step(Do.WAIT, problem)
+        return Step(Action.WAIT, problem)
     members = ",".join(sorted([f"{view.founder.name}={url}" for url, view in seen.items()]))
     if not own.promise:
-        return Step(Do.PROMISE, members)
+        return Step(Action.PROMISE, members)
     if own.promise != members:
         return Step(
-            Do.WAIT,
+            Action.WAIT,
             f"already promised to bootstrap {own.promise}, but now sees {members}; "
             "use an empty --data-dir for the new list",
         )
     others = [f"{view.founder.name} at {url}" for url, view in seen.items() if view.founder.promise != members]
     if others:
-        return Step(Do.WAIT, f"not promised yet by {', '.join(others)}: {members}")
-    return Step(Do.FOUND, members)
+        return Step(Action.WAIT, f"not promised yet by {', '.join(others)}: {members}")
+    return Step(Action.BOOTSTRAP, members)
 
 
 def _problem(own: Founder, ticket: str, seen: Mapping[str, MemberView]) -> str:
@@ -135,13 +135,13 @@ def _problem(own: Founder, ticket: str, seen: Mapping[str, MemberView]) -> str:
 def _beside(own: Founder, clusters: Mapping[int, str]) -> Step:
     """Some founders are members already."""
     if not own.promise:
-        return Step(Do.JOIN)
+        return Step(Action.JOIN)
     promised = cluster_id([member_id([url], own.token) for _, url in members_of(own.promise)])
     if promised in clusters:
-        return Step(Do.FOUND, own.promise)  # all have promised, or there would be no cluster
+        return Step(Action.BOOTSTRAP, own.promise)  # all have promised, or there would be no cluster
     [*_, (other, url)] = clusters.items()
     return Step(
-        Do.REFUSE,
+        Action.REFUSE,
         f"this member has promised to bootstrap {own.promise}, but {url} belongs to another cluster, {other:x}; "
         "to join that cluster use an empty --data-dir",
     )
@@ -152,7 +152,7 @@ def members_of(promise: str) -> list[tuple[str, str]]:
     return [(name, url) for name, _, url in (part.partition("=") for part in promise.split(","))]
 
 
-def _with_founders(config: ServerConfig, promise: str) -> ServerConfig:
+def _with_initial_members(config: ServerConfig, promise: str) -> ServerConfig:
     members = tuple(sorted((name, (url,)) for name, url in members_of(promise)))
     return replace(config, initial_cluster=members, initial_advertise_peer_urls=dict(members)[config.name])
 

@@ -1,6 +1,6 @@
 """The cluster's time as this member knows it, and the measurement of the voters' wall clocks behind it.
 
-Every member asks every voter for its wall clock (the call Clock), and carries the answer forward on its own monotonic
+Every member queries the wall clock of every voter (the Clock RPC), and extrapolates the reading with its own monotonic
 clock. So a new leader already has the readings, and a failover does not wait for them.
 
     log time        what entries and timers hold; it never goes back (requests/entry_clock.py)
@@ -35,7 +35,7 @@ SECOND: Final = 1_000_000_000
 TICK_SECONDS: Final = 0.25
 STARTING_TICK_SECONDS: Final = 0.05  # instead, until this member knows the time
 ASK_SECONDS: Final = 2.0
-ANSWER_SECONDS: Final = 1.0
+RESPONSE_SECONDS: Final = 1.0
 READING_NS: Final = 10 * SECOND  # for how long a reading counts
 START_SECONDS: Final = 2.0
 BEHIND_NS: Final = 60 * SECOND  # a clock that is this far before the last entry is evidently wrong
@@ -210,7 +210,7 @@ class Clocks:
         self._asked.add(member)
         asked = self._monotonic()
         try:
-            answer = ClockResponse.FromString(await self._calls.ask(member, CLOCK, b"", ANSWER_SECONDS))
+            answer = ClockResponse.FromString(await self._calls.ask(member, CLOCK, b"", RESPONSE_SECONDS))
         except (KvError, DecodeError) as error:
             if isinstance(error, KvError) and error.code is Code.UNIMPLEMENTED:
                 self._older.add(member)

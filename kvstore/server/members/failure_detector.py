@@ -1,8 +1,8 @@
-"""Presence: gossip with the other members (kvstore/gossip), over the calls between them, and what follows from it.
+"""The failure detector, which runs the gossip protocol (kvstore/gossip) over the peer RPCs.
 
-A message is a call, whose answer is what the other member says at once. So there is no port of its own, and whoever may
-not talk to a member may not gossip with it either. A member of a version without gossip is left out until it connects
-anew, and then only our own connection to it counts.
+Each message is an RPC whose response carries the peer's immediate replies. So gossip needs no port of its own, and a
+process that is rejected as a peer cannot gossip either. A member whose release has no gossip is left out until it
+reconnects; only our own connection to it counts.
 """
 
 import asyncio
@@ -24,12 +24,12 @@ from raft.core.ports import Rng
 log = structlog.get_logger(__name__)
 
 TICK_SECONDS: Final = 0.1
-ANSWER_SECONDS: Final = 1.0
+RESPONSE_SECONDS: Final = 1.0
 INCARNATIONS: Final = 1 << 32  # of one boot
 
 
 @final
-class Presence:
+class FailureDetector:
     def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers, boot: int, rng: Rng) -> None:
         self._replica = replica
         self._calls = calls
@@ -70,7 +70,7 @@ class Presence:
 
     async def _deliver(self, message: Message) -> None:
         try:
-            answer = await self._calls.ask(message.to, GOSSIP, _encode([message]), ANSWER_SECONDS)
+            answer = await self._calls.ask(message.to, GOSSIP, _encode([message]), RESPONSE_SECONDS)
             self._receive(answer)
         except KvError as error:
             if error.code is Code.UNIMPLEMENTED:

@@ -1,15 +1,15 @@
-"""The calls between members besides raft's messages: the service kvstore.v1.Leader on the peers' port.
+"""The RPCs between members other than Raft messages: the service kvstore.v1.Leader on the peer port.
 
-Some things only the leader knows or may do: how long a lease still lives, whether a learner has caught up, changing the
-membership. A follower that gets such a request asks the leader and passes the answer on.
+Some things only the leader knows or may do: the remaining TTL of a lease, whether a learner has caught up, changing the
+membership. A follower forwards such a request to the leader and relays the response.
 
     service -> LeaderCalls.call -> ask(leader) ~~ network ~~> answer(asker) -> methods[name] -> bytes
 
-Requests and answers are bytes here; the part that registers a method knows its messages. A KvError that the leader
-raises reaches the follower's client with the same code and text.
+Requests and responses are bytes here; the component that registers a method knows its messages. A KvError that the
+leader raises reaches the follower's client with the same code and text.
 
-A member that does not lead refuses before it does anything. So `call` may try once more if another leader is known by
-then. When an answer is lost, the call is not repeated: the caller gets an error that means "unknown".
+A member that is not the leader refuses before it does anything, so `call` may retry once if another leader is known by
+then. If a response is lost, the call is not retried, and the caller gets an error that means "outcome unknown".
 """
 
 import asyncio
@@ -56,7 +56,7 @@ ANSWERED_BY_ALL: Final = (
     CATCH_UP,
 )
 METHODS: Final = (CHANGE_MEMBERS, KEEP_ALIVE_LEASES, TIME_TO_LIVE, *ANSWERED_BY_ALL)
-FOR_NEWCOMERS: Final = (MEMBERS, JOIN)  # they know neither the cluster's id nor their own
+FOR_JOINING_MEMBERS: Final = (MEMBERS, JOIN)  # they know neither the cluster's id nor their own
 FORMAT: Final = 1  # of this service
 
 
@@ -177,7 +177,7 @@ class GrpcLeaderCalls(LeaderCalls):
         return await self.answer(method, request)
 
     def _refusal(self, method: str, metadata: peer_calls.Metadata) -> str | None:
-        if method in FOR_NEWCOMERS:
+        if method in FOR_JOINING_MEMBERS:
             return None
         try:
             form, cluster_id, sender, to, instance = [int(metadata[key], 16) for key in METADATA_KEYS]

@@ -1,17 +1,17 @@
-"""Changes of the membership. Any member can be asked; the leader checks and makes them, one at a time.
+"""Membership changes. Any member accepts a request; the leader validates and applies them one at a time.
 
     any member   change() -> LeaderCalls "ChangeMembers" -> the leader: read barrier, checks, then
                  add, remove, promote   Node.change_configuration, with the MemberChange as context
-                 update                 an ordinary request: raft's configuration has no URLs
-                 -> all members apply it (state/cluster.py); the asked member answers when it has done so too
+                 update                 an ordinary request: Raft's configuration has no URLs
+                 -> all members apply it (state/cluster.py); the first member responds when it has done so too
 
 The checks are etcd's (server.go: mayAddMember, mayRemoveMember, mayPromoteMember), in the same order and with the same
-errors. They prevent changes that could leave the cluster without a quorum: while members that were added have never
-started, or while too many cannot be reached. What they see is up to date, because a read barrier comes first and only
-one change is made at a time.
+errors. They prevent changes that could leave the cluster without a quorum: while added members have never started, or
+while too many members are unreachable. They see the current state, because a read barrier comes first and only one
+change is made at a time.
 
-A removed member ends itself. It learns of its removal from the log or, if nobody replicates to it any more, from the
-first peer that refuses it (peers.py).
+A removed member exits. It learns of its removal from the log or, if no leader replicates to it any more, from the first
+peer that rejects it (peers.py).
 """
 
 import asyncio
@@ -43,7 +43,7 @@ from kvstore.errors import (
 from kvstore.pb import rpc_pb2
 from kvstore.pb.command_pb2 import MemberChange
 from kvstore.pb.peer_pb2 import ChangeMembersResponse
-from kvstore.server.members.failure_detector import Presence
+from kvstore.server.members.failure_detector import FailureDetector
 from kvstore.server.members.leader_calls import CHANGE_MEMBERS, LeaderCalls
 from kvstore.server.members.peers import Peers, endpoints_of
 from kvstore.server.replica import Replica
@@ -70,11 +70,11 @@ SEEN_SECONDS: Final = 1.0  # how long the asked member waits to apply the change
 
 @final
 class Membership:
-    def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers, presence: Presence) -> None:
+    def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers, failure_detector: FailureDetector) -> None:
         self._replica = replica
         self._calls = calls
         self._peers = peers
-        self._presence = presence
+        self._failure_detector = failure_detector
         self._one_at_a_time = asyncio.Lock()
         self._waiting = 0
         self._second: asyncio.Task[None] | None = None
@@ -154,35 +154,39 @@ class Membership:
             new = invited_id(token) if token else self._new_id(peer_urls)
             added = Member(id=new, peer_urls=tuple(peer_urls), is_learner=True)
             if sum([member.is_learner for member in self._peers.table()]) >= JOINED_LEARNERS_MAX:
-                await self._remove(self._silent_learner())
+                await self._remove(self._longest_unreachable_learner())
             change = MemberChange(op=MemberChange.ADD, member=added.message())
             await self._configure(_added(change))
             return added.id
 
-    def _silent_learner(self) -> int:
+    def _longest_unreachable_learner(self) -> int:
         """The learner that has been silent for longest: it makes room for a new one. Raises KvError if there is none.
 
         A voter that was replaced is one, so without this nobody could be replaced any more after some time.
         """
         config = self._replica.config
         latest = self._replica.now() - config.replace_after
-        learners = [one.id for one in self._peers.table() if one.is_learner and not self._presence.is_reached(one.id)]
-        silent = [(since, one) for one, _, since in self._peers.links() if one in learners and since <= latest]
-        if not silent or not config.autopilot or not config.replace_after:
+        learners = [
+            one.id for one in self._peers.table() if one.is_learner and not self._failure_detector.is_reached(one.id)
+        ]
+        unreachable = [(since, one) for one, _, since in self._peers.links() if one in learners and since <= latest]
+        if not unreachable or not config.autopilot or not config.replace_after:
             raise TOO_MANY_LEARNERS.fresh()
-        return min(silent)[1]
+        return min(unreachable)[1]
 
-    async def replace(self, silent: int, learner: int) -> None:
+    async def replace(self, unreachable: int, learner: int) -> None:
         """Give the vote of a silent voter to a learner, in one change. The voter becomes a learner. Raises KvError."""
         async with self._turn():
             await self._replica.linearizable()
             self._check_promote(learner)
-            if silent not in [voter.id for voter in self._peers.voters()] or self._presence.is_reached(silent):
-                raise KvError(Code.FAILED_PRECONDITION, f"kvstore: {silent:x} is not an unreachable voter")
-            promotion = MemberChange(op=MemberChange.PROMOTE, member=rpc_pb2.Member(ID=learner), replaces=silent)
+            if unreachable not in [voter.id for voter in self._peers.voters()] or self._failure_detector.is_reached(
+                unreachable
+            ):
+                raise KvError(Code.FAILED_PRECONDITION, f"kvstore: {unreachable:x} is not an unreachable voter")
+            promotion = MemberChange(op=MemberChange.PROMOTE, member=rpc_pb2.Member(ID=learner), replaces=unreachable)
             context = promotion.SerializeToString(deterministic=True)
-            await self._configure(ConfigurationChange(voters=(learner,), learners=(silent,), context=context))
-            log.info("replaced an unreachable voter with a learner", learner=f"{learner:x}", voter=f"{silent:x}")
+            await self._configure(ConfigurationChange(voters=(learner,), learners=(unreachable,), context=context))
+            log.info("replaced an unreachable voter with a learner", learner=f"{learner:x}", voter=f"{unreachable:x}")
 
     async def demote(self, voter: int, seen: dict[int, bool]) -> None:
         """Make a learner of a voter. Raises KvError.

@@ -1,7 +1,7 @@
-"""The overview for `kvctl peers`: the asked member asks all others how they are and whom they reach.
+"""The overview for `kvctl peers`: the queried member collects the status and connectivity of all members.
 
-It needs no leader and no quorum, since it is wanted most when there is none. Whom it does not reach itself, it asks
-through a member that does. So all members give the same picture of a broken network.
+It needs neither a leader nor a quorum, since it is most useful when there is none. A member that cannot be reached
+directly is queried through a member that reaches it, so all members give the same picture of a broken network.
 """
 
 import asyncio
@@ -12,7 +12,7 @@ from google.protobuf.message import DecodeError
 
 from kvstore.errors import Code, KvError
 from kvstore.pb.peer_pb2 import Link, LookRequest, NextStep, PeerStatus, Standing
-from kvstore.server.members.autopilot_loop import Steering
+from kvstore.server.members.autopilot_loop import AutopilotLoop
 from kvstore.server.members.leader_calls import LOOK, LeaderCalls
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
@@ -20,16 +20,16 @@ from kvstore.version import VERSION
 
 log = structlog.get_logger(__name__)
 
-ANSWER_SECONDS: Final = 1.0
+RESPONSE_SECONDS: Final = 1.0
 
 
 @final
 class Overview:
-    def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers, steering: Steering) -> None:
+    def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers, autopilot: AutopilotLoop) -> None:
         self._replica = replica
         self._calls = calls
         self._peers = peers
-        self._steering = steering
+        self._autopilot = autopilot
         calls.methods[LOOK] = self.answer
 
     async def look(self) -> list[PeerStatus]:
@@ -61,7 +61,7 @@ class Overview:
         for other in others:
             if other.member and any(link.answers for link in other.links if link.member == member):
                 try:
-                    answer = await self._calls.ask(other.member, LOOK, request, ANSWER_SECONDS)
+                    answer = await self._calls.ask(other.member, LOOK, request, RESPONSE_SECONDS)
                     return True, Standing.FromString(answer)
                 except (KvError, DecodeError) as error:
                     log.debug(
@@ -76,7 +76,7 @@ class Overview:
         if member == self._replica.member_id:
             return True, self._standing()
         try:
-            answer = await self._calls.ask(member, LOOK, LookRequest().SerializeToString(), ANSWER_SECONDS)
+            answer = await self._calls.ask(member, LOOK, LookRequest().SerializeToString(), RESPONSE_SECONDS)
             return True, Standing.FromString(answer)
         except (KvError, DecodeError) as error:
             log.debug("could not query a member's status", peer=self._peers.name_of(member), reason=str(error))
@@ -87,7 +87,7 @@ class Overview:
         about = LookRequest.FromString(request).about
         if about in (0, self._replica.member_id):
             return self._standing().SerializeToString()
-        return await self._calls.ask(about, LOOK, LookRequest().SerializeToString(), ANSWER_SECONDS / 2)
+        return await self._calls.ask(about, LOOK, LookRequest().SerializeToString(), RESPONSE_SECONDS / 2)
 
     def _standing(self) -> Standing:
         replica = self._replica
@@ -103,7 +103,7 @@ class Overview:
                 Link(member=one, answers=answers, since_ms=round((now - since) * 1000))
                 for one, answers, since in self._peers.links()
             ],
-            next=[NextStep(member=plan.member, text=plan.text) for plan in self._steering.plans],
+            next=[NextStep(member=plan.member, text=plan.text) for plan in self._autopilot.plans],
         )
 
 

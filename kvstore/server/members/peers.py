@@ -1,16 +1,16 @@
-"""Peers: who the other members are, where they are, and which of them may talk to us.
+"""Tracks the other members, their addresses, and which of them may connect to this member.
 
     table      the members in the state that this member has applied
-    pending    members that a configuration in the log adds but that are not applied yet: raft counts them already
-    told       the members as another member knows them, while that is newer than our table
+    pending    members that an unapplied configuration in the log adds: Raft already counts them
+    reported   the members according to a peer, while that list is newer than our table
 
-The third list is for a member that is far behind, because it has just joined or was away for long. Its leader may be a
-member it has never heard of, and only the leader's entries could tell it (thesis 4.2.1). So it accepts messages from
-unknown peers. But to answer, it needs their addresses. Therefore two members exchange what they know whenever a stream
-between them comes up (the call Members), and the one that is behind learns from the other.
+The third list is for a member that is far behind, because it has just joined or was down for a long time. Its leader
+may be a member that it does not know, and could only learn about from that leader's entries (Raft thesis 4.2.1). So it
+accepts messages from unknown peers, but it needs their addresses to respond. Therefore two members exchange their
+member lists (the Members RPC) whenever a stream between them opens, and the one that is behind adopts the other's.
 
-Only harmful peers are refused: those that were removed, which would go on campaigning, and those that have lost their
-data directory. They learn it from the refusal, since nobody replicates to them any more, and end themselves.
+Only harmful peers are rejected: removed members, which would keep campaigning, and members that have lost their data
+directory. No leader replicates to them any more, so they learn the reason from the rejection, and exit.
 """
 
 import asyncio
@@ -99,7 +99,7 @@ def _with_vote(member: Member, configuration: Configuration) -> Member:
 
 
 @final
-class Told:
+class ReportedMembers:
     """The members as some member had them at `index`."""
 
     __slots__ = ("index", "members", "removed")
@@ -120,11 +120,13 @@ class Told:
 class Peers:
     """Call `refresh` after the members in the state have changed."""
 
-    def __init__(self, replica: Replica, calls: LeaderCalls, transport: GrpcTransport, told: Told | None) -> None:
+    def __init__(
+        self, replica: Replica, calls: LeaderCalls, transport: GrpcTransport, reported: ReportedMembers | None
+    ) -> None:
         self._replica = replica
         self._calls = calls
         self._transport = transport
-        self._told = told
+        self._reported = reported
         self._is_removed = False
         self.traffic = PeerTraffic(transport)
         self._pending: list[tuple[Index, Member]] = []  # each until that index has been applied
@@ -221,11 +223,11 @@ class Peers:
         before, self._table = self._table, {one.id: _with_vote(one, configuration) for one in cluster.members()}
         self._removed = set(cluster.removed())
         self._members = dict(self._table)
-        if self._told is not None and self._told.index <= applied:
-            self._told = None
-        if self._told is not None:
-            self._members = {member.id: member for member in self._told.members}
-            self._removed.update(self._told.removed)
+        if self._reported is not None and self._reported.index <= applied:
+            self._reported = None
+        if self._reported is not None:
+            self._members = {member.id: member for member in self._reported.members}
+            self._removed.update(self._reported.removed)
         if self._replica.member_id in self._removed:
             self.removed()
         self._pending = [(until, member) for until, member in self._pending if until > applied]
@@ -352,10 +354,10 @@ class Peers:
 
     def _learn(self, view: MemberView) -> None:
         """Take over the view if its member has applied more than we have, and more than the one that told us before."""
-        known = self._replica.store.applied_index if self._told is None else self._told.index
+        known = self._replica.store.applied_index if self._reported is None else self._reported.index
         if view.cluster_id == self._replica.cluster_id and view.index > max(known, self._replica.store.applied_index):
             try:
-                self._told = Told(view)
+                self._reported = ReportedMembers(view)
             except ValueError as error:
                 log.warning("ignored an invalid member list from a peer", reason=str(error))
                 return

@@ -1,8 +1,8 @@
-"""Records: --discovery-srv. The peer addresses of a domain's SRV records take the place of --join.
+"""Discovery with --discovery-srv: the peer addresses in a domain's SRV records take the place of --join.
 
-A new member founds a cluster with all others that are named there, or joins the one that they have (founding.py). One
-that was added by hand, as with etcd, asks them who it is (joining.py). A member with data only needs them to find out
-where the others are now, so it starts without an answer, too.
+A new member bootstraps a cluster with all members that the records name, or joins their existing cluster
+(bootstrap.py). A member that was added by hand, as with etcd, gets its identity from them (static_join.py). A member
+with data needs the records only to locate its peers, so it also starts if the lookup fails.
 """
 
 import asyncio

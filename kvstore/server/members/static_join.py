@@ -1,12 +1,12 @@
-"""How a new member joins a running cluster: --initial-cluster-state=existing with an empty data directory.
+"""Joins a running cluster with --initial-cluster-state=existing and an empty data directory.
 
-It has been added before (`kvctl member add`), so the cluster knows its peer URLs and has given it an id. It asks the
-other members of --initial-cluster for the list of members and finds itself there by its peer URLs. From the answer it
-takes its own id, the cluster's id, and the rows that every store of this cluster began with. Then it starts with an
-empty log, and the leader sends it the rest.
+The member has already been added (`kvctl member add`), so the cluster knows its peer URLs and has assigned it an ID. It
+requests the member list from the other members of --initial-cluster and finds itself by its peer URLs. From the
+response it takes its own ID, the cluster ID, and the initial rows of every store of this cluster. Then it starts with
+an empty log, and the leader sends it the rest.
 
-If the list says that this member has started before, it has lost its data directory. It must not come back under the
-same id, because it has forgotten its votes and the entries that it acknowledged.
+If the list says that this member has started before, it has lost its data directory. It must not return under the same
+ID, because it has lost its votes and the entries that it acknowledged.
 """
 
 import asyncio
@@ -21,13 +21,13 @@ from google.protobuf.message import DecodeError
 from kvstore.errors import KvError
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.members.leader_calls import ChannelFactory, ask_members
-from kvstore.server.members.peers import Told, endpoints_of, lost_data
+from kvstore.server.members.peers import ReportedMembers, endpoints_of, lost_data
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster import Member
 
 log = structlog.get_logger(__name__)
 
-ANSWER_SECONDS: Final = 2.0  # for one member
+RESPONSE_SECONDS: Final = 2.0  # for one member
 ROUNDS: Final = 3  # how often all are asked, a second apart, since they may just be starting
 
 
@@ -43,7 +43,7 @@ class Joining:
     member_id: int
     first: list[Member]  # the members that the cluster began with
     has_history: bool  # as ClusterTable.bootstrap takes it
-    told: Told
+    reported: ReportedMembers
 
 
 async def ask_to_join(config: ServerConfig, channel_factory: ChannelFactory) -> Joining:
@@ -68,7 +68,7 @@ async def ask_to_join(config: ServerConfig, channel_factory: ChannelFactory) -> 
 
 async def hear(
     config: ServerConfig, cluster_id: int, channel_factory: ChannelFactory, more: Iterable[str] = ()
-) -> Told | None:
+) -> ReportedMembers | None:
     """The members as the others of --initial-cluster or --join know them, if any of them answers.
 
     more: other URLs to ask.
@@ -77,7 +77,7 @@ async def hear(
         dict.fromkeys([*_others(config), *[url for url in more if url not in config.initial_advertise_peer_urls]])
     )
     answers = [answer for answer in await _ask(urls, channel_factory) if answer.cluster_id == cluster_id]
-    return Told(max(answers, key=_index)) if answers else None
+    return ReportedMembers(max(answers, key=_index)) if answers else None
 
 
 def _others(config: ServerConfig) -> list[str]:
@@ -90,8 +90,8 @@ def _others(config: ServerConfig) -> list[str]:
 async def _ask(urls: list[str], channel_factory: ChannelFactory) -> list[MemberView]:
     async def one(url: str) -> MemberView | None:
         try:
-            view = MemberView.FromString(await ask_members(url, ANSWER_SECONDS, channel_factory))
-            Told(view)  # an invalid view does not count as an answer
+            view = MemberView.FromString(await ask_members(url, RESPONSE_SECONDS, channel_factory))
+            ReportedMembers(view)  # an invalid view does not count as an answer
             if not view.cluster_id:
                 return None  # it waits to join, too
         except (KvError, DecodeError, ValueError) as error:
@@ -134,5 +134,5 @@ def _joining(config: ServerConfig, answers: list[MemberView]) -> Joining:
         member_id=own.member.ID,
         first=[Member.of(one) for one in newest.first],
         has_history=newest.has_history_state,
-        told=Told(newest),
+        reported=ReportedMembers(newest),
     )

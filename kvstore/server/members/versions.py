@@ -25,7 +25,7 @@ from kvstore.version import CLUSTER_VERSION, ETCD_VERSION
 
 log = structlog.get_logger(__name__)
 
-LOOK_SECONDS: Final = 5.0
+POLL_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.2  # instead, until there is a first decision
 OWN: Final = parse_minor(ETCD_VERSION) or (0, 0)
 
@@ -101,7 +101,7 @@ class ClusterVersions:
                     log.debug("could not change the cluster version", reason=error.message)
             undecided = self.state.cluster is None
             try:
-                async with asyncio.timeout(RETRY_SECONDS if undecided else LOOK_SECONDS):
+                async with asyncio.timeout(RETRY_SECONDS if undecided else POLL_SECONDS):
                     await self._changed.wait()
             except TimeoutError:
                 continue

@@ -1,4 +1,4 @@
-"""When a schedule makes its next task. Only who proposes looks at a calendar: members may have other time zone data."""
+"""Computes the next run of a schedule. Only the proposer evaluates cron, since time zone data may differ."""
 
 from datetime import UTC, datetime
 from typing import Final

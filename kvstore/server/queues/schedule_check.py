@@ -16,13 +16,13 @@ from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb.command_pb2 import ScheduleTime, TimeCommand
 from kvstore.pb.tasks_pb2 import TaskSchedule
 from kvstore.server.queues.cron import next_time
-from kvstore.server.queues.timers import CALENDAR_SECONDS, LOOK_SECONDS
+from kvstore.server.queues.timers import CALENDAR_SECONDS, POLL_SECONDS
 from kvstore.server.replica import Replica
 from kvstore.state.command import Op
 from kvstore.state.queues.schedules import list_schedules
 from kvstore.state.queues.timer_rows import MILLISECOND
 
-POLL_SECONDS: Final = 1.0
+CHECK_SECONDS: Final = 1.0
 INTERVAL_SLACK_MS: Final = 60_000  # members' estimates of the time differ a little
 
 log = structlog.get_logger(__name__)
@@ -31,7 +31,7 @@ log = structlog.get_logger(__name__)
 async def run(replica: Replica) -> None:
     checked = (0, 0)  # the term and the offset of the last complete check
     while True:
-        await asyncio.sleep(POLL_SECONDS)
+        await asyncio.sleep(CHECK_SECONDS)
         if not replica.leads or replica.store.feature_level < schema.LEVEL_GUARDED:
             continue
         wanted = (replica.node.term, read_offset(replica.store))
@@ -59,7 +59,7 @@ async def check_schedules(replica: Replica) -> None:
             log.info("corrected the next run time of a schedule", schedule=schedule.name)
             pause_at = replica.now() + CALENDAR_SECONDS
         elif replica.now() >= pause_at:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
             pause_at = replica.now() + CALENDAR_SECONDS
 
 

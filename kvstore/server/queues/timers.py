@@ -1,4 +1,4 @@
-"""The leader's clock for tasks. It proposes what has become due, and apply looks at it again by the entry's time."""
+"""The leader's task timers. It proposes those that are due, and apply checks them again against the entry's time."""
 
 import asyncio
 from collections.abc import Callable
@@ -21,7 +21,7 @@ from kvstore.state.queues.schedules import read_schedule
 from kvstore.state.queues.tasks import Tasks
 from kvstore.state.queues.timer_rows import MILLISECOND, timers_until
 
-LOOK_SECONDS: Final = 0.1  # how much later than its time a task may start
+POLL_SECONDS: Final = 0.1  # how much later than its time a task may start
 REFUSED_SECONDS: Final = 1.0
 TIMERS_MAX: Final = 500  # in one proposal
 CALENDAR_SECONDS: Final = 0.02  # once a look has spent this on schedules, it leaves the rest to the next one
@@ -41,7 +41,7 @@ class TaskClock:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
             self._look()
 
     def _look(self) -> None:

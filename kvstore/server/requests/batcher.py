@@ -1,22 +1,22 @@
-"""Batcher: puts requests into log entries, and brings the results of applied entries back to the callers.
+"""The batcher puts requests into log entries and returns the results of applied entries to the callers.
 
-Requests wait here while the previous entry is on its way. When that has been applied, the node takes everything that
-waits as ONE entry: the requests of our own clients and those that followers have forwarded. So batches grow with the
-load, and a single request does not wait. Nor does a full entry.
+Requests queue here while the previous entry is in flight. When that entry has been applied, the node takes all queued
+requests as one entry: those of our own clients and those that followers have forwarded. So batches grow with the load,
+and neither a single request nor a full entry waits.
 
                  add()                    take(leading)                            results()
     client  ---------------> [ queue ] -----------------> one entry --- raft ---> apply ---> Proposal.done
     follower  receive() ---> [ forwarded ] ------^   take(not leading): one Forward to the leader
 
-At most once (thesis 6.3): a request is handed to the node once. It comes back only by `returned`, with which the node
-says that the last take was neither appended nor sent. If the leader loses a forwarded request, its caller gets an
-error: at its deadline a timeout, or "leader changed" once an entry of a newer term has been applied, since no more
-entries of the older term can follow. Both mean "unknown", and clients treat them so. (member, boot, sequence)
-identifies a request for ever. The leader drops a request that it has already seen, and so does apply, because a
-transport may deliver a message twice.
+Requests are proposed at most once (Raft thesis 6.3). A request is queued again only through `returned`, with which the
+node reports that the last batch was neither appended nor sent. If the leader loses a forwarded request, its caller gets
+a timeout at its deadline, or "leader changed" once an entry of a newer term has been applied, since no more entries of
+the older term can follow. Both errors mean that the outcome is unknown. The tuple (member, boot, sequence) identifies a
+request permanently. The leader drops a request that it has already seen, and so does apply, because a transport may
+deliver a message twice.
 
-The number and bytes of waiting requests are limited. A request refused here has certainly not been proposed.
-The batcher does no IO: it is told the time, and answers by callbacks.
+The number and size of queued requests are limited. A request that is refused here has certainly not been proposed. The
+batcher does no I/O: it receives the time as an argument and responds through callbacks.
 """
 
 from collections import deque
@@ -29,7 +29,7 @@ import structlog
 from kvstore.common.failpoints import fail
 from kvstore.common.histogram import REQUESTS, Histogram
 from kvstore.errors import LEADER_CHANGED, REQUEST_TOO_LARGE, STOPPED, TIMEOUT, TOO_MANY_REQUESTS, Code, KvError
-from kvstore.server.requests.linger import Company
+from kvstore.server.requests.linger import BatchLinger
 from kvstore.server.requests.proposal import Proposal
 from kvstore.state.applier import Result
 from kvstore.state.command import CommandError, Op, decode_batch, encode_batch, encode_head, encode_tail, is_readable
@@ -115,7 +115,7 @@ class Batcher(ProposalSource):
         stamp: Callable[[], int],
         knows_time: Callable[[], bool],
         timeout_error: Callable[[float], KvError],
-        company: Company,
+        linger: BatchLinger,
     ) -> None:
         """unapplied: how many entries of the log have not been applied yet. stamp: the time of the next entry.
 
@@ -133,7 +133,7 @@ class Batcher(ProposalSource):
         self._stamp = stamp
         self._knows_time = knows_time
         self._timeout_error = timeout_error
-        self._company = company
+        self._linger = linger
         self._sequence = 0
         self._waiting: dict[int, _Waiting] = {}  # all requests without an answer, by sequence
         self._queue: deque[_Waiting] = deque()  # not handed out yet; some may have been answered meanwhile
@@ -189,7 +189,7 @@ class Batcher(ProposalSource):
             due.setdefault(proposal.timeout, []).append(sequence)
         for timeout, sequences in due.items():
             self._deadlines.add(sequences, now + (self._timeout if timeout is None else timeout))
-        return not self._gathers or self._is_full(ENTRY_BYTES_MAX) or self._company.has_come(self._queued)
+        return not self._gathers or self._is_full(ENTRY_BYTES_MAX) or self._linger.is_filled(self._queued)
 
     def _is_full(self, bytes_max: int) -> bool:
         """Whether the waiting requests fill an entry."""
@@ -204,7 +204,7 @@ class Batcher(ProposalSource):
         clients that have just been answered are about to ask again."""
         if leading and self._unapplied() >= ENTRIES_UNAPPLIED_MAX:
             return True
-        return self._company.is_expected(self._queued)
+        return self._linger.should_wait(self._queued)
 
     def _refusal(self) -> KvError | None:
         if self._stopped:
@@ -340,7 +340,7 @@ class Batcher(ProposalSource):
                 together += 1
         _measure(arrival, True, together)
         if results:
-            self._company.answered(len(results), self._queued)
+            self._linger.answered(len(results), self._queued)
 
     def applied(self, term: Term) -> None:
         """An entry of `term` has been applied, and all results before it have been reported."""

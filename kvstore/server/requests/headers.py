@@ -1,4 +1,4 @@
-"""The ResponseHeader that begins each answer, encoded by hand: only its revision differs from the one before."""
+"""The ResponseHeader that begins each response, encoded by hand because only its revision changes."""
 
 from typing import final
 

@@ -1,13 +1,13 @@
-"""Company: makes the next batch wait a moment for the clients that have just been answered.
+"""Batch linger: delays the next batch briefly for the clients that have just received a response.
 
-Clients that ask again as soon as they are answered fall into two groups that take turns: while the entry of one group
-is on its way, the other group gathers. So each entry carries only half of the requests, but costs nearly as much as one
-with all of them. Therefore, once clients have been answered, the next entry waits a short time until nearly as many
-requests have come. With 50 clients that makes 19,500 puts/s instead of 15,000, and each is answered sooner. Read rounds
-and keep-alives do the same.
+Clients that send a new request as soon as they get a response fall into two alternating groups: while the entry of one
+group is in flight, the requests of the other group queue up. Each entry then carries only half of the requests, but
+costs nearly as much as an entry with all of them. Therefore, after responses have been sent, the next entry lingers
+until nearly as many new requests have arrived. With 50 clients this yields 19,500 puts/s instead of 15,000, at a lower
+latency. Read rounds and keep-alives linger in the same way.
 
-Some clients do not ask again. After a wait in vain the next batch leaves at once; after a second one the next two do,
-then four, and so on.
+Some clients do not send another request. After a wait that times out, the next batch is sent at once; after a second
+such wait the next two are, then four, and so on.
 """
 
 import asyncio
@@ -17,12 +17,12 @@ from typing import Final, final
 WAIT_SECONDS: Final = 0.003  # about as long as an entry takes on a fast disk; uvloop's timers may be 1 ms early
 FEW: Final = 4  # for more clients the wait is twice as long: on a slow machine it would end just before they are back
 ENOUGH: Final = 100  # requests, beside which the batch itself costs little
-VAIN_MAX: Final = 64  # the most batches that leave at once before another wait is tried
+SKIPPED_WAITS_MAX: Final = 64  # the most batches that leave at once before another wait is tried
 Later = Callable[[float, Callable[[], None]], asyncio.TimerHandle]
 
 
 @final
-class Company:
+class BatchLinger:
     def __init__(self, later: Later, wake: Callable[[], None]) -> None:
         """later: the event loop's call_later. wake: called when a wait ends in vain."""
         self._later = later
@@ -30,7 +30,7 @@ class Company:
         self._wanted = 0  # how many requests the next batch waits for
         self._timer: asyncio.TimerHandle | None = None
         self._skips = 0  # how many more batches leave at once
-        self._vain = 1  # how many will do so after the next wait in vain
+        self._next_skips = 1  # how many will do so after the next wait in vain
 
     def answered(self, count: int, waiting: int) -> None:
         """`count` requests have been answered, and `waiting` new ones are here already."""
@@ -42,23 +42,23 @@ class Company:
         self._wanted = min(waiting + count - count // 4, ENOUGH)  # some may have left or do something else now
         self._timer = self._later(WAIT_SECONDS * (2 if count > FEW else 1), self._give_up)
 
-    def is_expected(self, waiting: int) -> bool:
+    def should_wait(self, waiting: int) -> bool:
         """Whether a batch with so many requests should wait for more."""
         if waiting < self._wanted:
             return True
         if self._timer is not None:
             self._stop()
-            self._vain = 1
+            self._next_skips = 1
         return False
 
-    def has_come(self, waiting: int) -> bool:
+    def is_filled(self, waiting: int) -> bool:
         """Whether the requests that the batch waited for are here now."""
         return 0 < self._wanted <= waiting
 
     def _give_up(self) -> None:
         self._stop()
-        self._skips = self._vain
-        self._vain = min(2 * self._vain, VAIN_MAX)
+        self._skips = self._next_skips
+        self._next_skips = min(2 * self._next_skips, SKIPPED_WAITS_MAX)
         self._wake()
 
     def _stop(self) -> None:

@@ -1,17 +1,17 @@
-"""The read barrier: tells when a read of the local state is linearizable (thesis 6.4).
+"""The read barrier, which signals when a read of the local state is linearizable (ReadIndex, Raft thesis 6.4).
 
-A read waits for one round: the leader gives its commit index, a quorum confirms that it still leads by answering
-messages sent after the question, and this member applies up to that index. Only a round that began after the read came
-in proves anything for it. One round is under way at a time, and all reads that come in meanwhile share the next one. So
-the number of rounds depends on the network and not on the number of readers. A round also waits a moment for readers
-that are about to ask again (pacing.py).
+A read waits for one round: the leader reports its commit index, a quorum confirms its leadership by responding to
+messages sent after the query, and this member applies up to that index. A round is valid only for reads that arrived
+before it began. One round is in flight at a time, and all reads that arrive meanwhile share the next one, so the number
+of rounds depends on the network and not on the number of clients. A round also lingers for clients that are about to
+read again (linger.py).
 
-Without a quorum a round stays under way. Its callers get an error at their deadline; later ones wait behind it and are
-answered as soon as there is a quorum again.
+Without a quorum a round stays in flight. Its callers get an error at their deadline; later callers queue behind it and
+are served as soon as there is a quorum again.
 
-Each round also says how old the local state can be at most: it has everything that was acknowledged before the last
-read came in that the round was for. So a read that may be somewhat old often needs no round, on any member, and its
-bound holds whatever the network and other members' clocks do.
+Each round also bounds the staleness of the local state, which contains every write that was acknowledged before the
+round's last read arrived. So a read with bounded staleness often needs no round, on any member, and its bound holds
+regardless of the network and of other members' clocks.
 """
 
 from asyncio import Future, get_running_loop
@@ -21,7 +21,7 @@ from typing import Final, Protocol, final
 
 from kvstore.common.failpoints import fail_async
 from kvstore.errors import STOPPED, TOO_MANY_REQUESTS, KvError
-from kvstore.server.requests.linger import Company
+from kvstore.server.requests.linger import BatchLinger
 from raft.errors import Stopped
 from raft.types import Index
 
@@ -49,7 +49,7 @@ class ReadBarrier:
         self._waiting: deque[tuple[float, Done]] = deque()  # wait for the next round
         self._complete = float("-inf")  # the local state has everything that was acknowledged before this time
         self._reads = 0  # how many reads wait for the next round
-        self._company = Company(get_running_loop().call_later, self._wake)
+        self._linger = BatchLinger(get_running_loop().call_later, self._wake)
         self._wakeup: Future[None] | None = None
         self._stopped = False
         self.failed = 0  # callers that timed out
@@ -64,7 +64,7 @@ class ReadBarrier:
         else:
             self._waiting.append((now, done))
             self._reads += reads
-            if not self._company.is_expected(self._reads):
+            if not self._linger.should_wait(self._reads):
                 self._wake()
 
     def staleness(self, now: float) -> float:
@@ -79,7 +79,7 @@ class ReadBarrier:
         """Make one round after another until the node stops."""
         try:
             while True:
-                while not self._waiting or self._company.is_expected(self._reads):
+                while not self._waiting or self._linger.should_wait(self._reads):
                     self._wakeup = get_running_loop().create_future()
                     await self._wakeup
                 self._asked, self._waiting = self._waiting, deque()
@@ -95,7 +95,7 @@ class ReadBarrier:
                 confirmed, self._asked = self._asked, deque()
                 for _, done in confirmed:
                     done(None)
-                self._company.answered(asked, self._reads)
+                self._linger.answered(asked, self._reads)
         except Stopped:
             self.stop()
 

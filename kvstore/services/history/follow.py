@@ -1,6 +1,6 @@
-"""Follow: the changes of a range from a point on, then a marker, then each new change.
+"""Follow streams the changes of a range from a given point, then a caught-up marker, then each new change.
 
-The watch hub says when there is something new. What it was, and who did it, is read from the store like all history.
+The watch hub only signals new revisions. The changes and their authors are read from the store, like all history.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ Span = tuple[int, int]  # the first and the last revision
 async def follow(hub: WatchHub, request: FollowRequest) -> AsyncGenerator[FollowResponse, None]:
     """Has no end. The request's time is not read. Raises KvError for an empty range."""
     caught_up = False
-    async with aclosing(news(hub, request.key, request.range_end, request.from_revision)) as spans:
+    async with aclosing(new_spans(hub, request.key, request.range_end, request.from_revision)) as spans:
         async for first, last in spans:
             if first <= last:
                 async for response in _changes(hub, request, first, last):
@@ -32,7 +32,7 @@ async def follow(hub: WatchHub, request: FollowRequest) -> AsyncGenerator[Follow
                 caught_up = True
 
 
-async def news(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> AsyncGenerator[Span, None]:
+async def new_spans(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> AsyncGenerator[Span, None]:
     """Where to look for the changes of a range from revision `first` on: in all that there is by now, then in what is
     new. Has no end. An empty span says that there is nothing up to there. Raises KvError for an empty range."""
     done = max(first - 1, 0)  # everything up to here has been told

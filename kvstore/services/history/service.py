@@ -1,6 +1,7 @@
-"""kvstore.v1.History: what has changed, and what there was, also before the compact revision.
+"""kvstore.v1.History: past changes and past states, including those before the compact revision.
 
-No answer needs a view that lasts as long as its stream, since a slow client would hold it: events never change.
+No response holds a view for the lifetime of its stream, since a slow client would pin it. None needs to, because events
+never change.
 """
 
 import asyncio
@@ -30,7 +31,7 @@ from kvstore.services.permissions import check, identify, may_read_range, while_
 
 T = TypeVar("T")
 
-SIGN_SECONDS: Final = 1.0  # how long a stream is silent at most
+HEARTBEAT_SECONDS: Final = 1.0  # how long a stream is silent at most
 FOLLOWERS_MAX: Final = 1_000  # each gets a sign every second
 SEARCHES_MAX: Final = 16  # each may take 5 MB of memory
 
@@ -69,7 +70,7 @@ class HistoryService(HistoryServicer):
         if request.from_time:
             request.from_revision = max(request.from_revision, revision_since(store, request.from_time))
         request.to_revision = last
-        async with aclosing(with_signs(read_history(store, request))) as lists:
+        async with aclosing(with_heartbeats(read_history(store, request))) as lists:
             async for changes in lists:
                 yield pb.ReadHistoryResponse(header=header, changes=changes or (), last_revision=last)
 
@@ -121,7 +122,7 @@ class HistoryService(HistoryServicer):
         if request.range_end not in (b"", b"\0") and request.key >= request.range_end:
             raise _bad(EMPTY_RANGE)
         with self._followers:
-            async with aclosing(with_signs(follow(self._server.hub, request))) as responses:
+            async with aclosing(with_heartbeats(follow(self._server.hub, request))) as responses:
                 async for news in responses:
                     response = news or pb.FollowResponse()
                     response.header.CopyFrom(self._server.header_message(store.current_revision))
@@ -200,7 +201,7 @@ def _difference(before: bytes | None, after: bytes | None) -> pb.Difference:
 async def limited(lists: AsyncGenerator[list[T], None], limit: int) -> AsyncGenerator[tuple[list[T], bool], None]:
     """At most `limit` items (0: all) in lists, each with whether more are left out behind it. Empty ones are signs."""
     left = limit
-    async with aclosing(with_signs(lists)) as found:
+    async with aclosing(with_heartbeats(lists)) as found:
         async for items in found:
             if limit > 0 and len(items or ()) > left:
                 yield (items or [])[:left], True
@@ -209,13 +210,13 @@ async def limited(lists: AsyncGenerator[list[T], None], limit: int) -> AsyncGene
             yield items or [], False
 
 
-async def with_signs(source: AsyncGenerator[T, None]) -> AsyncGenerator[T | None, None]:
+async def with_heartbeats(source: AsyncGenerator[T, None]) -> AsyncGenerator[T | None, None]:
     """What `source` gives, and None whenever it has given nothing for a while."""
     coming: asyncio.Task[T | None] | None = None
     try:
         while True:
             coming = asyncio.create_task(_next(source))
-            while not (await asyncio.wait([coming], timeout=SIGN_SECONDS))[0]:
+            while not (await asyncio.wait([coming], timeout=HEARTBEAT_SECONDS))[0]:
                 yield None
             item = coming.result()
             if item is None:

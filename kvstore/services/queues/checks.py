@@ -1,15 +1,30 @@
-"""What a request about tasks must look like; what is left out is filled in, so that every member applies the same."""
+"""Validates task requests and fills in their defaults, so that every member applies the same values."""
 
 import secrets
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
 
 from kvstore.auth.table import Identity
 from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
-from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskSchedule, TaskWorkRequest
+from kvstore.pb.rpc_pb2 import TxnRequest
+from kvstore.pb.tasks_pb2 import (
+    Task,
+    TaskCancelRequest,
+    TaskCommand,
+    TaskCompleteManyRequest,
+    TaskCompleteRequest,
+    TaskDeleteScheduleRequest,
+    TaskFailRequest,
+    TaskRetryRequest,
+    TaskSchedule,
+    TaskSetQueueRequest,
+    TaskSubmitRequest,
+    TaskWorkRequest,
+)
+from kvstore.state.checks import check_all_ops, check_txn
 from kvstore.state.queues.assignment import Ledger
 from kvstore.state.queues.limits import check_room
 from kvstore.state.queues.permissions import refuse_guarded
@@ -25,6 +40,9 @@ GROUP_MAX: Final = 100_000  # tasks that one waits for
 SCHEDULE_NAME_BYTES_MAX: Final = 100  # the ids of its tasks have the time too
 QUEUES_MAX: Final = 64  # that one worker takes from
 CAPACITY_MAX: Final = 1000  # tasks of one worker at once
+RATE_MIN: Final = 0.001  # starts per second
+RATE_MAX: Final = 1_000_000
+FOLLOWING_MAX: Final = 10_000  # new tasks in one CompleteMany
 TIME_MS_MAX: Final = 100 * 365 * 86_400_000
 
 _TIMES: Final = (
@@ -127,3 +145,52 @@ def check_work(request: TaskWorkRequest) -> None:
         raise bad_request(f"a capacity of {request.capacity}; a worker can hold at most {CAPACITY_MAX} tasks")
     for name in request.queues:
         check_name("the name of a queue", name)
+
+
+def check_submit(max_ops: int, request: TaskSubmitRequest) -> None:
+    if not request.tasks:
+        raise bad_request("the request has no task; use KV.Txn to change only keys")
+    fill_in(request.tasks)
+    check_txn(request.txn, max_ops)
+
+
+def check_complete(max_ops: int, request: TaskCompleteRequest) -> None:
+    check_id(request.id)
+    if request.tasks:
+        fill_in(request.tasks)
+    if request.HasField("txn"):
+        check_txn(request.txn, max_ops)
+
+
+def check_complete_many(max_ops: int, request: TaskCompleteManyRequest) -> None:
+    if not 0 < len(request.attempts) <= TASKS_MAX:
+        raise bad_request(f"a request must complete 1 to {TASKS_MAX} attempts, not {len(request.attempts)}")
+    check_all_ops(list(txns_of(request)), max_ops)
+    following = sum([len(attempt.tasks) for attempt in request.attempts])
+    if following > FOLLOWING_MAX:
+        raise bad_request(f"these attempts submit {following} tasks; at most {FOLLOWING_MAX} are allowed")
+    for attempt in request.attempts:
+        if request.is_ack and (attempt.result or attempt.tasks or attempt.HasField("txn")):
+            raise bad_request("with is_ack, attempts cannot have a result, a transaction or tasks")
+        check_complete(max_ops, attempt)
+
+
+def check_task_reference(request: TaskFailRequest | TaskCancelRequest | TaskRetryRequest) -> None:
+    check_id(request.id)
+
+
+def check_set_queue(request: TaskSetQueueRequest) -> None:
+    check_name("the name of a queue", request.name)
+    if request.rate and not RATE_MIN <= request.rate <= RATE_MAX:
+        raise bad_request(f"a rate must be {RATE_MIN} to {RATE_MAX} starts per second, or 0, not {request.rate}")
+
+
+def check_delete_schedule(request: TaskDeleteScheduleRequest) -> None:
+    check_size("the name of a schedule", request.name, NAME_BYTES_MAX)
+
+
+def txns_of(request: Any) -> Iterator[TxnRequest]:
+    """Yield the transactions that change keys together with the tasks."""
+    for one in request.attempts if isinstance(request, TaskCompleteManyRequest) else [request]:
+        if isinstance(one, (TaskSubmitRequest, TaskCompleteRequest)) and one.HasField("txn"):
+            yield one.txn

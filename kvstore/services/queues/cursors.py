@@ -1,7 +1,7 @@
-"""Where the next page of a list of tasks begins, without telling the id of a task that the caller may not see.
+"""Pagination cursors for task lists that do not reveal the IDs of tasks which the caller may not see.
 
-Such a cursor is the last id that the caller may know, and a random handle by which this member remembers the real
-position. The separator sorts before every character of an id, so any other member goes on right after the known id.
+Such a cursor holds the last ID that the caller may know, and a random handle under which this member remembers the real
+position. The separator sorts before every character of an ID, so any other member continues right after the known ID.
 """
 
 import secrets

@@ -1,7 +1,7 @@
-"""The leader fills the queues of subscriptions: it follows the changes of their keys, and proposes them as tasks.
+"""Dispatch for consumer groups: the leader follows the changes of their keys and proposes them as tasks.
 
-At most `WINDOW` changes of a subscription are in its queue: what it has not got to yet costs nothing. Where two members
-believe that they lead, or an answer was lost, apply takes one feed from each place and refuses the others.
+At most `WINDOW` changes of a subscription are in its queue, so its backlog costs nothing. If two members believe that
+they lead, or a response was lost, apply accepts one batch (TasksFeed) from each offset and refuses the others.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from kvstore.pb.history_pb2 import Change, Place
 from kvstore.pb.tasks_pb2 import Fed, Subscription, TaskCommand, TasksFeed
 from kvstore.server.background import Background
 from kvstore.server.server import KvServer
-from kvstore.services.history.follow import news
+from kvstore.services.history.follow import new_spans
 from kvstore.state.command import Op
 from kvstore.state.queues.assignment import Ledger
 from kvstore.state.queues.subscriptions import END_OF_REVISION, next_revision
@@ -38,21 +38,21 @@ FED_MAX: Final = 500  # in one entry
 KEY_BYTES_MAX: Final = 1024  # of a key that is shown beside its task, so that a feed is never too large
 PASSED_MAX: Final = 10_000  # revisions without a wanted change, until the place is moved
 READS_MAX: Final = 16  # subscriptions that read events at the same time; each holds their values meanwhile
-LOOK_SECONDS: Final = 0.5  # whether this member leads
+POLL_SECONDS: Final = 0.5  # whether this member leads
 RETRY_SECONDS: Final = 0.2
 RETRY_SECONDS_MAX: Final = 10.0  # as while the cluster has an alarm
 
 
 @final
-class Feeders:
+class Dispatchers:
     def __init__(self, server: KvServer) -> None:
         self._server = server
         self._leads = False  # when `look` was called last
-        self._feeders: dict[str, tuple[int, asyncio.Task[None]]] = {}  # by queue, with the subscription's id
+        self._dispatchers: dict[str, tuple[int, asyncio.Task[None]]] = {}  # by queue, with the subscription's id
         self._full: dict[str, asyncio.Event] = {}  # by queue: set when there is room again
         self._reads = asyncio.Semaphore(READS_MAX)
         self._background = Background()
-        server.tasks.on_events.append(self._news)
+        server.tasks.on_events.append(self._on_events)
 
     def start(self) -> None:
         self._background.start(self._run())
@@ -60,7 +60,7 @@ class Feeders:
     async def _run(self) -> None:
         while True:
             self.look()
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
     def look(self) -> None:
         """Begin and end feeders, where this member has begun or ceased to lead, or subscriptions have changed."""
@@ -68,24 +68,24 @@ class Feeders:
         changed, ledger.changed_sources = ledger.changed_sources, set()
         if leads != self._leads:
             self._leads = leads
-            changed = {*ledger.sources, *self._feeders}
+            changed = {*ledger.sources, *self._dispatchers}
         for queue in sorted(changed):
             source = ledger.sources.get(queue) if leads else None
-            id_, feeder = self._feeders.get(queue, (0, None))
-            if feeder is not None and (source is None or source.id != id_):
-                feeder.cancel()
-                del self._feeders[queue]
-            if source is not None and queue not in self._feeders:
-                self._feeders[queue] = (source.id, asyncio.create_task(self._feed(queue, source.id)))
+            id_, dispatcher = self._dispatchers.get(queue, (0, None))
+            if dispatcher is not None and (source is None or source.id != id_):
+                dispatcher.cancel()
+                del self._dispatchers[queue]
+            if source is not None and queue not in self._dispatchers:
+                self._dispatchers[queue] = (source.id, asyncio.create_task(self._feed(queue, source.id)))
 
     async def stop(self) -> None:
         await self._background.stop()
-        feeders = [feeder for _, feeder in self._feeders.values()]
-        for feeder in feeders:
-            feeder.cancel()
-        await asyncio.gather(*feeders, return_exceptions=True)
+        dispatchers = [dispatcher for _, dispatcher in self._dispatchers.values()]
+        for dispatcher in dispatchers:
+            dispatcher.cancel()
+        await asyncio.gather(*dispatchers, return_exceptions=True)
 
-    def _news(self, _: TaskEvents) -> None:
+    def _on_events(self, _: TaskEvents) -> None:
         self.look()
         for queue, event in self._full.items():
             if fed(self._server.tasks.ledger, queue) <= WINDOW // 2:
@@ -113,7 +113,7 @@ class Feeders:
             log.warning("subscription missed changes that were pruned from history", subscription=queue, before=first)
             await self._propose(queue, source, Place(revision=first - 1, sub=END_OF_REVISION), missed=first)
         begin = next_revision(source.place)
-        async with aclosing(news(self._server.hub, source.key, source.range_end, begin)) as spans:
+        async with aclosing(new_spans(self._server.hub, source.key, source.range_end, begin)) as spans:
             async for first, last in spans:
                 if first <= last:
                     await self._read(queue, source, first, last)

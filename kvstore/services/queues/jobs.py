@@ -1,11 +1,10 @@
-"""The cluster's own work: each member is a worker for tasks of its own queues.
+"""Built-in jobs: each member is a worker for the cluster's own queues.
 
-    kvstore/member/ID     hash: what this member's data are, to compare it with the others
-    kvstore/backup        backup: a snapshot file in --backup-dir, and at --backup-url; any member takes it that has
-                          such a folder
+    kvstore/member/ID   for this member only. `hash` returns its HashKV; root can submit or schedule it
+    kvstore/backup      `backup` writes a snapshot file to --backup-dir and --backup-url, on a member with --backup-dir
 
-They are ordinary tasks, so they are tried again when a member dies, can be scheduled, and are seen as all others are. A
-member is a worker only while something waits for it. Only root may use these queues.
+Jobs are ordinary tasks, so they are retried when a member dies, can be scheduled, and are listed like other tasks. A
+member registers as a worker only while a job is waiting for it. Only root may use these queues.
 """
 
 import asyncio
@@ -41,7 +40,7 @@ from kvstore.state.queues.tasks import TaskEvents
 
 log = structlog.get_logger(__name__)
 
-LOOK_SECONDS: Final = 0.5
+POLL_SECONDS: Final = 0.5
 IDLE_SECONDS: Final = 5.0  # until it is no worker any more
 TTL_SECONDS: Final = 10
 BACKUPS_KEPT: Final = 7
@@ -58,7 +57,7 @@ class MemberJobs:
         self._lease = 0
         self._handed: asyncio.Queue[pb.Delivery] = asyncio.Queue()
         self._background = Background()
-        server.tasks.on_events.append(self._news)
+        server.tasks.on_events.append(self._on_events)
 
     def start(self) -> None:
         self._background.start(self._run())
@@ -66,15 +65,15 @@ class MemberJobs:
     async def stop(self) -> None:
         await self._background.stop()
 
-    def _news(self, news: TaskEvents) -> None:
+    def _on_events(self, events: TaskEvents) -> None:
         if self._lease:
-            for delivery in news.assigned:
+            for delivery in events.assigned:
                 if delivery.holder == self._lease:
                     self._handed.put_nowait(delivery)
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
             queues = self._server.tasks.ledger.queues  # another one after each snapshot
             if any(name in queues and queues[name].row.waiting for name in self._queues):
                 try:

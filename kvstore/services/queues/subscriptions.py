@@ -1,4 +1,4 @@
-"""Subscriptions that many readers share: to make, change, delete and list them. Readers are workers (workers.py)."""
+"""Creates, changes, deletes and lists consumer groups. Their consumers are workers (workers.py)."""
 
 import asyncio
 import re
@@ -27,7 +27,7 @@ from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.server.server import KvServer
 from kvstore.services.permissions import check
 from kvstore.services.queues.checks import NAME_BYTES_MAX, TIME_MS_MAX, bad_request, check_early, check_name, check_size
-from kvstore.services.queues.dispatch import WINDOW, Feeders, fed, is_wanted, pattern_of
+from kvstore.services.queues.dispatch import WINDOW, Dispatchers, fed, is_wanted, pattern_of
 from kvstore.services.queues.tasks import TaskService, queue_info
 from kvstore.state.applier import AppliedResult
 from kvstore.state.command import Op
@@ -46,7 +46,7 @@ class SubscriptionService:
     def __init__(self, server: KvServer, tasks: TaskService) -> None:
         self._server = server
         self._tasks = tasks
-        self.feeders = Feeders(server)
+        self.dispatchers = Dispatchers(server)
 
     def register(self, rpc: RpcServer) -> None:
         def add(method: str, message: Any, answer: Callable[[Call, Any], Coroutine[Any, Any, None]]) -> None:

@@ -1,4 +1,4 @@
-"""kvstore.v1.Tasks: changes go through the log, questions are answered from the store. Workers: workers.py."""
+"""kvstore.v1.Tasks: changes go through the log, and queries read the store. Worker streams are in workers.py."""
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
@@ -29,21 +29,21 @@ from kvstore.services.delete_limit import DeleteLimit, deletes_in
 from kvstore.services.kv import parsed, request_id_of
 from kvstore.services.permissions import check
 from kvstore.services.queues.checks import (
-    NAME_BYTES_MAX,
-    TASKS_MAX,
-    bad_request,
+    check_complete,
+    check_complete_many,
+    check_delete_schedule,
     check_early,
-    check_id,
-    check_name,
-    check_size,
-    fill_in,
+    check_set_queue,
+    check_submit,
+    check_task_reference,
     fill_in_schedule,
+    txns_of,
 )
 from kvstore.services.queues.cursors import Cursors
 from kvstore.services.queues.workers import Workers
 from kvstore.services.txn_screen import TxnScreen
 from kvstore.state.applier import AppliedResult, Result
-from kvstore.state.checks import check_all_ops, check_txn
+from kvstore.state.checks import check_txn
 from kvstore.state.command import Op
 from kvstore.state.queues.assignment import Ledger
 from kvstore.state.queues.permissions import refuse_queue, refuse_task
@@ -57,9 +57,6 @@ from kvstore.state.quota import task_cost
 
 log = structlog.get_logger(__name__)
 
-RATE_MIN: Final = 0.001  # starts in a second
-RATE_MAX: Final = 1_000_000
-FOLLOWING_MAX: Final = 10_000  # new tasks in one CompleteMany
 WAITING_MAX: Final = 20_000  # calls that wait for a task's end
 LISTED_MAX: Final = 1000  # tasks on a page
 PAGE_TASKS: Final = 100  # read at a time
@@ -86,67 +83,21 @@ class TaskService:
         self._cursors = Cursors()
         self._background = Background()
         self._screen = TxnScreen(server, self._background)
-        server.tasks.on_events.append(self._news)
+        server.tasks.on_events.append(self._on_events)
         server.store.on_swap.append(self._swapped)
 
     def register(self, rpc: RpcServer) -> None:
         max_ops = self._server.config.max_txn_ops
-
-        def submitted(request: pb.TaskSubmitRequest) -> None:
-            if not request.tasks:
-                raise bad_request("the request has no task; use KV.Txn to change only keys")
-            fill_in(request.tasks)
-            check_txn(request.txn, max_ops)
-
-        def completed(request: pb.TaskCompleteRequest) -> None:
-            check_id(request.id)
-            if request.tasks:
-                fill_in(request.tasks)
-            if request.HasField("txn"):
-                check_txn(request.txn, max_ops)
-
-        def completed_many(request: pb.TaskCompleteManyRequest) -> None:
-            if not 0 < len(request.attempts) <= TASKS_MAX:
-                raise bad_request(f"a request must complete 1 to {TASKS_MAX} attempts, not {len(request.attempts)}")
-            check_all_ops(list(_txns(request)), max_ops)
-            following = sum([len(attempt.tasks) for attempt in request.attempts])
-            if following > FOLLOWING_MAX:
-                raise bad_request(f"these attempts submit {following} tasks; at most {FOLLOWING_MAX} are allowed")
-            for attempt in request.attempts:
-                if request.is_ack and (attempt.result or attempt.tasks or attempt.HasField("txn")):
-                    raise bad_request("with is_ack, attempts cannot have a result, a transaction or tasks")
-                completed(attempt)
-
-        def identified(request: pb.TaskFailRequest | pb.TaskCancelRequest | pb.TaskRetryRequest) -> None:
-            check_id(request.id)
-
-        def named(request: pb.TaskSetQueueRequest) -> None:
-            check_name("the name of a queue", request.name)
-            if request.rate and not RATE_MIN <= request.rate <= RATE_MAX:
-                raise bad_request(
-                    f"a rate must be {RATE_MIN} to {RATE_MAX} starts per second, or 0, not {request.rate}"
-                )
-
-        def scheduled(request: pb.TaskSetScheduleRequest) -> None:
-            wanted = request.schedule
-            fill_in_schedule(wanted)
-            stored = read_schedule(TaskRows(self._server.store), wanted.name)
-            now, offset = self._server.log_time(), read_offset(self._server.store)
-            wanted.next_ms = first_time(wanted, stored, now // MILLISECOND, offset // MILLISECOND)
-
-        def unscheduled(request: pb.TaskDeleteScheduleRequest) -> None:
-            check_size("the name of a schedule", request.name, NAME_BYTES_MAX)
-
         for name, message, check_ in (
-            ("submit", pb.TaskSubmitRequest, submitted),
-            ("complete", pb.TaskCompleteRequest, completed),
-            ("complete_many", pb.TaskCompleteManyRequest, completed_many),
-            ("fail", pb.TaskFailRequest, identified),
-            ("cancel", pb.TaskCancelRequest, identified),
-            ("retry", pb.TaskRetryRequest, identified),
-            ("set_queue", pb.TaskSetQueueRequest, named),
-            ("set_schedule", pb.TaskSetScheduleRequest, scheduled),
-            ("delete_schedule", pb.TaskDeleteScheduleRequest, unscheduled),
+            ("submit", pb.TaskSubmitRequest, partial(check_submit, max_ops)),
+            ("complete", pb.TaskCompleteRequest, partial(check_complete, max_ops)),
+            ("complete_many", pb.TaskCompleteManyRequest, partial(check_complete_many, max_ops)),
+            ("fail", pb.TaskFailRequest, check_task_reference),
+            ("cancel", pb.TaskCancelRequest, check_task_reference),
+            ("retry", pb.TaskRetryRequest, check_task_reference),
+            ("set_queue", pb.TaskSetQueueRequest, check_set_queue),
+            ("set_schedule", pb.TaskSetScheduleRequest, self._check_schedule),
+            ("delete_schedule", pb.TaskDeleteScheduleRequest, check_delete_schedule),
         ):
             method = "".join([part.title() for part in name.split("_")])
             handler = partial(self._change, name, message.FromString, check_)
@@ -165,6 +116,14 @@ class TaskService:
         await self._background.stop()
 
     # -- changes -------------------------------------------------------------------------------------
+
+    def _check_schedule(self, request: pb.TaskSetScheduleRequest) -> None:
+        """Validate the schedule and fill in the time of its next run. Raises KvError."""
+        wanted = request.schedule
+        fill_in_schedule(wanted)
+        stored = read_schedule(TaskRows(self._server.store), wanted.name)
+        now, offset = self._server.log_time(), read_offset(self._server.store)
+        wanted.next_ms = first_time(wanted, stored, now // MILLISECOND, offset // MILLISECOND)
 
     def _change(
         self, name: str, parse: Callable[[bytes], Any], check_: Callable[[Any], None], calls: list[Call]
@@ -225,7 +184,7 @@ class TaskService:
     def read(
         self, parse: Callable[[bytes], Any], answer: Callable[[Call, Any], Coroutine[Any, Any, None]], calls: list[Call]
     ) -> None:
-        for call, request in parsed(calls, parse, _anything):
+        for call, request in parsed(calls, parse, _no_validation):
             self._background.start(self._answer(call, answer(call, request)))
 
     async def _answer(self, call: Call, answer: Coroutine[Any, Any, None]) -> None:
@@ -325,9 +284,9 @@ class TaskService:
 
     # -- news ---------------------------------------------------------------------------------------
 
-    def _news(self, news: TaskEvents) -> None:
+    def _on_events(self, events: TaskEvents) -> None:
         if self._waiting:
-            for id_ in news.ended:
+            for id_ in events.ended:
                 if id_ in self._waiting:
                     self._tell(self._waiting.pop(id_), read_status(self._server.store, id_))
 
@@ -397,20 +356,13 @@ def _commands(name: str, request: Any) -> list[pb.TaskCommand]:
     return [pb.TaskCommand(**{name: request})]
 
 
-def _txns(request: Any) -> Iterator[TxnRequest]:
-    """The transactions that change keys together with the tasks."""
-    for one in request.attempts if isinstance(request, pb.TaskCompleteManyRequest) else [request]:
-        if isinstance(one, (pb.TaskSubmitRequest, pb.TaskCompleteRequest)) and one.HasField("txn"):
-            yield one.txn
-
-
 def _deletes(request: Any) -> Iterator[DeleteRangeRequest]:
-    for txn in _txns(request):
+    for txn in txns_of(request):
         yield from deletes_in(txn)
 
 
 def _costly_txns(request: Any) -> list[TxnRequest]:
-    return [txn for txn in _txns(request) if check_txn(txn, None)]
+    return [txn for txn in txns_of(request) if check_txn(txn, None)]
 
 
 def _refuse(calls: list[Call], error: KvError) -> None:
@@ -418,7 +370,7 @@ def _refuse(calls: list[Call], error: KvError) -> None:
         call.fail(error)
 
 
-def _anything(_: object) -> None:
+def _no_validation(_: object) -> None:
     """Apply judges."""
 
 

@@ -1,7 +1,7 @@
-"""What the member itself proposes for a worker whose stream has closed, or whose user has lost access.
+"""The commands that a member proposes for a worker whose stream has closed or whose user has lost access.
 
-None of it is done in the worker's name, since its token may have expired and its user may be gone. Each command names
-the stream that it is about, and does nothing if the worker has connected again since.
+They are not proposed in the worker's name, since its token may have expired and its user may be deleted. Each command
+names the stream that it refers to, and has no effect if the worker has reconnected since.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
-"""Workers that are connected here: from what they say to the log, and from the log to them.
+"""The streams of the workers that are connected to this member: registrations, heartbeats and assignments.
 
-A worker's stream may be at any member, and may come back at another one: it is told again what it holds. While it is
-connected nowhere it gets nothing new, and when its lease ends, its tasks go to others.
+A worker may connect to any member and reconnect to another one, which sends it its assigned tasks again. A worker
+without a stream is assigned nothing new, and when its lease expires, its tasks are assigned to other workers.
 
 Each task is checked against the stream's user when it is sent, and the whole stream whenever users or roles change.
 """
@@ -50,7 +50,7 @@ class Workers:
         self._streams: dict[int, WorkerStream] = {}  # by lease; the newest stream of each
         self.cleanup = WorkerCleanup(server)
         server.auth.on_change.append(self._check_again)
-        server.tasks.on_events.append(self._news)
+        server.tasks.on_events.append(self._on_events)
         server.store.on_swap.append(self._swapped)
 
     def open(self, stream: Stream) -> "WorkerStream":
@@ -66,17 +66,17 @@ class Workers:
         if self._streams.get(worker) is stream:
             del self._streams[worker]
 
-    def _news(self, news: TaskEvents) -> None:
+    def _on_events(self, events: TaskEvents) -> None:
         if not self._streams:
             return
         handed: dict[int, list[Delivery]] = {}
-        for delivery in news.assigned:
+        for delivery in events.assigned:
             if delivery.holder in self._streams:
                 handed.setdefault(delivery.holder, []).append(delivery)
         for worker, deliveries in handed.items():
             if worker in self._streams:
                 self._streams[worker].hand_out(deliveries)
-        for worker, token in news.cancelled:
+        for worker, token in events.cancelled:
             if worker in self._streams:
                 self._streams[worker].cancel([token])
 

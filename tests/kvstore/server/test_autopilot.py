@@ -317,7 +317,7 @@ def test_whoever_comes_and_goes_only_the_right_ones_get_or_lose_a_vote() -> None
 
 
 @pytest.mark.parametrize(
-    ("bug", "told"),
+    ("bug", "reported"),
     [
         ({"PAUSE_SECONDS": 1000.0}, "it has kept up for|it was silent for"),
         ({"Autopilot._not_ready": lambda *_: ""}, "it has kept up for"),
@@ -325,8 +325,10 @@ def test_whoever_comes_and_goes_only_the_right_ones_get_or_lose_a_vote() -> None
         ({"_one_at_a_time": lambda plans: plans}, "two at once"),
     ],
 )
-def test_that_world_notices_what_goes_wrong(bug: dict[str, Any], told: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_that_world_notices_what_goes_wrong(
+    bug: dict[str, Any], reported: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name, value in bug.items():
         monkeypatch.setattr(f"kvstore.server.members.autopilot.{name}", value)
-    with pytest.raises(AssertionError, match=told):
+    with pytest.raises(AssertionError, match=reported):
         changes()

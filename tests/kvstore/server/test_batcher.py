@@ -13,7 +13,7 @@ from kvstore.pb.command_pb2 import RequestBatch
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.server.requests import batcher as batching
 from kvstore.server.requests.batcher import Batcher
-from kvstore.server.requests.linger import Company
+from kvstore.server.requests.linger import BatchLinger
 from kvstore.server.requests.proposal import Proposal
 from kvstore.state.applier import AppliedResult, Result
 from kvstore.state.command import Op, decode_batch, encode_batch, encode_request
@@ -60,7 +60,7 @@ class World:
             stamp=self._stamp,
             knows_time=lambda: True,
             timeout_error=lambda since: errors.TIMEOUT,
-            company=Company(self._later, self._wake),
+            linger=BatchLinger(self._later, self._wake),
         )
         self.wait_is_over: Callable[[], None] | None = None  # the callback of the wait's timer
         self.woken = 0

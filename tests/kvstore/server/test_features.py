@@ -21,7 +21,7 @@ from kvstore.server.members import auto_join
 from kvstore.server.members.leader_calls import MEMBERS
 from kvstore.server.server import KvServer
 from tests.kvstore.server.live import Live, LiveMember, refused
-from tests.kvstore.server.test_founding import configs
+from tests.kvstore.server.test_bootstrap_expect import configs
 from tests.kvstore.server.test_joining import joining, peer_url, why_not
 from tests.kvstore.server.test_restore import close, file  # noqa: F401 -- a fixture
 from tests.support.waiting import until

@@ -30,7 +30,7 @@ from tests.support.waiting import until
 @pytest.fixture(autouse=True)
 def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(auto_join, "WAIT_SECONDS", 0.0)
-    monkeypatch.setattr(auto_join, "LOOK_SECONDS", 0.3)
+    monkeypatch.setattr(auto_join, "POLL_SECONDS", 0.3)
 
 
 def joining(live: Live, name: str, *addresses: str, **settings: Any) -> ServerConfig:
@@ -240,36 +240,36 @@ async def test_by_hand_one_learner_at_a_time_as_with_etcd(tmp_path: Path) -> Non
 async def test_learners_that_ask_for_it_get_a_vote_and_others_do_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(autopilot_loop, "LOOK_SECONDS", 0.05)
+    monkeypatch.setattr(autopilot_loop, "POLL_SECONDS", 0.05)
     async with Live(tmp_path, 1) as live:
         leader = await live.leader()
         by_hand = await live.add("by-hand", learner=True)
         for name in ("m2", "m3"):
             await joined(live, joining(live, name, peer_url(leader), vote_after=0.3))
         await until(lambda: len(leader.server.peers.voters()) == 3, "both have a vote")
-        await until(lambda: len(leader.server.steering.plans) == 1, "one learner is left")
-        [plan] = leader.server.steering.plans
+        await until(lambda: len(leader.server.autopilot.plans) == 1, "one learner is left")
+        [plan] = leader.server.autopilot.plans
         assert plan.member == by_hand.id
         assert "automatic promotion is off" in plan.text
 
 
 async def test_the_autopilot_can_be_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(autopilot_loop, "LOOK_SECONDS", 0.05)
+    monkeypatch.setattr(autopilot_loop, "POLL_SECONDS", 0.05)
     async with Live(tmp_path, 1, autopilot=False) as live:
         leader = await live.leader()
         new = await joined(live, joining(live, "m2", peer_url(leader), vote_after=0.1))
-        await until(lambda: any(plan.promote for plan in leader.server.steering.plans), "it would promote m2")
+        await until(lambda: any(plan.promote for plan in leader.server.autopilot.plans), "it would promote m2")
         await asyncio.sleep(0.2)  # some looks more
         assert new.server.is_learner
 
 
 async def test_a_spare_takes_the_vote_of_a_silent_voter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(autopilot_loop, "LOOK_SECONDS", 0.05)
+    monkeypatch.setattr(autopilot_loop, "POLL_SECONDS", 0.05)
     async with Live(tmp_path, 3, voters_max=3, replace_after=1.0) as live:
         leader, lost = await live.leader(), await live.follower()
         spare = await joined(live, joining(live, "m4", peer_url(leader), vote_after=0.1))
         await until(
-            lambda: "is a standby learner" in " ".join(plan.text for plan in leader.server.steering.plans),
+            lambda: "is a standby learner" in " ".join(plan.text for plan in leader.server.autopilot.plans),
             "it is a standby learner",
         )
         await lost.stop()
@@ -292,7 +292,7 @@ async def test_a_spare_takes_the_vote_of_a_silent_voter(tmp_path: Path, monkeypa
 
 
 async def test_of_too_many_voters_some_become_spares(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(autopilot_loop, "LOOK_SECONDS", 0.05)
+    monkeypatch.setattr(autopilot_loop, "POLL_SECONDS", 0.05)
     monkeypatch.setattr(autopilot, "STEADY_SECONDS", 0.2)
     async with Live(tmp_path, 1, replace_after=1.0, election_timeout=3000) as live:
         first = await live.leader()
@@ -326,10 +326,10 @@ async def test_the_longest_silent_learner_makes_room(tmp_path: Path, monkeypatch
         leader = await live.leader()
         gone, stays = [await joined(live, joining(live, name, peer_url(leader))) for name in ("m2", "m3")]
         for learner in (gone, stays):
-            await until(partial(leader.server.presence.is_reached, learner.id), "the leader reaches it")
+            await until(partial(leader.server.failure_detector.is_reached, learner.id), "the leader reaches it")
         assert "too many learner members" in await why_not(joining(live, "m4", peer_url(leader)))
         await gone.stop()
-        await until(lambda: not leader.server.presence.is_reached(gone.id), "it is silent")
+        await until(lambda: not leader.server.failure_detector.is_reached(gone.id), "it is silent")
         new = await joined(live, joining(live, "m5", peer_url(leader)))
         assert {one.id for one in leader.server.peers.table()} == {leader.id, stays.id, new.id}
 

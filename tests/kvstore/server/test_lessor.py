@@ -173,13 +173,13 @@ def test_a_keep_alive_waits_for_a_revoke_under_way(leader: Leader) -> None:
     leader.run(3)
     assert set(leader.revoked) == {1, 2}
     assert leader.renew(1) == REVOKING
-    told: list[int | KvError] = []
-    leader.lessor.when_revoked(1, told.append)
+    reported: list[int | KvError] = []
+    leader.lessor.when_revoked(1, reported.append)
     leader.lessor.changed([LeaseChange(1, None, False)], leader.now)
-    assert told == [UNKNOWN]
-    leader.lessor.when_revoked(2, told.append)
+    assert reported == [UNKNOWN]
+    leader.lessor.when_revoked(2, reported.append)
     leader.lessor.demote()
-    assert told == [UNKNOWN, LEADER_CHANGED]
+    assert reported == [UNKNOWN, LEADER_CHANGED]
 
 
 @pytest.mark.parametrize("unknown", [True, False])
@@ -187,11 +187,11 @@ def test_a_revoke_that_fails_is_proposed_again(leader: Leader, unknown: bool) ->
     leader.applies = False
     leader.grant(1, ttl=2)
     leader.run(3)
-    told: list[int | KvError] = []
-    leader.lessor.when_revoked(1, told.append)
+    reported: list[int | KvError] = []
+    leader.lessor.when_revoked(1, reported.append)
     error = TIMEOUT if unknown else TOO_MANY_REQUESTS
     leader.lessor.not_revoked([1], error, unknown, leader.now)
-    assert told == [error]
+    assert reported == [error]
     # The revocation may still take effect, so no keep-alive may succeed until its outcome is known.
     assert leader.renew(1) == (REVOKING if unknown else 2)
     leader.revoked.clear()

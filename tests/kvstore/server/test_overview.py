@@ -18,7 +18,7 @@ async def test_every_member_tells_whom_it_reaches_and_the_leader_what_comes_next
     async with Live(tmp_path, 3) as live:
         leader = await live.leader()
         learner = await live.add("m4", learner=True)
-        await until(lambda: any("automatic promotion" in plan.text for plan in leader.server.steering.plans), "a plan")
+        await until(lambda: any("automatic promotion" in plan.text for plan in leader.server.autopilot.plans), "a plan")
         for asked in (leader, learner):
             found = await look(asked)
             assert sorted(found) == ["m1", "m2", "m3", "m4"]

@@ -72,10 +72,10 @@ async def test_all_members_begin_alike(tmp_path: Path, file: Path) -> None:
 
 
 async def test_what_is_told_adds_up(tmp_path: Path, file: Path) -> None:
-    told: list[int] = []
-    await asyncio.to_thread(lambda: restore(config_of(tmp_path), file, told=told.append))
+    reported: list[int] = []
+    await asyncio.to_thread(lambda: restore(config_of(tmp_path), file, reported=reported.append))
     total = module.work_bytes(file, skip_hash_check=False)
-    assert 0.5 * total < sum(told) <= total
+    assert 0.5 * total < sum(reported) <= total
 
 
 async def test_a_directory_that_exists_is_refused(tmp_path: Path, file: Path) -> None:
@@ -180,7 +180,7 @@ async def test_two_at_once(tmp_path: Path, file: Path) -> None:
             found.append(str(refused.value))
 
     # The first one holds the lock while it reads rows.
-    await asyncio.to_thread(lambda: restore(config, file, skip_hash_check=True, told=second))
+    await asyncio.to_thread(lambda: restore(config, file, skip_hash_check=True, reported=second))
     assert "is in use by another process" in found[0]
     member = await open_member(config)
     close(member)

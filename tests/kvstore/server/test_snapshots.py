@@ -19,7 +19,7 @@ from kvstore.mvcc.transaction import BIG_DELETE
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest
 from kvstore.server.data import snapshots
-from kvstore.server.data.snapshots import ROOM_BYTES, DamagedFile, FolderReader, Snapshots, configuration_of
+from kvstore.server.data.snapshots import ROOM_BYTES, CorruptFile, FolderReader, Snapshots, configuration_of
 from raft.snapshot import ReceivedSnapshot, SnapshotFailed, SnapshotFile
 from raft.types import Configuration, SnapshotMeta
 from tests.kvstore.server.snapshot_support import Side, copy, meta_of, put, transfer
@@ -220,7 +220,7 @@ async def test_a_file_with_a_damaged_byte_is_had_again(leader: Side, follower: S
         data = bytearray(reader.read(file.name, 0, file.size))
         if file.name.endswith(".sst"):
             data[at] ^= 1
-            with pytest.raises(DamagedFile, match="failed its checksum"):
+            with pytest.raises(CorruptFile, match="failed its checksum"):
                 writer.write(file.name, 0, bytes(data))
         else:
             writer.write(file.name, 0, bytes(data))

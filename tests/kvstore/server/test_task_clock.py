@@ -38,7 +38,7 @@ class Rig:
 
 @pytest.fixture
 async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
-    monkeypatch.setattr(timers, "LOOK_SECONDS", 3600)
+    monkeypatch.setattr(timers, "POLL_SECONDS", 3600)
     async with RunningMember(tmp_path / "state") as member, Client(member.url) as client:
         await client.tasks.submit([Task()])
         yield Rig(member.server, client)

@@ -59,7 +59,7 @@ async def test_two_end_one_downgrade(tmp_path: Path) -> None:
 
 async def test_a_downgrade_ends_when_all_are_older(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The members of 3.5 are ours, which report that version."""
-    monkeypatch.setattr(versions, "LOOK_SECONDS", 0.1)
+    monkeypatch.setattr(versions, "POLL_SECONDS", 0.1)
     async with Live(tmp_path, 3) as live:
         await until(lambda: all_at(live, (3, 6)), "a cluster version")
         leader = await live.leader()

@@ -19,7 +19,7 @@ from kvstore.server.auth import Auth
 from kvstore.server.leases import Leases
 from kvstore.server.maintenance.alarms import Alarms
 from kvstore.server.maintenance.defragment import Defragmenter
-from kvstore.server.maintenance.history_retention import HistoryKeeper
+from kvstore.server.maintenance.history_retention import HistoryPruner
 from kvstore.server.maintenance.quota import Quota
 from kvstore.server.members.clocks import Clocks
 from kvstore.server.members.features import FeatureGate
@@ -106,7 +106,7 @@ class FakeServer:
         self.alarms = Alarms(self, self.versions)  # type: ignore[arg-type]
         self.quota = Quota(self, self.alarms)  # type: ignore[arg-type]
         self.defragmenter = Defragmenter(self)  # type: ignore[arg-type]
-        self.history = HistoryKeeper(self, self.features)  # type: ignore[arg-type]
+        self.history = HistoryPruner(self, self.features)  # type: ignore[arg-type]
         self.leases.role_changed(True, self.raft_term)
         self.auth = Auth(self, auth)  # type: ignore[arg-type]
         self._applier = Applier(

@@ -116,7 +116,7 @@ async def test_read_between_times(peer: Peer) -> None:
 
 
 async def test_follow(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service, "SIGN_SECONDS", 0.05)
+    monkeypatch.setattr(service, "HEARTBEAT_SECONDS", 0.05)
     stream = aiter(peer.history.Follow(FollowRequest(from_revision=5, kind=Change.PUT, **EVERYTHING)))
 
     async def until(wanted: Any) -> list[FollowResponse]:
@@ -193,7 +193,7 @@ async def test_nothing_is_forgotten_until_all_members_know_how(peer: Peer, monke
         assert reason in (await refused(peer.history.Budget(request))).message
     answer = await peer.history.Budget(request)
     assert (answer.budget, answer.is_default, answer.first_revision) == (request.budget, False, 1)
-    await peer.server.history.forget()
+    await peer.server.history.prune()
     answer = await peer.history.Budget(HistoryBudgetRequest())
     assert (answer.first_revision, answer.full_seconds) == (7, 0)
     assert answer.first_time
@@ -226,7 +226,7 @@ async def test_a_prefix_is_forgotten_by_its_own_age(peer: Peer, monkeypatch: pyt
     view.has_prefix_ages = True
     await peer.history.Budget(ages(b"a"))
     peer.server.clock += 1
-    await peer.server.history.forget()
+    await peer.server.history.prune()
     answer = await peer.history.Budget(HistoryBudgetRequest())
     assert (answer.first_revision, answer.whole_revision) == (1, 7)
     error = await refused(first(peer.history.Read(ReadHistoryRequest(from_revision=2, **EVERYTHING))))

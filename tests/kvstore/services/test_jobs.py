@@ -1,6 +1,7 @@
 """A member as a worker for the cluster's own jobs: what may go wrong beside the job itself."""
 
 import asyncio
+import json
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -13,6 +14,7 @@ from kvstore.pb.tasks_pb2 import Task
 from kvstore.server.maintenance import task_hashes
 from kvstore.server.maintenance.task_hashes import TaskHashes
 from kvstore.services.queues import jobs
+from tests.kvstore.server.live import Live
 from tests.kvstore.services.member import RunningMember
 
 
@@ -54,12 +56,20 @@ async def test_a_newer_mark_takes_the_place_of_an_older_one(tmp_path: Path, monk
 
 
 async def test_a_member_takes_jobs_after_a_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(jobs, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(jobs, "POLL_SECONDS", 0.01)
     async with RunningMember(tmp_path / "state") as member, Client(member.url, timeout=20) as client:
         await client.get("started")
         member.server.tasks.ledger.load()  # as a snapshot does
         await client.tasks.submit([Task(id="1", name="none", queue=f"{jobs.MEMBER_QUEUE}{member.server.member_id:x}")])
         assert (await client.tasks.get("1", wait=True)).error == "unknown built-in job 'none'"
+
+
+async def test_the_hash_job_returns_the_hash_of_its_member(tmp_path: Path) -> None:
+    async with Live(tmp_path, 1) as live, Client(live.running[0].url, timeout=20) as client:
+        await client.put("key", "value")
+        await client.tasks.submit([Task(id="1", name="hash", queue=f"{jobs.MEMBER_QUEUE}{live.running[0].id:x}")])
+        result = json.loads((await client.tasks.get("1", wait=True)).result)
+        assert (result["member"], result["hash"]) == ("m1", (await client.hash_kv()).hash)
 
 
 async def test_a_backup_that_cannot_be_restored_is_named(tmp_path: Path) -> None:

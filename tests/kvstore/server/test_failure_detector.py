@@ -17,7 +17,7 @@ from tests.support.waiting import until
 
 def known(member: LiveMember) -> dict[int, State]:
     """Of whom it has heard."""
-    records = member.server.presence._gossip.records
+    records = member.server.failure_detector._gossip.records
     return {one: record.state for one, record in records.items() if record.incarnation}
 
 
@@ -40,11 +40,11 @@ async def test_whom_others_reach_is_not_silent(tmp_path: Path) -> None:
         one, lost, other = live.running
         await until(lambda: all(len(known(member)) == 2 for member in live.running), "all have heard of all")
         cut(one, lost)
-        numbers = {member: member.server.presence._gossip._number for member in (one, other)}
-        await until(lambda: one.server.presence._gossip._number > numbers[one] + 4, "it has probed both again")
-        assert one.server.presence.is_reached(lost.id)
+        numbers = {member: member.server.failure_detector._gossip._number for member in (one, other)}
+        await until(lambda: one.server.failure_detector._gossip._number > numbers[one] + 4, "it has probed both again")
+        assert one.server.failure_detector.is_reached(lost.id)
         await lost.stop()
-        await until(lambda: not one.server.presence.is_reached(lost.id), "nobody reaches it")
+        await until(lambda: not one.server.failure_detector.is_reached(lost.id), "nobody reaches it")
 
 
 async def test_a_removed_member_never_comes_back_by_gossip(tmp_path: Path) -> None:
@@ -56,8 +56,8 @@ async def test_a_removed_member_never_comes_back_by_gossip(tmp_path: Path) -> No
                 await asked.cluster.MemberRemove(pb.MemberRemoveRequest(ID=removed.id))
         await until(lambda: removed.id not in known(asked), "it is forgotten")
         alive = Claim(removed.id, State.ALIVE, 1 << 60, removed.id)
-        told = Message(asked.id, teller.id, 1 << 60, Kind.NEWS, claims=(alive,))
-        await teller.server.leader_calls.ask(asked.id, GOSSIP, _encode([told]), 10.0)
+        reported = Message(asked.id, teller.id, 1 << 60, Kind.NEWS, claims=(alive,))
+        await teller.server.leader_calls.ask(asked.id, GOSSIP, _encode([reported]), 10.0)
         assert known(asked) == {teller.id: State.ALIVE}
         assert removed.id not in [one.id for one in asked.server.peers.table()]
 
@@ -66,9 +66,9 @@ async def test_a_member_without_gossip_is_judged_by_the_connection(tmp_path: Pat
     async with Live(tmp_path, 2) as live:
         older, newer = live.running
         del older.server.leader_calls.methods[GOSSIP]
-        presence = newer.server.presence
-        await until(lambda: older.id in presence._older, "its answer is that it does not know the call")
-        await until(lambda: older.id not in presence._gossip.records, "it is left out")
-        await until(lambda: presence.is_reached(older.id), "they are connected")
+        failure_detector = newer.server.failure_detector
+        await until(lambda: older.id in failure_detector._older, "its answer is that it does not know the call")
+        await until(lambda: older.id not in failure_detector._gossip.records, "it is left out")
+        await until(lambda: failure_detector.is_reached(older.id), "they are connected")
         await older.stop()
-        await until(lambda: not presence.is_reached(older.id), "it is gone")
+        await until(lambda: not failure_detector.is_reached(older.id), "it is gone")

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 
-from kvstore.server.requests.linger import ENOUGH, VAIN_MAX, WAIT_SECONDS, Company
+from kvstore.server.requests.linger import ENOUGH, SKIPPED_WAITS_MAX, WAIT_SECONDS, BatchLinger
 
 
 class Timer(asyncio.TimerHandle):
@@ -20,7 +20,7 @@ class World:
     def __init__(self) -> None:
         self.timers: list[Timer] = []
         self.woken = 0
-        self.company = Company(self._later, self._wake)
+        self.linger = BatchLinger(self._later, self._wake)
 
     def _later(self, seconds: float, callback: Callable[[], None]) -> Timer:
         self.seconds = seconds
@@ -42,48 +42,48 @@ class World:
 
 def test_the_next_batch_waits_for_all_who_were_answered_beside_those_who_wait() -> None:
     world = World()
-    assert not world.company.is_expected(1), "nobody was answered yet"
-    world.company.answered(3, waiting=4)
+    assert not world.linger.should_wait(1), "nobody was answered yet"
+    world.linger.answered(3, waiting=4)
     assert world.seconds == WAIT_SECONDS
-    assert world.company.is_expected(6)
-    assert not world.company.has_come(6)
-    assert world.company.has_come(7)
-    assert not world.company.is_expected(7)
-    assert not world.company.is_expected(1), "that was for one batch"
+    assert world.linger.should_wait(6)
+    assert not world.linger.is_filled(6)
+    assert world.linger.is_filled(7)
+    assert not world.linger.should_wait(7)
+    assert not world.linger.should_wait(1), "that was for one batch"
     assert not world.running()
     assert world.woken == 0
 
 
 def test_of_many_some_may_have_left() -> None:
     world = World()
-    world.company.answered(40, waiting=10)
-    assert world.company.is_expected(39)
-    assert not world.company.is_expected(40)
+    world.linger.answered(40, waiting=10)
+    assert world.linger.should_wait(39)
+    assert not world.linger.should_wait(40)
     assert world.seconds == 2 * WAIT_SECONDS
 
 
 def test_a_large_batch_waits_for_nobody() -> None:
     world = World()
-    world.company.answered(900, waiting=10)
-    assert world.company.is_expected(ENOUGH - 1)
-    assert not world.company.is_expected(ENOUGH)
+    world.linger.answered(900, waiting=10)
+    assert world.linger.should_wait(ENOUGH - 1)
+    assert not world.linger.should_wait(ENOUGH)
 
 
 def test_who_is_alone_waits_for_nobody() -> None:
     world = World()
-    world.company.answered(1, waiting=0)
-    assert not world.company.is_expected(0)
+    world.linger.answered(1, waiting=0)
+    assert not world.linger.should_wait(0)
     assert not world.timers
 
 
 def test_the_wait_ends_and_somebody_is_told() -> None:
     world = World()
-    world.company.answered(2, waiting=0)
-    assert world.company.is_expected(1)
+    world.linger.answered(2, waiting=0)
+    assert world.linger.should_wait(1)
     world.pass_time()
     assert world.woken == 1
-    assert not world.company.is_expected(1)
-    assert not world.company.has_come(1)
+    assert not world.linger.should_wait(1)
+    assert not world.linger.is_filled(1)
 
 
 def test_after_each_wait_in_vain_more_batches_leave_at_once() -> None:
@@ -91,32 +91,32 @@ def test_after_each_wait_in_vain_more_batches_leave_at_once() -> None:
     skipped = []
     for _ in range(9):
         count = 0
-        world.company.answered(2, waiting=0)
-        while not world.company.is_expected(0):
+        world.linger.answered(2, waiting=0)
+        while not world.linger.should_wait(0):
             count += 1
-            world.company.answered(2, waiting=0)
+            world.linger.answered(2, waiting=0)
         world.pass_time()
         skipped.append(count)
-    assert skipped == [0, 1, 2, 4, 8, 16, 32, 64, VAIN_MAX]
+    assert skipped == [0, 1, 2, 4, 8, 16, 32, 64, SKIPPED_WAITS_MAX]
 
 
 def test_company_that_comes_is_waited_for_again() -> None:
     world = World()
-    world.company.answered(2, waiting=0)
+    world.linger.answered(2, waiting=0)
     world.pass_time()
-    world.company.answered(2, waiting=0)
-    world.company.answered(2, waiting=0)
-    assert not world.company.is_expected(2)
+    world.linger.answered(2, waiting=0)
+    world.linger.answered(2, waiting=0)
+    assert not world.linger.should_wait(2)
     for _ in range(3):
-        world.company.answered(2, waiting=0)
-        assert world.company.is_expected(1)
-        assert not world.company.is_expected(2)
+        world.linger.answered(2, waiting=0)
+        assert world.linger.should_wait(1)
+        assert not world.linger.should_wait(2)
 
 
 def test_while_some_are_waited_for_no_second_wait_begins() -> None:
     """Meanwhile entries of other members are applied."""
     world = World()
-    world.company.answered(2, waiting=0)
-    world.company.answered(9, waiting=1)
+    world.linger.answered(2, waiting=0)
+    world.linger.answered(9, waiting=1)
     assert len(world.timers) == 1
-    assert not world.company.is_expected(2)
+    assert not world.linger.should_wait(2)

@@ -12,7 +12,7 @@ import pytest
 from kvstore.pb.peer_pb2 import Founder, MemberView
 from kvstore.server.data.directory import BootstrapError
 from kvstore.server.members import auto_join, bootstrap
-from kvstore.server.members.bootstrap import Do, members_of, next_step
+from kvstore.server.members.bootstrap import Action, members_of, next_step
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster import cluster_id, member_id
 from tests.kvstore.server.live import Live, LiveMember
@@ -24,8 +24,8 @@ URLS = ["http://a:1", "http://b:1", "http://c:1"]
 
 @pytest.fixture(autouse=True)
 def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bootstrap, "LOOK_SECONDS", 0.05)
-    monkeypatch.setattr(auto_join, "LOOK_SECONDS", 0.5)
+    monkeypatch.setattr(bootstrap, "POLL_SECONDS", 0.05)
+    monkeypatch.setattr(auto_join, "POLL_SECONDS", 0.5)
 
 
 class Founders:
@@ -42,7 +42,7 @@ class Founders:
             if url not in self.down - {at}
         }
         step = next_step(self.all[at], self.all[at].name, seen)
-        if step.do is Do.PROMISE:
+        if step.action is Action.PROMISE:
             self.all[at].promise = step.text
         return step
 
@@ -50,9 +50,11 @@ class Founders:
 @pytest.mark.parametrize("order", list(permutations(URLS)))
 def test_they_found_it_when_all_have_promised(order: tuple[str, ...]) -> None:
     founders = Founders()
-    assert [founders.look(url).do for url in order] == [Do.PROMISE] * 3
+    assert [founders.look(url).action for url in order] == [Action.PROMISE] * 3
     steps = [founders.look(url) for url in order]
-    assert {(step.do, step.text) for step in steps} == {(Do.FOUND, "a=http://a:1,b=http://b:1,c=http://c:1")}
+    assert {(step.action, step.text) for step in steps} == {
+        (Action.BOOTSTRAP, "a=http://a:1,b=http://b:1,c=http://c:1")
+    }
 
 
 def test_without_one_of_them_nobody_does_anything() -> None:
@@ -147,14 +149,14 @@ def test_one_cluster_or_none_whoever_sees_whom() -> None:
 def play(chance: Random) -> list[set[str]]:
     """The clusters of some who were told different founders, restart, and see only a part of the others at a time."""
     every = [f"http://{name}:1" for name in "abcde"]
-    told = [sorted(chance.sample(every, 3)) for _ in range(2)]
-    addresses = {url: chance.choice(told) for url in every}
+    logged = [sorted(chance.sample(every, 3)) for _ in range(2)]
+    addresses = {url: chance.choice(logged) for url in every}
     disks: dict[str, str] = {}  # the promises
     founded: dict[str, str] = {}  # by member: the list that it has founded a cluster with
     for _ in range(100):
         at = chance.choice(every)
         if chance.random() < 0.2:
-            addresses[at] = chance.choice(told)  # it restarts
+            addresses[at] = chance.choice(logged)  # it restarts
         own = Founder(name=at[7], addresses=addresses[at], token="t", promise=disks.get(at, ""))
         seen = {url: MemberView(cluster_id=identity(founded[url])) for url in own.addresses if url in founded}
         for url in own.addresses:
@@ -164,9 +166,9 @@ def play(chance: Random) -> list[set[str]]:
         if at in founded:
             continue
         step = next_step(own, at, seen)
-        if step.do is Do.PROMISE:
+        if step.action is Action.PROMISE:
             disks[at] = step.text
-        elif step.do is Do.FOUND:
+        elif step.action is Action.BOOTSTRAP:
             founded[at] = step.text
     return [{url for _, url in members_of(one)} for one in set(founded.values())]
 
