@@ -149,7 +149,7 @@ async def test_a_state_that_cannot_be_opened_leaves_everything_as_it_is(config: 
     data = config.data_dir
     (data / "state-7").mkdir()
     (data / "state-0" / "CURRENT").write_text("nonsense\n")
-    with pytest.raises(BootstrapError, match="damaged"):
+    with pytest.raises(BootstrapError, match="corrupt"):
         await open_member(config)
     assert (data / "state-7").exists()
 

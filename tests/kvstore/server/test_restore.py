@@ -73,7 +73,7 @@ async def test_all_members_begin_alike(tmp_path: Path, file: Path) -> None:
 
 async def test_what_is_told_adds_up(tmp_path: Path, file: Path) -> None:
     reported: list[int] = []
-    await asyncio.to_thread(lambda: restore(config_of(tmp_path), file, reported=reported.append))
+    await asyncio.to_thread(lambda: restore(config_of(tmp_path), file, told=reported.append))
     total = module.work_bytes(file, skip_hash_check=False)
     assert 0.5 * total < sum(reported) <= total
 
@@ -180,7 +180,7 @@ async def test_two_at_once(tmp_path: Path, file: Path) -> None:
             found.append(str(refused.value))
 
     # The first one holds the lock while it reads rows.
-    await asyncio.to_thread(lambda: restore(config, file, skip_hash_check=True, reported=second))
+    await asyncio.to_thread(lambda: restore(config, file, skip_hash_check=True, told=second))
     assert "is in use by another process" in found[0]
     member = await open_member(config)
     close(member)
