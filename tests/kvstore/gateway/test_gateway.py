@@ -318,7 +318,7 @@ async def test_metrics_of_what_was_applied(live: Live) -> None:
     alive.cancel()
     await leader.kv.Compact(pb.CompactionRequest(revision=leader.server.store.current_revision, physical=True))
     await leader.server.history.set(HistoryBudget(bytes=0), "", 0)
-    await leader.server.history.forget()
+    await leader.server.history.prune()
     compactors = [member.server.compactor for member in live.running]
     await until(lambda: all(one.removed and not one.running for one in compactors), "all have done it")
     for member in (leader, follower):

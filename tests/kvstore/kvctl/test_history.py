@@ -225,7 +225,7 @@ async def test_retention(kvctl: Kvctl, member: RunningMember) -> None:
         "retention: 10 GB and 30 days\n" in (await kvctl("history", "retention", "--size", "10GB", "--age", "30d")).out
     )
     await kvctl("history", "retention", "--size", "0")
-    await member.server.history.forget()
+    await member.server.history.prune()
     [found] = (await kvctl("history", "retention", "-w", "json")).documents
     assert (found["size"], found["age_seconds"], found["first_revision"]) == (0, None, 4)
     for refused in (("state", "--at", "3"), ("diff", "--from", "3"), ("log", "--from", "3")):

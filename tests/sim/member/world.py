@@ -131,7 +131,7 @@ class World(Environment):
         member.note("starts", f"boot {member.boots}, applied {server.store.applied_index}")
 
     def _observe_autopilot(self, member: Member, server: KvServer) -> None:
-        carry_out, look = server.steering._carry_out, server.steering._look
+        carry_out, look = server.autopilot._carry_out, server.autopilot._look
         applied = [0]  # before each look
 
         async def observed_look() -> None:
@@ -157,8 +157,8 @@ class World(Environment):
                 if len(left) < len(seen) - 1 and not self.options.changes:
                     self.complain(f"{member.name} has left {len(left)} of {len(seen)} voters in one step")
 
-        server.steering._carry_out = observed  # type: ignore[method-assign]
-        server.steering._look = observed_look  # type: ignore[method-assign]
+        server.autopilot._carry_out = observed  # type: ignore[method-assign]
+        server.autopilot._look = observed_look  # type: ignore[method-assign]
 
     def _changed(self, member: Member, status: Status) -> None:
         member.note("changed", f"leader {self.name_of(status.leader_id)}")
