@@ -20,8 +20,8 @@ def test_each_test_has_an_empty_store(kvstore):
 def test_any_client_of_etcd_can_look(kvstore):
     Features(kvstore).turn_on("search")
     key = base64.b64encode(b"features/search").decode()
-    with urllib.request.urlopen(f"{kvstore.url}/v3/kv/range", json.dumps({"key": key}).encode()) as answer:
-        assert json.load(answer)["count"] == "1"
+    with urllib.request.urlopen(f"{kvstore.url}/v3/kv/range", json.dumps({"key": key}).encode()) as response:
+        assert json.load(response)["count"] == "1"
 
 
 def test_features_survive_the_death_of_the_leader(kvstore_cluster):

@@ -76,8 +76,8 @@ class AuthCalls:
         return await self._calls.read(lambda endpoint: getattr(endpoint.auth, rpc), request, timeout)
 
     async def _change(self, rpc: str, request: Any, timeout: float | None) -> Header:
-        answer = await self._calls.mutate(lambda endpoint: getattr(endpoint.auth, rpc), request, timeout)
-        return Header.of(answer.header)
+        response = await self._calls.mutate(lambda endpoint: getattr(endpoint.auth, rpc), request, timeout)
+        return Header.of(response.header)
 
     async def enable(self, *, timeout: float | None = None) -> Header:
         """Enable authentication. The user `root` must exist and have the role `root`."""
@@ -89,8 +89,8 @@ class AuthCalls:
 
     async def status(self, *, timeout: float | None = None) -> AuthStatus:
         """Return whether authentication is enabled, and the revision of the users and roles."""
-        answer = await self._read("AuthStatus", pb.AuthStatusRequest(), timeout)
-        return AuthStatus(Header.of(answer.header), answer.enabled, answer.authRevision)
+        response = await self._read("AuthStatus", pb.AuthStatusRequest(), timeout)
+        return AuthStatus(Header.of(response.header), response.enabled, response.authRevision)
 
     # Users
 
@@ -103,13 +103,13 @@ class AuthCalls:
 
     async def user_get(self, name: str, *, timeout: float | None = None) -> Names:
         """Return a user's roles."""
-        answer = await self._read("UserGet", pb.AuthUserGetRequest(name=name), timeout)
-        return Names(Header.of(answer.header), tuple(answer.roles))
+        response = await self._read("UserGet", pb.AuthUserGetRequest(name=name), timeout)
+        return Names(Header.of(response.header), tuple(response.roles))
 
     async def user_list(self, *, timeout: float | None = None) -> Names:
         """Return the names of all users."""
-        answer = await self._read("UserList", pb.AuthUserListRequest(), timeout)
-        return Names(Header.of(answer.header), tuple(answer.users))
+        response = await self._read("UserList", pb.AuthUserListRequest(), timeout)
+        return Names(Header.of(response.header), tuple(response.users))
 
     async def user_delete(self, name: str, *, timeout: float | None = None) -> Header:
         """Delete a user. Raises `PreconditionFailed` if there is no such user."""
@@ -136,13 +136,13 @@ class AuthCalls:
 
     async def role_get(self, name: str, *, timeout: float | None = None) -> Role:
         """Return a role's permissions."""
-        answer = await self._read("RoleGet", pb.AuthRoleGetRequest(role=name), timeout)
-        return Role(Header.of(answer.header), name, tuple(map(Permission.of, answer.perm)))
+        response = await self._read("RoleGet", pb.AuthRoleGetRequest(role=name), timeout)
+        return Role(Header.of(response.header), name, tuple(map(Permission.of, response.perm)))
 
     async def role_list(self, *, timeout: float | None = None) -> Names:
         """Return the names of all roles."""
-        answer = await self._read("RoleList", pb.AuthRoleListRequest(), timeout)
-        return Names(Header.of(answer.header), tuple(answer.roles))
+        response = await self._read("RoleList", pb.AuthRoleListRequest(), timeout)
+        return Names(Header.of(response.header), tuple(response.roles))
 
     async def role_delete(self, name: str, *, timeout: float | None = None) -> Header:
         """Delete a role and revoke it from all users."""

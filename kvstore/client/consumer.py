@@ -224,16 +224,16 @@ class Consumer:
         request = txn.txn(compares, operations) if operations or compares else None
         while True:
             try:
-                ended = await self._tasks.complete(message.task, message.token, txn=request, tasks=tasks)
+                outcome = await self._tasks.complete(message.task, message.token, txn=request, tasks=tasks)
                 break
             except PreconditionFailed:
                 self._assigned.pop(message.token, None)
                 return False
             except Unavailable:  # the outcome is unknown, and retrying is idempotent
                 await asyncio.sleep(RETRY_SECONDS)
-        if ended.completed:
+        if outcome.completed:
             self._assigned.pop(message.token, None)
-        return ended.completed
+        return outcome.completed
 
     async def ack(self, message: Message) -> None:
         """Acknowledge a message without writes and without waiting for the cluster. Acknowledgements are batched.

@@ -112,14 +112,14 @@ class KeepAlive:
         if not ttl:
             self.lose(NotFound(LEASE_NOT_FOUND.message))
             return
-        asked, self._sent_at = self._sent_at or _now(), None
+        sent_at, self._sent_at = self._sent_at or _now(), None
         loop = asyncio.get_running_loop()
         for timer in (self._next, self._expiry):
             if timer is not None:
                 timer.cancel()
-        self._next = loop.call_at(asked + ttl / RENEWALS_PER_TTL, self.ask)
-        silence = Unavailable(f"no keep-alive response for {ttl} s; the lease may have expired")
-        self._expiry = loop.call_at(asked + ttl, self.lose, silence)
+        self._next = loop.call_at(sent_at + ttl / RENEWALS_PER_TTL, self.ask)
+        expired = Unavailable(f"no keep-alive response for {ttl} s; the lease may have expired")
+        self._expiry = loop.call_at(sent_at + ttl, self.lose, expired)
         self.ttl = ttl
         self.last = LeaseKept.of(message)
         self.renewals += 1
@@ -216,19 +216,19 @@ class LeaseHub:
             kept.ask()
         call = endpoint.lease.LeaseKeepAlive(_requests(outbox), metadata=(("hasleader", "true"),))
         read: asyncio.Future[Any] | None = None
-        silence = 0.0  # seconds without a response while a renewal is pending
+        waited = 0.0  # seconds without a response while a renewal is pending
         try:
             while True:
                 read = read or asyncio.ensure_future(call.read())
                 done, _ = await asyncio.wait([read], timeout=POLL_SECONDS)
                 if not done:
                     # Measure the gap between responses, not their latency: a slow but responsive member is kept.
-                    patience = [kept.patience for kept in self._all() if kept.waits]
-                    silence = silence + POLL_SECONDS if patience else 0.0
-                    if patience and min(patience) <= silence:
+                    timeouts = [kept.patience for kept in self._all() if kept.waits]
+                    waited = waited + POLL_SECONDS if timeouts else 0.0
+                    if timeouts and min(timeouts) <= waited:
                         raise Unavailable(f"{endpoint.url} is not responding to keep-alives")
                     continue
-                message, read, silence = read.result(), None, 0.0
+                message, read, waited = read.result(), None, 0.0
                 if message is EOF:
                     raise Unavailable(f"{endpoint.url} closed the lease stream")
                 self._pool.succeeded(endpoint)
@@ -251,10 +251,10 @@ async def _requests(outbox: "asyncio.Queue[int]") -> AsyncIterator[rpc_pb2.Lease
 
 def keep_alive_once(endpoint: Endpoint) -> _Once:
     """Return LeaseKeepAlive as a unary method, which opens a stream for a single request."""
-    return functools.partial(_ask_once, endpoint)
+    return functools.partial(_renew_once, endpoint)
 
 
-async def _ask_once(
+async def _renew_once(
     endpoint: Endpoint,
     request: rpc_pb2.LeaseKeepAliveRequest,
     /,

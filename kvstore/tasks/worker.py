@@ -188,8 +188,8 @@ class Worker:
         if not error:
             request = attempt.request()
             try:
-                ended = await session.retry(lambda: tasks.complete(task.id, token, result, request, attempt.tasks))
-                if ended.completed:
+                outcome = await session.retry(lambda: tasks.complete(task.id, token, result, request, attempt.tasks))
+                if outcome.completed:
                     return
                 error = "a condition of the task's transaction was false"
             except (PreconditionFailed, SessionExpired):

@@ -47,10 +47,10 @@ class Network:
         assert self._process.stdout is not None
         if line:
             print(line, file=self._process.stdin, flush=True)
-        answer = self._process.stdout.readline()
-        if not answer:
+        response = self._process.stdout.readline()
+        if not response:
             raise RuntimeError("the network relay process exited; see its stderr")
-        return answer
+        return response
 
     def close(self) -> None:
         self._process.communicate()

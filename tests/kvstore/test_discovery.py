@@ -1,4 +1,4 @@
-"""SRV records, asked of a name server that the test runs itself."""
+"""SRV discovery, against a name server that the test runs itself."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A member inside of this process."""
+"""The embedded member."""
 
 import os
 import subprocess

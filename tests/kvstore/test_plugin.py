@@ -1,4 +1,4 @@
-"""The fixtures for the tests of others' programs."""
+"""The pytest fixtures that kvstore provides to other projects."""
 
 import os
 import subprocess

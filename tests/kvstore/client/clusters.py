@@ -1,4 +1,4 @@
-"""Clusters of three processes, of etcd or kvstore. Members have numbers here, and endpoints no scheme."""
+"""Three-member clusters of etcd or kvstore, with members addressed by number and endpoints without a scheme."""
 
 import sys
 from pathlib import Path
@@ -22,7 +22,7 @@ class Cluster(cluster.Cluster):
         self.members[number].kill()
 
     def start_member(self, number: int) -> None:
-        """Returns at once."""
+        """Start a member without waiting for it."""
         self.members[number].start()
 
     def wait_ready(self) -> None:

@@ -1,4 +1,4 @@
-"""A member whose answers a test decides. It records the requests, and can die."""
+"""A fake member with scripted responses. It records its requests and can drop the connection."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable

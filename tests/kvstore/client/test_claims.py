@@ -1,4 +1,4 @@
-"""Waiting and observing while the queue changes between two requests, with scripted answers."""
+"""The lock queue when it changes between two requests, tested with scripted responses."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -80,7 +80,7 @@ class Kept:
     is_lost = False
 
 
-async def test_what_is_asked_is_asked_until_the_session_is_lost() -> None:
+async def test_a_call_is_retried_until_the_session_is_lost() -> None:
     session = Session(cast(Client, None))
     kept = session._kept = cast(Any, Kept())
     answers: list[Any] = [errors.Unavailable("one"), errors.DeadlineExceeded("two"), 5]

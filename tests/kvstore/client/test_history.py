@@ -1,4 +1,4 @@
-"""The client's view of the past: whole and without repeats, although every stream breaks after a few messages."""
+"""History reads have no gaps or duplicates, even if every stream breaks after a few messages."""
 
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
@@ -24,7 +24,7 @@ class Breaking:
 
     def __init__(self, stub: Any) -> None:
         self._stub = stub
-        self.is_old = False  # like a member that knows only what Read was at first
+        self.is_old = False  # behave like a member that predates history filters
         self.broken = 0
 
     def __getattr__(self, method: str) -> Any:
@@ -50,7 +50,7 @@ class Breaking:
 
 @pytest.fixture
 async def breaking(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Client, Client, Breaking]]:
-    """A client of the member itself, one that is behind what breaks, and that."""
+    """A direct client, a client behind the breaking proxy, and the proxy."""
     for module in (log, state):
         monkeypatch.setattr(module, "LIST_EVENTS", 2)
     monkeypatch.setattr(log, "_CHUNK", 2)

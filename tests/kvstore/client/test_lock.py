@@ -7,7 +7,7 @@ from typing import Any
 import grpc.aio
 import pytest
 
-from kvstore.client import Client, errors, txn
+from kvstore.client import Client, GetResult, errors, txn
 from kvstore.client.election import Election
 from kvstore.client.lock import Lock, _release
 from kvstore.pb.v3election_pb2 import CampaignRequest, ResignRequest
@@ -15,18 +15,20 @@ from kvstore.pb.v3election_pb2_grpc import ElectionStub
 from kvstore.pb.v3lock_pb2 import LockRequest, UnlockRequest
 from kvstore.pb.v3lock_pb2_grpc import LockStub
 from tests.kvstore.client.clusters import Cluster
+from tests.support.waiting import until
 
-PATIENCE = 20.0
+TIMEOUT_SECONDS = 20.0
 
 
 async def queued(client: Client, prefix: str, count: int) -> list[bytes]:
     """Wait until there are `count` keys. Returns them, oldest first."""
-    async with asyncio.timeout(PATIENCE):
-        while True:
-            found = await client.get(prefix, prefix=True, sort_by="create", order="ascend")
-            if found.count == count:
-                return [kv.key for kv in found.kvs]
-            await asyncio.sleep(0.02)
+
+    async def filled() -> GetResult | None:
+        found = await client.get(prefix, prefix=True, sort_by="create", order="ascend")
+        return found if found.count == count else None
+
+    found = await until(filled, f"{count} keys under {prefix}", TIMEOUT_SECONDS)
+    return [kv.key for kv in found.kvs]
 
 
 async def test_one_holder_at_a_time_in_the_order_of_their_coming(cluster: Cluster) -> None:
@@ -50,7 +52,7 @@ async def test_one_holder_at_a_time_in_the_order_of_their_coming(cluster: Cluste
             for number in range(5):
                 tasks.append(asyncio.create_task(work(number)))
                 await queued(client, "l/one/", number + 2)
-        await asyncio.wait_for(asyncio.gather(*tasks), PATIENCE)
+        await asyncio.wait_for(asyncio.gather(*tasks), TIMEOUT_SECONDS)
         assert [number for number, _ in seen] == [0, 1, 2, 3, 4]
         assert seen == sorted(seen, key=lambda one: one[1]), "fencing revisions grow"
         assert (await client.get("l/last")).value == b"4"
@@ -103,10 +105,10 @@ async def test_a_lost_session_is_told(cluster: Cluster) -> None:
             [_, second] = await queued(client, "l/three/", 2)
             await client.lease_revoke(int(second.rpartition(b"/")[2], 16))
             with pytest.raises(errors.SessionExpired):
-                await asyncio.wait_for(waiting, PATIENCE)
+                await asyncio.wait_for(waiting, TIMEOUT_SECONDS)
             assert not held.is_lost
             await client.lease_revoke(session.lease)
-            await asyncio.wait_for(held.lost(), PATIENCE)
+            await asyncio.wait_for(held.lost(), TIMEOUT_SECONDS)
             assert held.is_lost
         async with client.lock("l/three"):
             pass
@@ -119,7 +121,7 @@ async def test_who_was_taken_out_of_the_queue_does_not_hold(cluster: Cluster) ->
             [_, second] = await queued(client, "l/six/", 2)
             await client.delete(second)
         with pytest.raises(errors.SessionExpired):
-            await asyncio.wait_for(waiting, PATIENCE)
+            await asyncio.wait_for(waiting, TIMEOUT_SECONDS)
 
 
 async def enter(lock: Lock) -> None:
@@ -141,7 +143,7 @@ async def test_a_leader_change_costs_neither_holder_nor_waiter(cluster: Cluster)
             await queued(client, "l/four/", 2)
             cluster.kill(leader)
         try:
-            assert await asyncio.wait_for(waiting, PATIENCE) > held.revision
+            assert await asyncio.wait_for(waiting, TIMEOUT_SECONDS) > held.revision
         finally:
             cluster.start_member(leader)
             await asyncio.to_thread(cluster.wait_ready)
@@ -154,12 +156,12 @@ async def test_the_lock_service_and_the_client_share_a_queue(cluster: Cluster) -
         async with client.lock("l/five"):
             waiting = asyncio.ensure_future(service.Lock(LockRequest(name=b"l/five", lease=lease)))
             await queued(client, "l/five/", 2)
-        locked = await asyncio.wait_for(waiting, PATIENCE)
+        locked = await asyncio.wait_for(waiting, TIMEOUT_SECONDS)
         mine = asyncio.create_task(held_once(client.lock("l/five")))
         await queued(client, "l/five/", 2)
         assert not mine.done()
         await service.Unlock(UnlockRequest(key=locked.key))
-        await asyncio.wait_for(mine, PATIENCE)
+        await asyncio.wait_for(mine, TIMEOUT_SECONDS)
 
 
 async def held_once(lock: Lock) -> None:
@@ -183,34 +185,28 @@ async def test_election(cluster: Cluster) -> None:
         assert await client.election("e").leader() is None
         async with client.election("e") as first, other.election("e") as second:
             await first.campaign("one")
-            await until(watched, b"one")
+            await until(lambda: watched[-1:] == [b"one"], timeout=TIMEOUT_SECONDS)
             standing = asyncio.create_task(second.campaign("two"))
             await queued(client, "e/", 2)
             await first.proclaim("uno")
-            await until(watched, b"uno")
+            await until(lambda: watched[-1:] == [b"uno"], timeout=TIMEOUT_SECONDS)
             service: Any = ElectionStub(channel)
             third = asyncio.ensure_future(service.Campaign(CampaignRequest(name=b"e", value=b"three")))
             await queued(client, "e/", 3)
             await first.resign()
-            await asyncio.wait_for(standing, PATIENCE)
-            await until(watched, b"two")
+            await asyncio.wait_for(standing, TIMEOUT_SECONDS)
+            await until(lambda: watched[-1:] == [b"two"], timeout=TIMEOUT_SECONDS)
             assert second.revision > 0
             with pytest.raises(errors.NotLeader):
                 await first.proclaim("x")
             await second.resign()
-            led = await asyncio.wait_for(third, PATIENCE)
-            await until(watched, b"three")
+            led = await asyncio.wait_for(third, TIMEOUT_SECONDS)
+            await until(lambda: watched[-1:] == [b"three"], timeout=TIMEOUT_SECONDS)
             await service.Resign(ResignRequest(leader=led.leader))
             leader = await client.election("e").leader()
             assert leader is None
         assert watched == [b"one", b"uno", b"two", b"three"]
         observer.cancel()
-
-
-async def until(watched: list[bytes], last: bytes) -> None:
-    async with asyncio.timeout(PATIENCE):
-        while not watched or watched[-1] != last:
-            await asyncio.sleep(0.01)
 
 
 async def test_a_leader_whose_key_was_taken_is_told(cluster: Cluster) -> None:

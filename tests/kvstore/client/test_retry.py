@@ -96,7 +96,7 @@ async def test_after_a_lost_answer_nobody_knows_whether_there_is_a_task(script: 
 
 @pytest.mark.parametrize("is_old", [False, True])
 async def test_attempts_that_end_together_are_told_in_one_request(is_old: bool) -> None:
-    """What a member refuses there, and all that an older one does not understand, is told once more alone."""
+    """A completion is resent alone if the member rejects it in a batch or does not support batches."""
 
     async def member(_: FakeMember, request: Any, context: Any) -> Any:
         done = TaskCompleteResponse(completed=True)

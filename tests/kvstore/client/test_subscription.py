@@ -1,4 +1,4 @@
-"""Subscriptions: each change takes effect once, in order, whoever reads, through deaths and a compaction."""
+"""Ordered subscriptions commit each change's writes exactly once and in order, across crashes and a compaction."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -64,7 +64,7 @@ async def test_one_that_was_given_up_changes_nothing(client: Client) -> None:
     assert (await client.get("total")).value == b"5"
 
 
-async def test_readers_wait_for_their_turn_and_can_begin_with_what_is_new(client: Client) -> None:
+async def test_a_standby_subscriber_waits_and_only_new_skips_old_changes(client: Client) -> None:
     await client.put("orders/1", "5")
     async with client.subscribe("totals", only_new=True) as first:
         second = client.subscribe("totals", only_new=True)

@@ -1,4 +1,4 @@
-"""Topics, streams, and subscriptions that many readers share."""
+"""Topics, event streams and consumer groups."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -35,7 +35,7 @@ def by_place(message: Message) -> int:
 
 
 async def take(messages: Consumer, count: int) -> list[Message]:
-    """Read and end so many."""
+    """Read and acknowledge `count` messages."""
     found: list[Message] = []
     async for message in messages:
         assert await messages.done(message)
@@ -230,7 +230,7 @@ async def test_acknowledgements_arrive_after_a_refusal_and_before_the_reader_lea
 
 
 async def test_a_short_list_of_tasks_is_of_one_moment(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else it would show a message that has ended beside the next one of its key."""
+    """Otherwise it would show an acknowledged message beside the next one with its key."""
     for value in "12":
         await client.publish("orders", value, key="ann")
     async with client.consume("mail", topic="orders") as messages:

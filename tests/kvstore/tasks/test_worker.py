@@ -4,7 +4,7 @@ import asyncio
 import os
 import sys
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ from kvstore.state.cluster import Member
 from kvstore.tasks import App, TaskCancelled, TaskFailed, Worker, current
 from tests.kvstore.services.member import RunningMember
 from tests.support.cluster import clean_environment
+from tests.support.waiting import until
 
 ROOT = Path(__file__).parents[3]
 HANGING = """
@@ -123,12 +124,6 @@ async def member(tmp_path: Path) -> AsyncIterator[RunningMember]:
         app.endpoints = member.url
         async with app:
             yield member
-
-
-async def until(holds: Callable[[], object]) -> None:
-    async with asyncio.timeout(20):
-        while not holds():
-            await asyncio.sleep(0.01)
 
 
 async def test_a_task_returns_what_its_function_does(member: RunningMember) -> None:
