@@ -33,8 +33,14 @@ PEER_ASKED = PEER | {"peer-trusted-ca-file": "a"}
         ({"client-crl-file": "x"}, "--client-crl-file: --trusted-ca-file is also required"),
         (PEER | {"peer-crl-file": "x"}, "--peer-crl-file: --peer-trusted-ca-file is also required"),
         (PEER | {"peer-cert-allowed-cn": "m"}, "--peer-cert-allowed-cn: --peer-trusted-ca-file is also required"),
-        (PEER | {"peer-cert-allowed-hostname": "m"}, "--peer-cert-allowed-hostname: --peer-trusted-ca-file is needed"),
-        (CLIENT | {"client-cert-allowed-hostname": "m"}, "--client-cert-allowed-hostname: --trusted-ca-file is needed"),
+        (
+            PEER | {"peer-cert-allowed-hostname": "m"},
+            "--peer-cert-allowed-hostname: --peer-trusted-ca-file is also required",
+        ),
+        (
+            CLIENT | {"client-cert-allowed-hostname": "m"},
+            "--client-cert-allowed-hostname: --trusted-ca-file is also required",
+        ),
         (
             PEER_ASKED | {"peer-cert-allowed-cn": "m", "peer-cert-allowed-hostname": "h"},
             "--peer-cert-allowed-cn: conflicts with --peer-cert-allowed-hostname",
