@@ -42,7 +42,7 @@ def _time(words: str, now: datetime) -> datetime | None:
     if words == "now":
         return now
     if ago := _AGO.fullmatch(words):
-        return now - timedelta(seconds=parse_duration(_UNIT_WORD.sub(r"\1", ago[1])))
+        return now - timedelta(seconds=parse_duration(_UNIT_WORD.sub(r"\1", ago[1]).replace(" ", "")))
     zone: tzinfo | None = None
     if found := _ZONE.fullmatch(words):
         words, zone = found[1], _zone(found[2])

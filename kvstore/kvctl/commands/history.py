@@ -424,7 +424,7 @@ def parse_age(text: str, what: str = "--age") -> timedelta:
     Only whole hours are accepted, so that a user who writes 6m for six months does not lose history.
     """
     with suppress(ValueError, OverflowError):
-        age = timedelta(seconds=parse_duration(text.strip().lower()))
+        age = timedelta(seconds=parse_duration("".join(text.lower().split())))
         if not age % timedelta(hours=1):
             return age
     raise usage(f"{what} must be a number of hours, days or weeks such as 12h, 30d or 4w, not {text!r}")
