@@ -27,7 +27,6 @@ SMALL_BYTES: Final = 32 << 10
 STALE_SECONDS: Final = 5.0
 LIMIT_MIN: Final = 16 << 20  # several of the largest values must fit
 _DEFAULT_FRACTION: Final = 4  # the rest is for RocksDB, the log, requests, and what the allocator does not return
-PART_BYTES: Final = 64  # what Python needs to keep one more piece of an upload, however short it is
 
 
 def usable_bytes(root: Path = Path("/")) -> int:

@@ -1,4 +1,4 @@
-"""Every failpoint of the code is declared, stands in it once, and is in docs/internals/failpoints.md; and none that is not."""
+"""docs/internals/failpoints.md lists exactly the failpoints of the code, each of which is declared and used once."""
 
 import importlib.util
 from collections import Counter
