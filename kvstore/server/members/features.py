@@ -155,12 +155,14 @@ class FeatureGate:
         if self.has_level:
             return
         feature = Feature(name, supports_level)
+        await self._catch_up()
+        queried = {member.id for member in self._peers.table() if member.name}  # others may start during the query
         await self._check_members(feature)
         self._confirmed.discard(feature)  # if the proposal fails, a member may be rolled back before the next one
         if self.has_level:
             return
         for member in self._peers.table():
-            if not member.name:
+            if member.id not in queried:
                 raise _refusal(Code.UNAVAILABLE, feature, f"{member.id:x} has not started yet")
         await self._replica.propose_one(Op.FEATURE_LEVEL, _NEWEST)
         log.info("raised the feature level", level=schema.LEVEL_NEWEST)

@@ -9,15 +9,17 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.client import Client
+from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.pb.peer_pb2 import SetVotersRequest
+from kvstore.pb.peer_pb2 import MemberView, SetVotersRequest
 from kvstore.pb.peer_pb2_grpc import PeersStub
 from kvstore.pb.tasks_pb2 import Task, TaskSubmitRequest
 from kvstore.pb.tasks_pb2_grpc import TasksStub
 from kvstore.server.data.directory import FEATURES_FILE, open_member
 from kvstore.server.data.restore import restore
 from kvstore.server.members import auto_join
+from kvstore.server.members.features import FeatureGate
 from kvstore.server.members.leader_calls import MEMBERS
 from kvstore.server.server import KvServer
 from tests.kvstore.server.live import Live, LiveMember, refused
@@ -206,3 +208,32 @@ async def test_an_older_release_cannot_join(tmp_path: Path, monkeypatch: pytest.
         monkeypatch.setattr(auto_join, "schema", OLDER_SCHEMA)
         assert "the cluster is at feature level 1" in await why_not(joining(live, "m2", peer_url(member)))
         assert len(member.server.cluster.members()) == 1
+
+
+@pytest.mark.parametrize("was_listed", [True, False], ids=["had not started", "was not a member"])
+async def test_a_member_that_starts_during_the_query_prevents_the_level(was_listed: bool) -> None:
+    """The query has not reached it, so it may run an older release."""
+    table = {number: SimpleNamespace(id=number, name=f"m{number}") for number in (1, 2)}
+    if was_listed:
+        table[3] = SimpleNamespace(id=3, name="")
+    proposed = []
+
+    async def ask(*_):
+        table[3] = SimpleNamespace(id=3, name="m3")
+        return MemberView(feature_level=schema.LEVEL_NEWEST).SerializeToString()
+
+    async def propose_one(*request):
+        proposed.append(request)
+
+    replica = SimpleNamespace(
+        member_id=1,
+        store=SimpleNamespace(feature_level=0),
+        config=SimpleNamespace(request_timeout=5),
+        propose_one=propose_one,
+    )
+    published = asyncio.Event()
+    published.set()
+    gate = FeatureGate(replica, SimpleNamespace(ask=ask), SimpleNamespace(table=table.values, name_of=str), published)
+    with pytest.raises(KvError, match="member 3 has not started yet"):
+        await gate.require_level("a feature")
+    assert not proposed
