@@ -197,7 +197,7 @@ def check_found(member: OpenMember, before: Told, hashes: list[int], state_hash:
         for entry in entries
         if entry.index > store.applied_index and entry.kind is EntryKind.COMMAND
         for request in decode_batch(entry.data).requests
-        if request.WhichOneof("op") not in ("member_publish", "cluster_version")  # the members' own
+        if request.WhichOneof("op") not in ("member_publish", "cluster_version", "feature_level")  # the members' own
     ]
     stored = applied + len(missing)
     assert before.done <= stored <= before.sent, f"log and store know {stored} requests"
