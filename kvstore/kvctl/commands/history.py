@@ -345,7 +345,7 @@ async def history_retention(
         ),
     ] = "",
     age: Annotated[
-        str, typer.Option(metavar="AGE", help="Prune history older than this, such as 12h, 30d or 4w.")
+        str, typer.Option(metavar="AGE", help="Prune history older than this, in whole hours: 12h, 30d, 4w.")
     ] = "",
     prefix: Annotated[
         list[str] | None,
