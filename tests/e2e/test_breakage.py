@@ -169,7 +169,7 @@ def test_a_flipped_bit_in_the_log(make_cluster: MakeCluster) -> None:
     content = bytearray(segment.read_bytes())
     content[len(content.rstrip(b"\0")) // 2] ^= 1
     segment.write_bytes(content)
-    assert_start_refused(member, "bad record", str(segment), "must not take part")
+    assert_start_refused(member, "bad record", str(segment), "must not rejoin")
 
 
 def test_a_corrupt_store(make_cluster: MakeCluster) -> None:
@@ -179,7 +179,7 @@ def test_a_corrupt_store(make_cluster: MakeCluster) -> None:
     member.wait_ready()
     assert member.stop() == 0  # flushes: now there is a table file
     flip_bits_of_tables(member)
-    assert_start_refused(member, "damaged")
+    assert_start_refused(member, "is corrupt")
 
 
 @pytest.mark.parametrize("read", ["lone keys", "serializable", "range", "history", "watch"])

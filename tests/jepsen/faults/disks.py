@@ -17,7 +17,7 @@ PUSH_SECONDS = (0.05, 0.1)
 SLOW_SECONDS = (0.05, 0.3)
 # What its log says of a disk that fails: before it ends, and where it meets that in a snapshot, a moment earlier.
 LAST_WORDS = ("member is exiting after a fatal error", " dies", "free or replace the disk")
-REFUSED = "must not take part"  # what a member logs about a corrupt log
+REFUSED = "must not rejoin"  # what a member logs about a corrupt log
 BATCHES_MIN, BATCH_BYTES = 4, 32 << 10  # written before a bit flips
 LAST_BATCH_BYTES = 80 << 10  # at most: a push of another fault, and what clients wrote beside it
 UNSYNCED_SECONDS = 0.5  # to catch a member between a write and its sync
