@@ -24,8 +24,8 @@ MODULES: Final = {
     "kvstore/common": "histogram key_ranges",
     "kvstore/mvcc": "encoding events history/records live range scans schema store transaction",
     "kvstore/state": "applier checks command plain_puts txn",
-    "kvstore/state/queues": "assignment attempts lifecycle queue_state rows submission subscriptions tasks timer_rows "
-    "timers",
+    "kvstore/state/queues": "assignment attempts dispatch lifecycle queue_state rows submission subscriptions tasks "
+    "timer_rows timers",
     "kvstore/server": "leases lessor members/traffic",
     "kvstore/server/requests": "batcher entry_clock headers linger proposal reads",
     "kvstore/services": "kv lease",

@@ -1,4 +1,4 @@
-"""The commands that add tasks to a queue or take them back: submit, dispatch, cancel and retry."""
+"""The commands that add tasks to a queue or take them back: submit, cancel and retry."""
 
 from typing import Final
 
@@ -10,19 +10,16 @@ from kvstore.pb.tasks_pb2 import (
     DONE,
     FAILED,
     RUNNING,
-    Delivery,
     TaskCancelRequest,
     TaskCancelResponse,
     TaskRetryRequest,
-    TasksFeed,
     TaskSubmitRequest,
     TaskSubmitResponse,
 )
-from kvstore.state.queues.ids import id_in_queue, isolate
-from kvstore.state.queues.lifecycle import TASK_BYTES, Lifecycle, new_delivery, unique_row
-from kvstore.state.queues.reads import TASKS, read_end, read_options, read_task
+from kvstore.state.queues.ids import isolate
+from kvstore.state.queues.lifecycle import Lifecycle, new_delivery, unique_row
+from kvstore.state.queues.reads import read_end, read_options, read_task
 from kvstore.state.queues.subscriptions import (
-    advance_offset,
     is_subscription,
 )
 from kvstore.state.queues.txns import run_txn, with_txn
@@ -46,29 +43,6 @@ async def submit(tasks: Lifecycle, group: WriteGroup, wanted: TaskSubmitRequest,
     succeeded, done = await run_txn(group, wanted, answer)
     ids = tasks.create_all(wanted.tasks, group.entry_time) if succeeded else []
     return with_txn(TaskSubmitResponse(ids=ids), done)
-
-
-def dispatch(tasks: Lifecycle, found: TasksFeed, now: int) -> None:
-    """Turn a subscription's changes into tasks. This is faster than `create_all`, since they share their options."""
-    task = advance_offset(tasks.ledger, found)
-    prefix, common = task.id, new_delivery(task).SerializeToString()
-    count = size = 0
-    for change in found.changes:
-        offset, order = change.place, change.order
-        id_ = f"{prefix}{offset.revision}.{offset.sub}"
-        if tasks.is_known(id_):
-            id_ = id_in_queue(tasks.rows, found.queue, id_) if tasks.is_guarded else id_
-            if tasks.is_known(id_):
-                continue
-        task.id, task.payload, task.order = id_, change.key, order
-        definition = task.SerializeToString()
-        tasks.rows.put_large(TASKS + id_.encode(), definition)
-        count, size = count + 1, size + len(definition)
-        delivery = Delivery.FromString(common)
-        delivery.item, delivery.order, delivery.at = id_, order, now
-        tasks.enter(delivery, now)
-    tasks.ledger.totals.bytes += size + count * TASK_BYTES
-    tasks.ledger.queues[found.queue].submitted += count
 
 
 def cancel(tasks: Lifecycle, wanted: TaskCancelRequest, now: int) -> bytes:

@@ -1,6 +1,7 @@
 """Tasks: the entry point of apply for task queues. It checks each command, routes it, and reports the outcome.
 
     submission.py   submit, cancel and retry tasks
+    dispatch.py     the messages of consumer groups
     attempts.py     the commands of workers
     timers.py       delays, timeouts and schedules that are due
     lifecycle.py    the transitions of a task, which these three share
@@ -28,7 +29,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskSetScheduleRequest,
 )
 from kvstore.state.command import UnknownRequest
-from kvstore.state.queues import attempts, submission, timers
+from kvstore.state.queues import attempts, dispatch, submission, timers
 from kvstore.state.queues.lifecycle import Lifecycle
 from kvstore.state.queues.limits import check_room
 from kvstore.state.queues.permissions import refuse, refuse_guarded
@@ -183,7 +184,7 @@ _STEPS: Final[dict[str, Callable[[Lifecycle, Any, int], bytes | None]]] = {
     "due": timers.fire,
     "cancel": submission.cancel,
     "retry": submission.retry,
-    "feed": submission.dispatch,
+    "feed": dispatch.dispatch,
     "set_queue": _set_queue,
     "set_schedule": _set_schedule,
     "delete_schedule": _delete_schedule,

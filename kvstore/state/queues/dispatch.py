@@ -1,0 +1,30 @@
+"""Applies the leader's dispatches, which turn the changes that a consumer group subscribes to into tasks."""
+
+from kvstore.pb.tasks_pb2 import Delivery, TasksFeed
+from kvstore.state.queues.ids import id_in_queue
+from kvstore.state.queues.lifecycle import TASK_BYTES, Lifecycle, new_delivery
+from kvstore.state.queues.reads import TASKS
+from kvstore.state.queues.subscriptions import advance_offset
+
+
+def dispatch(tasks: Lifecycle, found: TasksFeed, now: int) -> None:
+    """Turn a subscription's changes into tasks. This is faster than `create_all`, since they share their options."""
+    task = advance_offset(tasks.ledger, found)
+    prefix, common = task.id, new_delivery(task).SerializeToString()
+    count = size = 0
+    for change in found.changes:
+        offset, order = change.place, change.order
+        id_ = f"{prefix}{offset.revision}.{offset.sub}"
+        if tasks.is_known(id_):
+            id_ = id_in_queue(tasks.rows, found.queue, id_) if tasks.is_guarded else id_
+            if tasks.is_known(id_):
+                continue
+        task.id, task.payload, task.order = id_, change.key, order
+        definition = task.SerializeToString()
+        tasks.rows.put_large(TASKS + id_.encode(), definition)
+        count, size = count + 1, size + len(definition)
+        delivery = Delivery.FromString(common)
+        delivery.item, delivery.order, delivery.at = id_, order, now
+        tasks.enter(delivery, now)
+    tasks.ledger.totals.bytes += size + count * TASK_BYTES
+    tasks.ledger.queues[found.queue].submitted += count
