@@ -15,8 +15,9 @@
 made through `current()` are committed exactly once.
 """
 
-from kvstore.tasks.app import App, Handle, TaskCancelled, TaskFailed
+from kvstore.tasks.app import App, Handle
 from kvstore.tasks.change import Attempt, Change, current
+from kvstore.tasks.errors import NonRetryable, Retry, TaskCancelled, TaskFailed
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.sync import SyncApp
 from kvstore.tasks.worker import Worker
@@ -26,6 +27,8 @@ __all__ = [
     "Attempt",
     "Change",
     "Handle",
+    "NonRetryable",
+    "Retry",
     "SyncApp",
     "TaskCancelled",
     "TaskFailed",

@@ -13,6 +13,8 @@ from kvstore.client.errors import DeadlineExceeded
 from kvstore.client.tasks import TaskInfo
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.change import Change
+from kvstore.tasks.errors import TaskCancelled as TaskCancelled
+from kvstore.tasks.errors import TaskFailed as TaskFailed
 from kvstore.tasks.function import TaskFunction, TaskOptions
 
 P = ParamSpec("P")
@@ -44,14 +46,6 @@ class ScheduleOptions(TypedDict, total=False):
     time_zone: str  # the time zone of `cron`; the default is UTC
     paused: bool  # create the schedule without starting it
     may_overlap: bool  # submit the task even if the previous run has not finished
-
-
-class TaskFailed(Exception):
-    """The task was dead-lettered. The message is the error of its last attempt."""
-
-
-class TaskCancelled(Exception):
-    """The task was cancelled."""
 
 
 @final
@@ -155,7 +149,7 @@ class App:
 
         def register(function: Callable[..., Any]) -> TaskFunction[..., Any]:
             made: TaskFunction[..., Any] = TaskFunction(
-                function, name or function.__qualname__, isolated=isolated or in_process, options=options
+                function, name or function.__qualname__, isolated=isolated or in_process, options=options, app=self
             )
             if made.name in self.functions:
                 raise ValueError(f"a task named {made.name} is already registered; pass a different name=")
@@ -204,6 +198,11 @@ class App:
     def handle(self, id_: str) -> Handle[Any]:
         """Return a handle for the task with this id."""
         return Handle(self.client, id_)
+
+    def decode_result(self, name: str, data: bytes) -> Any:
+        """Decode the result of the task `name`, as plain JSON if the app has no such function."""
+        function = self.functions.get(name)
+        return function.decode_result(data) if function else json.loads(data or b"null")
 
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator["Transaction"]:

@@ -10,6 +10,7 @@ from kvstore.pb.rpc_pb2 import Compare, TxnRequest
 from kvstore.pb.tasks_pb2 import Task
 
 if TYPE_CHECKING:
+    from kvstore.tasks.app import App
     from kvstore.tasks.function import TaskFunction
 
 P = ParamSpec("P")
@@ -52,7 +53,14 @@ class Attempt(Change):
     """One execution of a task, returned by `current()`. Its writes are committed when the task completes."""
 
     def __init__(
-        self, id_: str, number: int, tell: Callable[[str], None], results: Sequence[Any] = (), token: int = 0
+        self,
+        id_: str,
+        number: int,
+        tell: Callable[[str], None],
+        results: Sequence[Any] = (),
+        token: int = 0,
+        *,
+        app: "App | None" = None,
     ) -> None:
         super().__init__()
         self.results = results  # in the final task of a group, the results of the other tasks
@@ -61,6 +69,7 @@ class Attempt(Change):
         self.token = token  # the fencing token: higher than that of any earlier attempt of any task
         self.is_cancelled = False  # the attempt was stopped; threads cannot be interrupted and should poll this
         self._report_progress = tell
+        self._app = app
 
     def progress(self, text: str) -> None:
         """Report progress as a string such as "3/10" or "40%", which `kvctl task` shows."""

@@ -4,10 +4,13 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from functools import update_wrapper
-from typing import Any, Generic, ParamSpec, TypedDict, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar, Unpack
 
 from kvstore.client.tasks import new_id
 from kvstore.pb.tasks_pb2 import Task
+
+if TYPE_CHECKING:
+    from kvstore.tasks.app import App
 
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
@@ -53,7 +56,9 @@ class TaskFunction(Generic[P, R]):
         options: TaskOptions,
         isolated: bool = False,
         in_process: bool = False,
+        app: "App | None" = None,
     ) -> None:
+        self.app = app  # the app that registered the function
         self.function = function
         self.name = name
         self.isolated = isolated or in_process
@@ -86,6 +91,18 @@ class TaskFunction(Generic[P, R]):
     def task(self, *args: P.args, **kwargs: P.kwargs) -> Task:
         """Build a task without submitting it, for groups, schedules and the `tasks` argument of `done`."""
         return make_task(self.name, args, kwargs, self._options)
+
+    def decode_arguments(self, payload: bytes) -> tuple[list[Any], dict[str, Any]]:
+        """Return the positional and keyword arguments of a task's call."""
+        return arguments(payload)
+
+    def encode_result(self, result: object) -> bytes:
+        """Encode what the function returned."""
+        return encode_result(self.name, result)
+
+    def decode_result(self, data: bytes) -> Any:
+        """Decode what `encode_result` returned."""
+        return json.loads(data or b"null")
 
 
 def make_task(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: TaskOptions) -> Task:

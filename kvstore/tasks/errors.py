@@ -1,0 +1,32 @@
+"""The exceptions that a task raises to control its retries, and those that report how a task ended."""
+
+import time
+from datetime import datetime
+
+from kvstore.client.durations import Duration, duration_ms, time_ms
+
+
+class Retry(Exception):
+    """Raise this in a task to end the attempt and run the task again. It uses up one of the task's `retries`.
+
+    message: the error that the task shows until its next attempt.
+    after: the wait in seconds or as a `timedelta`, or the `datetime` of the next attempt. The default is the backoff.
+    """
+
+    def __init__(self, message: object = "", *, after: Duration | datetime | None = None) -> None:
+        super().__init__(message)
+        if isinstance(after, datetime):
+            after = max(0.0, time_ms("after", after) / 1000 - time.time())
+        self.after = None if after is None else duration_ms("after", after) / 1000  # in seconds
+
+
+class NonRetryable(Exception):
+    """Raise this, or a subclass, in a task to dead-letter the task at once, whatever `retries` it has left."""
+
+
+class TaskFailed(Exception):
+    """The task was dead-lettered. The message is the error of its last attempt."""
+
+
+class TaskCancelled(Exception):
+    """The task was cancelled."""
