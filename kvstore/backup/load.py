@@ -177,7 +177,7 @@ class _Loading:
             level = schema.split_u64(schema.FEATURE_LEVEL, meta[schema.FEATURE_LEVEL])
             if level > rows.LEVEL_NEWEST:
                 raise BboltError(f"it has feature level {level}: restore it with the version that wrote it")
-            self._format = rows.FORMAT_FEATURE_LEVEL
+            self._format = max(self._format, rows.LEVEL_FORMATS[level])
             self._put(rows.FEATURE_LEVEL, rows.pack_u64(level))
             self._put(rows.META_FORMAT, rows.pack_u64(self._format))
 

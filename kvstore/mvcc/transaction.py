@@ -474,7 +474,7 @@ class WriteGroup(Reader):
         if schema.HISTORY in self._cluster and history_state(self._cluster[schema.HISTORY]).budget.prefixes:
             needed = schema.FORMAT_PREFIX_RETENTION
         if schema.FEATURE_LEVEL in self._cluster:
-            needed = schema.FORMAT_FEATURE_LEVEL
+            needed = schema.LEVEL_FORMATS[self.feature_level]
         if needed > self._store.format:
             batch.put(schema.META_FORMAT, schema.pack_u64(needed))
             self._store.format = needed

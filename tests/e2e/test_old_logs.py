@@ -145,4 +145,4 @@ def test_tasks_go_on_while_members_of_the_last_release_are_upgraded(make_cluster
             assert len(client.tasks.find("a", "done")[0]) == 10
             assert [one.id.rpartition("/")[2] for one in client.tasks.find("b")[0]] == ["new"]
             client.auth.disable()
-        assert check_all_alike(cluster) == schema.FORMAT_FEATURE_LEVEL
+        assert check_all_alike(cluster) == schema.FORMAT_DELIVERY

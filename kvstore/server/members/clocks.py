@@ -18,6 +18,7 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from kvstore.errors import Code, KvError
+from kvstore.mvcc import schema
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb.command_pb2 import TimeCommand
 from kvstore.pb.peer_pb2 import ClockResponse
@@ -255,7 +256,7 @@ class Clocks:
             raise NO_AGREEMENT.fresh()
         if self.cluster_time() - self.agreed_time() <= SKEW_MAX_NS:
             return 0
-        await self._features.require_level("time correction")
+        await self._features.require_level("time correction", schema.LEVEL_GUARDED)
         before, command = self._offset, TimeCommand(correct_to=self.agreed_time())
         await self._replica.propose_one(Op.TIME, command.SerializeToString(), user, auth_revision)
         self.refresh()

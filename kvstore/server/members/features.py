@@ -7,7 +7,7 @@ A new cluster has the newest level from its first log entry. Until a request has
 other members and, unless one runs an older release, puts the level in front of its entry. The decision follows from the
 log alone, so if that entry is lost with its leader, the next leader decides again.
 
-A cluster that an older release created stays at level 0, and can be rolled back, until a request needs the level. At
+A cluster that an older release created keeps its level, and can be rolled back, until a request needs the newest. At
 level 0, a feature is enabled if the store format shows that it has been used, or if all members report support for it.
 """
 
@@ -33,7 +33,7 @@ log = structlog.get_logger(__name__)
 
 QUERY_SECONDS: Final = 1.0  # timeout for one member's response
 RETRY_SECONDS: Final = 5.0  # between attempts that no request waits for
-CHECK_SECONDS: Final = 1.0  # how often a leader at level 0 checks whether there are tasks
+CHECK_SECONDS: Final = 1.0  # how often a leader at an older level checks whether there are tasks
 BOOTSTRAP_RETRY_SECONDS: Final = 0.05
 BOOTSTRAP_SECONDS: Final = 3.0  # how long the first entry waits for a member that is connected but does not respond
 
@@ -103,7 +103,7 @@ class FeatureGate:
 
     def when_enabled(self, feature: Feature, proceed: Callable[[], None], refuse: Callable[[KvError], None]) -> None:
         """`require` with callbacks. At the newest level, `proceed` is called before this method returns."""
-        if self._replica.store.feature_level >= schema.LEVEL_NEWEST:
+        if self.has_level:
             proceed()
             return
 
@@ -150,9 +150,9 @@ class FeatureGate:
 
     # Raising the level of an existing cluster
 
-    async def require_level(self, name: str) -> None:
-        """Raise the level for a feature that does not work without it. Raises KvError."""
-        if self.has_level:
+    async def require_level(self, name: str, level: int = schema.LEVEL_NEWEST) -> None:
+        """Raise the cluster to the newest level, for a feature that does not work below `level`. Raises KvError."""
+        if self._replica.store.feature_level >= level:
             return
         feature = Feature(name, supports_level)
         await self._catch_up()

@@ -52,6 +52,7 @@ class Lifecycle:
         self.groups = Groups(rows)
         self.schedules = Schedules(rows)
         self.is_guarded = False  # whether the current entry is applied by the rules of LEVEL_GUARDED
+        self.has_delivery = False  # likewise for LEVEL_DELIVERY
         self.gone: list[Delivery] = []  # finished tasks with an ordering key; `match` releases their successors
         # The events of the current write group (TaskEvents).
         self.cancelled: list[tuple[int, int]] = []
