@@ -7,23 +7,21 @@ token.
 import asyncio
 import secrets
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, final
 
-import grpc.aio
-
 from kvstore.client.calls import Calls
-from kvstore.client.endpoints import EOF, Endpoint, EndpointPool, to_client_error
-from kvstore.client.errors import ClientError, PreconditionFailed, Unavailable, Unimplemented, from_status
+from kvstore.client.endpoints import EndpointPool
+from kvstore.client.errors import PreconditionFailed, Unavailable, Unimplemented, from_status
 from kvstore.client.types import TxnResult
+from kvstore.client.work import WorkStream
 from kvstore.errors import APPLIED, Code
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.pb.tasks_pb2 import Task, TaskState
 
-CONNECT_SECONDS: Final = 2.0
 COMPLETIONS_MAX: Final = 100  # in one request
 COMPLETION_BYTES_MAX: Final = 8 << 10  # a larger completion is sent in its own request
 
@@ -251,6 +249,7 @@ class TaskCalls:
         is_final: bool = False,
         is_released: bool = False,
         is_leaving: bool = False,
+        delay: float | None = None,
         timeout: float | None = None,
     ) -> str:
         """Report a failed attempt and return the task's new state.
@@ -258,10 +257,13 @@ class TaskCalls:
         is_final: dead-letter the task without further retries.
         is_released: return the task to its queue without counting the attempt.
         is_leaving: assign no more tasks to this worker.
+        delay: the seconds until the next attempt, instead of the backoff. A released task then shows `error`.
         """
         request = pb.TaskFailRequest(
             id=id_, token=token, error=error, is_final=is_final, is_released=is_released, is_leaving=is_leaving
         )
+        if delay is not None:
+            request.delay_ms = max(round(delay * 1000), 0)
         return state_name((await self._write(lambda e: e.tasks.Fail, request, timeout)).state)
 
     async def cancel(self, id_: str, *, timeout: float | None = None) -> str:
@@ -398,9 +400,13 @@ class TaskCalls:
         """
         await self._write(lambda e: e.tasks.DeleteSubscription, pb.TaskDeleteSubscriptionRequest(name=name), timeout)
 
-    def work(self, worker: int, queues: Sequence[str], capacity: int) -> "WorkStream":
-        """Return a stream of attempts for a worker. `worker` is the id of a lease that the caller keeps alive."""
-        return WorkStream(self._pool, worker, queues, capacity)
+    def work(self, worker: int, queues: Sequence[str], capacity: int, *, reports_starts: bool = False) -> WorkStream:
+        """Return a stream of attempts for a worker. `worker` is the id of a lease that the caller keeps alive.
+
+        reports_starts: the caller calls `WorkStream.start` before each attempt. Timeouts then run from that call, and
+            losing the worker does not count against its tasks, unless one of them is to blame.
+        """
+        return WorkStream(self._pool, worker, queues, capacity, reports_starts=reports_starts)
 
 
 @final
@@ -471,62 +477,3 @@ class _Completion:
     def fail(self, error: Exception) -> None:
         if not self.future.done():
             self.future.set_exception(error)
-
-
-@final
-class WorkStream:
-    """The attempts assigned to a worker, from any reachable member. It can be iterated once.
-
-    After a reconnect, the member resends all attempts that the worker holds, so an attempt may arrive more than once.
-    """
-
-    def __init__(self, pool: EndpointPool, worker: int, queues: Sequence[str], capacity: int) -> None:
-        self._pool = pool
-        self._hello = pb.TaskWorkRequest(worker=worker, queues=queues, capacity=capacity)
-        self._outbox: asyncio.Queue[pb.TaskWorkRequest] = asyncio.Queue()
-
-    def set_capacity(self, capacity: int) -> None:
-        """Set how many attempts the worker may hold. With 0, it is assigned no more."""
-        self._hello.capacity = capacity
-        self._outbox.put_nowait(self._hello)
-
-    def beat(self, progress: dict[int, str]) -> None:
-        """Send a heartbeat for running attempts. `progress` maps each fencing token to a progress text."""
-        beats = [pb.TaskBeat(token=token, progress=text) for token, text in progress.items()]
-        self._outbox.put_nowait(pb.TaskWorkRequest(beats=beats, is_beat=True))
-
-    async def __aiter__(self) -> AsyncIterator[pb.TaskWorkResponse]:
-        """Yield assignments. Raises `ClientError` if the worker cannot continue, or `NotFound` if its lease expired."""
-        while True:
-            endpoint = self._pool.pick()
-            try:
-                await endpoint.connect(CONNECT_SECONDS)
-                async for message in self._follow(endpoint):
-                    yield message
-            except Unavailable:
-                self._pool.failed(endpoint)
-            except ClientError as error:
-                if not endpoint.wants_login(error):
-                    raise
-                self._pool.failed(endpoint)
-            await asyncio.sleep(self._pool.wait_seconds())
-
-    async def _follow(self, endpoint: Endpoint) -> AsyncIterator[pb.TaskWorkResponse]:
-        outbox = self._outbox = asyncio.Queue()
-        outbox.put_nowait(self._hello)
-        call: Any = endpoint.tasks.Work(_requests(outbox), metadata=(("hasleader", "true"),))
-        try:
-            while (message := await call.read()) is not EOF:
-                self._pool.succeeded(endpoint)
-                yield message
-            raise Unavailable(f"{endpoint.url} closed the worker's stream")
-        except grpc.aio.AioRpcError as failure:
-            raise to_client_error(failure, endpoint, mutation=False) from None
-        finally:
-            with suppress(Exception):
-                call.cancel()
-
-
-async def _requests(outbox: "asyncio.Queue[pb.TaskWorkRequest]") -> AsyncIterator[pb.TaskWorkRequest]:
-    while True:
-        yield await outbox.get()

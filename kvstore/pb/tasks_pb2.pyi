@@ -220,6 +220,8 @@ class TaskWorkRequest(_message.Message):
     STREAM_FIELD_NUMBER: _builtins.int
     IS_CLOSED_FIELD_NUMBER: _builtins.int
     IS_GONE_FIELD_NUMBER: _builtins.int
+    REPORTS_STARTS_FIELD_NUMBER: _builtins.int
+    STARTING_FIELD_NUMBER: _builtins.int
     worker: _builtins.int
     """the id of a lease: its end gives the worker's tasks to others"""
     capacity: _builtins.int
@@ -232,6 +234,10 @@ class TaskWorkRequest(_message.Message):
     """likewise: the stream has ended, so nothing more can be handed out on it"""
     is_gone: _builtins.bool
     """likewise: and the worker has not come back in time"""
+    reports_starts: _builtins.bool
+    """The worker reports when it starts an attempt that needs it: one that is a suspect, or whose task has a run timeout,
+    a heartbeat timeout or no retries. Then no clock runs before that, and a lost worker is not held against the others.
+    """
     @_builtins.property
     def queues(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """in the first message; later an empty list changes nothing"""
@@ -239,6 +245,10 @@ class TaskWorkRequest(_message.Message):
     @_builtins.property
     def beats(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskBeat]:
         """attempts that are at work"""
+
+    @_builtins.property
+    def starting(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """with is_beat: tokens of such attempts; each is answered as started or cancelled"""
 
     def __init__(
         self,
@@ -251,10 +261,12 @@ class TaskWorkRequest(_message.Message):
         stream: _builtins.int = ...,
         is_closed: _builtins.bool = ...,
         is_gone: _builtins.bool = ...,
+        reports_starts: _builtins.bool = ...,
+        starting: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["beats", b"beats", "capacity", b"capacity", "is_beat", b"is_beat", "is_closed", b"is_closed", "is_gone", b"is_gone", "queues", b"queues", "stream", b"stream", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["beats", b"beats", "capacity", b"capacity", "is_beat", b"is_beat", "is_closed", b"is_closed", "is_gone", b"is_gone", "queues", b"queues", "reports_starts", b"reports_starts", "starting", b"starting", "stream", b"stream", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -290,6 +302,7 @@ class TaskWorkResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     ATTEMPTS_FIELD_NUMBER: _builtins.int
     CANCELLED_FIELD_NUMBER: _builtins.int
+    STARTED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -298,16 +311,21 @@ class TaskWorkResponse(_message.Message):
     def cancelled(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """tokens of attempts that are no longer wanted"""
 
+    @_builtins.property
+    def started(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """tokens of attempts whose start is stored, so that they may run"""
+
     def __init__(
         self,
         *,
         header: _rpc_pb2.ResponseHeader | None = ...,
         attempts: _abc.Iterable[Global___TaskAttempt] | None = ...,
         cancelled: _abc.Iterable[_builtins.int] | None = ...,
+        started: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "cancelled", b"cancelled", "header", b"header"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "cancelled", b"cancelled", "header", b"header", "started", b"started"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -321,10 +339,19 @@ class TaskAttempt(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
     CHANGE_FIELD_NUMBER: _builtins.int
+    AWAITS_START_FIELD_NUMBER: _builtins.int
+    IS_SUSPECT_FIELD_NUMBER: _builtins.int
+    RELEASES_FIELD_NUMBER: _builtins.int
     token: _builtins.int
     """names this attempt wherever it ends; an older one changes nothing"""
     number: _builtins.int
     """1: the first"""
+    awaits_start: _builtins.bool
+    """the cluster honours `reports_starts`, and has not stored this attempt's start"""
+    is_suspect: _builtins.bool
+    """it may be what kills workers, so a worker runs only one such attempt at a time"""
+    releases: _builtins.int
+    """how often the task was released with a delay"""
     @_builtins.property
     def task(self) -> Global___Task: ...
     @_builtins.property
@@ -338,10 +365,13 @@ class TaskAttempt(_message.Message):
         token: _builtins.int = ...,
         number: _builtins.int = ...,
         change: _history_pb2.Change | None = ...,
+        awaits_start: _builtins.bool = ...,
+        is_suspect: _builtins.bool = ...,
+        releases: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "number", b"number", "task", b"task", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_start", b"awaits_start", "change", b"change", "is_suspect", b"is_suspect", "number", b"number", "releases", b"releases", "task", b"task", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -504,6 +534,7 @@ class TaskFailRequest(_message.Message):
     IS_FINAL_FIELD_NUMBER: _builtins.int
     IS_RELEASED_FIELD_NUMBER: _builtins.int
     IS_LEAVING_FIELD_NUMBER: _builtins.int
+    DELAY_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     token: _builtins.int
     error: _builtins.str
@@ -513,6 +544,8 @@ class TaskFailRequest(_message.Message):
     """nothing went wrong: it goes back to its queue, and the attempt does not count"""
     is_leaving: _builtins.bool
     """the worker takes nothing more; only for changes of subscriptions"""
+    delay_ms: _builtins.int
+    """until the next attempt, instead of the backoff; a released task then shows `error`"""
     def __init__(
         self,
         *,
@@ -522,12 +555,15 @@ class TaskFailRequest(_message.Message):
         is_final: _builtins.bool = ...,
         is_released: _builtins.bool = ...,
         is_leaving: _builtins.bool = ...,
+        delay_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "delay_ms", b"delay_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "id", b"id", "is_final", b"is_final", "is_leaving", b"is_leaving", "is_released", b"is_released", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "delay_ms", b"delay_ms", "error", b"error", "id", b"id", "is_final", b"is_final", "is_leaving", b"is_leaving", "is_released", b"is_released", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__delay_ms: _TypeAlias = _typing.Literal["delay_ms"]  # noqa: Y015
+    _WhichOneofArgType__delay_ms: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__delay_ms) -> _WhichOneofReturnType__delay_ms | None: ...
 
 Global___TaskFailRequest: _TypeAlias = TaskFailRequest  # noqa: Y015
 
@@ -1595,6 +1631,9 @@ class Delivery(_message.Message):
     ORDER_FIELD_NUMBER: _builtins.int
     NEXT_FIELD_NUMBER: _builtins.int
     IS_BEHIND_FIELD_NUMBER: _builtins.int
+    AWAITS_START_FIELD_NUMBER: _builtins.int
+    LOSSES_FIELD_NUMBER: _builtins.int
+    EXCUSED_FIELD_NUMBER: _builtins.int
     TASK_FIELD_NUMBER: _builtins.int
     queue: _builtins.str
     item: _builtins.str
@@ -1616,6 +1655,12 @@ class Delivery(_message.Message):
     """the item whose turn comes when this one is gone"""
     is_behind: _builtins.bool
     """there is one before it"""
+    awaits_start: _builtins.bool
+    """its holder reports starts, and has not reported this one"""
+    losses: _builtins.int
+    """how often its holder was lost while it may have been running"""
+    excused: _builtins.int
+    """attempts that do not count against its retries"""
     @_builtins.property
     def task(self) -> Global___TaskDelivery: ...
     def __init__(
@@ -1633,11 +1678,14 @@ class Delivery(_message.Message):
         order: _builtins.bytes = ...,
         next: _builtins.str = ...,
         is_behind: _builtins.bool = ...,
+        awaits_start: _builtins.bool = ...,
+        losses: _builtins.int = ...,
+        excused: _builtins.int = ...,
         task: Global___TaskDelivery | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "attempt", b"attempt", "hold_ms", b"hold_ms", "holder", b"holder", "is_behind", b"is_behind", "item", b"item", "next", b"next", "number", b"number", "order", b"order", "priority", b"priority", "queue", b"queue", "since", b"since", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "attempt", b"attempt", "awaits_start", b"awaits_start", "excused", b"excused", "hold_ms", b"hold_ms", "holder", b"holder", "is_behind", b"is_behind", "item", b"item", "losses", b"losses", "next", b"next", "number", b"number", "order", b"order", "priority", b"priority", "queue", b"queue", "since", b"since", "task", b"task"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1655,6 +1703,7 @@ class TaskDelivery(_message.Message):
     IS_CANCELLED_FIELD_NUMBER: _builtins.int
     THEN_FIELD_NUMBER: _builtins.int
     LATE_FIELD_NUMBER: _builtins.int
+    RELEASES_FIELD_NUMBER: _builtins.int
     heartbeat_ms: _builtins.int
     keep_ms: _builtins.int
     unique_key: _builtins.str
@@ -1667,6 +1716,8 @@ class TaskDelivery(_message.Message):
     """the last task of its group"""
     late: _builtins.int
     """number of the timer by which it has to start"""
+    releases: _builtins.int
+    """how often it was released with a delay"""
     def __init__(
         self,
         *,
@@ -1678,10 +1729,11 @@ class TaskDelivery(_message.Message):
         is_cancelled: _builtins.bool = ...,
         then: _builtins.str = ...,
         late: _builtins.int = ...,
+        releases: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "keep_ms", b"keep_ms", "late", b"late", "progress", b"progress", "then", b"then", "unique_key", b"unique_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "keep_ms", b"keep_ms", "late", b"late", "progress", b"progress", "releases", b"releases", "then", b"then", "unique_key", b"unique_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1696,6 +1748,7 @@ class LedgerHolder(_message.Message):
     LAST_FIELD_NUMBER: _builtins.int
     STREAM_FIELD_NUMBER: _builtins.int
     USER_FIELD_NUMBER: _builtins.int
+    REPORTS_STARTS_FIELD_NUMBER: _builtins.int
     capacity: _builtins.int
     last: _builtins.int
     """token of its newest delivery"""
@@ -1703,6 +1756,7 @@ class LedgerHolder(_message.Message):
     """on which it said so last"""
     user: _builtins.str
     """who owns it; empty: authentication was off"""
+    reports_starts: _builtins.bool
     @_builtins.property
     def queues(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -1713,10 +1767,11 @@ class LedgerHolder(_message.Message):
         last: _builtins.int = ...,
         stream: _builtins.int = ...,
         user: _builtins.str = ...,
+        reports_starts: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "last", b"last", "queues", b"queues", "stream", b"stream", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "last", b"last", "queues", b"queues", "reports_starts", b"reports_starts", "stream", b"stream", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

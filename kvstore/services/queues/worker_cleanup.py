@@ -34,7 +34,7 @@ class WorkerCleanup:
         self._checked: AuthTable | None = None  # by which the leader has last checked all workers
 
     def closed(self, worker: int, stream: int) -> None:
-        """Assign nothing more to the worker. Unless it soon comes back, each of its tasks loses an attempt."""
+        """Assign nothing more to the worker. Unless it soon comes back, its attempts are lost."""
         later = partial(asyncio.get_running_loop().call_later, GONE_SECONDS, self._gone, worker, stream)
         self._insist(pb.TaskWorkRequest(worker=worker, stream=stream, is_closed=True), later)
 

@@ -30,6 +30,7 @@ from kvstore.services.queues.worker_cleanup import WorkerCleanup, propose_as_mem
 from kvstore.services.watch import MALFORMED_MESSAGE
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
+from kvstore.state.queues.losses import is_suspect
 from kvstore.state.queues.permissions import refuse_task, refuse_work_guarded
 from kvstore.state.queues.reads import read_options, read_raw_task
 from kvstore.state.queues.rows import TaskRows
@@ -114,6 +115,7 @@ class WorkerStream:
         self._beats: dict[int, float] = {}  # by token: the last sign of life
         self._progress: dict[int, str] = {}  # by token: what is not in the log yet
         self._progress_at = 0.0
+        self._starting: set[int] = set()  # tokens of attempts whose start is being proposed
 
     # From the worker
 
@@ -128,9 +130,32 @@ class WorkerStream:
                 self._beat(request.beats)
             if not request.is_beat:
                 self._register(request)
+            elif request.starting and self._is_told and not self._is_dropped:
+                self._start(list(dict.fromkeys(request.starting[:CAPACITY_MAX])))
+
+    def _start(self, tokens: list[int]) -> None:
+        """Store the start of attempts, and then confirm it. A worker asks again if it gets no response."""
+
+        def confirm(_: Result | None = None) -> None:
+            self._starting.difference_update(proposed)
+            if self._is_dropped:
+                return
+            held = self._held_by_token()
+            self.cancel([token for token in tokens if token not in held])
+            if started := [token for token in tokens if token in held and not held[token].awaits_start]:
+                self._send(pb.TaskWorkResponse(started=started))
+
+        held = self._held_by_token()
+        proposed = [one for one in tokens if one in held and held[one].awaits_start and one not in self._starting]
+        if not proposed:
+            confirm()
+            return
+        self._starting.update(proposed)
+        request = pb.TaskWorkRequest(worker=self._worker, starting=proposed, is_beat=True)
+        propose_as_member(self._server, pb.TaskCommand(work=request), confirm)
 
     def _beat(self, beats: Sequence[pb.TaskBeat]) -> None:
-        now, held = asyncio.get_running_loop().time(), {one.number for one in self._held()}
+        now, held = asyncio.get_running_loop().time(), self._held_by_token()
         for beat in beats:
             if beat.token not in held:
                 continue
@@ -151,6 +176,7 @@ class WorkerStream:
         self._worker = request.worker
         request.DiscardUnknownFields()
         request.ClearField("beats")
+        request.ClearField("starting")
         request.stream, request.is_closed, request.is_gone = self._number, False, False
         self._server.features.when_enabled(TASKS, lambda: self._tell(request), self._registered)
 
@@ -183,8 +209,11 @@ class WorkerStream:
                 self._send_unsent()
 
     def _held(self) -> list[Delivery]:
+        return list(self._held_by_token().values())
+
+    def _held_by_token(self) -> dict[int, Delivery]:
         holder = self._workers.cleanup.holder(self._worker, self._number)
-        return [] if holder is None else list(holder.held.values())
+        return {} if holder is None else holder.held
 
     # Permissions
 
@@ -248,6 +277,12 @@ class WorkerStream:
             change = read_change(store, records, delivery.item) if is_subscription(delivery.queue) else None
             if change is not None:
                 attempt += field(b"\x22", change)
+            if delivery.awaits_start:
+                attempt += b"\x28\x01"
+            if is_suspect(delivery):
+                attempt += b"\x30\x01"
+            if delivery.task.releases:
+                attempt += b"\x38" + varint(delivery.task.releases)
             parts.append(field(b"\x12", attempt))
             size += len(attempt)
             if delivery.task.is_cancelled:
@@ -257,10 +292,13 @@ class WorkerStream:
         self.cancel(cancelled)
 
     def cancel(self, tokens: list[int]) -> None:
+        self._send(pb.TaskWorkResponse(cancelled=tokens))
+
+    def _send(self, response: pb.TaskWorkResponse) -> None:
         if self.stream.queued_bytes > QUEUED_BYTES_MAX:
             self._close(TOO_MANY_REQUESTS)
-        elif tokens:
-            self.stream.send([pb.TaskWorkResponse(cancelled=tokens).SerializeToString()])
+        elif encoded := response.SerializeToString():
+            self.stream.send([encoded])
 
     # Time
 
@@ -271,11 +309,11 @@ class WorkerStream:
             self._close(None)  # its lease has ended, or it has connected to another member
         if self._is_dropped:
             return
-        held = {one.number: one for one in self._held()}
+        held = dict(self._held_by_token())
         self._beats = {token: at for token, at in self._beats.items() if token in held}
         for token, delivery in held.items():
             limit = delivery.task.heartbeat_ms / 1000
-            if limit and now - self._beats.setdefault(token, now) > limit:
+            if limit and not delivery.awaits_start and now - self._beats.setdefault(token, now) > limit:
                 self._beats[token] = now
                 fail = pb.TaskFailRequest(
                     id=delivery.item, token=token, error=f"the attempt sent no heartbeat for {limit:g} s"

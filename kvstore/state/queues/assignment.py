@@ -71,6 +71,10 @@ def _worker_row(worker: int) -> bytes:
     return b"o" + _ID.pack(worker)
 
 
+def _deadline(delivery: Delivery, now: int) -> int:
+    return now + delivery.hold_ms * MILLISECOND if delivery.hold_ms else 0
+
+
 @final
 class Ledger:
     def __init__(self, rows: Rows) -> None:
@@ -162,7 +166,7 @@ class Ledger:
         if delivery.is_behind:
             queue.row.behind -= 1
             delivery.is_behind = False
-        delivery.holder = 0
+        delivery.holder, delivery.awaits_start = 0, False
         delivery.number = self.next_number()
         if delivery.at > now:
             queue.row.delayed += 1
@@ -261,7 +265,12 @@ class Ledger:
             self._touch(name).listeners -= 1
         before = worker.row
         worker.row = LedgerHolder(
-            queues=queues, capacity=capacity, last=before.last, stream=stream, user=before.user or user
+            queues=queues,
+            capacity=capacity,
+            last=before.last,
+            stream=stream,
+            user=before.user or user,
+            reports_starts=before.reports_starts,
         )
         worker.queues = tuple(worker.row.queues)
         for name in worker.queues:
@@ -278,6 +287,13 @@ class Ledger:
         self._freed.pop(id_, None)
         self._dirty_workers.add(id_)
         return held
+
+    def start(self, token: int, now: int) -> None:
+        """Note that the worker starts a held item, and start the clock of its run timeout."""
+        delivery = self.held.get(token)
+        if delivery is not None and delivery.awaits_start:
+            delivery.awaits_start, delivery.at = False, _deadline(delivery, now)
+            self.write(delivery)
 
     def settle(self, token: int) -> Delivery:
         """Take an item back from its worker. The item leaves the ledger unless it is offered again."""
@@ -313,7 +329,10 @@ class Ledger:
         self._starts_left -= 1
         delivery.attempt += 1
         delivery.holder = worker.id
-        delivery.at = now + delivery.hold_ms * MILLISECOND if delivery.hold_ms else 0
+        if worker.row.reports_starts:
+            delivery.awaits_start, delivery.at = True, 0
+        else:
+            delivery.at = _deadline(delivery, now)
         self.held[token] = worker.held[token] = delivery
         self._rows.put(HELD + delivery.item.encode(), b"")
         self.write(delivery)

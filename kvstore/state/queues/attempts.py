@@ -1,6 +1,6 @@
 """The commands of workers: register, report progress, and complete, acknowledge or fail an attempt.
 
-A worker is a lease. When the lease expires or is revoked, every attempt that the worker was running counts as failed.
+A worker is a lease. When the lease expires or is revoked, the worker's attempts are lost (losses.py).
 """
 
 from collections.abc import Sequence
@@ -11,6 +11,7 @@ from kvstore.auth.table import Identity
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import (
+    DELAYED,
     DONE,
     WAITING,
     Delivery,
@@ -20,19 +21,23 @@ from kvstore.pb.tasks_pb2 import (
     TaskCompleteResponse,
     TaskFailRequest,
     TaskFailResponse,
+    TaskState,
     TaskWorkRequest,
 )
 from kvstore.state.queues.ids import isolate
 from kvstore.state.queues.lifecycle import TASK_BYTES, Lifecycle
+from kvstore.state.queues.losses import COUNT_MAX, attempt_lost
 from kvstore.state.queues.permissions import refuse_work, refuse_work_guarded
 from kvstore.state.queues.reads import TASKS, read_end
 from kvstore.state.queues.subscriptions import (
     is_subscription,
 )
+from kvstore.state.queues.timer_rows import MILLISECOND
 from kvstore.state.queues.txns import run_txn, with_txn
 from kvstore.state.txn import AppliedResult
 
 ERROR_LENGTH_MAX: Final = 4_000  # characters
+DELAY_MS_MAX: Final = 100 * 365 * 86_400_000  # so that the time of the next attempt fits into its field
 
 STALE_ATTEMPT: Final = KvError(
     Code.FAILED_PRECONDITION, "kvstore: this attempt is over: the task has finished or was reassigned"
@@ -44,6 +49,8 @@ _COMPLETED: Final = TaskCompleteResponse(completed=True).SerializeToString()
 async def work(tasks: Lifecycle, group: WriteGroup, wanted: TaskWorkRequest, who: Identity) -> None:
     if wanted.is_beat:
         _progress(tasks, wanted.beats)
+        for token in wanted.starting:
+            tasks.ledger.start(token, group.entry_time)
         return
     known = tasks.ledger.workers.get(wanted.worker)
     if wanted.is_closed:
@@ -61,6 +68,7 @@ async def work(tasks: Lifecycle, group: WriteGroup, wanted: TaskWorkRequest, who
         raise errors.LEASE_NOT_FOUND.fresh()
     queues = dict.fromkeys(wanted.queues) or (known.queues if known is not None else ())
     tasks.ledger.join(wanted.worker, queues, wanted.capacity, wanted.stream, who.user if tasks.isolates(group) else "")
+    tasks.ledger.workers[wanted.worker].row.reports_starts = wanted.reports_starts and tasks.has_delivery
 
 
 def _progress(tasks: Lifecycle, beats: Sequence[TaskBeat]) -> None:
@@ -72,11 +80,11 @@ def _progress(tasks: Lifecycle, beats: Sequence[TaskBeat]) -> None:
 
 
 async def worker_gone(tasks: Lifecycle, group: WriteGroup, lease: int) -> None:
-    """Fail the attempts of a worker whose lease has expired or was revoked. Works in time slices."""
+    """End the attempts of a worker whose lease has expired or was revoked. Works in time slices."""
     if lease in tasks.ledger.workers:
-        budget = group.budget()
+        budget, reports_starts = group.budget(), tasks.ledger.workers[lease].row.reports_starts
         for delivery in tasks.ledger.leave(lease):
-            tasks.attempt_failed(delivery, "the worker is gone", group.entry_time)
+            attempt_lost(tasks, delivery, reports_starts, group.entry_time)
             await budget.pause_if_spent()
         tasks.match(group.entry_time)
 
@@ -151,14 +159,25 @@ def fail(tasks: Lifecycle, wanted: TaskFailRequest, now: int) -> bytes:
         worker = tasks.ledger.workers[tasks.ledger.held[wanted.token].holder]
         tasks.ledger.join(worker.id, worker.queues, 0, worker.row.stream)
     delivery = tasks.ledger.settle(wanted.token)
+    error = wanted.error[:ERROR_LENGTH_MAX]
+    delay_ms = min(wanted.delay_ms, DELAY_MS_MAX) if tasks.has_delivery and wanted.HasField("delay_ms") else None
     if wanted.is_released and not delivery.task.is_cancelled:
-        delivery.attempt -= 1
-        delivery.at = 0
-        tasks.ledger.offer(delivery, now)
-        state = WAITING
+        state = _release(tasks, delivery, error, delay_ms, now)
     else:
-        state = tasks.attempt_failed(delivery, wanted.error[:ERROR_LENGTH_MAX], now, is_final=wanted.is_final)
+        state = tasks.attempt_failed(delivery, error, now, is_final=wanted.is_final, delay_ms=delay_ms)
     return TaskFailResponse(state=state).SerializeToString()
+
+
+def _release(tasks: Lifecycle, delivery: Delivery, error: str, delay_ms: int | None, now: int) -> "TaskState.ValueType":
+    """Return a settled task to its queue without counting the attempt."""
+    delivery.attempt -= 1
+    delivery.at = 0
+    if delay_ms is not None:
+        delivery.at = now + delay_ms * MILLISECOND
+        delivery.task.error = error
+        delivery.task.releases = min(delivery.task.releases + 1, COUNT_MAX)
+    tasks.ledger.offer(delivery, now)
+    return DELAYED if delay_ms else WAITING
 
 
 def _held(tasks: Lifecycle, id_: str, token: int) -> Delivery | None:

@@ -129,17 +129,18 @@ class Lifecycle:
         return number
 
     def attempt_failed(
-        self, delivery: Delivery, error: str, now: int, *, is_final: bool = False
+        self, delivery: Delivery, error: str, now: int, *, is_final: bool = False, delay_ms: int | None = None
     ) -> "TaskState.ValueType":
         """Schedule a retry of a failed attempt, or finish the task. The delivery must already be settled."""
         task = read_options(self.rows, delivery.item)
         if delivery.task.is_cancelled:
             return self.end(delivery, CANCELLED, now, error=error)
         self.ledger.queues[delivery.queue].failed += 1
-        if is_final or delivery.attempt > retries(task):
+        counted = delivery.attempt - delivery.excused
+        if is_final or counted > retries(task):
             return self.end(delivery, FAILED, now, error=error)
         delivery.task.error = error
-        delivery.at = now + backoff_ms(task, delivery.attempt) * MILLISECOND
+        delivery.at = now + (backoff_ms(task, counted) if delay_ms is None else delay_ms) * MILLISECOND
         self.ledger.offer(delivery, now)
         return DELAYED
 

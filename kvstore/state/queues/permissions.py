@@ -142,5 +142,6 @@ def _made(command: TaskCommand) -> list[Task]:
 
 def _worked(command: TaskCommand, ledger: Ledger) -> list[str]:
     """Return the queues that a request takes tasks from, or reports attempts of."""
-    tokens = [command.complete.token, command.fail.token, *[beat.token for beat in command.work.beats]]
+    tokens = [command.complete.token, command.fail.token, *command.work.starting]
+    tokens += [beat.token for beat in command.work.beats]
     return [*command.work.queues, *[ledger.held[token].queue for token in tokens if token in ledger.held]]
