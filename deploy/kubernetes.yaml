@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ 9289b6c79e985266
+# Written by `make manifests` from chart/ 2a166ea042f091e4
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.
@@ -112,7 +112,12 @@ spec:
       app.kubernetes.io/name: kvstore
       app.kubernetes.io/instance: kvstore
       app.kubernetes.io/component: member
-  podManagementPolicy: Parallel # bootstrapping needs all initial members; upgrades still go one pod at a time
+  podManagementPolicy: Parallel # a member is ready only with a quorum, so pods must not wait for each other to start
+  updateStrategy:
+    type: RollingUpdate
+    # With the feature gate MaxUnavailableStatefulSet, no pod is restarted while any other is down. Without it, the
+    # chart's pre-upgrade hook checks this once.
+    rollingUpdate: {maxUnavailable: 1}
   template:
     metadata:
       labels:

@@ -28,7 +28,7 @@ tls:
 
 backup:
   schedule: "0 3 * * *" # empty disables backups
-  keep: 30 # at least 1: 0 deletes every backup, including the new one
+  keep: 30 # how many of the newest backups to keep; 0 keeps all
   size: 10Gi
 
 # Name of a backup file to restore the first member from, if it has no data. See docs/operations/backup-restore.md.

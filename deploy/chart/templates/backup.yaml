@@ -45,7 +45,9 @@ spec:
                   file=kvstore-$(date -u +%Y-%m-%dT%H-%M-%SZ).db
                   kvctl snapshot save $file
                   kvctl snapshot status $file
-                  ls kvstore-*.db | head -n -{{ .Values.backup.keep }} | xargs -r rm --
+                  {{- if gt (int .Values.backup.keep) 0 }}
+                  ls kvstore-*.db | head -n -{{ int .Values.backup.keep }} | xargs -r rm --
+                  {{- end }}
                   ls -l
               securityContext: {{- include "kvstore.containerSecurity" . | nindent 16 }}
               volumeMounts:

@@ -26,9 +26,11 @@ spec:
           command: [sh, -ec]
           args:
             - |
+              members=$(kvctl member list) # not in a pipeline, which would hide its failure
               {{- range $n := untilStep (sub (int (dig "spec" "replicas" 0 $old)) 1 | int) (sub (int .Values.replicas) 1 | int) -1 }}
-              id=$(kvctl member list | awk -F', ' '$3 == "{{ $.Release.Name }}-{{ $n }}" {print $1}')
-              [ -z "$id" ] || kvctl member remove "$id"
+              {{- /* A member that has never started has no name yet, only its peer URL. */}}
+              id=$(echo "$members" | awk -F', ' -v pod={{ $.Release.Name }}-{{ $n }} '$3 == pod || index($4, "//" pod ".") {print $1}')
+              for one in $id; do kvctl member remove "$one"; done
               {{- end }}
           securityContext: {{- include "kvstore.containerSecurity" . | nindent 12 }}
           {{- if .Values.tls.issuer }}

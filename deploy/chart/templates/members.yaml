@@ -15,7 +15,12 @@ spec:
   replicas: {{ .Values.replicas }}
   selector:
     matchLabels: {{- include "kvstore.member" . | nindent 6 }}
-  podManagementPolicy: Parallel # bootstrapping needs all initial members; upgrades still go one pod at a time
+  podManagementPolicy: Parallel # a member is ready only with a quorum, so pods must not wait for each other to start
+  updateStrategy:
+    type: RollingUpdate
+    # With the feature gate MaxUnavailableStatefulSet, no pod is restarted while any other is down. Without it, the
+    # chart's pre-upgrade hook checks this once.
+    rollingUpdate: {maxUnavailable: 1}
   template:
     metadata:
       labels: {{- include "kvstore.member" . | nindent 8 }}
