@@ -17,7 +17,7 @@ import os
 import resource
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, final
 
@@ -33,15 +33,40 @@ def usable_bytes(root: Path = Path("/")) -> int:
     """Return the lowest of the physical memory, the resource limits and the cgroup limits of this process."""
     limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
     limits += [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_DATA, resource.RLIMIT_AS)]
+    limits += [limit for limit, _ in _cgroup_limits(root)]
+    return min(limit for limit in limits if limit > 0)
+
+
+def available_bytes(root: Path = Path("/")) -> int:
+    """Return how much more memory this process can take. The page cache counts as free, because the kernel drops it."""
+    own = _numbers(root / "proc/self/status")
+    left = [_numbers(root / "proc/meminfo").get("MemAvailable", sys.maxsize) << 10, usable_bytes(root)]
+    for kind, used in ((resource.RLIMIT_DATA, "VmData"), (resource.RLIMIT_AS, "VmSize")):
+        if (limit := resource.getrlimit(kind)[0]) > 0:
+            left.append(limit - (own.get(used, 0) << 10))
+    for limit, folder in _cgroup_limits(root):
+        stat = _numbers(folder / "memory.stat")
+        left.append(limit - stat.get("anon", stat.get("total_rss", 0)))
+    return max(min(left), 0)
+
+
+def _cgroup_limits(root: Path) -> Iterator[tuple[int, Path]]:
+    """Yield the memory limit and the folder of each cgroup that contains this process and has a limit."""
     for line in _read(root / "proc/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         if controllers and "memory" not in controllers.split(","):
             continue
         mount, name = ("memory", "memory.limit_in_bytes") if controllers else ("", "memory.max")
         group = Path(path.lstrip("/"))
-        texts = [_read(root / "sys/fs/cgroup" / mount / folder / name) for folder in (group, *group.parents)]
-        limits += [int(text) for text in texts if text.isdecimal()]
-    return min(limit for limit in limits if limit > 0)
+        for folder in (root / "sys/fs/cgroup" / mount / one for one in (group, *group.parents)):
+            if (text := _read(folder / name)).isdecimal():
+                yield int(text), folder
+
+
+def _numbers(path: Path) -> dict[str, int]:
+    """Read a file of the kernel whose lines have a name and a number."""
+    rows = [line.replace(":", " ").split() for line in _read(path).splitlines()]
+    return {row[0]: int(row[1]) for row in rows if len(row) > 1 and row[1].isdecimal()}
 
 
 def _read(path: Path) -> str:
