@@ -1,0 +1,53 @@
+"""Refuses maintenance work beforehand if it would take the last of the disk or of the memory.
+
+A member whose disk is full cannot write its log and exits, and one that runs out of memory is killed. So work that
+needs much of either calls `require_disk` or `require_memory` first, with its best estimate.
+"""
+
+import os
+from pathlib import Path
+from typing import Final
+
+from kvstore.common.memory_budget import available_bytes
+from kvstore.errors import Code, KvError
+
+DISK_RESERVE_BYTES: Final = 64 << 20  # for what the member writes meanwhile
+MEMORY_RESERVE_BYTES: Final = 64 << 20
+
+
+def free_disk_bytes(path: Path) -> int:
+    """Return the free space on the disk that holds `path`, which need not exist yet. Raises OSError."""
+    path = path.absolute()
+    found = os.statvfs(next(folder for folder in (path, *path.parents) if folder.exists()))
+    return found.f_bavail * found.f_frsize
+
+
+def require_disk(what: str, path: Path, needed: int, *, reserve: int = DISK_RESERVE_BYTES) -> None:
+    """Raise KvError (RESOURCE_EXHAUSTED) unless `needed` bytes fit at `path` and leave the reserve free.
+
+    `what` completes the sentence "not enough disk space to ...", as "defragment" does.
+    """
+    free = free_disk_bytes(path)
+    if free < needed + reserve:
+        raise _refusal(f"disk space to {what}", needed, reserve, free, f" at {path}", "enlarge the disk")
+
+
+def require_memory(what: str, needed: int) -> None:
+    """Raise KvError (RESOURCE_EXHAUSTED) unless this process can take `needed` more bytes and leave the reserve."""
+    free = available_bytes()
+    if free < needed + MEMORY_RESERVE_BYTES:
+        raise _refusal(f"memory to {what}", needed, MEMORY_RESERVE_BYTES, free, "", "raise the memory limit")
+
+
+def _refusal(lacking: str, needed: int, reserve: int, free: int, where: str, remedy: str) -> KvError:
+    return KvError(
+        Code.RESOURCE_EXHAUSTED,
+        f"etcdserver: not enough {lacking}: it needs {_mib(needed + reserve)} MiB, including a reserve of "
+        f"{_mib(reserve)} MiB, and {free >> 20} MiB are free{where}; "
+        f"free up {_mib(needed + reserve - free)} MiB, or {remedy}",
+    )
+
+
+def _mib(size: int) -> int:
+    """Round up, so that freeing the stated amount is enough."""
+    return -(-size >> 20)
