@@ -1,0 +1,144 @@
+"""A complete backup: the files of a RocksDB checkpoint, one after another, in the format of codec.py.
+
+No row is read or written on its own. So a backup is as fast as a copy, and has every kind of row without knowing it.
+"""
+
+import re
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import asdict, dataclass, fields
+from pathlib import Path
+from typing import IO, Any, Final, NamedTuple, Self, final
+
+from kvstore.backup import disk
+from kvstore.backup.bucket import Bucket, open_file
+from kvstore.backup.codec import BackupError, Decoder, PieceFile, is_encoded
+
+KIND: Final = "backup"
+FILE_NAME: Final = "kvstore-{}-{}.db"  # time, revision
+_STORE_FILE: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}")
+
+OnProgress = Callable[[int], None]  # called with the number of the store's bytes processed since the last call
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Header:
+    """Describes the state in a backup."""
+
+    cluster_id: int
+    member: str  # the name of the member that it was taken from
+    index: int  # of the last applied log entry
+    term: int
+    revision: int
+    compact_revision: int
+    time_ns: int  # when it was taken
+    version: str  # of kvstore
+    is_current: bool  # whether a majority confirmed that the member had every acknowledged write
+    files: dict[str, int]  # the sizes of the store's files, in the order of the body
+
+    @property
+    def store_bytes(self) -> int:
+        return sum(self.files.values())
+
+    @property
+    def file_name(self) -> str:
+        return FILE_NAME.format(time.strftime("%Y-%m-%dT%H-%M-%SZ", time.gmtime(self.time_ns / 1e9)), self.revision)
+
+    def to_json(self) -> dict[str, Any]:
+        return asdict(self)
+
+    @classmethod
+    def from_json(cls, found: dict[str, Any]) -> Self:
+        """Raises ValueError. Unknown fields, which a newer version may have added, are ignored."""
+        for field in fields(cls):
+            kind = field.type if field.type in (int, str, bool) else dict
+            if type(found.get(field.name)) is not kind:
+                raise ValueError(f"its header has no valid {field.name}")
+        for name, size in found["files"].items():
+            if not _STORE_FILE.fullmatch(name) or type(size) is not int or size < 0:
+                raise ValueError(f"its header lists the invalid file {name[:200]!r}")
+        return cls(**{field.name: found[field.name] for field in fields(cls)})
+
+
+@final
+class Archive:
+    """Reads a backup once, from its start. All methods block, and raise BackupError or OSError."""
+
+    def __init__(self, file: IO[bytes], name: str, key: bytes | None = None) -> None:
+        """Read the header. `name` is the file's name in error messages."""
+        self.decoder = Decoder(file, name, KIND, key)
+        self.is_encrypted = self.decoder.is_encrypted
+        try:
+            self.header = Header.from_json(self.decoder.header)
+        except ValueError as error:
+            raise self.decoder.corrupt(str(error)) from error
+
+    def verify(self, on_progress: OnProgress = lambda _: None) -> None:
+        for _, pieces in self._files(on_progress):
+            for _ in pieces:
+                pass
+
+    def unpack(self, folder: Path, on_progress: OnProgress = lambda _: None) -> None:
+        """Create the store's directory durably. After an error it is incomplete, and the caller must remove it."""
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        disk.check_room(folder, self.header.store_bytes)
+        for name, pieces in self._files(on_progress):
+            with disk.create_private(folder / name) as file:
+                for piece in pieces:
+                    disk.write_behind(file, piece)
+                disk.sync(file)
+        disk.sync_folder(folder)
+
+    def _files(self, on_progress: OnProgress) -> Iterator[tuple[str, Iterator[memoryview]]]:
+        body = PieceFile(self.decoder.pieces())
+
+        def pieces(left: int) -> Iterator[memoryview]:
+            while left:
+                if not (piece := body.take(left)):
+                    raise self.decoder.corrupt("it holds less than its header says")
+                left -= len(piece)
+                on_progress(len(piece))
+                yield piece
+
+        for name, size in self.header.files.items():
+            yield name, pieces(size)
+        if body.take(1):  # this also reads and checks the end of the file
+            raise self.decoder.corrupt("it holds more than its header says")
+
+
+def is_backup(location: str) -> bool:
+    """Whether the file at a path or URL is a complete backup rather than an etcd snapshot. Raises BackupError."""
+    with open_file(location) as file:
+        return is_encoded(file.read(16))
+
+
+class Listed(NamedTuple):
+    name: str
+    size: int
+    header: Header | None = None  # None for an etcd snapshot, or if there is a problem
+    is_encrypted: bool = False
+    problem: str = ""
+
+
+def list_backups(bucket: Bucket) -> list[Listed]:
+    """Read the headers of the backups in a folder, and return them oldest first. Raises BackupError.
+
+    Other files are left out, unless they end in .db. Those without a header come first.
+    """
+    found = [one for name, size in bucket.list() if (one := _listed(bucket, name, size))]
+    return sorted(found, key=lambda one: (one.header.time_ns if one.header else 0, one.name))
+
+
+def _listed(bucket: Bucket, name: str, size: int) -> Listed | None:
+    try:
+        with bucket.open(name) as file:
+            start: bytes = file.peek(32)  # type: ignore[attr-defined]
+            if start.startswith(f"kvstore {KIND} ".encode()):
+                archive = Archive(file, bucket.url(name))
+                return Listed(name, size, archive.header, archive.is_encrypted)
+    except (BackupError, OSError) as error:
+        return Listed(name, size, problem=str(error))
+    if not name.endswith(".db"):
+        return None
+    is_bbolt = start[16:20] == b"\xed\xda\x0c\xed"  # the magic number of its first page
+    return Listed(name, size, problem="" if is_bbolt else f"{bucket.url(name)} is not a backup, or is corrupt")

@@ -1,0 +1,232 @@
+"""The file format of complete backups and shipped logs: a readable header, then a compressed body.
+
+    "kvstore KIND 1\\n"   the kind of file and the version of the format
+    block                 the header as JSON, which is never encrypted, so that files can be listed without a key
+    blocks                the body: one Zstandard frame, inside one Cobblestone-256 message if it is encrypted
+    empty block           the end
+
+A block is its length, its XXH3 checksum and its data. Each checksum is seeded with the one before it, so a block that
+is changed, missing or out of order is found before its data is used, and without the key. Cobblestone is the C2SP
+format for chunked encryption. It also authenticates the header, which is its context.
+"""
+
+import io
+import json
+import re
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from struct import Struct
+from typing import IO, Any, Final, final
+
+PIECE_BYTES: Final = 1 << 20
+BLOCK_BYTES_MAX: Final = 4 << 20  # a header must fit into one block
+_VERSION: Final = 1
+_FIRST_LINE: Final = re.compile(rb"kvstore ([a-z]+) ([0-9]+)\n")
+_BLOCK_HEAD: Final = Struct(">IQ")
+_LEVEL: Final = -1  # has no entropy coding, and skips ahead faster the longer it finds no match in incompressible data
+
+
+class BackupError(Exception):
+    """The message is one line that names the file and the cause."""
+
+
+def read_key(path: Path | None) -> bytes | None:
+    """Read an encryption key from its file. Raises BackupError."""
+    if path is None:
+        return None
+    try:
+        with path.open("rb") as file:
+            text = file.read(1024).strip()
+    except OSError as error:
+        raise BackupError(f"cannot read the key file {path}: {error.strerror}") from error
+    if not re.fullmatch(rb"[0-9a-fA-F]{64}", text):
+        raise BackupError(f"the key file {path} must hold 64 hexadecimal digits; create one with: openssl rand -hex 32")
+    return bytes.fromhex(text.decode())
+
+
+def is_encoded(start: bytes) -> bool:
+    """Whether a file that begins with these bytes has this format."""
+    return start.startswith(b"kvstore ")
+
+
+def encode(kind: str, header: dict[str, Any], pieces: Iterable[bytes], key: bytes | None = None) -> Iterator[bytes]:
+    """Yield a file whose body is the concatenation of `pieces`. The first item holds the header."""
+    from zstandard import ZstdCompressor
+
+    encoder = Encoder(kind, header, key)
+    yield encoder.start
+    compressor = ZstdCompressor(level=_LEVEL).compressobj()
+    for piece in pieces:
+        yield encoder.add(compressor.compress(piece))
+    yield encoder.add(compressor.flush()) + encoder.finish()
+
+
+@final
+class _Chain:
+    """The checksums of a file's blocks, in order."""
+
+    def __init__(self, first_line: bytes) -> None:
+        from xxhash import xxh3_64_intdigest
+
+        self._hash = xxh3_64_intdigest
+        self._last = self._hash(first_line)
+
+    def next(self, data: bytes) -> int:
+        self._last = self._hash(data, self._last)
+        return self._last
+
+
+@final
+class Encoder:
+    """Wraps a compressed body. The file is `start`, the results of `add`, and the result of `finish`."""
+
+    def __init__(self, kind: str, header: dict[str, Any], key: bytes | None) -> None:
+        first_line = f"kvstore {kind} {_VERSION}\n".encode()
+        text = json.dumps({**header, "encrypted": key is not None}, separators=(",", ":")).encode()
+        if len(text) > BLOCK_BYTES_MAX:
+            raise BackupError(f"the header of the {kind} has {len(text)} bytes, and the limit is {BLOCK_BYTES_MAX}")
+        self._chain = _Chain(first_line)
+        self._encryptor = None
+        if key is not None:
+            from cryptography.cobblestone import Cobblestone256Encryptor
+
+            self._encryptor = Cobblestone256Encryptor(key, first_line + text)
+        self.start = first_line + self._block(text)
+
+    def add(self, compressed: bytes) -> bytes:
+        return self._blocks(self._encryptor.update(compressed) if self._encryptor else compressed)
+
+    def finish(self) -> bytes:
+        return self._blocks(self._encryptor.finalize() if self._encryptor else b"") + self._block(b"")
+
+    def _blocks(self, data: bytes) -> bytes:
+        return b"".join([self._block(data[at : at + BLOCK_BYTES_MAX]) for at in range(0, len(data), BLOCK_BYTES_MAX)])
+
+    def _block(self, data: bytes) -> bytes:
+        return _BLOCK_HEAD.pack(len(data), self._chain.next(data)) + data
+
+
+@final
+class Decoder:
+    """Reads a file once, from its start. All methods raise BackupError, and OSError if `file` does."""
+
+    def __init__(self, file: IO[bytes], name: str, kind: str, key: bytes | None = None) -> None:
+        """Read the header. `name` is the file's name in error messages."""
+        self.name = name
+        self._file = file
+        self._key = key
+        first_line = file.readline(64)
+        found = _FIRST_LINE.fullmatch(first_line)
+        if found is None or found[1] != kind.encode():
+            raise BackupError(f"{name} is not a kvstore {kind}, or its beginning is corrupt")
+        if int(found[2]) != _VERSION:
+            raise BackupError(f"{name} has format {int(found[2])}, which this version cannot read; use a newer one")
+        self._offset = len(first_line)
+        self._chain = _Chain(first_line)
+        text = self.next_block()
+        self._context = first_line + text
+        try:
+            self.header: dict[str, Any] = json.loads(text)
+            self.is_encrypted = bool(self.header.pop("encrypted"))
+        except (ValueError, KeyError, TypeError, AttributeError) as error:
+            raise self.corrupt("its header is invalid") from error
+
+    def pieces(self) -> Iterator[bytes]:
+        """Yield the body in pieces of at most PIECE_BYTES. The file is known to be whole only after the last one."""
+        from zstandard import ZstdDecompressor, ZstdError
+
+        source = PieceFile(self._decrypted() if self.is_encrypted else self.blocks())
+        try:
+            reader = ZstdDecompressor().stream_reader(source, PIECE_BYTES, read_across_frames=True)  # type: ignore[arg-type]
+            while piece := reader.read(PIECE_BYTES):
+                yield piece
+        except ZstdError as error:
+            raise self.corrupt(str(error)) from error
+
+    def blocks(self) -> Iterator[bytes]:
+        """Yield the body as it is stored. This checks all checksums, and needs no key."""
+        while data := self.next_block():
+            yield data
+        if self._file.read(1):
+            raise self.corrupt(f"it goes on after its end at byte {self._offset}")
+
+    def corrupt(self, cause: str) -> BackupError:
+        return BackupError(f"{self.name} is corrupt: {cause}; copy it again, or use another file")
+
+    def _decrypted(self) -> Iterator[bytes]:
+        from cryptography.cobblestone import Cobblestone256Decryptor
+        from cryptography.exceptions import InvalidTag
+
+        if self._key is None:
+            raise BackupError(f"{self.name} is encrypted; give its key with --key-file")
+        decryptor = Cobblestone256Decryptor(self._key, self._context)
+        try:
+            yield from map(decryptor.update, self.blocks())
+            yield decryptor.finalize()
+        except InvalidTag:
+            raise BackupError(f"{self.name} was encrypted with another key, or has been tampered with") from None
+
+    def next_block(self) -> bytes:
+        """Read and check one block. An empty one is the end."""
+        start = self._offset
+        size, checksum = _BLOCK_HEAD.unpack(self._read(_BLOCK_HEAD.size))
+        if size > BLOCK_BYTES_MAX or self._chain.next(data := self._read(size)) != checksum:
+            raise self.corrupt(f"the block at byte {start} does not match its checksum")
+        return data
+
+    def _read(self, size: int) -> bytes:
+        data = self._file.read(size)
+        self._offset += len(data)
+        if len(data) < size:
+            raise BackupError(f"{self.name} is truncated after {self._offset} bytes; copy it again, or use another file")
+        return data
+
+
+@final
+class Recoder:
+    """Checks an unencrypted file that arrives in the parts that `encode` yields, and encrypts it if there is a key."""
+
+    def __init__(self, first_part: bytes, name: str, kind: str, key: bytes | None) -> None:
+        self._part = io.BytesIO(first_part)
+        self._decoder = Decoder(self._part, name, kind)
+        self._encoder = Encoder(kind, self._decoder.header, key)
+        self.header = self._decoder.header
+        self.start = self._encoder.start
+        self.is_complete = False
+
+    def add(self, part: bytes) -> Iterator[bytes]:
+        """Yield what the new file has for the next part. Raises BackupError."""
+        self._part.seek(0)
+        self._part.truncate(self._part.write(part))
+        self._part.seek(0)
+        while self._part.tell() < len(part):
+            data = self._decoder.next_block()
+            self.is_complete = not data
+            yield self._encoder.add(data) if data else self._encoder.finish()
+
+
+@final
+class PieceFile(io.RawIOBase):
+    """A readable file that consists of `pieces`. A read ends where the current piece does."""
+
+    def __init__(self, pieces: Iterable[Any]) -> None:
+        self._pieces = iter(pieces)
+        self._rest = memoryview(b"")
+
+    def readable(self) -> bool:
+        return True
+
+    def read(self, size: int = -1) -> bytes:
+        return self.readall() if size < 0 else bytes(self.take(size))
+
+    def readinto(self, buffer: Any) -> int:
+        data = self.take(len(buffer))
+        buffer[: len(data)] = data
+        return len(data)
+
+    def take(self, size: int) -> memoryview:
+        """Read up to `size` bytes without copying them. The result is empty at the end."""
+        while not self._rest and (piece := next(self._pieces, None)) is not None:
+            self._rest = memoryview(piece)
+        data, self._rest = self._rest[:size], self._rest[size:]
+        return data

@@ -1,0 +1,78 @@
+"""Writes large files without filling the disk, and without replacing a good file by an incomplete one."""
+
+import errno
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import IO, Final
+
+from kvstore.backup.codec import BackupError
+
+ROOM_BYTES: Final = 64 << 20  # stays free, because a member may write to the same disk
+PART: Final = ".part"
+
+
+def check_room(folder: Path, needed: int) -> None:
+    """Raise BackupError unless `needed` bytes can be written to the folder."""
+    free = shutil.disk_usage(folder).free
+    if free < needed + ROOM_BYTES:
+        raise BackupError(
+            f"not enough disk space in {folder}: {-(-(needed + ROOM_BYTES) >> 20)} MiB are needed, "
+            f"and {free >> 20} MiB are free"
+        )
+
+
+def create_private(path: Path) -> IO[bytes]:
+    """Create a file that only its owner can read, because it will contain values and password hashes."""
+    return open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb")
+
+
+@contextmanager
+def replacing(path: Path) -> Iterator[IO[bytes]]:
+    """Yield PATH.part, which durably replaces PATH when the block exits, or is deleted if the block fails."""
+    if path.is_dir():
+        raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), str(path))
+    part = path.with_name(path.name + PART)
+    part.unlink(missing_ok=True)
+    with create_private(part) as file:
+        try:
+            yield file
+            sync(file)
+            if not _is_named(file, part):
+                raise BackupError(f"another process has begun to write {path}")
+            part.replace(path)
+        except BaseException:
+            if _is_named(file, part):
+                part.unlink()
+            raise
+    sync_folder(path.parent)
+
+
+def _is_named(file: IO[bytes], path: Path) -> bool:
+    with suppress(FileNotFoundError):
+        return os.path.samestat(os.fstat(file.fileno()), path.stat())
+    return False
+
+
+def write_behind(file: IO[bytes], data: bytes | memoryview) -> None:
+    """Append `data` and ask the kernel to write it out, so that little is left for the final fsync to wait for."""
+    start = file.tell()
+    file.write(data)
+    if data and hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(file.fileno(), start, len(data), os.POSIX_FADV_DONTNEED)
+
+
+def sync(file: IO[bytes]) -> None:
+    file.flush()
+    os.fsync(file.fileno())
+
+
+def sync_folder(path: Path) -> None:
+    """Fsync a directory, which makes its entries durable."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

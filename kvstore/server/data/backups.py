@@ -1,0 +1,164 @@
+"""Takes complete backups of a running member (kvstore/backup/archive.py).
+
+A backup is read from a checkpoint, in a thread. The checkpoint consists of hard links, so it takes disk space only as
+the store drops files that the checkpoint still has. Each link is therefore removed as soon as its file has been read,
+and a backup is abandoned if the disk gets full or its reader stalls.
+"""
+
+import asyncio
+import shutil
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Final, final
+
+import structlog
+
+from kvstore.backup import codec, disk
+from kvstore.backup.archive import KIND, Header
+from kvstore.backup.bucket import Bucket
+from kvstore.backup.codec import BackupError
+from kvstore.errors import Code, KvError
+from kvstore.mvcc.slices import in_thread
+from kvstore.mvcc.store import StoreError
+from kvstore.server.data.snapshots import Snapshots
+from kvstore.server.replica import Replica
+from kvstore.version import VERSION
+
+log = structlog.get_logger(__name__)
+
+BACKUPS_MAX: Final = 2  # at the same time; each takes up to a core
+STALL_SECONDS: Final = 600.0
+CHECK_SECONDS: Final = 0.25
+CONFIRM_SECONDS: Final = 3.0  # how long to wait for a majority to confirm that this member is up to date
+
+BUSY: Final = KvError(
+    Code.RESOURCE_EXHAUSTED, f"kvstore: this member is already taking {BACKUPS_MAX} backups; try again later"
+)
+
+
+@final
+class _Checkpoint:
+    """The files of a backup that is under way."""
+
+    def __init__(self, folder: Path, header: Header) -> None:
+        self.folder = folder
+        self.header = header
+        self.remaining = header.store_bytes
+        self.read_at = time.monotonic()
+        self.abandoned = ""  # the reason
+
+    def encoded(self, key: bytes | None) -> Iterator[bytes]:
+        """Yield the backup file. Blocks. Raises BackupError."""
+        return codec.encode(KIND, self.header.to_json(), self._pieces(), key)
+
+    def _pieces(self) -> Iterator[bytes]:
+        for name, size in self.header.files.items():
+            try:
+                for offset in range(0, size, codec.PIECE_BYTES):
+                    yield self._read(name, offset, min(codec.PIECE_BYTES, size - offset))
+                (self.folder / name).unlink(missing_ok=True)
+            except OSError as error:
+                raise BackupError(self.abandoned or f"cannot read {name} of the store: {error.strerror}") from error
+
+    def _read(self, name: str, offset: int, size: int) -> bytes:
+        if self.abandoned:
+            raise BackupError(self.abandoned)
+        with (self.folder / name).open("rb") as file:  # kept open, it would take space after the backup is abandoned
+            file.seek(offset)
+            data = file.read(size)
+        if len(data) != size:
+            raise BackupError(f"{name} of the store has become shorter")
+        self.remaining -= size
+        self.read_at = time.monotonic()
+        return data
+
+    async def guard(self) -> None:
+        """Abandon the backup before it harms the member."""
+        try:
+            while time.monotonic() - self.read_at < STALL_SECONDS:
+                await asyncio.sleep(CHECK_SECONDS)
+                disk.check_room(self.folder, 0)
+            await self.remove(f"the backup was abandoned, because nothing was read for {STALL_SECONDS:.0f} s")
+        except BackupError as error:
+            await self.remove(f"the backup was abandoned: {error}")
+        log.warning("abandoned a backup", reason=self.abandoned)
+
+    async def remove(self, reason: str) -> None:
+        self.abandoned = self.abandoned or reason
+        await in_thread(lambda: shutil.rmtree(self.folder, ignore_errors=True))
+
+
+@final
+class Backups:
+    """The complete backups of one member. Call it on the event loop only."""
+
+    def __init__(self, replica: Replica, snapshots: Snapshots) -> None:
+        self._replica = replica
+        self._snapshots = snapshots
+        self._running: set[object] = set()
+
+    def key(self) -> bytes | None:
+        """Read the key in --backup-key-file. Raises BackupError."""
+        return codec.read_key(self._replica.config.backup_key_file)
+
+    async def write(self, bucket: Bucket, key: bytes | None = None) -> Header:
+        """Store a backup under the `file_name` of the returned header. Raises KvError, BackupError."""
+        async with self._checkpoint() as checkpoint:
+            await asyncio.to_thread(bucket.put, checkpoint.header.file_name, checkpoint.encoded(key))
+        return checkpoint.header
+
+    async def stream(self) -> AsyncGenerator[tuple[bytes, int], None]:
+        """Yield an unencrypted backup in parts, with the bytes of the store that remain after each. Raises KvError."""
+        try:
+            async with self._checkpoint() as checkpoint:
+                parts = checkpoint.encoded(None)
+                while (part := await in_thread(lambda: next(parts, None))) is not None:
+                    yield part, checkpoint.remaining
+        except BackupError as error:
+            raise KvError(Code.ABORTED, f"kvstore: {error}") from error
+
+    @asynccontextmanager
+    async def _checkpoint(self) -> AsyncIterator[_Checkpoint]:
+        if len(self._running) >= BACKUPS_MAX:
+            raise BUSY.fresh()
+        self._running.add(slot := object())
+        try:
+            checkpoint = await self._take()
+            guard = asyncio.create_task(checkpoint.guard())
+            guard.add_done_callback(lambda _: self._running.discard(slot))  # a stalled reader may never return
+            try:
+                yield checkpoint
+            finally:
+                guard.cancel()
+                await checkpoint.remove("the backup was cancelled")
+        finally:
+            self._running.discard(slot)
+        log.info("took a backup", revision=checkpoint.header.revision, bytes=checkpoint.header.store_bytes)
+
+    async def _take(self) -> _Checkpoint:
+        replica = self._replica
+        disk.check_room(replica.config.data_dir, 0)
+        is_current = False
+        with suppress(KvError, TimeoutError):  # the last member that is left can still be backed up
+            await asyncio.wait_for(replica.linearizable(), CONFIRM_SECONDS)
+            is_current = True
+        try:
+            folder = await self._snapshots.checkpoint()
+        except StoreError as error:
+            raise BackupError(str(error)) from error
+        state = replica.store.state  # nothing has been applied since the checkpoint, because nothing was awaited
+        header = Header(
+            cluster_id=replica.cluster_id,
+            member=replica.config.name,
+            index=state.applied_index,
+            term=state.applied_term,
+            revision=state.revision,
+            compact_revision=state.compact_revision,
+            time_ns=replica.agreed_time(),
+            version=VERSION,
+            is_current=is_current,
+            files={path.name: path.stat().st_size for path in sorted(folder.iterdir())},
+        )
+        return _Checkpoint(folder, header)
