@@ -305,6 +305,7 @@ class MemberPublish(_message.Message):
     INSTANCE_FIELD_NUMBER: _builtins.int
     INVITATION_FIELD_NUMBER: _builtins.int
     VOTERS_WANTED_FIELD_NUMBER: _builtins.int
+    TIMELINE_FIELD_NUMBER: _builtins.int
     member: _builtins.int
     name: _builtins.str
     instance: _builtins.int
@@ -319,6 +320,10 @@ class MemberPublish(_message.Message):
         that it has given out
         """
 
+    @_builtins.property
+    def timeline(self) -> Global___TimelineChange:
+        """from feature level 2 on"""
+
     def __init__(
         self,
         *,
@@ -328,16 +333,41 @@ class MemberPublish(_message.Message):
         instance: _builtins.int = ...,
         invitation: Global___Invitation | None = ...,
         voters_wanted: _builtins.int | None = ...,
+        timeline: Global___TimelineChange | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_voters_wanted", b"_voters_wanted", "invitation", b"invitation", "voters_wanted", b"voters_wanted"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_voters_wanted", b"_voters_wanted", "invitation", b"invitation", "timeline", b"timeline", "voters_wanted", b"voters_wanted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_voters_wanted", b"_voters_wanted", "client_urls", b"client_urls", "instance", b"instance", "invitation", b"invitation", "member", b"member", "name", b"name", "voters_wanted", b"voters_wanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_voters_wanted", b"_voters_wanted", "client_urls", b"client_urls", "instance", b"instance", "invitation", b"invitation", "member", b"member", "name", b"name", "timeline", b"timeline", "voters_wanted", b"voters_wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__voters_wanted: _TypeAlias = _typing.Literal["voters_wanted"]  # noqa: Y015
     _WhichOneofArgType__voters_wanted: _TypeAlias = _typing.Literal["_voters_wanted", b"_voters_wanted"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__voters_wanted) -> _WhichOneofReturnType__voters_wanted | None: ...
 
 Global___MemberPublish: _TypeAlias = MemberPublish  # noqa: Y015
+
+@_typing.final
+class TimelineChange(_message.Message):
+    """Names the folder to which the cluster's log is shipped. It has no effect unless the current name is `replaces`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    REPLACES_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    replaces: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        replaces: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "replaces", b"replaces"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TimelineChange: _TypeAlias = TimelineChange  # noqa: Y015
 
 @_typing.final
 class Invitation(_message.Message):

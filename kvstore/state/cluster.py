@@ -9,8 +9,8 @@ that is added later comes from its URLs and the time, so that no id is used twic
     MemberUpdateRequest           changes the peer URLs: an ordinary request
     MemberPublish                 sets the name, client URLs and instance of a started member
 
-A publication may also carry an invitation, which is the hash of a token with which one new member may join, or the
-target number of voters.
+A publication may also carry an invitation, which is the hash of a token with which one new member may join, the
+target number of voters, or the name of the timeline under which the log is shipped (server/recovery/timeline.py).
 
 The instance shows whether a member still has its disk. A member that restarts with an empty directory has lost votes
 and entries that it acknowledged, so its MemberPublish is refused. The ids of removed members are kept for ever, and a
@@ -30,7 +30,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb import rpc_pb2
-from kvstore.pb.command_pb2 import HistoryState, Invitation, MemberChange, MemberPublish
+from kvstore.pb.command_pb2 import HistoryState, Invitation, MemberChange, MemberPublish, TimelineChange
 from kvstore.state.command import UnknownRequest
 from kvstore.state.txn import AppliedResult
 
@@ -43,6 +43,7 @@ _REMOVED_END: Final = schema.CLUSTER + b"removed0"
 _VOTERS: Final = schema.CLUSTER + b"voters"  # the target number of voters, 8 bytes; missing if it was never set
 _INVITATIONS: Final = schema.CLUSTER + b"invited/"  # + the SHA-256 of a token: its expiry time, 8 bytes
 _INVITATIONS_END: Final = schema.CLUSTER + b"invited0"
+_TIMELINE: Final = schema.CLUSTER + b"timeline"  # its name; missing until a member ships the log
 
 OTHER_INSTANCE: Final = KvError(
     Code.FAILED_PRECONDITION, "etcdserver: the member has started from another data directory before"
@@ -152,6 +153,10 @@ class ClusterTable:
         row = self._store.get(_VOTERS)
         return 0 if row is None else schema.unpack_u64(row)
 
+    def timeline(self) -> str:
+        """Return the name under which the log is shipped, or "" if there is none yet."""
+        return (self._store.get(_TIMELINE) or b"").decode()
+
     def first(self) -> list[Member]:
         """The members that the cluster began with."""
         row = self._store.get(_FIRST_ROW)
@@ -195,7 +200,14 @@ def apply_publish(group: WriteGroup, publish: MemberPublish) -> AppliedResult | 
         _invite(group, publish.invitation)
     if publish.HasField("voters_wanted"):
         group.put_cluster_row(_VOTERS, schema.pack_u64(publish.voters_wanted))
+    if publish.HasField("timeline") and group.feature_level >= schema.LEVEL_DELIVERY:
+        _change_timeline(group, publish.timeline)
     return AppliedResult(group.current_revision, b"")
+
+
+def _change_timeline(group: WriteGroup, change: TimelineChange) -> None:
+    if (group.get_cluster_row(_TIMELINE) or b"") == change.replaces.encode():
+        group.put_cluster_row(_TIMELINE, change.name.encode())
 
 
 def _invite(group: WriteGroup, invitation: Invitation) -> None:
@@ -239,6 +251,28 @@ def apply_configuration(group: WriteGroup, data: bytes, context: bytes, joint: b
         group.put_cluster_row(_REMOVED + schema.pack_u64(change.member.ID), b"")
     else:
         raise UnknownRequest(f"unknown membership change {change.op}: upgrade this member")
+
+
+def replace_members(group: WriteGroup, cluster: int, members: list[Member], *, is_same_cluster: bool) -> None:
+    """Make these the only members, outside of the log. Every member must begin with the resulting store.
+
+    is_same_cluster: the members that are left out count as removed. Otherwise nothing about them is kept.
+    """
+    before = _members(group)
+    ranges = [(_MEMBERS, _MEMBERS_END), (_INVITATIONS, _INVITATIONS_END)]
+    rows = [_VOTERS, _TIMELINE, schema.META_CONFIGURATION]
+    if is_same_cluster:
+        _keep_first(group, before)
+        for id_ in before.keys() - {member.id for member in members}:
+            group.put_cluster_row(_REMOVED + schema.pack_u64(id_), b"")
+    else:
+        ranges += [(_REMOVED, _REMOVED_END), (schema.META_SEEN, schema.after(schema.META_SEEN))]
+        rows.append(_FIRST_ROW)
+    for row in rows + [row for low, high in ranges for row, _ in group.cluster_rows(low, high)]:
+        group.delete_cluster_row(row)
+    group.put_cluster_row(_ID_ROW, schema.pack_u64(cluster))
+    for member in members:
+        group.put_cluster_row(_row(member.id), _encode(member))
 
 
 def _members(group: WriteGroup) -> dict[int, Member]:
