@@ -159,6 +159,7 @@ METHODS: Final[dict[str, Rule]] = {
     "/kvstore.v1.Peers/Repair": root,
     "/kvstore.v1.Peers/Time": any_user,
     "/kvstore.v1.Peers/CorrectTime": root,
+    "/kvstore.v1.Peers/Backup": root,
     "/kvstore.v1.Tasks/Submit": keys,
     "/kvstore.v1.Tasks/Work": by_message,
     "/kvstore.v1.Tasks/Complete": keys,

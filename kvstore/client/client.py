@@ -358,6 +358,20 @@ class Client(TopicClient):
         if last != digest.digest():
             raise DataLoss("the received snapshot is corrupt or incomplete")
 
+    async def backup(self, endpoint: str | None = None, *, timeout: float = 60.0) -> AsyncGenerator[SnapshotPart, None]:
+        """Stream a complete, unencrypted backup of a member. Concatenate the `blob` of each part to obtain the file.
+
+        endpoint: the address of the member, or None for any member.
+        timeout: the seconds to wait for each part.
+
+        A part's `remaining` counts the bytes of the store before compression. Raises `Unavailable` if the connection
+        breaks; the download cannot be resumed.
+        """
+        stream = await self._calls.open(lambda e: e.peers.Backup, peer_pb2.BackupRequest(), timeout, endpoint)
+        async with aclosing(stream.messages(timeout)) as messages:
+            async for message in messages:
+                yield SnapshotPart.of(message)
+
     async def alarms(self, *, timeout: float | None = None) -> AlarmList:
         """Return the active alarms.
 

@@ -383,6 +383,7 @@ class SyncClient(Blocking[Client]):
     status = blocking(Client.status)
     hash_kv = blocking(Client.hash_kv)
     snapshot = iterating(Client.snapshot)
+    backup = iterating(Client.backup)
     alarms = blocking(Client.alarms)
     alarm_disarm = blocking(Client.alarm_disarm)
     defragment = blocking(Client.defragment)

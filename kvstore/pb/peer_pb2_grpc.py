@@ -700,6 +700,11 @@ class PeersStub:
                 request_serializer=kvstore_dot_v1_dot_peer__pb2.CorrectTimeRequest.SerializeToString,
                 response_deserializer=kvstore_dot_v1_dot_peer__pb2.CorrectTimeResponse.FromString,
                 _registered_method=True)
+        self.Backup = channel.unary_stream(
+                '/kvstore.v1.Peers/Backup',
+                request_serializer=kvstore_dot_v1_dot_peer__pb2.BackupRequest.SerializeToString,
+                response_deserializer=etcdserverpb_dot_rpc__pb2.SnapshotResponse.FromString,
+                _registered_method=True)
 
 
 class PeersServicer:
@@ -755,6 +760,14 @@ class PeersServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Backup(self, request, context):
+        """A complete, unencrypted backup of this member. The blobs together are the file (kvstore/backup/archive.py), and
+        remaining_bytes counts the store's bytes before compression.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_PeersServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -792,6 +805,11 @@ def add_PeersServicer_to_server(servicer, server):
                     servicer.CorrectTime,
                     request_deserializer=kvstore_dot_v1_dot_peer__pb2.CorrectTimeRequest.FromString,
                     response_serializer=kvstore_dot_v1_dot_peer__pb2.CorrectTimeResponse.SerializeToString,
+            ),
+            'Backup': grpc.unary_stream_rpc_method_handler(
+                    servicer.Backup,
+                    request_deserializer=kvstore_dot_v1_dot_peer__pb2.BackupRequest.FromString,
+                    response_serializer=etcdserverpb_dot_rpc__pb2.SnapshotResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -984,6 +1002,33 @@ class Peers:
             '/kvstore.v1.Peers/CorrectTime',
             kvstore_dot_v1_dot_peer__pb2.CorrectTimeRequest.SerializeToString,
             kvstore_dot_v1_dot_peer__pb2.CorrectTimeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Backup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/kvstore.v1.Peers/Backup',
+            kvstore_dot_v1_dot_peer__pb2.BackupRequest.SerializeToString,
+            etcdserverpb_dot_rpc__pb2.SnapshotResponse.FromString,
             options,
             channel_credentials,
             insecure,

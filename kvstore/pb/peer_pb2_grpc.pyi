@@ -254,6 +254,10 @@ class PeersStub:
     """The cluster's time and the skew of each member's clock. The asked member measures the others."""
     CorrectTime: _grpc.UnaryUnaryMultiCallable[_peer_pb2.CorrectTimeRequest, _peer_pb2.CorrectTimeResponse]
     """Sets a cluster time that has run ahead back to the time that a majority of the voters agrees on."""
+    Backup: _grpc.UnaryStreamMultiCallable[_peer_pb2.BackupRequest, _rpc_pb2.SnapshotResponse]
+    """A complete, unencrypted backup of this member. The blobs together are the file (kvstore/backup/archive.py), and
+    remaining_bytes counts the store's bytes before compression.
+    """
 
 @_typing.type_check_only
 class PeersAsyncStub(PeersStub):
@@ -274,6 +278,10 @@ class PeersAsyncStub(PeersStub):
     """The cluster's time and the skew of each member's clock. The asked member measures the others."""
     CorrectTime: _aio.UnaryUnaryMultiCallable[_peer_pb2.CorrectTimeRequest, _peer_pb2.CorrectTimeResponse]  # type: ignore[assignment]
     """Sets a cluster time that has run ahead back to the time that a majority of the voters agrees on."""
+    Backup: _aio.UnaryStreamMultiCallable[_peer_pb2.BackupRequest, _rpc_pb2.SnapshotResponse]  # type: ignore[assignment]
+    """A complete, unencrypted backup of this member. The blobs together are the file (kvstore/backup/archive.py), and
+    remaining_bytes counts the store's bytes before compression.
+    """
 
 class PeersServicer(metaclass=_abc_1.ABCMeta):
     """For clients, on their port."""
@@ -333,5 +341,15 @@ class PeersServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.CorrectTimeResponse, _abc.Awaitable[_peer_pb2.CorrectTimeResponse]]:
         """Sets a cluster time that has run ahead back to the time that a majority of the voters agrees on."""
+
+    @_abc_1.abstractmethod
+    def Backup(
+        self,
+        request: _peer_pb2.BackupRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_rpc_pb2.SnapshotResponse], _abc.AsyncIterator[_rpc_pb2.SnapshotResponse]]:
+        """A complete, unencrypted backup of this member. The blobs together are the file (kvstore/backup/archive.py), and
+        remaining_bytes counts the store's bytes before compression.
+        """
 
 def add_PeersServicer_to_server(servicer: PeersServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -36,6 +36,7 @@ from kvstore.mvcc.watch import WatchHub, WatchLimits
 from kvstore.pb import rpc_pb2
 from kvstore.pb.command_pb2 import MemberPublish
 from kvstore.server.auth import Auth
+from kvstore.server.data.backups import Backups
 from kvstore.server.data.catching_up import CatchUp
 from kvstore.server.data.directory import OpenMember
 from kvstore.server.data.sharing import StateSource
@@ -161,6 +162,7 @@ class KvServer:
         self.housekeeper = Housekeeper(member.store, self.compactor, config.snapshot_count)
         self.snapshots = Snapshots(member.store, member.folders, self.cluster_id)
         self.state_source = StateSource(self, calls, self.snapshots, self.peers.traffic)
+        self.backups = Backups(self, self.snapshots)
         self.snapshot_files = SnapshotFiles(member.store, member.cluster, member.folders.path)
         self.node = Node(
             node_config(self.member_id, config),

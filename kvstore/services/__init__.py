@@ -109,6 +109,7 @@ LEARNER_METHODS = frozenset(
         "/etcdserverpb.KV/Range",
         "/etcdserverpb.Maintenance/Status",
         "/etcdserverpb.Maintenance/Snapshot",
+        "/kvstore.v1.Peers/Backup",
         "/kvstore.v1.Peers/List",
     )
 )

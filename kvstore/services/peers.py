@@ -1,9 +1,12 @@
-"""kvstore.v1.Peers: the status of all members, invitations, consistency checks, repair and the cluster time."""
+"""kvstore.v1.Peers: the status of all members, invitations, consistency checks, repair, backups and the cluster time."""
 
+from collections.abc import AsyncIterator
+from contextlib import aclosing
 from typing import Any
 
 from kvstore.errors import MEMBER_NOT_FOUND
 from kvstore.pb.peer_pb2 import (
+    BackupRequest,
     CheckedMember,
     CheckRequest,
     CheckResponse,
@@ -22,10 +25,11 @@ from kvstore.pb.peer_pb2 import (
     TimeResponse,
 )
 from kvstore.pb.peer_pb2_grpc import PeersServicer
+from kvstore.pb.rpc_pb2 import SnapshotResponse
 from kvstore.server.maintenance.comparison import NOBODY
 from kvstore.server.members.features import VOTER_TARGET
 from kvstore.server.server import KvServer
-from kvstore.services.permissions import check_root, identify
+from kvstore.services.permissions import check_root, identify, while_allowed
 
 
 class PeersService(PeersServicer):
@@ -67,6 +71,12 @@ class PeersService(PeersServicer):
         who = identify(self._server, context)
         corrected = await self._server.clocks.correct(who.user, who.revision)
         return CorrectTimeResponse(header=self._server.header_message(0), corrected=corrected)
+
+    @while_allowed(lambda table, who, _: table.refuse_root(who))
+    async def Backup(self, request: BackupRequest, context: Any) -> AsyncIterator[SnapshotResponse]:
+        async with aclosing(self._server.backups.stream()) as parts:
+            async for blob, remaining in parts:
+                yield SnapshotResponse(blob=blob, remaining_bytes=remaining)
 
     async def Repair(self, request: RepairRequest, context: Any) -> RepairResponse:
         if self._server.peers.row(request.member) is None:

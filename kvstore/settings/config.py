@@ -115,6 +115,7 @@ class ServerConfig:
     lease_checkpoint: bool = False
     backup_dir: Path | None = None
     backup_url: str = ""
+    backup_key_file: Path | None = None
     initial_corrupt_check: bool = False
     corrupt_check_time: float = 0.0  # seconds; 0: never
     repair_from_peers: bool = False
@@ -403,6 +404,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         auth=_auth(values),
         backup_dir=values.path("backup-dir"),
         backup_url=_backup_url(values),
+        backup_key_file=values.path("backup-key-file"),
         repair_from_peers=values.boolean("repair-from-peers"),
         lease_checkpoint=values.boolean("experimental-enable-lease-checkpoint"),
         auto_compaction_mode=values.text("auto-compaction-mode"),

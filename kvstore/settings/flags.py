@@ -33,6 +33,13 @@ _SERVED: Final = [
         "URL to upload the backups in --backup-dir to: s3://BUCKET/FOLDER. Requires kvstore-raft[s3].",
         MEMBER,
     ),
+    Setting(
+        "backup-key-file",
+        "path",
+        "",
+        "File with the key that encrypts what is written to --backup-dir and --backup-url: 64 hexadecimal digits.",
+        MEMBER,
+    ),
     Setting("config-file", "path", "", "YAML file with settings. Its keys are the names of these flags.", MEMBER),
     Setting("listen-client-urls", "urls", LOCAL_CLIENT, "URLs to listen on for client traffic.", MEMBER),
     Setting("listen-peer-urls", "urls", LOCAL_PEER, "URLs to listen on for peer traffic.", MEMBER),

@@ -287,8 +287,8 @@ class Snapshots:
         self._writer = self._new_writer()
         self._removals: set[asyncio.Task[None]] = set()
 
-    async def take(self) -> FolderReader:
-        """Take a snapshot of the present state. Raises StoreError, OSError."""
+    async def checkpoint(self) -> Path:
+        """Return a new folder with a checkpoint of the state as it is on return. Raises StoreError."""
         await fail_async("snapshotBeforeCheckpoint")
         for _ in range(FLUSHES_MAX):  # the checkpoint stops the loop while it writes what has come during the last one
             before = self._store.totals.rows_bytes
@@ -297,9 +297,13 @@ class Snapshots:
                 break
         self._taken += 1
         folder = self._folders.checkpoint(self._taken)
-        # There is no `await` between the next two lines, so the checkpoint is exactly this state.
-        state = self._store.state
         self._store.engine.checkpoint(folder)
+        return folder
+
+    async def take(self) -> FolderReader:
+        """Take a snapshot of the present state. Raises StoreError, OSError."""
+        folder = await self.checkpoint()
+        state = self._store.state
         reader = FolderReader(folder, state.applied_index, state.applied_term, configuration_of(self._store))
         try:
             await fail_async("snapshotAfterCheckpoint")

@@ -129,7 +129,7 @@ class Case:
         return f"{self.method.rpartition('.')[2]} {self.name}"
 
 
-_QUESTIONS = ("Status", "List", "Get", "Hash", "HashKV", "Snapshot", "TimeToLive", "Leases")
+_QUESTIONS = ("Status", "List", "Get", "Hash", "HashKV", "Snapshot", "Backup", "TimeToLive", "Leases")
 
 
 class Side:
@@ -421,6 +421,7 @@ def admin_cases() -> list[Case]:
         Case("/kvstore.v1.Peers/SetVoters", "", ROOT, _unary(PEERS, "SetVoters", peer_pb2.SetVotersRequest())),
         Case("/kvstore.v1.Peers/Invite", "", ROOT, _unary(PEERS, "Invite", peer_pb2.InviteRequest())),
         Case("/kvstore.v1.Peers/CorrectTime", "", ROOT, _unary(PEERS, "CorrectTime", peer_pb2.CorrectTimeRequest())),
+        Case("/kvstore.v1.Peers/Backup", "", ROOT, _first(PEERS, "Backup", peer_pb2.BackupRequest())),
         Case("/kvstore.v1.Peers/Check", "", ROOT, _unary(PEERS, "Check", peer_pb2.CheckRequest())),
         Case("/kvstore.v1.Peers/Repair", "nobody", ROOT, _unary(PEERS, "Repair", peer_pb2.RepairRequest(member=1))),
         case("Cluster", CLUSTER, "MemberAdd", pb.MemberAddRequest(peerURLs=["http://p:1"])),

@@ -28,7 +28,7 @@ FOR_ROOT: Final = (
     *_methods("Auth", "AuthEnable AuthDisable UserList RoleList"),
     *_methods("Cluster", "MemberAdd MemberRemove MemberUpdate MemberPromote"),
     *_methods("Maintenance", "Defragment Hash HashKV Snapshot MoveLeader Downgrade"),
-    *_methods("Peers", "SetVoters Invite Check Repair CorrectTime"),
+    *_methods("Peers", "SetVoters Invite Check Repair CorrectTime Backup"),
 )
 
 
