@@ -700,8 +700,10 @@ class HistoryCommand(_message.Message):
     BUDGET_FIELD_NUMBER: _builtins.int
     FORGET_FIELD_NUMBER: _builtins.int
     FORGET_BY_KEY_FIELD_NUMBER: _builtins.int
+    UNREAD_BYTES_FIELD_NUMBER: _builtins.int
     forget: _builtins.int
     """everything before this revision"""
+    unread_bytes: _builtins.int
     @_builtins.property
     def budget(self) -> _history_pb2.HistoryBudget: ...
     @_builtins.property
@@ -712,12 +714,13 @@ class HistoryCommand(_message.Message):
         budget: _history_pb2.HistoryBudget | None = ...,
         forget: _builtins.int = ...,
         forget_by_key: Global___HistoryHorizon | None = ...,
+        unread_bytes: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "forget", b"forget", "forget_by_key", b"forget_by_key", "op", b"op"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "forget", b"forget", "forget_by_key", b"forget_by_key", "op", b"op", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "forget", b"forget", "forget_by_key", b"forget_by_key", "op", b"op"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "forget", b"forget", "forget_by_key", b"forget_by_key", "op", b"op", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["budget", "forget", "forget_by_key"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["budget", "forget", "forget_by_key", "unread_bytes"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -732,8 +735,11 @@ class HistoryState(_message.Message):
     FIRST_REVISION_FIELD_NUMBER: _builtins.int
     BUDGET_FIELD_NUMBER: _builtins.int
     HORIZON_FIELD_NUMBER: _builtins.int
+    UNREAD_BYTES_FIELD_NUMBER: _builtins.int
     first_revision: _builtins.int
     """the oldest state that is known; 0: nothing was forgotten"""
+    unread_bytes: _builtins.int
+    """as in HistoryBudgetResponse; missing: nobody has set it"""
     @_builtins.property
     def budget(self) -> _history_pb2.HistoryBudget:
         """missing: nobody has set one"""
@@ -748,12 +754,15 @@ class HistoryState(_message.Message):
         first_revision: _builtins.int = ...,
         budget: _history_pb2.HistoryBudget | None = ...,
         horizon: Global___HistoryHorizon | None = ...,
+        unread_bytes: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "horizon", b"horizon"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "budget", b"budget", "horizon", b"horizon", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "first_revision", b"first_revision", "horizon", b"horizon"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "budget", b"budget", "first_revision", b"first_revision", "horizon", b"horizon", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__unread_bytes: _TypeAlias = _typing.Literal["unread_bytes"]  # noqa: Y015
+    _WhichOneofArgType__unread_bytes: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__unread_bytes) -> _WhichOneofReturnType__unread_bytes | None: ...
 
 Global___HistoryState: _TypeAlias = HistoryState  # noqa: Y015
 

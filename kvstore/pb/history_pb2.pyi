@@ -519,6 +519,9 @@ class HistoryBudgetRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     BUDGET_FIELD_NUMBER: _builtins.int
+    UNREAD_BYTES_FIELD_NUMBER: _builtins.int
+    unread_bytes: _builtins.int
+    """sets the limit of that name in the response; missing: it stays"""
     @_builtins.property
     def budget(self) -> Global___HistoryBudget:
         """missing: change nothing"""
@@ -527,12 +530,15 @@ class HistoryBudgetRequest(_message.Message):
         self,
         *,
         budget: Global___HistoryBudget | None = ...,
+        unread_bytes: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "budget", b"budget", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "budget", b"budget", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__unread_bytes: _TypeAlias = _typing.Literal["unread_bytes"]  # noqa: Y015
+    _WhichOneofArgType__unread_bytes: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__unread_bytes) -> _WhichOneofReturnType__unread_bytes | None: ...
 
 Global___HistoryBudgetRequest: _TypeAlias = HistoryBudgetRequest  # noqa: Y015
 
@@ -549,6 +555,7 @@ class HistoryBudgetResponse(_message.Message):
     DISK_BYTES_FIELD_NUMBER: _builtins.int
     FULL_SECONDS_FIELD_NUMBER: _builtins.int
     WHOLE_REVISION_FIELD_NUMBER: _builtins.int
+    UNREAD_BYTES_FIELD_NUMBER: _builtins.int
     is_default: _builtins.bool
     """nobody has set it: it follows from the quota"""
     bytes: _builtins.int
@@ -563,6 +570,8 @@ class HistoryBudgetResponse(_message.Message):
     """until the disk of that member is full, if all goes on like this; 0: it will not be"""
     whole_revision: _builtins.int
     """the oldest state that is known of all keys; 0: the member knows no prefixes"""
+    unread_bytes: _builtins.int
+    """how much history beyond the budget is kept for what subscriptions have not read"""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -579,12 +588,15 @@ class HistoryBudgetResponse(_message.Message):
         disk_bytes: _builtins.int = ...,
         full_seconds: _builtins.int = ...,
         whole_revision: _builtins.int = ...,
+        unread_bytes: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "budget", b"budget", "header", b"header", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "bytes", b"bytes", "disk_bytes", b"disk_bytes", "first_revision", b"first_revision", "first_time", b"first_time", "full_seconds", b"full_seconds", "header", b"header", "is_default", b"is_default", "whole_revision", b"whole_revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "budget", b"budget", "bytes", b"bytes", "disk_bytes", b"disk_bytes", "first_revision", b"first_revision", "first_time", b"first_time", "full_seconds", b"full_seconds", "header", b"header", "is_default", b"is_default", "unread_bytes", b"unread_bytes", "whole_revision", b"whole_revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__unread_bytes: _TypeAlias = _typing.Literal["unread_bytes"]  # noqa: Y015
+    _WhichOneofArgType__unread_bytes: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__unread_bytes) -> _WhichOneofReturnType__unread_bytes | None: ...
 
 Global___HistoryBudgetResponse: _TypeAlias = HistoryBudgetResponse  # noqa: Y015
 

@@ -1183,6 +1183,11 @@ class Subscription(_message.Message):
     MISSED_REVISION_FIELD_NUMBER: _builtins.int
     QUEUE_FIELD_NUMBER: _builtins.int
     UNREAD_FIELD_NUMBER: _builtins.int
+    DEFERRED_FIELD_NUMBER: _builtins.int
+    DEFERRALS_FIELD_NUMBER: _builtins.int
+    CHECKED_FIELD_NUMBER: _builtins.int
+    GAP_FIELD_NUMBER: _builtins.int
+    GAPS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     key: _builtins.bytes
     """as in RangeRequest; key and range_end "\\0": every key"""
@@ -1202,6 +1207,10 @@ class Subscription(_message.Message):
     """the history had forgotten changes before this revision when their turn came; 0: none"""
     unread: _builtins.int
     """changes that are not in the queue yet, counted up to 10,000"""
+    deferrals: _builtins.int
+    """how often `deferred` has changed"""
+    gaps: _builtins.int
+    """how often unread changes were pruned"""
     @_builtins.property
     def place(self) -> _history_pb2.Place:
         """What the cluster knows of it. In a request to set it this is ignored.
@@ -1211,6 +1220,18 @@ class Subscription(_message.Message):
     @_builtins.property
     def queue(self) -> Global___TaskQueue:
         """how many changes wait for readers, are read or are parked (`dead`)"""
+
+    @_builtins.property
+    def deferred(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeferredKey]:
+        """busy keys of a group, whose messages are dispatched separately"""
+
+    @_builtins.property
+    def checked(self) -> Global___CheckedSpan:
+        """missing: retention has not examined the subscription at this offset"""
+
+    @_builtins.property
+    def gap(self) -> Global___Gap:
+        """the newest gap"""
 
     def __init__(
         self,
@@ -1229,16 +1250,154 @@ class Subscription(_message.Message):
         missed_revision: _builtins.int = ...,
         queue: Global___TaskQueue | None = ...,
         unread: _builtins.int = ...,
+        deferred: _abc.Iterable[Global___DeferredKey] | None = ...,
+        deferrals: _builtins.int = ...,
+        checked: Global___CheckedSpan | None = ...,
+        gap: Global___Gap | None = ...,
+        gaps: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "place", b"place", "queue", b"queue", "retries", b"retries"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "checked", b"checked", "gap", b"gap", "place", b"place", "queue", b"queue", "retries", b"retries"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "backoff_max_ms", b"backoff_max_ms", "backoff_ms", b"backoff_ms", "id", b"id", "key", b"key", "kind", b"kind", "missed_revision", b"missed_revision", "name", b"name", "pattern", b"pattern", "place", b"place", "queue", b"queue", "range_end", b"range_end", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "unread", b"unread"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "backoff_max_ms", b"backoff_max_ms", "backoff_ms", b"backoff_ms", "checked", b"checked", "deferrals", b"deferrals", "deferred", b"deferred", "gap", b"gap", "gaps", b"gaps", "id", b"id", "key", b"key", "kind", b"kind", "missed_revision", b"missed_revision", "name", b"name", "pattern", b"pattern", "place", b"place", "queue", b"queue", "range_end", b"range_end", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "unread", b"unread"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__retries: _TypeAlias = _typing.Literal["retries"]  # noqa: Y015
     _WhichOneofArgType__retries: _TypeAlias = _typing.Literal["_retries", b"_retries"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__retries) -> _WhichOneofReturnType__retries | None: ...
 
 Global___Subscription: _TypeAlias = Subscription  # noqa: Y015
+
+@_typing.final
+class DeferredKey(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ORDER_FIELD_NUMBER: _builtins.int
+    PLACE_FIELD_NUMBER: _builtins.int
+    order: _builtins.bytes
+    """as in Task"""
+    @_builtins.property
+    def place(self) -> _history_pb2.Place:
+        """the key's messages up to here have been dispatched"""
+
+    def __init__(
+        self,
+        *,
+        order: _builtins.bytes = ...,
+        place: _history_pb2.Place | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["place", b"place"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["order", b"order", "place", b"place"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeferredKey: _TypeAlias = DeferredKey  # noqa: Y015
+
+@_typing.final
+class CheckedSpan(_message.Message):
+    """Between these two points there is no change that the subscription wants, except in its gap."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AFTER_FIELD_NUMBER: _builtins.int
+    BEFORE_REVISION_FIELD_NUMBER: _builtins.int
+    before_revision: _builtins.int
+    @_builtins.property
+    def after(self) -> _history_pb2.Place: ...
+    def __init__(
+        self,
+        *,
+        after: _history_pb2.Place | None = ...,
+        before_revision: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before_revision", b"before_revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckedSpan: _TypeAlias = CheckedSpan  # noqa: Y015
+
+@_typing.final
+class Gap(_message.Message):
+    """Unread changes were pruned. They were made in these revisions, inclusive."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FIRST_REVISION_FIELD_NUMBER: _builtins.int
+    LAST_REVISION_FIELD_NUMBER: _builtins.int
+    TASK_FIELD_NUMBER: _builtins.int
+    first_revision: _builtins.int
+    last_revision: _builtins.int
+    task: _builtins.str
+    """the id of the task that reports the gap to a consumer group"""
+    def __init__(
+        self,
+        *,
+        first_revision: _builtins.int = ...,
+        last_revision: _builtins.int = ...,
+        task: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_revision", b"first_revision", "last_revision", b"last_revision", "task", b"task"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Gap: _TypeAlias = Gap  # noqa: Y015
+
+@_typing.final
+class TaskSkipPrunedRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    @_builtins.property
+    def after(self) -> _history_pb2.Place:
+        """the last change that the subscriber has received"""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        after: _history_pb2.Place | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskSkipPrunedRequest: _TypeAlias = TaskSkipPrunedRequest  # noqa: Y015
+
+@_typing.final
+class TaskSkipPrunedResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    FROM_REVISION_FIELD_NUMBER: _builtins.int
+    GAP_FIELD_NUMBER: _builtins.int
+    from_revision: _builtins.int
+    @_builtins.property
+    def header(self) -> _rpc_pb2.ResponseHeader: ...
+    @_builtins.property
+    def gap(self) -> Global___Gap:
+        """missing: the subscriber has missed nothing"""
+
+    def __init__(
+        self,
+        *,
+        header: _rpc_pb2.ResponseHeader | None = ...,
+        from_revision: _builtins.int = ...,
+        gap: Global___Gap | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["gap", b"gap", "header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_revision", b"from_revision", "gap", b"gap", "header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskSkipPrunedResponse: _TypeAlias = TaskSkipPrunedResponse  # noqa: Y015
 
 @_typing.final
 class TaskSubscriptionsRequest(_message.Message):
@@ -1406,6 +1565,7 @@ class TaskCommand(_message.Message):
     SET_SUBSCRIPTION_FIELD_NUMBER: _builtins.int
     DELETE_SUBSCRIPTION_FIELD_NUMBER: _builtins.int
     FEED_FIELD_NUMBER: _builtins.int
+    CHECKED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def submit(self) -> Global___TaskSubmitRequest: ...
     @_builtins.property
@@ -1434,6 +1594,8 @@ class TaskCommand(_message.Message):
     def delete_subscription(self) -> Global___TaskDeleteSubscriptionRequest: ...
     @_builtins.property
     def feed(self) -> Global___TasksFeed: ...
+    @_builtins.property
+    def checked(self) -> Global___TasksChecked: ...
     def __init__(
         self,
         *,
@@ -1451,12 +1613,13 @@ class TaskCommand(_message.Message):
         set_subscription: Global___TaskSetSubscriptionRequest | None = ...,
         delete_subscription: Global___TaskDeleteSubscriptionRequest | None = ...,
         feed: Global___TasksFeed | None = ...,
+        checked: Global___TasksChecked | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "command", b"command", "complete", b"complete", "delete_schedule", b"delete_schedule", "delete_subscription", b"delete_subscription", "due", b"due", "fail", b"fail", "feed", b"feed", "mark", b"mark", "retry", b"retry", "set_queue", b"set_queue", "set_schedule", b"set_schedule", "set_subscription", b"set_subscription", "submit", b"submit", "work", b"work"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "checked", b"checked", "command", b"command", "complete", b"complete", "delete_schedule", b"delete_schedule", "delete_subscription", b"delete_subscription", "due", b"due", "fail", b"fail", "feed", b"feed", "mark", b"mark", "retry", b"retry", "set_queue", b"set_queue", "set_schedule", b"set_schedule", "set_subscription", b"set_subscription", "submit", b"submit", "work", b"work"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "command", b"command", "complete", b"complete", "delete_schedule", b"delete_schedule", "delete_subscription", b"delete_subscription", "due", b"due", "fail", b"fail", "feed", b"feed", "mark", b"mark", "retry", b"retry", "set_queue", b"set_queue", "set_schedule", b"set_schedule", "set_subscription", b"set_subscription", "submit", b"submit", "work", b"work"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "checked", b"checked", "command", b"command", "complete", b"complete", "delete_schedule", b"delete_schedule", "delete_subscription", b"delete_subscription", "due", b"due", "fail", b"fail", "feed", b"feed", "mark", b"mark", "retry", b"retry", "set_queue", b"set_queue", "set_schedule", b"set_schedule", "set_subscription", b"set_subscription", "submit", b"submit", "work", b"work"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["submit", "work", "complete", "fail", "cancel", "retry", "set_queue", "due", "set_schedule", "delete_schedule", "mark", "set_subscription", "delete_subscription", "feed"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["submit", "work", "complete", "fail", "cancel", "retry", "set_queue", "due", "set_schedule", "delete_schedule", "mark", "set_subscription", "delete_subscription", "feed", "checked"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -1536,10 +1699,14 @@ class TasksFeed(_message.Message):
     PLACE_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
     MISSED_REVISION_FIELD_NUMBER: _builtins.int
+    DEFERRALS_FIELD_NUMBER: _builtins.int
+    DEFERRED_FIELD_NUMBER: _builtins.int
     queue: _builtins.str
     id: _builtins.int
     """of the subscription"""
     missed_revision: _builtins.int
+    deferrals: _builtins.int
+    """must equal the subscription's"""
     @_builtins.property
     def after(self) -> _history_pb2.Place: ...
     @_builtins.property
@@ -1548,6 +1715,10 @@ class TasksFeed(_message.Message):
 
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Fed]: ...
+    @_builtins.property
+    def deferred(self) -> Global___DeferredKeys:
+        """replaces the subscription's; missing: they stay"""
+
     def __init__(
         self,
         *,
@@ -1557,14 +1728,101 @@ class TasksFeed(_message.Message):
         place: _history_pb2.Place | None = ...,
         changes: _abc.Iterable[Global___Fed] | None = ...,
         missed_revision: _builtins.int = ...,
+        deferrals: _builtins.int = ...,
+        deferred: Global___DeferredKeys | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "place", b"place"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "deferred", b"deferred", "place", b"place"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "changes", b"changes", "id", b"id", "missed_revision", b"missed_revision", "place", b"place", "queue", b"queue"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "changes", b"changes", "deferrals", b"deferrals", "deferred", b"deferred", "id", b"id", "missed_revision", b"missed_revision", "place", b"place", "queue", b"queue"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TasksFeed: _TypeAlias = TasksFeed  # noqa: Y015
+
+@_typing.final
+class DeferredKeys(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeferredKey]: ...
+    def __init__(
+        self,
+        *,
+        keys: _abc.Iterable[Global___DeferredKey] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeferredKeys: _TypeAlias = DeferredKeys  # noqa: Y015
+
+@_typing.final
+class TasksChecked(_message.Message):
+    """What retention has found out about subscriptions (kvstore/state/queues/gaps.py)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHECKS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def checks(self) -> _containers.RepeatedCompositeFieldContainer[Global___SubscriptionCheck]: ...
+    def __init__(
+        self,
+        *,
+        checks: _abc.Iterable[Global___SubscriptionCheck] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TasksChecked: _TypeAlias = TasksChecked  # noqa: Y015
+
+@_typing.final
+class SubscriptionCheck(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUEUE_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    GAPS_FIELD_NUMBER: _builtins.int
+    CHECKED_FIELD_NUMBER: _builtins.int
+    GAP_FIELD_NUMBER: _builtins.int
+    PRUNED_FIELD_NUMBER: _builtins.int
+    queue: _builtins.str
+    id: _builtins.int
+    """of the subscription"""
+    gaps: _builtins.int
+    """must equal the subscription's"""
+    @_builtins.property
+    def checked(self) -> Global___CheckedSpan: ...
+    @_builtins.property
+    def gap(self) -> Global___Gap:
+        """missing: nothing unread is pruned"""
+
+    @_builtins.property
+    def pruned(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """ids of the messages in its queue that are in the gap"""
+
+    def __init__(
+        self,
+        *,
+        queue: _builtins.str = ...,
+        id: _builtins.int = ...,
+        gaps: _builtins.int = ...,
+        checked: Global___CheckedSpan | None = ...,
+        gap: Global___Gap | None = ...,
+        pruned: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["checked", b"checked", "gap", b"gap"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checked", b"checked", "gap", b"gap", "gaps", b"gaps", "id", b"id", "pruned", b"pruned", "queue", b"queue"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SubscriptionCheck: _TypeAlias = SubscriptionCheck  # noqa: Y015
 
 @_typing.final
 class Fed(_message.Message):

@@ -100,6 +100,11 @@ class TasksStub:
                 request_serializer=kvstore_dot_v1_dot_tasks__pb2.TaskDeleteSubscriptionRequest.SerializeToString,
                 response_deserializer=kvstore_dot_v1_dot_tasks__pb2.TaskDeleteSubscriptionResponse.FromString,
                 _registered_method=True)
+        self.SkipPruned = channel.unary_unary(
+                '/kvstore.v1.Tasks/SkipPruned',
+                request_serializer=kvstore_dot_v1_dot_tasks__pb2.TaskSkipPrunedRequest.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_tasks__pb2.TaskSkipPrunedResponse.FromString,
+                _registered_method=True)
 
 
 class TasksServicer:
@@ -216,6 +221,13 @@ class TasksServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SkipPruned(self, request, context):
+        """Where an ordered subscriber continues once the history at its offset is pruned, and whether it has missed changes.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_TasksServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -303,6 +315,11 @@ def add_TasksServicer_to_server(servicer, server):
                     servicer.DeleteSubscription,
                     request_deserializer=kvstore_dot_v1_dot_tasks__pb2.TaskDeleteSubscriptionRequest.FromString,
                     response_serializer=kvstore_dot_v1_dot_tasks__pb2.TaskDeleteSubscriptionResponse.SerializeToString,
+            ),
+            'SkipPruned': grpc.unary_unary_rpc_method_handler(
+                    servicer.SkipPruned,
+                    request_deserializer=kvstore_dot_v1_dot_tasks__pb2.TaskSkipPrunedRequest.FromString,
+                    response_serializer=kvstore_dot_v1_dot_tasks__pb2.TaskSkipPrunedResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -764,6 +781,33 @@ class Tasks:
             '/kvstore.v1.Tasks/DeleteSubscription',
             kvstore_dot_v1_dot_tasks__pb2.TaskDeleteSubscriptionRequest.SerializeToString,
             kvstore_dot_v1_dot_tasks__pb2.TaskDeleteSubscriptionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SkipPruned(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.Tasks/SkipPruned',
+            kvstore_dot_v1_dot_tasks__pb2.TaskSkipPrunedRequest.SerializeToString,
+            kvstore_dot_v1_dot_tasks__pb2.TaskSkipPrunedResponse.FromString,
             options,
             channel_credentials,
             insecure,

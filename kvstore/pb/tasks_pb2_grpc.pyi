@@ -57,6 +57,8 @@ class TasksStub:
     """Subscriptions: queues that the cluster itself fills. Each change of some keys is a task, for one of many readers."""
     SetSubscription: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskSetSubscriptionRequest, _tasks_pb2.TaskSetSubscriptionResponse]
     DeleteSubscription: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskDeleteSubscriptionRequest, _tasks_pb2.TaskDeleteSubscriptionResponse]
+    SkipPruned: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskSkipPrunedRequest, _tasks_pb2.TaskSkipPrunedResponse]
+    """Where an ordered subscriber continues once the history at its offset is pruned, and whether it has missed changes."""
 
 @_typing.type_check_only
 class TasksAsyncStub(TasksStub):
@@ -87,6 +89,8 @@ class TasksAsyncStub(TasksStub):
     """Subscriptions: queues that the cluster itself fills. Each change of some keys is a task, for one of many readers."""
     SetSubscription: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskSetSubscriptionRequest, _tasks_pb2.TaskSetSubscriptionResponse]  # type: ignore[assignment]
     DeleteSubscription: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskDeleteSubscriptionRequest, _tasks_pb2.TaskDeleteSubscriptionResponse]  # type: ignore[assignment]
+    SkipPruned: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskSkipPrunedRequest, _tasks_pb2.TaskSkipPrunedResponse]  # type: ignore[assignment]
+    """Where an ordered subscriber continues once the history at its offset is pruned, and whether it has missed changes."""
 
 class TasksServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -216,5 +220,13 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
         request: _tasks_pb2.TaskDeleteSubscriptionRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_tasks_pb2.TaskDeleteSubscriptionResponse, _abc.Awaitable[_tasks_pb2.TaskDeleteSubscriptionResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def SkipPruned(
+        self,
+        request: _tasks_pb2.TaskSkipPrunedRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_tasks_pb2.TaskSkipPrunedResponse, _abc.Awaitable[_tasks_pb2.TaskSkipPrunedResponse]]:
+        """Where an ordered subscriber continues once the history at its offset is pruned, and whether it has missed changes."""
 
 def add_TasksServicer_to_server(servicer: TasksServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
