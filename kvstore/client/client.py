@@ -17,20 +17,14 @@ from functools import cached_property
 from typing import Final, Literal, Unpack
 
 from kvstore.client.auth import AuthCalls
-from kvstore.client.consumer import (
-    PREFETCH,
-    Consumer,
-    DeadLetter,
-    SubscriptionOptions,
-    dead_letters,
-    subscription_request,
-)
+from kvstore.client.consumer import PREFETCH, Consumer, DeadLetter, dead_letters
 from kvstore.client.election import Election
 from kvstore.client.errors import DataLoss, Unavailable, Unimplemented
 from kvstore.client.history import Time
 from kvstore.client.lock import LOCK_TTL, Lock
 from kvstore.client.session import SESSION_TTL, Session
 from kvstore.client.subscription import Subscription
+from kvstore.client.subscription_options import SubscriptionOptions, subscription_request
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics import TopicClient
 from kvstore.client.types import (

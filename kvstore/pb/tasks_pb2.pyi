@@ -1165,7 +1165,9 @@ Global___TaskDeleteScheduleResponse: _TypeAlias = TaskDeleteScheduleResponse  # 
 
 @_typing.final
 class Subscription(_message.Message):
-    """Its queue is "kvstore/subscription/" and its name. Readers are workers of that queue."""
+    """Its queue is "kvstore/subscription/" and its name. The consumers of a group are workers of that queue. The queue of
+    an ordered subscription holds only its dead letters, and its offset is in the key "kvstore/subscriptions/" and its name.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1178,6 +1180,7 @@ class Subscription(_message.Message):
     BACKOFF_MS_FIELD_NUMBER: _builtins.int
     BACKOFF_MAX_MS_FIELD_NUMBER: _builtins.int
     RUN_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    IS_ORDERED_FIELD_NUMBER: _builtins.int
     PLACE_FIELD_NUMBER: _builtins.int
     ID_FIELD_NUMBER: _builtins.int
     MISSED_REVISION_FIELD_NUMBER: _builtins.int
@@ -1201,6 +1204,8 @@ class Subscription(_message.Message):
     backoff_max_ms: _builtins.int
     run_timeout_ms: _builtins.int
     """0: as long as the reader lives"""
+    is_ordered: _builtins.bool
+    """one subscriber reads all changes in order; without `retries`, none is dead-lettered"""
     id: _builtins.int
     """another one whenever it is set"""
     missed_revision: _builtins.int
@@ -1242,9 +1247,10 @@ class Subscription(_message.Message):
         pattern: _builtins.str = ...,
         kind: _history_pb2.Change.Kind.ValueType = ...,
         retries: _builtins.int | None = ...,
-        backoff_ms: _builtins.int = ...,
-        backoff_max_ms: _builtins.int = ...,
-        run_timeout_ms: _builtins.int = ...,
+        backoff_ms: _builtins.int | None = ...,
+        backoff_max_ms: _builtins.int | None = ...,
+        run_timeout_ms: _builtins.int | None = ...,
+        is_ordered: _builtins.bool = ...,
         place: _history_pb2.Place | None = ...,
         id: _builtins.int = ...,
         missed_revision: _builtins.int = ...,
@@ -1256,13 +1262,26 @@ class Subscription(_message.Message):
         gap: Global___Gap | None = ...,
         gaps: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "checked", b"checked", "gap", b"gap", "place", b"place", "queue", b"queue", "retries", b"retries"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_backoff_max_ms", b"_backoff_max_ms", "_backoff_ms", b"_backoff_ms", "_retries", b"_retries", "_run_timeout_ms", b"_run_timeout_ms", "backoff_max_ms", b"backoff_max_ms", "backoff_ms", b"backoff_ms", "checked", b"checked", "gap", b"gap", "place", b"place", "queue", b"queue", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "backoff_max_ms", b"backoff_max_ms", "backoff_ms", b"backoff_ms", "checked", b"checked", "deferrals", b"deferrals", "deferred", b"deferred", "gap", b"gap", "gaps", b"gaps", "id", b"id", "key", b"key", "kind", b"kind", "missed_revision", b"missed_revision", "name", b"name", "pattern", b"pattern", "place", b"place", "queue", b"queue", "range_end", b"range_end", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "unread", b"unread"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backoff_max_ms", b"_backoff_max_ms", "_backoff_ms", b"_backoff_ms", "_retries", b"_retries", "_run_timeout_ms", b"_run_timeout_ms", "backoff_max_ms", b"backoff_max_ms", "backoff_ms", b"backoff_ms", "checked", b"checked", "deferrals", b"deferrals", "deferred", b"deferred", "gap", b"gap", "gaps", b"gaps", "id", b"id", "is_ordered", b"is_ordered", "key", b"key", "kind", b"kind", "missed_revision", b"missed_revision", "name", b"name", "pattern", b"pattern", "place", b"place", "queue", b"queue", "range_end", b"range_end", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "unread", b"unread"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__backoff_max_ms: _TypeAlias = _typing.Literal["backoff_max_ms"]  # noqa: Y015
+    _WhichOneofArgType__backoff_max_ms: _TypeAlias = _typing.Literal["_backoff_max_ms", b"_backoff_max_ms"]  # noqa: Y015
+    _WhichOneofReturnType__backoff_ms: _TypeAlias = _typing.Literal["backoff_ms"]  # noqa: Y015
+    _WhichOneofArgType__backoff_ms: _TypeAlias = _typing.Literal["_backoff_ms", b"_backoff_ms"]  # noqa: Y015
     _WhichOneofReturnType__retries: _TypeAlias = _typing.Literal["retries"]  # noqa: Y015
     _WhichOneofArgType__retries: _TypeAlias = _typing.Literal["_retries", b"_retries"]  # noqa: Y015
+    _WhichOneofReturnType__run_timeout_ms: _TypeAlias = _typing.Literal["run_timeout_ms"]  # noqa: Y015
+    _WhichOneofArgType__run_timeout_ms: _TypeAlias = _typing.Literal["_run_timeout_ms", b"_run_timeout_ms"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__backoff_max_ms) -> _WhichOneofReturnType__backoff_max_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__backoff_ms) -> _WhichOneofReturnType__backoff_ms | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__retries) -> _WhichOneofReturnType__retries | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__run_timeout_ms) -> _WhichOneofReturnType__run_timeout_ms | None: ...
 
 Global___Subscription: _TypeAlias = Subscription  # noqa: Y015
 
@@ -1377,7 +1396,10 @@ class TaskSkipPrunedResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     FROM_REVISION_FIELD_NUMBER: _builtins.int
     GAP_FIELD_NUMBER: _builtins.int
+    ACTIVE_CONSUMER_FIELD_NUMBER: _builtins.int
     from_revision: _builtins.int
+    active_consumer: _builtins.str
+    """of an ordered subscription: its host and process id, or its lease; empty: none"""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -1390,10 +1412,11 @@ class TaskSkipPrunedResponse(_message.Message):
         header: _rpc_pb2.ResponseHeader | None = ...,
         from_revision: _builtins.int = ...,
         gap: Global___Gap | None = ...,
+        active_consumer: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["gap", b"gap", "header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_revision", b"from_revision", "gap", b"gap", "header", b"header"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["active_consumer", b"active_consumer", "from_revision", b"from_revision", "gap", b"gap", "header", b"header"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1465,7 +1488,7 @@ class TaskSetSubscriptionRequest(_message.Message):
     """leave one that is there as it is; it has to have the same keys"""
     @_builtins.property
     def subscription(self) -> Global___Subscription:
-        """takes the place of the one with its name, and goes on where that was"""
+        """an existing one keeps its offset, and the keys and options that are not given"""
 
     def __init__(
         self,
@@ -1491,16 +1514,22 @@ class TaskSetSubscriptionResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     HEADER_FIELD_NUMBER: _builtins.int
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
+    @_builtins.property
+    def subscription(self) -> Global___Subscription:
+        """the keys and options of an ordered subscription; missing if it is not registered"""
+
     def __init__(
         self,
         *,
         header: _rpc_pb2.ResponseHeader | None = ...,
+        subscription: Global___Subscription | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "subscription", b"subscription"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "subscription", b"subscription"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1546,6 +1575,65 @@ class TaskDeleteSubscriptionResponse(_message.Message):
 Global___TaskDeleteSubscriptionResponse: _TypeAlias = TaskDeleteSubscriptionResponse  # noqa: Y015
 
 @_typing.final
+class TaskAddDeadLetterRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    PLACE_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    id: _builtins.int
+    """of the subscription; the request is refused if it has been set since"""
+    key: _builtins.bytes
+    """likewise"""
+    attempts: _builtins.int
+    error: _builtins.str
+    @_builtins.property
+    def place(self) -> _history_pb2.Place:
+        """of the change"""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        id: _builtins.int = ...,
+        place: _history_pb2.Place | None = ...,
+        key: _builtins.bytes = ...,
+        attempts: _builtins.int = ...,
+        error: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["place", b"place"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "error", b"error", "id", b"id", "key", b"key", "name", b"name", "place", b"place"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskAddDeadLetterRequest: _TypeAlias = TaskAddDeadLetterRequest  # noqa: Y015
+
+@_typing.final
+class TaskAddDeadLetterResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _rpc_pb2.ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: _rpc_pb2.ResponseHeader | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskAddDeadLetterResponse: _TypeAlias = TaskAddDeadLetterResponse  # noqa: Y015
+
+@_typing.final
 class TaskCommand(_message.Message):
     """-- What the log carries: one of the requests above, or what members ask for themselves."""
 
@@ -1566,6 +1654,7 @@ class TaskCommand(_message.Message):
     DELETE_SUBSCRIPTION_FIELD_NUMBER: _builtins.int
     FEED_FIELD_NUMBER: _builtins.int
     CHECKED_FIELD_NUMBER: _builtins.int
+    ADD_DEAD_LETTER_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def submit(self) -> Global___TaskSubmitRequest: ...
     @_builtins.property
@@ -1596,6 +1685,8 @@ class TaskCommand(_message.Message):
     def feed(self) -> Global___TasksFeed: ...
     @_builtins.property
     def checked(self) -> Global___TasksChecked: ...
+    @_builtins.property
+    def add_dead_letter(self) -> Global___TaskAddDeadLetterRequest: ...
     def __init__(
         self,
         *,
@@ -1614,12 +1705,13 @@ class TaskCommand(_message.Message):
         delete_subscription: Global___TaskDeleteSubscriptionRequest | None = ...,
         feed: Global___TasksFeed | None = ...,
         checked: Global___TasksChecked | None = ...,
+        add_dead_letter: Global___TaskAddDeadLetterRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "checked", b"checked", "command", b"command", "complete", b"complete", "delete_schedule", b"delete_schedule", "delete_subscription", b"delete_subscription", "due", b"due", "fail", b"fail", "feed", b"feed", "mark", b"mark", "retry", b"retry", "set_queue", b"set_queue", "set_schedule", b"set_schedule", "set_subscription", b"set_subscription", "submit", b"submit", "work", b"work"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_dead_letter", b"add_dead_letter", "cancel", b"cancel", "checked", b"checked", "command", b"command", "complete", b"complete", "delete_schedule", b"delete_schedule", "delete_subscription", b"delete_subscription", "due", b"due", "fail", b"fail", "feed", b"feed", "mark", b"mark", "retry", b"retry", "set_queue", b"set_queue", "set_schedule", b"set_schedule", "set_subscription", b"set_subscription", "submit", b"submit", "work", b"work"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "checked", b"checked", "command", b"command", "complete", b"complete", "delete_schedule", b"delete_schedule", "delete_subscription", b"delete_subscription", "due", b"due", "fail", b"fail", "feed", b"feed", "mark", b"mark", "retry", b"retry", "set_queue", b"set_queue", "set_schedule", b"set_schedule", "set_subscription", b"set_subscription", "submit", b"submit", "work", b"work"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_dead_letter", b"add_dead_letter", "cancel", b"cancel", "checked", b"checked", "command", b"command", "complete", b"complete", "delete_schedule", b"delete_schedule", "delete_subscription", b"delete_subscription", "due", b"due", "fail", b"fail", "feed", b"feed", "mark", b"mark", "retry", b"retry", "set_queue", b"set_queue", "set_schedule", b"set_schedule", "set_subscription", b"set_subscription", "submit", b"submit", "work", b"work"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["submit", "work", "complete", "fail", "cancel", "retry", "set_queue", "due", "set_schedule", "delete_schedule", "mark", "set_subscription", "delete_subscription", "feed", "checked"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["submit", "work", "complete", "fail", "cancel", "retry", "set_queue", "due", "set_schedule", "delete_schedule", "mark", "set_subscription", "delete_subscription", "feed", "checked", "add_dead_letter"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -2049,6 +2141,7 @@ class LedgerQueue(_message.Message):
     NEXT_FIELD_NUMBER: _builtins.int
     BEHIND_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
+    CLEARING_FIELD_NUMBER: _builtins.int
     paused: _builtins.bool
     concurrency: _builtins.int
     rate: _builtins.float
@@ -2061,6 +2154,8 @@ class LedgerQueue(_message.Message):
     """the rate's clock"""
     behind: _builtins.int
     """items that wait for one before them"""
+    clearing: _builtins.str
+    """while the messages from before a seek are being cancelled: the id at which that goes on"""
     @_builtins.property
     def source(self) -> Global___Subscription: ...
     def __init__(
@@ -2076,10 +2171,11 @@ class LedgerQueue(_message.Message):
         next: _builtins.int = ...,
         behind: _builtins.int = ...,
         source: Global___Subscription | None = ...,
+        clearing: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind", b"behind", "concurrency", b"concurrency", "dead", b"dead", "delayed", b"delayed", "next", b"next", "paused", b"paused", "rate", b"rate", "served", b"served", "source", b"source", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind", b"behind", "clearing", b"clearing", "concurrency", b"concurrency", "dead", b"dead", "delayed", b"delayed", "next", b"next", "paused", b"paused", "rate", b"rate", "served", b"served", "source", b"source", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

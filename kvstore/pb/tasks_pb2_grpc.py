@@ -105,6 +105,16 @@ class TasksStub:
                 request_serializer=kvstore_dot_v1_dot_tasks__pb2.TaskSkipPrunedRequest.SerializeToString,
                 response_deserializer=kvstore_dot_v1_dot_tasks__pb2.TaskSkipPrunedResponse.FromString,
                 _registered_method=True)
+        self.SetOrderedSubscription = channel.unary_unary(
+                '/kvstore.v1.Tasks/SetOrderedSubscription',
+                request_serializer=kvstore_dot_v1_dot_tasks__pb2.TaskSetSubscriptionRequest.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_tasks__pb2.TaskSetSubscriptionResponse.FromString,
+                _registered_method=True)
+        self.AddDeadLetter = channel.unary_unary(
+                '/kvstore.v1.Tasks/AddDeadLetter',
+                request_serializer=kvstore_dot_v1_dot_tasks__pb2.TaskAddDeadLetterRequest.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_tasks__pb2.TaskAddDeadLetterResponse.FromString,
+                _registered_method=True)
 
 
 class TasksServicer:
@@ -203,7 +213,7 @@ class TasksServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Subscriptions(self, request, context):
-        """Subscriptions: queues that the cluster itself fills. Each change of some keys is a task, for one of many readers.
+        """Subscriptions. A consumer group is a queue that the cluster fills: each change of some keys becomes a task.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -223,6 +233,20 @@ class TasksServicer:
 
     def SkipPruned(self, request, context):
         """Where an ordered subscriber continues once the history at its offset is pruned, and whether it has missed changes.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetOrderedSubscription(self, request, context):
+        """SetSubscription with `is_ordered`. An older member refuses this method, where it would ignore that field.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AddDeadLetter(self, request, context):
+        """Records a change that the subscriber of an ordered subscription gives up on. Repeating it does nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -320,6 +344,16 @@ def add_TasksServicer_to_server(servicer, server):
                     servicer.SkipPruned,
                     request_deserializer=kvstore_dot_v1_dot_tasks__pb2.TaskSkipPrunedRequest.FromString,
                     response_serializer=kvstore_dot_v1_dot_tasks__pb2.TaskSkipPrunedResponse.SerializeToString,
+            ),
+            'SetOrderedSubscription': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetOrderedSubscription,
+                    request_deserializer=kvstore_dot_v1_dot_tasks__pb2.TaskSetSubscriptionRequest.FromString,
+                    response_serializer=kvstore_dot_v1_dot_tasks__pb2.TaskSetSubscriptionResponse.SerializeToString,
+            ),
+            'AddDeadLetter': grpc.unary_unary_rpc_method_handler(
+                    servicer.AddDeadLetter,
+                    request_deserializer=kvstore_dot_v1_dot_tasks__pb2.TaskAddDeadLetterRequest.FromString,
+                    response_serializer=kvstore_dot_v1_dot_tasks__pb2.TaskAddDeadLetterResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -808,6 +842,60 @@ class Tasks:
             '/kvstore.v1.Tasks/SkipPruned',
             kvstore_dot_v1_dot_tasks__pb2.TaskSkipPrunedRequest.SerializeToString,
             kvstore_dot_v1_dot_tasks__pb2.TaskSkipPrunedResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetOrderedSubscription(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.Tasks/SetOrderedSubscription',
+            kvstore_dot_v1_dot_tasks__pb2.TaskSetSubscriptionRequest.SerializeToString,
+            kvstore_dot_v1_dot_tasks__pb2.TaskSetSubscriptionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AddDeadLetter(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.Tasks/AddDeadLetter',
+            kvstore_dot_v1_dot_tasks__pb2.TaskAddDeadLetterRequest.SerializeToString,
+            kvstore_dot_v1_dot_tasks__pb2.TaskAddDeadLetterResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -54,11 +54,15 @@ class TasksStub:
     SetSchedule: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskSetScheduleRequest, _tasks_pb2.TaskSetScheduleResponse]
     DeleteSchedule: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskDeleteScheduleRequest, _tasks_pb2.TaskDeleteScheduleResponse]
     Subscriptions: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskSubscriptionsRequest, _tasks_pb2.TaskSubscriptionsResponse]
-    """Subscriptions: queues that the cluster itself fills. Each change of some keys is a task, for one of many readers."""
+    """Subscriptions. A consumer group is a queue that the cluster fills: each change of some keys becomes a task."""
     SetSubscription: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskSetSubscriptionRequest, _tasks_pb2.TaskSetSubscriptionResponse]
     DeleteSubscription: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskDeleteSubscriptionRequest, _tasks_pb2.TaskDeleteSubscriptionResponse]
     SkipPruned: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskSkipPrunedRequest, _tasks_pb2.TaskSkipPrunedResponse]
     """Where an ordered subscriber continues once the history at its offset is pruned, and whether it has missed changes."""
+    SetOrderedSubscription: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskSetSubscriptionRequest, _tasks_pb2.TaskSetSubscriptionResponse]
+    """SetSubscription with `is_ordered`. An older member refuses this method, where it would ignore that field."""
+    AddDeadLetter: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskAddDeadLetterRequest, _tasks_pb2.TaskAddDeadLetterResponse]
+    """Records a change that the subscriber of an ordered subscription gives up on. Repeating it does nothing."""
 
 @_typing.type_check_only
 class TasksAsyncStub(TasksStub):
@@ -86,11 +90,15 @@ class TasksAsyncStub(TasksStub):
     SetSchedule: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskSetScheduleRequest, _tasks_pb2.TaskSetScheduleResponse]  # type: ignore[assignment]
     DeleteSchedule: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskDeleteScheduleRequest, _tasks_pb2.TaskDeleteScheduleResponse]  # type: ignore[assignment]
     Subscriptions: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskSubscriptionsRequest, _tasks_pb2.TaskSubscriptionsResponse]  # type: ignore[assignment]
-    """Subscriptions: queues that the cluster itself fills. Each change of some keys is a task, for one of many readers."""
+    """Subscriptions. A consumer group is a queue that the cluster fills: each change of some keys becomes a task."""
     SetSubscription: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskSetSubscriptionRequest, _tasks_pb2.TaskSetSubscriptionResponse]  # type: ignore[assignment]
     DeleteSubscription: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskDeleteSubscriptionRequest, _tasks_pb2.TaskDeleteSubscriptionResponse]  # type: ignore[assignment]
     SkipPruned: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskSkipPrunedRequest, _tasks_pb2.TaskSkipPrunedResponse]  # type: ignore[assignment]
     """Where an ordered subscriber continues once the history at its offset is pruned, and whether it has missed changes."""
+    SetOrderedSubscription: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskSetSubscriptionRequest, _tasks_pb2.TaskSetSubscriptionResponse]  # type: ignore[assignment]
+    """SetSubscription with `is_ordered`. An older member refuses this method, where it would ignore that field."""
+    AddDeadLetter: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskAddDeadLetterRequest, _tasks_pb2.TaskAddDeadLetterResponse]  # type: ignore[assignment]
+    """Records a change that the subscriber of an ordered subscription gives up on. Repeating it does nothing."""
 
 class TasksServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -205,7 +213,7 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
         request: _tasks_pb2.TaskSubscriptionsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_tasks_pb2.TaskSubscriptionsResponse, _abc.Awaitable[_tasks_pb2.TaskSubscriptionsResponse]]:
-        """Subscriptions: queues that the cluster itself fills. Each change of some keys is a task, for one of many readers."""
+        """Subscriptions. A consumer group is a queue that the cluster fills: each change of some keys becomes a task."""
 
     @_abc_1.abstractmethod
     def SetSubscription(
@@ -228,5 +236,21 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_tasks_pb2.TaskSkipPrunedResponse, _abc.Awaitable[_tasks_pb2.TaskSkipPrunedResponse]]:
         """Where an ordered subscriber continues once the history at its offset is pruned, and whether it has missed changes."""
+
+    @_abc_1.abstractmethod
+    def SetOrderedSubscription(
+        self,
+        request: _tasks_pb2.TaskSetSubscriptionRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_tasks_pb2.TaskSetSubscriptionResponse, _abc.Awaitable[_tasks_pb2.TaskSetSubscriptionResponse]]:
+        """SetSubscription with `is_ordered`. An older member refuses this method, where it would ignore that field."""
+
+    @_abc_1.abstractmethod
+    def AddDeadLetter(
+        self,
+        request: _tasks_pb2.TaskAddDeadLetterRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_tasks_pb2.TaskAddDeadLetterResponse, _abc.Awaitable[_tasks_pb2.TaskAddDeadLetterResponse]]:
+        """Records a change that the subscriber of an ordered subscription gives up on. Repeating it does nothing."""
 
 def add_TasksServicer_to_server(servicer: TasksServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -37,7 +37,7 @@ SUBSCRIPTION_NAME_BYTES_MAX: Final = NAME_BYTES_MAX - len(SUBSCRIPTION_QUEUE)  #
 KEY_BYTES_MAX: Final = 4096  # every member has all subscriptions in memory
 PAGE: Final = 500  # subscriptions in an answer; tasks that are cancelled at a time
 UNREAD_MAX: Final = 10_000  # changes that are counted
-_KNOWN: Final = ("place", "id", "missed_revision", "queue", "unread")  # by the cluster
+_KNOWN: Final = ("place", "id", "missed_revision", "queue", "unread", "is_ordered", "active_consumer")  # by the cluster
 _PATTERN: Final = re.compile(r"[^/:\[\]\x00-\x20\x7f]+")
 
 
@@ -150,6 +150,8 @@ def fill_in(wanted: Subscription) -> None:
     for name in ("backoff_ms", "backoff_max_ms", "run_timeout_ms"):
         if not 0 <= getattr(wanted, name) <= TIME_MS_MAX:
             raise bad_request(f"{name} is {getattr(wanted, name)}: it must be from 0 to 100 years")
+        if not getattr(wanted, name):
+            wanted.ClearField(name)
     check_size("the key of a subscription", wanted.key, KEY_BYTES_MAX)
     check_size("the range end of a subscription", wanted.range_end, KEY_BYTES_MAX)
     wanted.DiscardUnknownFields()

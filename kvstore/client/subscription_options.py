@@ -1,0 +1,58 @@
+"""The options that both kinds of subscription share, and the request that sets them."""
+
+from typing import TypedDict
+
+from kvstore.client.durations import Duration, InvalidOption, duration_ms
+from kvstore.client.history import Time, nanoseconds
+from kvstore.client.types import Bytes, key_range
+from kvstore.pb import tasks_pb2 as pb
+
+
+class SubscriptionOptions(TypedDict, total=False):
+    range_end: Bytes | None
+    prefix: bool
+    topic: str
+    from_revision: int
+    from_time: Time | None
+    only_new: bool
+    retries: int | None
+    backoff: Duration | None
+    run_timeout: Duration | None
+
+
+def subscription_request(
+    name: str,
+    key: Bytes,
+    *,
+    keep: bool,
+    range_end: Bytes | None = None,
+    prefix: bool = False,
+    topic: str = "",
+    from_revision: int | None = None,
+    from_time: Time | None = None,
+    only_new: bool = False,
+    retries: int | None = None,
+    backoff: Duration | None = None,
+    run_timeout: Duration | None = None,
+) -> pb.TaskSetSubscriptionRequest:
+    """Build a request that sets a subscription. With `keep`, an existing subscription is left unchanged."""
+    for option, value, end_of_range in (("retries", retries, 2**32), ("from_revision", from_revision, 2**63)):
+        if value is not None and not (isinstance(value, int) and 0 <= value < end_of_range):
+            raise InvalidOption(f"{option} must be a whole number from 0 to {end_of_range - 1}, not {value!r}")
+    first, end = key_range(key, range_end, prefix, False) if key or prefix else (b"", b"")
+    subscription = pb.Subscription(
+        name=name,
+        pattern=topic,
+        key=first,
+        range_end=end,
+        retries=retries,
+        backoff_ms=None if backoff is None else duration_ms("backoff", backoff),
+        run_timeout_ms=None if run_timeout is None else duration_ms("run_timeout", run_timeout),
+    )
+    return pb.TaskSetSubscriptionRequest(
+        subscription=subscription,
+        from_revision=from_revision,
+        from_time=nanoseconds(from_time),
+        only_new=only_new,
+        keep=keep,
+    )

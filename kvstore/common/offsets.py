@@ -1,0 +1,38 @@
+"""The keys of an ordered subscription, which its subscribers and the cluster share.
+
+kvstore/subscriptions/NAME              the offset: the revision and position of the last processed change
+kvstore/subscriptions/NAME/LEASE        the lock: the oldest key is that of the active subscriber
+kvstore/subscriptions/NAME<tab>attempts the failed attempts of changes after the offset; no name has a tab
+"""
+
+import re
+from typing import Final
+
+from kvstore.common.reserved import SUBSCRIPTION_KEYS
+
+Offset = tuple[int, int]  # a revision, and the position of a change within it
+
+END_OF_REVISION: Final = 2**32 - 1  # higher than the position of any change in a revision
+_OFFSET: Final = re.compile(rb"\s*(\d{1,18})\s+(\d{1,10})\s*")
+
+
+def offset_key(name: str) -> bytes:
+    return SUBSCRIPTION_KEYS + name.encode()
+
+
+def lock_prefix(name: str) -> bytes:
+    return offset_key(name) + b"/"
+
+
+def attempts_key(name: str) -> bytes:
+    return offset_key(name) + b"\tattempts"
+
+
+def encode_offset(offset: Offset) -> bytes:
+    return b"%d %d" % offset
+
+
+def decode_offset(value: bytes) -> Offset | None:
+    """Return None if the value is not an offset."""
+    found = _OFFSET.fullmatch(value)
+    return None if found is None else (int(found[1]), min(int(found[2]), END_OF_REVISION))
