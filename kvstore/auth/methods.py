@@ -177,6 +177,8 @@ METHODS: Final[dict[str, Rule]] = {
     "/kvstore.v1.Tasks/Subscriptions": keys,
     "/kvstore.v1.Tasks/SetSubscription": keys,
     "/kvstore.v1.Tasks/DeleteSubscription": keys,
+    "/kvstore.v1.Tasks/SetOrderedSubscription": keys,
+    "/kvstore.v1.Tasks/AddDeadLetter": keys,
     "/grpc.health.v1.Health/Check": anybody,
     "/grpc.health.v1.Health/List": anybody,
     "/grpc.health.v1.Health/Watch": anybody,

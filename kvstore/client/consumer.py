@@ -14,17 +14,18 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from math import inf
 from types import TracebackType
-from typing import Final, Self, TypedDict, final
+from typing import Final, Self, final
 
 import structlog
 
 from kvstore.client import txn
 from kvstore.client.errors import ClientError, NotFound, PreconditionFailed, RevisionError, SessionExpired, Unavailable
-from kvstore.client.history import Time, nanoseconds
 from kvstore.client.session import Session
+from kvstore.client.subscription_options import SubscriptionOptions as SubscriptionOptions
+from kvstore.client.subscription_options import subscription_request as subscription_request
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics import TopicClient
-from kvstore.client.types import Bytes, Change, Message, key_range
+from kvstore.client.types import Change, Message
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.rpc_pb2 import Compare
@@ -38,53 +39,6 @@ RETRY_SECONDS: Final = 0.2
 REFUSED_SECONDS: Final = 1.0
 ACKS_MAX: Final = 500  # in one request
 PRUNED: Final = "the message was pruned from the history"
-
-
-class SubscriptionOptions(TypedDict, total=False):
-    range_end: Bytes | None
-    prefix: bool
-    topic: str
-    from_revision: int
-    from_time: Time | None
-    only_new: bool
-    retries: int
-    backoff: float
-    run_timeout: float
-
-
-def subscription_request(
-    name: str,
-    key: Bytes,
-    *,
-    keep: bool,
-    range_end: Bytes | None = None,
-    prefix: bool = False,
-    topic: str = "",
-    from_revision: int | None = None,
-    from_time: Time | None = None,
-    only_new: bool = False,
-    retries: int | None = None,
-    backoff: float = 0,
-    run_timeout: float = 0,
-) -> pb.TaskSetSubscriptionRequest:
-    """Build a request that sets a subscription. With `keep`, an existing subscription is left unchanged."""
-    first, end = key_range(key, range_end, prefix, False) if key or prefix else (b"", b"")
-    subscription = pb.Subscription(
-        name=name,
-        pattern=topic,
-        key=first,
-        range_end=end,
-        retries=retries,
-        backoff_ms=round(backoff * 1000),
-        run_timeout_ms=round(run_timeout * 1000),
-    )
-    return pb.TaskSetSubscriptionRequest(
-        subscription=subscription,
-        from_revision=from_revision,
-        from_time=nanoseconds(from_time),
-        only_new=only_new,
-        keep=keep,
-    )
 
 
 @dataclass(frozen=True, slots=True)

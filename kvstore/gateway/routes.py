@@ -105,6 +105,8 @@ _PATHS: Final = {
         "Subscriptions": "/v3/subscriptions",
         "SetSubscription": "/v3/subscriptions/set",
         "DeleteSubscription": "/v3/subscriptions/delete",
+        "SetOrderedSubscription": "/v3/subscriptions/set/ordered",
+        "AddDeadLetter": "/v3/subscriptions/deadletter",
     },
 }
 
