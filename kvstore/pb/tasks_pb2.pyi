@@ -154,25 +154,59 @@ class TaskSubmitRequest(_message.Message):
 
     TASKS_FIELD_NUMBER: _builtins.int
     TXN_FIELD_NUMBER: _builtins.int
+    PART_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Task]: ...
     @_builtins.property
     def txn(self) -> _rpc_pb2.TxnRequest:
         """the tasks are made if its compares hold and no unique key is taken"""
 
+    @_builtins.property
+    def part(self) -> Global___GroupPart:
+        """the tasks are a part of a group that is too large for one request"""
+
     def __init__(
         self,
         *,
         tasks: _abc.Iterable[Global___Task] | None = ...,
         txn: _rpc_pb2.TxnRequest | None = ...,
+        part: Global___GroupPart | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["txn", b"txn"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["part", b"part", "txn", b"txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["tasks", b"tasks", "txn", b"txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["part", b"part", "tasks", b"tasks", "txn", b"txn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TaskSubmitRequest: _TypeAlias = TaskSubmitRequest  # noqa: Y015
+
+@_typing.final
+class GroupPart(_message.Message):
+    """The parts are sent in order, beginning with the group's final task. They stay invisible until all of them are stored.
+    A cluster that predates this field creates the tasks of each part at once.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    group: _builtins.str
+    """the requested id of the final task"""
+    offset: _builtins.int
+    """the number of tasks in the earlier parts"""
+    def __init__(
+        self,
+        *,
+        group: _builtins.str = ...,
+        offset: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "offset", b"offset"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GroupPart: _TypeAlias = GroupPart  # noqa: Y015
 
 @_typing.final
 class TaskSubmitResponse(_message.Message):
@@ -182,8 +216,14 @@ class TaskSubmitResponse(_message.Message):
     IDS_FIELD_NUMBER: _builtins.int
     REPEATED_FIELD_NUMBER: _builtins.int
     TXN_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    PENDING_FIELD_NUMBER: _builtins.int
     repeated: _builtins.bool
     """it had been done before, and was not done again"""
+    group: _builtins.str
+    """the id of the final task, once all parts of its group are stored"""
+    pending: _builtins.int
+    """stored tasks of that group that are not in their queues yet"""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -199,10 +239,12 @@ class TaskSubmitResponse(_message.Message):
         ids: _abc.Iterable[_builtins.str] | None = ...,
         repeated: _builtins.bool = ...,
         txn: _rpc_pb2.TxnResponse | None = ...,
+        group: _builtins.str = ...,
+        pending: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "txn", b"txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "ids", b"ids", "repeated", b"repeated", "txn", b"txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "header", b"header", "ids", b"ids", "pending", b"pending", "repeated", b"repeated", "txn", b"txn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1747,6 +1789,9 @@ class TasksDue(_message.Message):
     TOKENS_FIELD_NUMBER: _builtins.int
     QUEUES_FIELD_NUMBER: _builtins.int
     NEXT_FIELD_NUMBER: _builtins.int
+    IS_FULL_FIELD_NUMBER: _builtins.int
+    is_full: _builtins.bool
+    """the NOSPACE alarm is active, so schedules skip their runs"""
     @_builtins.property
     def timers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """rows of kvstore/state/queues/ledger.py"""
@@ -1770,10 +1815,11 @@ class TasksDue(_message.Message):
         tokens: _abc.Iterable[_builtins.int] | None = ...,
         queues: _abc.Iterable[_builtins.str] | None = ...,
         next: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        is_full: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["next", b"next", "queues", b"queues", "timers", b"timers", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_full", b"is_full", "next", b"next", "queues", b"queues", "timers", b"timers", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2088,6 +2134,49 @@ class TaskDelivery(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TaskDelivery: _TypeAlias = TaskDelivery  # noqa: Y015
+
+@_typing.final
+class StagedGroup(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SIZE_FIELD_NUMBER: _builtins.int
+    STORED_FIELD_NUMBER: _builtins.int
+    TAKEN_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    QUEUE_FIELD_NUMBER: _builtins.int
+    IS_DISCARDED_FIELD_NUMBER: _builtins.int
+    TIMER_FIELD_NUMBER: _builtins.int
+    size: _builtins.int
+    """the number of tasks, including the final one"""
+    stored: _builtins.int
+    """how many of them have arrived"""
+    taken: _builtins.int
+    """how many of those were created or discarded since"""
+    id: _builtins.str
+    """of the final task, once it is created"""
+    queue: _builtins.str
+    """of the final task"""
+    is_discarded: _builtins.bool
+    timer: _builtins.bytes
+    """the row of its timer"""
+    def __init__(
+        self,
+        *,
+        size: _builtins.int = ...,
+        stored: _builtins.int = ...,
+        taken: _builtins.int = ...,
+        id: _builtins.str = ...,
+        queue: _builtins.str = ...,
+        is_discarded: _builtins.bool = ...,
+        timer: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "is_discarded", b"is_discarded", "queue", b"queue", "size", b"size", "stored", b"stored", "taken", b"taken", "timer", b"timer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StagedGroup: _TypeAlias = StagedGroup  # noqa: Y015
 
 @_typing.final
 class LedgerHolder(_message.Message):

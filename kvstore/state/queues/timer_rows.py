@@ -12,6 +12,8 @@ TIMERS: Final = b"t"  # the prefix of these rows
 DELIVERY: Final = b"d"  # a delayed task becomes ready
 DELETE: Final = b"f"  # a finished task is deleted
 LATE: Final = b"l"  # the start timeout of a task expires
+STAGED: Final = b"a"  # the next part of a staged group is created or discarded
+RECEIPT: Final = b"r"  # the receipt of a submission is deleted
 GROUP_FAILED: Final = b"v"  # a task that the last task of a group waits for was dead-lettered or cancelled
 
 SECOND: Final = 1_000_000_000
