@@ -81,7 +81,7 @@ class Archive:
     def unpack(self, folder: Path, on_progress: OnProgress = lambda _: None) -> None:
         """Create the store's directory durably. After an error it is incomplete, and the caller must remove it."""
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        disk.check_room(folder, self.header.store_bytes)
+        disk.check_room(folder, self.header.store_bytes, "unpack a backup")
         for name, pieces in self._files(on_progress):
             with disk.create_private(folder / name) as file:
                 for piece in pieces:

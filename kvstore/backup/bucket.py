@@ -128,7 +128,8 @@ class Bucket:
             yield
         except kinds as error:
             cause = (getattr(error, "strerror", None) or str(error)).partition("\n\nDebug source")[0]
-            raise BucketError(f"{self.url(name)}: {' '.join(cause.split())}") from error
+            where = self.location if self.folder is None else self.url(name)  # an object store's errors name the file
+            raise BucketError(f"{where}: {' '.join(cause.split())}") from error
 
 
 def _write(path: Path, pieces: Iterable[bytes]) -> None:

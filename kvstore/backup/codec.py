@@ -69,11 +69,11 @@ class _Chain:
         from xxhash import xxh3_64_intdigest
 
         self._hash = xxh3_64_intdigest
-        self._last = self._hash(first_line)
+        self.last = self._hash(first_line)
 
     def next(self, data: bytes) -> int:
-        self._last = self._hash(data, self._last)
-        return self._last
+        self.last = self._hash(data, self.last)
+        return self.last
 
 
 @final
@@ -121,7 +121,7 @@ class Decoder:
             raise BackupError(f"{name} is not a kvstore {kind}, or its beginning is corrupt")
         if int(found[2]) != _VERSION:
             raise BackupError(f"{name} has format {int(found[2])}, which this version cannot read; use a newer one")
-        self._offset = len(first_line)
+        self.offset = len(first_line)  # how much of the file has been read
         self._chain = _Chain(first_line)
         text = self.next_block()
         self._context = first_line + text
@@ -148,7 +148,12 @@ class Decoder:
         while data := self.next_block():
             yield data
         if self._file.read(1):
-            raise self.corrupt(f"it goes on after its end at byte {self._offset}")
+            raise self.corrupt(f"it goes on after its end at byte {self.offset}")
+
+    @property
+    def checksum(self) -> int:
+        """The checksum of everything that has been read."""
+        return self._chain.last
 
     def corrupt(self, cause: str) -> BackupError:
         return BackupError(f"{self.name} is corrupt: {cause}; copy it again, or use another file")
@@ -168,7 +173,7 @@ class Decoder:
 
     def next_block(self) -> bytes:
         """Read and check one block. An empty one is the end."""
-        start = self._offset
+        start = self.offset
         size, checksum = _BLOCK_HEAD.unpack(self._read(_BLOCK_HEAD.size))
         if size > BLOCK_BYTES_MAX or self._chain.next(data := self._read(size)) != checksum:
             raise self.corrupt(f"the block at byte {start} does not match its checksum")
@@ -176,9 +181,9 @@ class Decoder:
 
     def _read(self, size: int) -> bytes:
         data = self._file.read(size)
-        self._offset += len(data)
+        self.offset += len(data)
         if len(data) < size:
-            raise BackupError(f"{self.name} is truncated after {self._offset} bytes; copy it again, or use another file")
+            raise BackupError(f"{self.name} is truncated after {self.offset} bytes; copy it again, or use another file")
         return data
 
 

@@ -2,26 +2,24 @@
 
 import errno
 import os
-import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Final
 
 from kvstore.backup.codec import BackupError
+from kvstore.common.room import require_disk
+from kvstore.errors import KvError
 
-ROOM_BYTES: Final = 64 << 20  # stays free, because a member may write to the same disk
 PART: Final = ".part"
 
 
-def check_room(folder: Path, needed: int) -> None:
-    """Raise BackupError unless `needed` bytes can be written to the folder."""
-    free = shutil.disk_usage(folder).free
-    if free < needed + ROOM_BYTES:
-        raise BackupError(
-            f"not enough disk space in {folder}: {-(-(needed + ROOM_BYTES) >> 20)} MiB are needed, "
-            f"and {free >> 20} MiB are free"
-        )
+def check_room(folder: Path, needed: int, what: str = "write a backup") -> None:
+    """Raise BackupError unless `needed` bytes fit into the folder, with a reserve for a member on the same disk."""
+    try:
+        require_disk(what, folder, needed)
+    except KvError as error:
+        raise BackupError(error.message.removeprefix("etcdserver: ")) from None
 
 
 def create_private(path: Path) -> IO[bytes]:

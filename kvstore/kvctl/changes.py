@@ -114,7 +114,9 @@ def columns(change: Change) -> tuple[str, ...]:
 
 
 def iso_time(time_ns: int) -> str:
-    """Format a timestamp in UTC, with microsecond precision."""
+    """Format a timestamp in UTC, with microsecond precision. A time of 0 is unknown."""
+    if not time_ns:
+        return "unknown"
     moment = datetime.fromtimestamp(time_ns // 10**9, UTC).replace(microsecond=time_ns // 1000 % 10**6)
     return moment.isoformat(timespec="microseconds").replace("+00:00", "Z")
 

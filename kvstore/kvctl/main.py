@@ -65,6 +65,7 @@ MODULES: Final = {
     "peers": ("peers",),
     "time": ("time",),
     "endpoint": ("endpoint status", "endpoint health", "endpoint hashkv"),
+    "backup": ("backup create", "backup verify", "backup list"),
     "snapshot": ("snapshot save", "snapshot status"),
     "check": ("check", "check perf", "check datascale"),
     "auth": (
@@ -106,7 +107,8 @@ GROUPS: Final = {
     "alarm": "List and clear alarms (quota exceeded, corrupt data).",
     "downgrade": "Downgrade a running cluster by one minor version.",
     "endpoint": "Print the status, health or data hash of each endpoint.",
-    "snapshot": "Save, check and restore snapshot files.",
+    "backup": "Create, verify and list complete backups.",
+    "snapshot": "Save, check and restore snapshot files in etcd's format.",
     "auth": "Enable or disable authentication.",
     "user": "Manage users, their passwords and their roles.",
     "role": "Manage roles and their permissions (RBAC).",

@@ -39,7 +39,7 @@ async def job_run(
         bool, typer.Option("--try-restore", help="Verify the backup with a trial restore next to its file.")
     ] = False,
 ) -> None:
-    """Make one member write a backup to its --backup-dir, and print the result.
+    """Make one member write a complete backup to its --backup-dir and --backup-url, and print the result.
 
     The exit code is 1 if the job failed. `kvctl job run check` is the same as `kvctl check`.
 

@@ -1,25 +1,38 @@
 """`kvctl snapshot save` and `status`. `kvctl snapshot restore` is kvstore/cli/restore.py."""
 
-import os
-from collections.abc import Iterator
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing
 from pathlib import Path
-from typing import IO, Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from kvstore.backup import disk
+from kvstore.backup.archive import Archive, is_backup
 from kvstore.cli.progress import Progress
+from kvstore.kvctl.changes import say
+from kvstore.kvctl.commands.backup import reported
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import size, write, write_json, write_table
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
+
+if TYPE_CHECKING:
+    from kvstore.backup.file import SnapshotStatus
+
+LEFT_OUT: Final = (
+    "Note: a snapshot leaves out the time and the user of each change, and the history before the last compaction "
+    "except for messages. `kvctl backup create` saves everything in a kvstore cluster."
+)
 
 
 async def snapshot_save(
     session: Session,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The file to write. An existing file is replaced.")],
 ) -> None:
-    """Save a snapshot of one member: keys, their revisions since the last compaction, leases and users.
+    """Save a snapshot in etcd's format. For a complete copy of a kvstore cluster, use `kvctl backup create`.
+
+    It has the keys with their revisions since the last compaction, leases, users, tasks, messages and the retention
+    policy. It leaves out older history, and the time and the user of each change.
 
     `kvstore restore` or `etcdutl snapshot restore` creates a new cluster from the file. It is named FILE.part until it
     is complete.
@@ -30,10 +43,11 @@ async def snapshot_save(
     """
     session.simple_or_json("snapshot save")
     size = 0
-    with _partial_file(file) as out, Progress("save", None, in_bytes=True) as progress:
+    with reported(str(file)), disk.replacing(file) as out, Progress("save", None, in_bytes=True) as progress:
         async with session.client() as client, aclosing(client.snapshot()) as parts:
             async for piece in parts:
                 if not size:
+                    disk.check_room(file.parent, len(piece.blob) + piece.remaining, "save the snapshot")
                     progress.begin(len(piece.blob) + piece.remaining)
                 out.write(piece.blob)
                 size += len(piece.blob)
@@ -42,27 +56,7 @@ async def snapshot_save(
         write_json({"file": str(file), "size": size})
     else:
         write(f"Snapshot saved at {file}")
-
-
-@contextmanager
-def _partial_file(file: Path) -> Iterator[IO[bytes]]:
-    """Yield FILE.part, which replaces FILE when the block exits, or is deleted if the block fails."""
-    part = file.with_name(file.name + ".part")
-    try:
-        with open(part, "wb", opener=_private) as out:
-            yield out
-            out.flush()
-            os.fsync(out.fileno())
-        part.replace(file)
-        sync_folder(file.parent)
-    except BaseException:
-        part.unlink(missing_ok=True)
-        raise
-
-
-def _private(path: str, flags: int) -> int:
-    """Create the file readable only by its owner, because it contains values and password hashes."""
-    return os.open(path, flags, 0o600)
+    say(LEFT_OUT)
 
 
 async def snapshot_status(
@@ -75,16 +69,11 @@ async def snapshot_status(
 
     kvctl snapshot status backup.db -w table
     """
-    from kvstore.backup.file import SnapshotFileError, database_bytes, has_hash, status, verify
-
-    try:
-        is_hashed = has_hash(file.stat().st_size)  # a copy of etcd's member/snap/db has no hash
-        with Progress("read", database_bytes(file) * (1 + is_hashed), in_bytes=True) as progress:
-            if is_hashed:
-                verify(file, progress.advance)
-            found = status(file, progress.advance)
-    except SnapshotFileError as error:
-        raise Failure(str(error)) from None
+    with reported(str(file)):
+        is_complete = is_backup(str(file))
+        found = _backup_status(file) if is_complete else _snapshot_status(file)
+    if is_complete:
+        say(f"Note: {file} is a complete backup, whose keys are not counted. See `kvctl backup verify`.")
     if session.write_out is WriteOut.JSON:
         write_json(
             {
@@ -107,10 +96,25 @@ async def snapshot_status(
             write(", ".join(row))
 
 
-def sync_folder(path: Path) -> None:
-    """Fsync a directory, which makes its entries durable."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+def _snapshot_status(file: Path) -> "SnapshotStatus":
+    from kvstore.backup.file import SnapshotFileError, database_bytes, has_hash, status, verify
+
     try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+        is_hashed = has_hash(file.stat().st_size)  # a copy of etcd's member/snap/db has no hash
+        with Progress("read", database_bytes(file) * (1 + is_hashed), in_bytes=True) as progress:
+            if is_hashed:
+                verify(file, progress.advance)
+            return status(file, progress.advance)
+    except SnapshotFileError as error:
+        raise Failure(str(error)) from None
+
+
+def _backup_status(file: Path) -> "SnapshotStatus":
+    """Check a complete backup, because scripts run this subcommand on the files of scheduled backups."""
+    from kvstore.backup.file import SnapshotStatus
+
+    with file.open("rb") as source, Progress("read", file.stat().st_size, in_bytes=True) as progress:
+        archive = Archive(source, str(file))
+        for block in archive.decoder.blocks():
+            progress.advance(len(block))
+    return SnapshotStatus(archive.decoder.checksum & 0xFFFFFFFF, archive.header.revision, 0, archive.header.store_bytes)

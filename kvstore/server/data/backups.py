@@ -106,6 +106,8 @@ class Backups:
     async def write(self, bucket: Bucket, key: bytes | None = None) -> Header:
         """Store a backup under the `file_name` of the returned header. Raises KvError, BackupError."""
         async with self._checkpoint() as checkpoint:
+            if bucket.folder is not None:
+                disk.check_room(bucket.folder, checkpoint.header.store_bytes)
             await asyncio.to_thread(bucket.put, checkpoint.header.file_name, checkpoint.encoded(key))
         return checkpoint.header
 

@@ -1,7 +1,7 @@
 """Built-in jobs: each member is a worker for the cluster's own queues.
 
     kvstore/member/ID   for this member only. `hash` returns its HashKV; root can submit or schedule it
-    kvstore/backup      `backup` writes a snapshot file to --backup-dir and --backup-url, on a member with --backup-dir
+    kvstore/backup      for members with --backup-dir. `backup` writes a complete backup there and to --backup-url
 
 Jobs are ordinary tasks, so they are retried when a member dies, can be scheduled, and are listed like other tasks. A
 member registers as a worker only while a job is waiting for it. Only root may use these queues.
@@ -11,9 +11,9 @@ import asyncio
 import json
 import os
 import secrets
+import shutil
 import sys
 import tempfile
-import time
 from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -24,7 +24,8 @@ import structlog
 
 from kvstore.auth.table import MEMBER
 from kvstore.backup import bucket
-from kvstore.backup.save import blobs
+from kvstore.backup.archive import FILE_NAME
+from kvstore.backup.codec import BackupError
 from kvstore.common.reserved import BACKUP_QUEUE, MEMBER_QUEUE
 from kvstore.errors import KvError
 from kvstore.pb import tasks_pb2 as pb
@@ -44,7 +45,6 @@ POLL_SECONDS: Final = 0.5
 IDLE_SECONDS: Final = 5.0  # until it is no worker any more
 TTL_SECONDS: Final = 10
 BACKUPS_KEPT: Final = 7
-BACKUP_NAME: Final = "kvstore-{}-{}.db"  # time, revision
 
 
 @final
@@ -128,8 +128,8 @@ class MemberJobs:
         try:
             args, kwargs = json.loads(task.payload or b"[[], {}]")
             result = await function(*args, **kwargs)
-        except Exception as error:  # top of the task: whatever it raises is told
-            text = error.message if isinstance(error, KvError) else repr(error)
+        except Exception as error:  # every failure becomes the task's error
+            text = _error_text(error)
             log.warning("built-in job failed", task=task.id, job=task.name, reason=text)
             await self._task(fail=pb.TaskFailRequest(**end, error=text))
         else:
@@ -144,45 +144,69 @@ class MemberJobs:
         return {"hash": found.hash, "revision": found.hash_revision, "compact_revision": found.compact_revision}
 
     async def _backup(self, keep: int = BACKUPS_KEPT, try_restore: bool = False) -> dict[str, Any]:
-        """keep: how many backups are left, this one included; 0: all. try_restore: it counts once it was restored."""
-        if keep < 0:
-            raise ValueError(f"keep must be a number of backups, or 0 for all, not {keep}")
-        assert self._folder is not None, "only members with a folder take this"
-        at = time.strftime("%Y-%m-%dT%H-%M-%SZ", time.gmtime(self._server.agreed_time() / 1e9))
-        path = self._folder / BACKUP_NAME.format(at, self._server.store.current_revision)
-        part = path.with_suffix(".part")
-        async with self._server.snapshot_files.file() as spooled:
-            await asyncio.to_thread(self._folder.mkdir, parents=True, exist_ok=True)
-            try:
-                with part.open("wb") as file:
-                    async for blob, _ in blobs(spooled):
-                        await asyncio.to_thread(file.write, blob)
-                    file.flush()
-                    await asyncio.to_thread(os.fsync, file.fileno())
-                if try_restore:
-                    await _try_restore(part)
-                part.replace(path)
-            finally:
-                part.unlink(missing_ok=True)
-            await asyncio.to_thread(sync_directory, self._folder)
-        if keep:
-            # A backup that a wrong clock has dated in the future must not push the real ones out.
-            for old in sorted(one for one in self._folder.glob(BACKUP_NAME.format("*", "*")) if one <= path)[:-keep]:
-                old.unlink()
+        """Write a backup, and only then delete older ones.
+
+        keep: how many backups to keep, including this one; 0 keeps all.
+        try_restore: whether the backup counts only after a trial restore.
+        """
+        if type(keep) is not int or keep < 0:
+            raise ValueError(f"keep must be a number of backups, or 0 for all, not {keep!r}")
+        path = await self._write_backup(try_restore)
         made = {"file": str(path), "bytes": path.stat().st_size}
+        await asyncio.to_thread(_prune, path.parent, keep, path)
         if url := self._server.config.backup_url:
             await asyncio.to_thread(bucket.upload, path, url)
-            if keep:
-                await asyncio.to_thread(bucket.prune, url, BACKUP_NAME.format("*", "*"), keep, path.name)
+            await asyncio.to_thread(_prune, url, keep, path)
             made["url"] = f"{url}/{path.name}"
         return made
 
+    async def _write_backup(self, try_restore: bool) -> Path:
+        assert self._folder is not None, "only members with a backup directory take this job"
+        server = self._server
+        # The name is fixed, so that each job removes what a killed one has left.
+        staging = self._folder / f".unfinished-{server.member_id:x}"
+        await asyncio.to_thread(shutil.rmtree, staging, ignore_errors=True)
+        try:
+            name = (await server.backups.write(bucket.Bucket(staging), server.backups.key())).file_name
+            if try_restore:
+                await _try_restore(staging / name, server.config.backup_key_file)
+            await asyncio.to_thread((staging / name).replace, self._folder / name)
+        finally:
+            await asyncio.to_thread(shutil.rmtree, staging, ignore_errors=True)
+        await asyncio.to_thread(sync_directory, self._folder)
+        return self._folder / name
 
-async def _try_restore(file: Path) -> None:
-    """With the command that an operator would use, so it takes no time of this process. Raises RuntimeError."""
+
+def _error_text(error: Exception) -> str:
+    if isinstance(error, KvError):
+        return error.message
+    return str(error) if isinstance(error, BackupError) else repr(error)
+
+
+def _prune(location: str | Path, keep: int, newest: Path) -> None:
+    if keep:
+        bucket.prune(location, FILE_NAME.format("*", "*"), keep, newest.name)
+
+
+async def _try_restore(file: Path, key_file: Path | None = None) -> None:
+    """Restore a backup and read all its rows, next to its file. Raises RuntimeError.
+
+    This runs the commands that an operator would use, so it does not slow down the member's event loop.
+    """
+    key = [f"--key-file={key_file}"] if key_file else []
+    await _run_trial(file, lambda folder: ["kvstore", "restore", f"--from={file}", f"--data-dir={folder}/data", *key])
+    await _run_trial(file, lambda _: ["kvstore.kvctl.main", "backup", "verify", "--deep", *key, "--", str(file)])
+
+
+async def _run_trial(file: Path, command: Callable[[str], list[str]]) -> None:
+    """Run a Python module. `command` gets a temporary directory, and returns the module's name and arguments."""
     folder = tempfile.TemporaryDirectory(prefix="restore-", dir=file.parent)
-    command = ("-P", "-m", "kvstore", "restore", f"--from={file}", f"--data-dir={folder.name}/data")
-    process = await asyncio.create_subprocess_exec(sys.executable, *command, stdout=DEVNULL, stderr=PIPE)
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-P", "-m", *command(folder.name)),
+        stdout=DEVNULL,
+        stderr=PIPE,
+        env={**os.environ, "TMPDIR": folder.name},
+    )
     try:
         _, errors = await process.communicate()
     finally:
@@ -190,4 +214,5 @@ async def _try_restore(file: Path) -> None:
             process.kill()
         await asyncio.to_thread(folder.cleanup)
     if process.returncode:
-        raise RuntimeError(f"the backup cannot be restored: {errors.decode(errors='replace').strip()}")
+        cause = errors.decode(errors="replace").strip().rpartition("\n")[2]  # earlier lines report the progress
+        raise RuntimeError(f"the backup cannot be restored: {cause}")

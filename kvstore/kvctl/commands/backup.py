@@ -1,0 +1,200 @@
+"""`kvctl backup`: create, verify and list complete backups. `kvstore restore` is kvstore/cli/restore.py."""
+
+import tempfile
+from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing, closing, contextmanager
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, Annotated, Any, Final, TypeAlias
+
+import typer
+
+from kvstore.backup import disk
+from kvstore.backup.archive import KIND, Archive, Header, Listed, is_backup, list_backups
+from kvstore.backup.bucket import Bucket, open_file
+from kvstore.backup.codec import BackupError, Recoder, read_key
+from kvstore.cli.progress import Progress
+from kvstore.client.errors import Unimplemented
+from kvstore.kvctl.changes import iso_time, say
+from kvstore.kvctl.failures import Failure, usage
+from kvstore.kvctl.formats import escaped, size, write, write_json, write_table
+from kvstore.kvctl.session import Session
+from kvstore.kvctl.settings import WriteOut
+
+if TYPE_CHECKING:
+    from kvstore.client.types import SnapshotPart
+
+TITLES: Final = ("FILE", "TIME", "REVISION", "SIZE", "CLUSTER", "MEMBER", "NOTE")
+
+KeyFile: TypeAlias = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="FILE",
+        envvar="KVSTORE_BACKUP_KEY_FILE",
+        help="File with the backup's encryption key. Create one with `openssl rand -hex 32`.",
+    ),
+]
+
+
+async def backup_create(
+    session: Session,
+    file: Annotated[str, typer.Argument(metavar="FILE", help="The file to write. An existing file is replaced.")],
+    key_file: KeyFile = None,
+) -> None:
+    """Save everything that the cluster holds: keys, history, messages, tasks, users and the retention policy.
+
+    The file is compressed and checksummed, and is named FILE.part until it is complete. With --key-file it is encrypted
+    on this machine. `kvstore restore --from FILE` creates a new cluster from it.
+
+    Example:
+
+    kvctl backup create backup.db
+    """
+    session.simple_or_json("backup create")
+    if "://" in file:
+        raise usage("backup create writes a local file; to write to a URL, see `kvctl job run --help`")
+    path = Path(file)
+    if not path.parent.is_dir():
+        raise Failure(f"cannot create {path}: {path.parent} is not a directory")
+    with reported(file):
+        key = read_key(key_file)
+        with disk.replacing(path) as out:
+            async with session.client() as client, aclosing(client.backup()) as parts:
+                header = await _download(parts, out, path.parent, key)
+            made = Listed(file, out.tell(), header, key is not None)
+    if not header.is_current:
+        say(f"Warning: member {escaped(header.member)} could not reach a majority, so it may lack the newest writes.")
+    _print_result(session, "Backup saved at", made)
+
+
+async def _download(parts: "AsyncIterator[SnapshotPart]", out: IO[bytes], folder: Path, key: bytes | None) -> Header:
+    try:
+        first = await anext(parts)
+    except Unimplemented:
+        raise Failure("this member cannot create complete backups; upgrade it, or use `kvctl snapshot save`") from None
+    recoder = Recoder(first.blob, "the received backup", KIND, key)
+    header = Header.from_json(recoder.header)
+    remaining = header.store_bytes
+    disk.check_room(folder, remaining)
+    out.write(recoder.start)
+    with Progress("backup", remaining, in_bytes=True) as progress:
+        async for part in parts:
+            disk.check_room(folder, len(part.blob))
+            for data in recoder.add(part.blob):
+                disk.write_behind(out, data)
+            progress.advance(remaining - part.remaining)
+            remaining = part.remaining
+    if not recoder.is_complete:
+        raise Failure("the received backup is incomplete; try again")
+    return header
+
+
+async def backup_verify(
+    session: Session,
+    file: Annotated[str, typer.Argument(metavar="FILE", help="The path or s3:// URL of a backup.")],
+    key_file: KeyFile = None,
+    deep: Annotated[
+        bool, typer.Option("--deep", help="Also unpack the store into TMPDIR and read every row of it.")
+    ] = False,
+) -> None:
+    """Check that a backup is complete and unchanged. The exit code is 1 if it is not.
+
+    --deep also finds corruption that the member's own files had when the backup was taken.
+
+    Example:
+
+    kvctl backup verify backup.db
+    """
+    session.simple_or_json("backup verify")
+    with reported(file):
+        key = read_key(key_file)
+        if not is_backup(file):
+            raise Failure(f"{file} is not a kvstore backup; if it is a snapshot, see `kvctl snapshot status`")
+        with open_file(file) as source:
+            archive = Archive(source, file, key)
+            with Progress("verify", archive.header.store_bytes, in_bytes=True) as progress:
+                if deep:
+                    with tempfile.TemporaryDirectory(prefix="kvstore-verify-") as folder:
+                        archive.unpack(Path(folder), progress.advance)
+                        _read_rows(Path(folder), file)
+                else:
+                    archive.verify(progress.advance)
+    if key is not None and not archive.is_encrypted:
+        say(f"Warning: {file} is not encrypted, so the key does not prove who wrote it.")
+    _print_result(session, "Verified", Listed(file, archive.decoder.offset, archive.header, archive.is_encrypted))
+
+
+def _read_rows(folder: Path, name: str) -> None:
+    """Read every row of a store, which makes RocksDB check the checksums of its own files."""
+    from kvstore.mvcc.engine import StoreError, open_read_only
+
+    try:
+        with closing(open_read_only(folder)) as engine:
+            scan = engine.scan(b"", b"\xff")
+            while scan.rows(4096):
+                pass
+    except StoreError as error:
+        raise Failure(f"the store in {name} was corrupt when it was backed up: {error.__cause__ or error}") from None
+
+
+async def backup_list(
+    session: Session,
+    folder: Annotated[str, typer.Argument(metavar="FOLDER", help="A directory, or an s3:// URL.")] = ".",
+) -> None:
+    """List the backups in a folder, oldest first. This reads only their headers, and needs no key.
+
+    Example:
+
+    kvctl backup list -w table
+    """
+    session.no_fields("backup list")
+    bucket = Bucket(folder)
+    if bucket.folder is not None and not bucket.folder.is_dir():
+        raise Failure(f"{folder} is not a directory")
+    with reported(folder):
+        found = [one._replace(name=bucket.url(one.name)) for one in list_backups(bucket)]
+    if session.write_out is WriteOut.JSON:
+        write_json([_json(one) for one in found])
+    elif session.write_out is WriteOut.TABLE:
+        write_table(TITLES, map(_columns, found))
+    else:
+        for one in found:
+            write("\t".join(_columns(one)).rstrip())
+
+
+@contextmanager
+def reported(name: str) -> Iterator[None]:
+    """Turn an error about the file `name` into a Failure."""
+    try:
+        yield
+    except BackupError as error:
+        raise Failure(escaped(str(error))) from None
+    except OSError as error:
+        raise Failure(f"{error.filename or name}: {error.strerror or error}") from None
+
+
+def _print_result(session: Session, what: str, one: Listed) -> None:
+    if session.write_out is WriteOut.JSON:
+        write_json(_json(one))
+    else:
+        name, time, revision, bytes_, _, _, note = _columns(one)
+        write(", ".join(filter(None, (f"{what} {name}: revision {revision}", f"taken {time}", bytes_, note))))
+
+
+def _columns(one: Listed) -> list[str]:
+    header = one.header
+    if header is None:
+        row = [one.name, "unknown", "unknown", size(one.size), "", "", one.problem or "snapshot in etcd's format"]
+    else:
+        notes = ["encrypted"] * one.is_encrypted + ["taken without a majority"] * (not header.is_current)
+        time = iso_time(header.time_ns)[:19] + "Z"
+        row = [one.name, time, str(header.revision), size(one.size), f"{header.cluster_id:x}", header.member]
+        row.append(", ".join(notes))
+    return [escaped(cell) for cell in row]
+
+
+def _json(one: Listed) -> dict[str, Any]:
+    found: dict[str, Any] = {"file": one.name, "size": one.size}
+    if one.header is None:
+        return found | ({"error": one.problem} if one.problem else {"format": "etcd"})
+    found |= {"format": "kvstore", "encrypted": one.is_encrypted, "store_size": one.header.store_bytes}
+    return found | {name: value for name, value in one.header.to_json().items() if name != "files"}
