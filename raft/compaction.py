@@ -16,6 +16,7 @@ class Compactions:
         self._config = config
         self._storage = storage
         self._asked: list[tuple[Index, asyncio.Future[None]]] = []
+        self._must_seal = False
 
     def __bool__(self) -> bool:
         return bool(self._asked)
@@ -25,11 +26,21 @@ class Compactions:
         self._asked.append((index, done))
         await done
 
+    async def seal(self) -> None:
+        self._must_seal = True
+        await self.wait(0)
+
     async def run(self, raw: RawNode, runtime: Runtime, applied: Index, pinned: Index | None) -> None:
         """Compact for all waiting callers. A member that is receiving a snapshot needs the log after `pinned`."""
         count = len(self._asked)
-        index = self._target(raw, applied, pinned)
-        if index >= self._storage.first_index:
+        if self._must_seal:
+            self._must_seal = False
+            await runtime.run(self._storage.seal)
+        index, sealed = self._target(raw, applied, pinned), self._storage.sealed_index
+        if sealed is not None and sealed <= min(max([asked for asked, _ in self._asked]), applied):
+            index = max(index, sealed, self._storage.first_index - 1)  # even if a lagging member needs these entries
+            await runtime.run(self._storage.compact, index, *raw.configuration_at(index))
+        elif index >= self._storage.first_index:
             await fail_async("raftBeforeCompact")
             await runtime.run(self._storage.compact, index, *raw.configuration_at(index))
         for _, future in self._asked[:count]:

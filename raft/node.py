@@ -280,6 +280,16 @@ class Node:
         self.wake()
         await self._compactions.wait(index)
 
+    async def seal_log(self) -> None:
+        """Prepare to delete everything that the log's files hold now, such as a secret that must not stay on the disk.
+
+        The first `compact` that reaches the storage's `sealed_index` deletes these files, and keeps none of their
+        entries for lagging members. A restart undoes the seal. Raises Stopped.
+        """
+        self._running()
+        self.wake()
+        await self._compactions.seal()
+
     @property
     def term(self) -> Term:
         """The current term. Raises Stopped."""

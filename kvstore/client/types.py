@@ -61,6 +61,7 @@ class KeyValue:
     mod_revision: int
     version: int
     lease: int
+    erased: bool = field(default=False, repr=False)  # a past value that has been erased, so `value` is empty
 
     @classmethod
     def of(cls, message: kv_pb2.KeyValue) -> KeyValue:
@@ -71,6 +72,7 @@ class KeyValue:
             message.mod_revision,
             message.version,
             message.lease,
+            message.erased,
         )
 
 

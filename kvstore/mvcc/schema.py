@@ -45,6 +45,8 @@ LEASED: Final = b"k"  # + id + key: the key may be bound to the lease; its KeyVa
 TASK: Final = b"q"  # + a row of kvstore/state/queues/
 HISTORY: Final = CLUSTER + b"history"  # a HistoryState: what is pruned, and the retention policy
 FEATURE_LEVEL: Final = CLUSTER + b"features"
+ERASURE: Final = CLUSTER + b"erasure/"  # + its number, from 1: an Erasure (history/erasing.py)
+ERASURES: Final = CLUSTER + b"erasures"  # how many there are
 
 TOMBSTONE: Final = b"t"  # the value of a `versions` row for a deletion; for a put it is empty
 
@@ -54,6 +56,8 @@ META_STATE: Final = META + b"state"
 META_PRUNED: Final = META + b"forgotten"
 META_HORIZON: Final = META + b"horizon"  # the same by key, where it has got further: a HistoryHorizon
 META_COMPACTED: Final = META + b"compacted"  # the same of earlier versions, which removed only rows of `versions`
+META_ERASED: Final = META + b"erased"  # how many erasures are done, and the last row that the next one has handled
+META_SCRUBBED: Final = META + b"scrubbed"  # how many erasures have left no value in the database's files
 META_CONFIGURATION: Final = META + b"configuration"  # the data of the last configuration entry that was applied
 META_ENDED: Final = META + b"ended/"  # + id of a revoked lease whose rows are not all deleted yet (leases.py)
 META_LIVE: Final = META + b"live"  # the size that the quota counts (live.py)

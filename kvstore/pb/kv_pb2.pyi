@@ -27,6 +27,7 @@ class KeyValue(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
+    ERASED_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     create_revision: _builtins.int
     """revision at which the key last came into being"""
@@ -37,6 +38,8 @@ class KeyValue(_message.Message):
     value: _builtins.bytes
     lease: _builtins.int
     """0: bound to no lease"""
+    erased: _builtins.bool
+    """only in kvstore: a past value that `kvctl history erase` has removed, so it is empty"""
     def __init__(
         self,
         *,
@@ -46,10 +49,11 @@ class KeyValue(_message.Message):
         version: _builtins.int = ...,
         value: _builtins.bytes = ...,
         lease: _builtins.int = ...,
+        erased: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_revision", b"create_revision", "key", b"key", "lease", b"lease", "mod_revision", b"mod_revision", "value", b"value", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_revision", b"create_revision", "erased", b"erased", "key", b"key", "lease", b"lease", "mod_revision", b"mod_revision", "value", b"value", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

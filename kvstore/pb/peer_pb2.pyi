@@ -868,6 +868,41 @@ class PeerStatus(_message.Message):
 Global___PeerStatus: _TypeAlias = PeerStatus  # noqa: Y015
 
 @_typing.final
+class MemberHash(_message.Message):
+    """An etcdserverpb.HashKVResponse with one more field."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    HASH_FIELD_NUMBER: _builtins.int
+    COMPACT_REVISION_FIELD_NUMBER: _builtins.int
+    HASH_REVISION_FIELD_NUMBER: _builtins.int
+    ERASURES_FIELD_NUMBER: _builtins.int
+    hash: _builtins.int
+    compact_revision: _builtins.int
+    hash_revision: _builtins.int
+    erasures: _builtins.int
+    """an erasure changes past revisions, so hashes are comparable only after the same number"""
+    @_builtins.property
+    def header(self) -> _rpc_pb2.ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: _rpc_pb2.ResponseHeader | None = ...,
+        hash: _builtins.int = ...,
+        compact_revision: _builtins.int = ...,
+        hash_revision: _builtins.int = ...,
+        erasures: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compact_revision", b"compact_revision", "erasures", b"erasures", "hash", b"hash", "hash_revision", b"hash_revision", "header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MemberHash: _TypeAlias = MemberHash  # noqa: Y015
+
+@_typing.final
 class HashRangesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -876,6 +911,7 @@ class HashRangesRequest(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     ENDS_FIELD_NUMBER: _builtins.int
     BY_KEY_FIELD_NUMBER: _builtins.int
+    ERASURES_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     compact_revision: _builtins.int
     """of the asking member; "compacted" if the asked one has compacted more"""
@@ -883,6 +919,8 @@ class HashRangesRequest(_message.Message):
     """where the first range begins"""
     by_key: _builtins.bool
     """a hash for each key of a single range"""
+    erasures: _builtins.int
+    """of the asking member; "compacted" if the asked one has applied another number"""
     @_builtins.property
     def ends(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """the keys before which the ranges end; an empty one means the last key of all"""
@@ -895,10 +933,11 @@ class HashRangesRequest(_message.Message):
         key: _builtins.bytes = ...,
         ends: _abc.Iterable[_builtins.bytes] | None = ...,
         by_key: _builtins.bool = ...,
+        erasures: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_key", b"by_key", "compact_revision", b"compact_revision", "ends", b"ends", "key", b"key", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_key", b"by_key", "compact_revision", b"compact_revision", "ends", b"ends", "erasures", b"erasures", "key", b"key", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -40,7 +40,7 @@ class LeaderStub:
         self.HashKV = channel.unary_unary(
                 '/kvstore.v1.Leader/HashKV',
                 request_serializer=etcdserverpb_dot_rpc__pb2.HashKVRequest.SerializeToString,
-                response_deserializer=etcdserverpb_dot_rpc__pb2.HashKVResponse.FromString,
+                response_deserializer=kvstore_dot_v1_dot_peer__pb2.MemberHash.FromString,
                 _registered_method=True)
         self.Join = channel.unary_unary(
                 '/kvstore.v1.Leader/Join',
@@ -218,7 +218,7 @@ def add_LeaderServicer_to_server(servicer, server):
             'HashKV': grpc.unary_unary_rpc_method_handler(
                     servicer.HashKV,
                     request_deserializer=etcdserverpb_dot_rpc__pb2.HashKVRequest.FromString,
-                    response_serializer=etcdserverpb_dot_rpc__pb2.HashKVResponse.SerializeToString,
+                    response_serializer=kvstore_dot_v1_dot_peer__pb2.MemberHash.SerializeToString,
             ),
             'Join': grpc.unary_unary_rpc_method_handler(
                     servicer.Join,
@@ -400,7 +400,7 @@ class Leader:
             target,
             '/kvstore.v1.Leader/HashKV',
             etcdserverpb_dot_rpc__pb2.HashKVRequest.SerializeToString,
-            etcdserverpb_dot_rpc__pb2.HashKVResponse.FromString,
+            kvstore_dot_v1_dot_peer__pb2.MemberHash.FromString,
             options,
             channel_credentials,
             insecure,

@@ -48,7 +48,7 @@ class LeaderStub:
     TimeToLive: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.LeaseTimeToLiveRequest, _rpc_pb2.LeaseTimeToLiveResponse]
     Members: _grpc.UnaryUnaryMultiCallable[_peer_pb2.MembersRequest, _peer_pb2.MemberView]
     """Answered by every member, from what it has applied. Whoever is behind learns from the other, asked or asking."""
-    HashKV: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.HashKVRequest, _rpc_pb2.HashKVResponse]
+    HashKV: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.HashKVRequest, _peer_pb2.MemberHash]
     """For the comparison of members' states: what the asked one has at this revision, when it has it. "corrupt cluster"
     when it finds by itself that its rows contradict each other.
     """
@@ -86,7 +86,7 @@ class LeaderAsyncStub(LeaderStub):
     TimeToLive: _aio.UnaryUnaryMultiCallable[_rpc_pb2.LeaseTimeToLiveRequest, _rpc_pb2.LeaseTimeToLiveResponse]  # type: ignore[assignment]
     Members: _aio.UnaryUnaryMultiCallable[_peer_pb2.MembersRequest, _peer_pb2.MemberView]  # type: ignore[assignment]
     """Answered by every member, from what it has applied. Whoever is behind learns from the other, asked or asking."""
-    HashKV: _aio.UnaryUnaryMultiCallable[_rpc_pb2.HashKVRequest, _rpc_pb2.HashKVResponse]  # type: ignore[assignment]
+    HashKV: _aio.UnaryUnaryMultiCallable[_rpc_pb2.HashKVRequest, _peer_pb2.MemberHash]  # type: ignore[assignment]
     """For the comparison of members' states: what the asked one has at this revision, when it has it. "corrupt cluster"
     when it finds by itself that its rows contradict each other.
     """
@@ -151,7 +151,7 @@ class LeaderServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _rpc_pb2.HashKVRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.HashKVResponse, _abc.Awaitable[_rpc_pb2.HashKVResponse]]:
+    ) -> _typing.Union[_peer_pb2.MemberHash, _abc.Awaitable[_peer_pb2.MemberHash]]:
         """For the comparison of members' states: what the asked one has at this revision, when it has it. "corrupt cluster"
         when it finds by itself that its rows contradict each other.
         """

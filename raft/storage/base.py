@@ -53,6 +53,14 @@ class LogStorage(LogReader):
         May keep more than that. Does nothing when index < first_index.
         """
 
+    def seal(self) -> None:
+        """Write nothing more to the present files and never reuse them, so that `compact` deletes what they hold."""
+
+    @property
+    def sealed_index(self) -> Index | None:
+        """The index up to which the log must be compacted to delete all sealed files; None if none are left."""
+        return None
+
     @abstractmethod
     def bytes_after(self, index: Index) -> int:
         """Return the approximate size of the entries after `index`; first_index - 1 <= index <= last_index."""

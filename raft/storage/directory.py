@@ -67,6 +67,11 @@ class LogDirectory:
         self.sync()
         self._spares.extend(spares)
 
+    def remove_spares(self) -> None:
+        while self._spares:
+            with suppress(FileNotFoundError):  # an operator may have removed it to free space
+                self.remove([self._spares.pop()])
+
     def remove(self, paths: list[Path]) -> None:
         for path in paths:
             self.file_system.unlink(path)

@@ -75,6 +75,7 @@ class SegmentedStorage(LogStorage):
         self._last_index = 0
         self._chain = 0  # crc of the last record
         self._batch = 0  # the last segment is durable up to here; the batch of the next fsync begins here
+        self._sealed_below = 0  # segments with a lower id are deleted instead of being reused
         self._cache = EntryCache(cache_bytes)
 
     # Reading
@@ -229,8 +230,11 @@ class SegmentedStorage(LogStorage):
     def _make_room(self, size: int) -> None:
         """Start a new segment when the last one has no room for `size` bytes, unless it is still empty."""
         segment = self._segments[-1]
-        if segment.end + size <= self._segment_bytes or segment.end == segment.begin:
-            return
+        if segment.end + size > self._segment_bytes and segment.end != segment.begin:
+            self._add_segment()
+
+    def _add_segment(self) -> None:
+        segment = self._segments[-1]
         if self._batch < segment.end:
             # A batch never spans two segments, so the origin of the next one proves that this one is durable.
             segment.file.fdatasync()
@@ -292,7 +296,9 @@ class SegmentedStorage(LogStorage):
                 # A segment can go if the next one begins at `index` + 1 or earlier. The last one always stays.
                 pairs = pairwise(self._segments)
                 old = [segment.path for segment, following in pairs if following.start <= index + 1]
-                if not old or index < self.first_index:
+                is_sealed = self.sealed_index is not None
+                # Sealed segments must also go if all their entries are compacted already.
+                if not old or index < (self._compacted[0] if is_sealed else self.first_index):
                     return
                 assert index <= self._last_index, f"compact to {index}: the log ends at {self._last_index}"
                 buffers: list[Buffer] = []
@@ -305,9 +311,31 @@ class SegmentedStorage(LogStorage):
                 self._segments = self._segments[len(old) :]
                 self._cache.compact(index)
             fail("walBeforeRemove")
-            self._directory.retire(old)  # this may take long, and a save need not wait for it
+            # This may take long, and a save need not wait for it.
+            if is_sealed:
+                self._directory.remove(old)
+            else:
+                self._directory.retire(old)
         except OSError as error:
             raise self._fail("compact", error) from error
+
+    def seal(self) -> None:
+        """Continue in a new file. It is not a spare, whose end would keep old entries. Not during a `compact`."""
+        with self._writing:
+            self._check()
+            try:
+                self._directory.remove_spares()
+                self._add_segment()
+            except OSError as error:
+                raise self._fail("seal", error) from error
+            self._sealed_below = self._segments[-1].segment_id
+
+    @property
+    def sealed_index(self) -> Index | None:
+        segments = self._segments
+        if not segments or segments[0].segment_id >= self._sealed_below:
+            return None
+        return min([segment.start for segment in segments if segment.segment_id >= self._sealed_below]) - 1
 
     def close(self) -> None:
         if self._broken is None:

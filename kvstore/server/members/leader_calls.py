@@ -41,6 +41,7 @@ JOIN: Final = "Join"
 LOOK: Final = "Look"
 GOSSIP: Final = "Gossip"
 CLOCK: Final = "Clock"
+ERASED: Final = "Erased"
 ANSWERED_BY_ALL: Final = (
     MEMBERS,
     HASH_KV,
@@ -50,6 +51,7 @@ ANSWERED_BY_ALL: Final = (
     LOOK,
     GOSSIP,
     CLOCK,
+    ERASED,
     OPEN_STATE,
     READ_STATE,
     REPAIR,
