@@ -64,7 +64,10 @@ def _aged(store: MvccStore, seconds: int, first: int, now: int) -> int:
     """Return where a history that now begins at `first` must begin so that it is at most `seconds` old."""
     age = seconds * SECOND_NS
     if store.compact_revision > max(first, 1) and time_of(store, max(first, 2)) < now - age - age // SLACK:
-        return max(first, min(newest_at(store, now - age), store.compact_revision))
+        newest = newest_at(store, now - age)
+        # Changes from a snapshot file have no time. They are known to be old only once a later change is.
+        if time_of(store, newest):
+            return max(first, min(newest, store.compact_revision))
     return first
 
 
