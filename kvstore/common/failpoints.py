@@ -42,6 +42,10 @@ declare(
         "compactBeforeBatch": "a batch of deletions of pruned history is about to be written",
         "compactAfterBatch": "a batch of deletions of pruned history is written",
         "compactBeforeFinish": "all pruned history is deleted; the final progress is not written yet",
+        # Erasing
+        "eraseBeforeBatch": "a batch of events is about to lose its erased values",
+        "eraseBeforeScrub": "the log's old files are deleted; the store's files are about to be rewritten",
+        "eraseBeforeFinish": "no file holds the erased values; the member has not recorded that yet",
         # Watches
         "watchBeforeNotify": "events of an applied batch are about to be delivered to the watchers",
         "watchBeforeSync": "watchers that are behind are about to be caught up by a slice",

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeAlias
 
 import typer
 
-from kvstore.client.types import Change
+from kvstore.client.types import Change, KeyValue
 from kvstore.kvctl import printers
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import flush, quote, write, write_json, write_table
@@ -68,15 +68,18 @@ def revision_text(revision: int, time_ns: int) -> str:
 async def print_changes(session: Session, changes: AsyncIterator[Change]) -> tuple[Change | None, int]:
     """Print the changes, and return the last change and the number printed."""
     rows: list[tuple[str, ...]] = []
-    last, count = None, 0
+    last, count, has_erased = None, 0, False
     async for change in changes:
         last, count = change, count + 1
+        has_erased = has_erased or change.event.kv.erased
         if session.write_out is WriteOut.TABLE:
             rows.append(columns(change))
         else:
             print_change(session, change)
     if session.write_out is WriteOut.TABLE:
         write_table(TITLES, rows)
+    if has_erased:
+        say("Some of these values were erased; `kvctl history erasures` shows by whom and when")
     return last, count
 
 
@@ -95,10 +98,12 @@ def text_of(data: bytes) -> str:
     return quote(data)[1:-1]
 
 
+def value_text(kv: KeyValue) -> str:
+    return "(erased)" if kv.erased else text_of(kv.value)
+
+
 def difference_lines(one: "Difference") -> list[str]:
-    return [
-        f"{sign} {text_of(kv.key)}\t{text_of(kv.value)}" for sign, kv in (("-", one.before), ("+", one.after)) if kv
-    ]
+    return [f"{sign} {text_of(kv.key)}\t{value_text(kv)}" for sign, kv in (("-", one.before), ("+", one.after)) if kv]
 
 
 def columns(change: Change) -> tuple[str, ...]:
@@ -109,7 +114,7 @@ def columns(change: Change) -> tuple[str, ...]:
         f"{change.member_id:x}",
         change.event.type,
         text_of(kv.key),
-        text_of(kv.value),
+        value_text(kv),
     )
 
 

@@ -40,6 +40,7 @@ def kv_json(kv: KeyValue | None) -> dict[str, Any] | None:
         version=kv.version,
         value=base64_text(kv.value),
         lease=kv.lease,
+        erased=kv.erased,
     )
 
 

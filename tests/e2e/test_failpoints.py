@@ -51,7 +51,8 @@ RECEIVER = [
 MEMBERSHIP = ["memberBeforePropose", "memberBeforeApply"]
 LEASES = ["leaseBeforeRenew", "leaseBeforeRevoke"]
 FORGETTING = ["compactBeforeBatch", "compactAfterBatch", "compactBeforeFinish"]
-ELSEWHERE = [*HELPER, *SENDER, *RECEIVER, *MEMBERSHIP, *LEASES, *FORGETTING]
+ERASING = ["eraseBeforeBatch", "eraseBeforeScrub", "eraseBeforeFinish"]  # test_erasing.py
+ELSEWHERE = [*ERASING, *HELPER, *SENDER, *RECEIVER, *MEMBERSHIP, *LEASES, *FORGETTING]
 CHOSEN = [
     "raftBeforeLeaderSend",
     "raftBeforeSave",
