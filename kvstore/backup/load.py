@@ -24,7 +24,7 @@ from kvstore.mvcc.leases import LeaseRow, lease_of
 from kvstore.mvcc.live import KEY_BYTES, LEASE_BYTES, LiveBytes
 from kvstore.mvcc.store import MvccStore, StateRow
 from kvstore.pb.auth_pb2 import Role, User
-from kvstore.pb.command_pb2 import EntryRecord
+from kvstore.pb.command_pb2 import EntryRecord, HistoryState
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.lease_pb2 import Lease
 from kvstore.pb.rpc_pb2 import AlarmMember, AlarmType
@@ -87,7 +87,9 @@ class _Loading:
         self._load_leases()
         self._load_tasks()
         self._load_feature_level(meta)
+        self._load_history(meta, compact)
         self._load_keys(compact)
+        self._load_messages(meta, compact)
         self._write()
         keys, keys_bytes = self._bind_leases()
         revision = max(self._revision, compact)
@@ -164,22 +166,49 @@ class _Loading:
             has_tasks = True
             self._put(rows.TASK + row, value)
         if has_tasks:
-            self._put(rows.META_FORMAT, rows.pack_u64(rows.FORMAT_TASKS))
+            self._raise_format(rows.FORMAT_TASKS)
             self._write()
             try:
                 Ledger(TaskRows(self._store))  # a member would not start with rows that it cannot read
             except (AssertionError, DecodeError, StructError, UnicodeDecodeError) as error:
                 raise BboltError(f"the rows of tasks are invalid: {error}") from error
-            self._format = rows.FORMAT_TASKS
 
     def _load_feature_level(self, meta: dict[bytes, bytes]) -> None:
         if schema.FEATURE_LEVEL in meta:
             level = schema.split_u64(schema.FEATURE_LEVEL, meta[schema.FEATURE_LEVEL])
             if level > rows.LEVEL_NEWEST:
                 raise BboltError(f"it has feature level {level}: restore it with the version that wrote it")
-            self._format = max(self._format, rows.LEVEL_FORMATS[level])
+            self._raise_format(rows.LEVEL_FORMATS[level])
             self._put(rows.FEATURE_LEVEL, rows.pack_u64(level))
-            self._put(rows.META_FORMAT, rows.pack_u64(self._format))
+
+    def _load_history(self, meta: dict[bytes, bytes], compact: int) -> None:
+        """Load the retention policy, and what it has pruned, from which subscriptions know that they have a gap."""
+        if schema.HISTORY not in meta:
+            return
+        state = _parsed(HistoryState, schema.HISTORY, meta[schema.HISTORY])
+        is_in_range = all(0 <= revision <= compact for revision in (state.first_revision, *state.horizon.revisions))
+        if not is_in_range or len(state.horizon.keys) != len(state.horizon.revisions):
+            raise BboltError("the record of pruned history is invalid")
+        if state.budget.prefixes or state.HasField("horizon"):
+            self._raise_format(rows.FORMAT_PREFIX_RETENTION)
+        elif state.first_revision or state.budget.ByteSize():
+            self._raise_format(rows.FORMAT_RETENTION)
+        self._put(rows.HISTORY, state.SerializeToString(deterministic=True))
+
+    def _raise_format(self, needed: int) -> None:
+        if needed > self._format:
+            self._format = needed
+            self._put(rows.META_FORMAT, rows.pack_u64(needed))
+
+    def _load_messages(self, meta: dict[bytes, bytes], compact: int) -> None:
+        """Add the compacted messages to the history."""
+        if meta.get(schema.MESSAGES_COMPACTION) != schema.pack_u64(compact):
+            return  # etcd has compacted since, and may have dropped deletions that follow these messages
+        for row, value in self._rows(schema.MESSAGES):
+            revision, sub, is_tombstone = schema.split_revision(row)
+            if revision > compact:
+                raise BboltError(f"the message of revision {revision}.{sub} is after the compact revision")
+            self._load_event(row, value, revision, sub, is_tombstone, is_latest=False)
 
     def _load_keys(self, compact: int) -> None:
         last = (0, 0)
@@ -193,36 +222,31 @@ class _Loading:
                 self._written += 2 * len(row) + len(value) + _ROW_BYTES
             elif not is_tombstone:
                 self._base_bytes += len(value) + KEY_BYTES
-            if not value:
-                continue  # with this, etcdutl marks a revision that --bump-revision has raised
-            kv = _parsed(KeyValue, row, value)
-            if not kv.key:
-                raise BboltError(f"revision {revision}.{sub} has no key")
-            if is_tombstone:
-                self._load_tombstone(kv.key, revision, sub)
-            else:
-                self._load_put(kv, revision, sub)
+            if value:  # with an empty one, etcdutl marks a revision that --bump-revision has raised
+                self._load_event(row, value, revision, sub, is_tombstone, is_latest=True)
 
-    def _load_put(self, kv: KeyValue, revision: int, sub: int) -> None:
-        if kv.mod_revision != revision or not 0 < kv.create_revision <= revision or kv.version < 1:
-            raise BboltError(
-                f"the key in the row of revision {revision}.{sub} has mod revision {kv.mod_revision}, "
-                f"create revision {kv.create_revision} and version {kv.version}"
-            )
-        encoded = key_value(kv.key, varint(kv.create_revision), varint(revision), kv.version, kv.value, kv.lease)
+    def _load_event(
+        self, row: bytes, value: bytes, revision: int, sub: int, is_tombstone: bool, *, is_latest: bool
+    ) -> None:
+        """is_latest: whether the event is the key's newest one so far, or only part of its history."""
+        kv = _parsed(KeyValue, row, value)
+        if not kv.key:
+            raise BboltError(f"revision {revision}.{sub} has no key")
         event_row = rows.event_row(revision, sub)
+        if is_tombstone:
+            self._put(event_row, delete_event(kv.key, varint(revision)))
+            self._put(rows.version_key(kv.key, revision, sub), rows.TOMBSTONE)
+            if is_latest:
+                self._batch.delete(rows.LATEST + kv.key)
+            return
+        encoded = _encoded_put(kv, revision, sub)
         self._put(event_row, put_event(encoded))
         self._put(rows.version_key(kv.key, revision, sub), b"")
-        if len(encoded) < rows.LARGE_BYTES:
+        if is_latest and len(encoded) < rows.LARGE_BYTES:
             self._put(rows.LATEST + kv.key, encoded)
-        else:
+        elif is_latest:
             self._put(rows.LATEST + kv.key, event_row)
-            self._put(rows.META_FORMAT, rows.pack_u64(max(self._format, rows.FORMAT_LARGE_VALUES)))
-
-    def _load_tombstone(self, key: bytes, revision: int, sub: int) -> None:
-        self._put(rows.event_row(revision, sub), delete_event(key, varint(revision)))
-        self._put(rows.version_key(key, revision, sub), rows.TOMBSTONE)
-        self._batch.delete(rows.LATEST + key)
+            self._raise_format(rows.FORMAT_LARGE_VALUES)
 
     def _bind_leases(self) -> tuple[int, int]:
         """Write the rows that lead from leases to live keys. Returns the number of live keys and their size."""
@@ -248,6 +272,15 @@ class _Loading:
         self._store.write(self._batch)
         self._batch = self._store.engine.batch()
         self._batch_bytes = 0
+
+
+def _encoded_put(kv: KeyValue, revision: int, sub: int) -> bytes:
+    if kv.mod_revision != revision or not 0 < kv.create_revision <= revision or kv.version < 1:
+        raise BboltError(
+            f"the key in the row of revision {revision}.{sub} has mod revision {kv.mod_revision}, "
+            f"create revision {kv.create_revision} and version {kv.version}"
+        )
+    return key_value(kv.key, varint(kv.create_revision), varint(revision), kv.version, kv.value, kv.lease)
 
 
 def _name(row: bytes) -> str:

@@ -15,8 +15,9 @@ import asyncio
 import hashlib
 import os
 import tempfile
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from contextlib import aclosing, asynccontextmanager
+from itertools import chain
 from pathlib import Path
 from typing import IO, Final, final
 
@@ -24,9 +25,11 @@ import structlog
 
 from kvstore.backup import schema
 from kvstore.backup.bbolt.writer import HEAD_BYTES, BboltWriter
+from kvstore.backup.messages import Messages
 from kvstore.backup.revisions import Survivors
 from kvstore.common.histogram import SNAPSHOT_FILES
-from kvstore.errors import TOO_MANY_REQUESTS, Code, KvError
+from kvstore.common.room import DISK_RESERVE_BYTES, require_disk
+from kvstore.errors import TOO_MANY_REQUESTS
 from kvstore.mvcc import schema as rows
 from kvstore.mvcc.encoding import event_key, event_kv, field, is_delete
 from kvstore.mvcc.leases import read_leases
@@ -42,11 +45,9 @@ log = structlog.get_logger(__name__)
 BLOB_BYTES: Final = 32 << 10  # as at etcd
 FILES_MAX: Final = 4  # files that are being made or sent
 FILE_PREFIX: Final = "snapshot-file-"  # some file systems need a name, which is removed at once
-ROOM_BYTES: Final = 64 << 20  # left free on the disk, because the member writes meanwhile
+ROOM_BYTES: Final = DISK_RESERVE_BYTES
 _PIECE_BYTES: Final = 1 << 20  # read or written at once
 _CHUNK: Final = 256  # rows
-
-NO_SPACE: Final = KvError(Code.RESOURCE_EXHAUSTED, "etcdserver: not enough disk space to create a snapshot")
 
 
 @final
@@ -60,9 +61,7 @@ class SpooledFile:
         self.storage_version = ""  # reported to clients
 
     def check_room(self, needed: int) -> None:
-        found = os.statvfs(self._folder)
-        if found.f_bavail * found.f_frsize < needed + ROOM_BYTES:
-            raise NO_SPACE.fresh()
+        require_disk("create a snapshot", self._folder, needed, reserve=ROOM_BYTES)
 
     def write(self, data: bytes, at: int) -> None:
         """Blocks. Raises KvError, OSError."""
@@ -94,6 +93,10 @@ class Pinned:
         self.state = store.state
         self.auth = store.auth
         self.feature_level = store.feature_level
+        self.history = store.history.SerializeToString(deterministic=True)
+        self._survivors = Survivors(self.view)
+        self._messages = Messages(self.view, self.budget)
+        self.has_messages = False
         self.members = cluster.members()
         self.removed = cluster.removed()
         self.alarms = read_alarms(store)
@@ -103,6 +106,17 @@ class Pinned:
 
     def close(self) -> None:
         self.view.close()
+
+    async def select_events(self) -> None:
+        """Find the compacted events that belong in the file. Call it before the other methods."""
+        await self._survivors.find(self.budget)
+        await self._messages.find()
+        async with aclosing(self.message_rows()) as chunks:
+            async for chunk in chunks:
+                if chunk:
+                    self.has_messages = True
+                    break
+                await self.budget.pause_if_spent()
 
     def meta(self) -> dict[bytes, bytes]:
         state = self.state
@@ -118,6 +132,10 @@ class Pinned:
             found[schema.STORAGE_VERSION] = self.storage_version.encode()
         if self.has_tasks and self.feature_level:
             found[schema.FEATURE_LEVEL] = schema.pack_u64(self.feature_level)
+        if self.history:
+            found[schema.HISTORY] = self.history
+        if self.has_messages:
+            found[schema.MESSAGES_COMPACTION] = schema.pack_u64(state.compact_revision)
         if state.compact_revision:
             # Finished too, because the file has nothing that this compaction would still remove.
             compacted = schema.revision_row(state.compact_revision, 0)
@@ -158,34 +176,38 @@ class Pinned:
         while found := scan.rows(_CHUNK):
             yield [(row[len(rows.TASK) :], value) for row, value in found]
 
-    async def key_rows(self) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
+    def key_rows(self) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
         """All changes that the last compaction leaves, in the order of revisions."""
-        survivors = Survivors(self.view)
-        await survivors.find(self.budget)
-        after = self.view.compact_revision + 1
-        for low, high in survivors.revisions.intervals():
-            async for chunk in self._event_rows(survivors, low, high):
-                yield chunk
-        async for chunk in self._event_rows(survivors, after, self.view.current_revision + 1):
-            yield chunk
+        newer = (self.view.compact_revision + 1, self.view.current_revision + 1)
+        return self._event_rows(chain(self._survivors.revisions.intervals(), [newer]), self._survivors.holds)
+
+    def message_rows(self) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
+        """The messages that `key_rows` lacks, in the order of revisions."""
+
+        def holds(key: bytes, revision: int, sub: int, is_gone: bool) -> bool:
+            return self._messages.holds(key, revision) and not self._survivors.holds(key, revision, sub, is_gone)
+
+        return self._event_rows(self._messages.intervals(), holds)
 
     async def _event_rows(
-        self, survivors: Survivors, low: int, high: int
+        self, intervals: Iterable[tuple[int, int]], holds: Callable[[bytes, int, int, bool], bool]
     ) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
-        scan = self.view.scan(rows.event_from(low), rows.event_from(high))
+        """The events of the intervals [low, high). `holds` selects among those up to the compact revision."""
         compact = self.view.compact_revision
-        while events := scan.rows(_CHUNK):
-            found: list[tuple[bytes, bytes]] = []
-            for row, event in events:
-                revision, sub = rows.split_event(row)
-                is_gone = is_delete(event)
-                if revision <= compact and not survivors.holds(event_key(event), revision, sub, is_gone):
-                    continue
-                if is_gone:
-                    found.append((schema.tombstone_row(revision, sub), field(b"\x0a", event_key(event))))
-                else:
-                    found.append((schema.revision_row(revision, sub), event_kv(event)))
-            yield found
+        for low, high in intervals:
+            scan = self.view.scan(rows.event_from(low), rows.event_from(high))
+            while events := scan.rows(_CHUNK):
+                found: list[tuple[bytes, bytes]] = []
+                for row, event in events:
+                    revision, sub = rows.split_event(row)
+                    is_gone = is_delete(event)
+                    if revision <= compact and not holds(event_key(event), revision, sub, is_gone):
+                        continue
+                    if is_gone:
+                        found.append((schema.tombstone_row(revision, sub), field(b"\x0a", event_key(event))))
+                    else:
+                        found.append((schema.revision_row(revision, sub), event_kv(event)))
+                yield found
 
 
 @final
@@ -229,6 +251,7 @@ class SnapshotFiles:
         log.info("made a snapshot file", revision=pinned.view.current_revision, bytes=spooled.size)
 
     async def _write(self, pinned: Pinned, spooled: SpooledFile) -> None:
+        await pinned.select_events()
         writer = BboltWriter()
         at = HEAD_BYTES
         for bucket, found in (
@@ -247,6 +270,8 @@ class SnapshotFiles:
         large = [(schema.LEASE, pinned.lease_rows()), (schema.KEY, pinned.key_rows())]
         if pinned.has_tasks:
             large.append((schema.TASKS, pinned.task_rows()))
+        if pinned.has_messages:
+            large.append((schema.MESSAGES, pinned.message_rows()))
         for bucket, chunks in large:
             writer.begin(bucket)
             async with aclosing(chunks):

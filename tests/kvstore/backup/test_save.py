@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 from kvstore.backup import save as save_module
 from kvstore.backup.bbolt.writer import BboltWriter
 from kvstore.backup.revisions import RevisionSet
-from kvstore.backup.save import BLOB_BYTES, NO_SPACE, SnapshotFiles, SpooledFile, blobs
-from kvstore.errors import TOO_MANY_REQUESTS, KvError
+from kvstore.backup.save import BLOB_BYTES, SnapshotFiles, SpooledFile, blobs
+from kvstore.errors import TOO_MANY_REQUESTS, Code, KvError
 from kvstore.mvcc import schema as rows
 from kvstore.mvcc.encoding import delete_event
 from kvstore.mvcc.history.pruning import Compactor
@@ -226,7 +226,9 @@ async def test_nothing_is_left_whatever_happens(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr(save_module, "ROOM_BYTES", 1 << 62)
     with pytest.raises(KvError) as full:
         await files.file().__aenter__()
-    assert full.value == NO_SPACE
+    no_space = full.value
+    assert no_space.code == Code.RESOURCE_EXHAUSTED
+    assert no_space.message.startswith("etcdserver: not enough disk space to create a snapshot: it needs ")
     monkeypatch.undo()
     pieces = 0
 
@@ -234,12 +236,12 @@ async def test_nothing_is_left_whatever_happens(tmp_path: Path, monkeypatch: pyt
         nonlocal pieces
         pieces += 1
         if pieces == 4:
-            raise NO_SPACE.fresh()
+            raise no_space.fresh()
 
     monkeypatch.setattr(SpooledFile, "check_room", full_disk)
     with pytest.raises(KvError) as full:
         await files.file().__aenter__()
-    assert (full.value, pieces) == (NO_SPACE, 4)
+    assert (full.value, pieces) == (no_space, 4)
     monkeypatch.undo()
     # The client disconnects while the file is made.
     making = asyncio.create_task(files.file().__aenter__())
