@@ -3,6 +3,7 @@
 FROM python:3.11-slim AS build
 ARG PIP_NO_INDEX
 WORKDIR /src
+# The lock includes the s3 extra.
 # The wheels are given as a pattern, because COPY fails if a directory that it names is missing.
 COPY requirements.lock build/wheel[s] ./
 RUN python -m venv /opt/kvstore && \

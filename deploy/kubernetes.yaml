@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ 2a166ea042f091e4
+# Written by `make manifests` from chart/ c3a0a4e32ed525c5
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.
@@ -249,10 +249,11 @@ spec:
               args:
                 - |
                   file=kvstore-$(date -u +%Y-%m-%dT%H-%M-%SZ).db
-                  kvctl snapshot save $file
-                  kvctl snapshot status $file
+                  rm -f kvstore-*.db.part # left by a job that was killed
+                  kvctl backup create $file
+                  kvctl backup verify $file || { rm $file; exit 1; }
                   ls kvstore-*.db | head -n -30 | xargs -r rm --
-                  ls -l
+                  kvctl backup list
               securityContext:
                 allowPrivilegeEscalation: false
                 readOnlyRootFilesystem: true

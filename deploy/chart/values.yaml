@@ -30,6 +30,7 @@ backup:
   schedule: "0 3 * * *" # empty disables backups
   keep: 30 # how many of the newest backups to keep; 0 keeps all
   size: 10Gi
+  keySecret: "" # name of a Secret whose entry `key` encrypts the backups: 64 hexadecimal digits
 
 # Name of a backup file to restore the first member from, if it has no data. See docs/operations/backup-restore.md.
 restore: ""

@@ -43,20 +43,30 @@ spec:
               args:
                 - |
                   file=kvstore-$(date -u +%Y-%m-%dT%H-%M-%SZ).db
-                  kvctl snapshot save $file
-                  kvctl snapshot status $file
+                  rm -f kvstore-*.db.part # left by a job that was killed
+                  {{- if .Values.backup.keySecret }}
+                  export KVSTORE_BACKUP_KEY_FILE=/etc/kvstore-backup/key
+                  {{- end }}
+                  kvctl backup create $file
+                  kvctl backup verify $file || { rm $file; exit 1; }
                   {{- if gt (int .Values.backup.keep) 0 }}
                   ls kvstore-*.db | head -n -{{ int .Values.backup.keep }} | xargs -r rm --
                   {{- end }}
-                  ls -l
+                  kvctl backup list
               securityContext: {{- include "kvstore.containerSecurity" . | nindent 16 }}
               volumeMounts:
                 - {name: backup, mountPath: /backup}
+                {{- if .Values.backup.keySecret }}
+                - {name: backup-key, mountPath: /etc/kvstore-backup}
+                {{- end }}
                 {{- if .Values.tls.issuer }}
                 - {name: certificate, mountPath: /etc/kvstore}
                 {{- end }}
           volumes:
             - {name: backup, persistentVolumeClaim: {claimName: {{ $name }}}}
+            {{- with .Values.backup.keySecret }}
+            - {name: backup-key, secret: {secretName: {{ . }}}}
+            {{- end }}
             {{- if .Values.tls.issuer }}
             - {name: certificate, secret: {secretName: {{ .Release.Name }}-tls}}
             {{- end }}
