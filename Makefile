@@ -188,7 +188,7 @@ licenses: $(DEV_READY) ## fail when a dependency's licence is not on the list ab
 lock: $(DEV_READY) ## pin the newest versions pyproject.toml allows, with hashes, for every platform
 	$(BIN)/uv pip compile pyproject.toml --extra build --extra dev --universal --python-version 3.11 --generate-hashes \
 		--upgrade --quiet --custom-compile-command "make lock" -o requirements-dev.lock
-	$(BIN)/uv pip compile pyproject.toml --extra build -c requirements-dev.lock --universal --python-version 3.11 \
+	$(BIN)/uv pip compile pyproject.toml --extra build --extra s3 -c requirements-dev.lock --universal --python-version 3.11 \
 		--generate-hashes --upgrade --quiet --no-annotate --custom-compile-command "make lock" -o requirements.lock
 	$(BIN)/uv pip compile --group docs --universal --python-version 3.11 --generate-hashes --upgrade --quiet --no-annotate \
 		--custom-compile-command "make lock" -o tools/docs-requirements.lock

@@ -108,6 +108,9 @@ spec:
           command: [sh, -ec]
           args:
             - |
+              {{- if .Values.backup.keySecret }}
+              export KVSTORE_BACKUP_KEY_FILE=/etc/kvstore-backup/key
+              {{- end }}
               [ -e data ] || kvstore restore --from /backup/{{ .Values.restore }} --data-dir data --name $KVSTORE_NAME \
                 --initial-cluster $KVSTORE_NAME=$KVSTORE_INITIAL_ADVERTISE_PEER_URLS \
                 --initial-advertise-peer-urls $KVSTORE_INITIAL_ADVERTISE_PEER_URLS \
@@ -118,11 +121,17 @@ spec:
             - {name: data, mountPath: /var/lib/kvstore}
             - {name: tmp, mountPath: /tmp}
             - {name: backup, mountPath: /backup, readOnly: true}
+            {{- if .Values.backup.keySecret }}
+            - {name: backup-key, mountPath: /etc/kvstore-backup}
+            {{- end }}
       {{- end }}
       volumes:
         - {name: tmp, emptyDir: {}}
         {{- if .Values.restore }}
         - {name: backup, persistentVolumeClaim: {claimName: {{ $name }}-backup}}
+        {{- with .Values.backup.keySecret }}
+        - {name: backup-key, secret: {secretName: {{ . }}}}
+        {{- end }}
         {{- end }}
         {{- if .Values.tls.issuer }}
         - {name: certificate, secret: {secretName: {{ $name }}-tls}}

@@ -140,7 +140,7 @@ class Parquet:
         self._rows: list[dict[str, Any]] = []
 
     def add(self, change: Change) -> None:
-        self._rows.append(dict(zip(TITLES, row(change), strict=True)) | {"time": change.time_ns // 1000})
+        self._rows.append(dict(zip(TITLES, row(change), strict=True)) | {"time": change.time_ns // 1000 or None})
         if len(self._rows) >= GROUP_ROWS:
             self._flush()
 
