@@ -17,6 +17,7 @@ KVS_TAG: Final = b"\x12"  # RangeResponse.kvs, PutResponse.prev_kv
 PREV_KVS_TAG: Final = b"\x1a"  # DeleteRangeResponse.prev_kvs
 RESPONSES_TAG: Final = b"\x1a"  # TxnResponse.responses
 DELETE_HEAD: Final = b"\x08\x01\x12"  # Event{type: DELETE, kv: ...
+ERASED_TAIL: Final = b"\xc0\x3e\x01"  # KeyValue.erased, which is its last field
 PUT_HEAD: Final = b"\x12"  # Event{kv: ...; type PUT is the default
 
 
@@ -78,6 +79,19 @@ def without_value(kv: bytes) -> bytes:
     message = KeyValue.FromString(kv)
     message.ClearField("value")
     return message.SerializeToString()
+
+
+def is_erased(event: bytes) -> bool:
+    return event.endswith(ERASED_TAIL) and KeyValue.FromString(event_kv(event)).erased
+
+
+def erased_event(event: bytes) -> bytes | None:
+    """Return the event of a put without its value, or None if it has no value."""
+    message = KeyValue.FromString(event_kv(event))
+    if not message.value:
+        return None
+    message.value, message.erased = b"", True
+    return put_event(message.SerializeToString())
 
 
 def range_response(header: bytes, kvs: list[bytes], count: int, more: bool) -> bytes:

@@ -62,6 +62,14 @@ _PUSH_SECONDS: Final = 0.01  # how often growing files are written back to the d
 _WRITE_RATE_MAX: Final = 3200 << 20  # bytes a second. RocksDB begins at a twentieth, and doubles it in 7 s if it must
 _BLOBS_CHECKED: Final = 0.25  # of the blob files, the oldest: what is alive in them moves when a compaction meets it
 _GARBAGE_MAX: Final = 0.5  # of these files; with more, a compaction begins
+_MERGE_ALL: Final = {"level0_file_num_compaction_trigger": "1", "ttl": "1"}
+_CLEAN_ALL: Final = {"blob_garbage_collection_age_cutoff": "1", "blob_garbage_collection_force_threshold": "1e-15"}
+_MERGE_NORMALLY: Final = {
+    "level0_file_num_compaction_trigger": str(_FILES_MERGED),
+    "ttl": str(30 * 86_400),  # RocksDB's default
+    "blob_garbage_collection_age_cutoff": str(_BLOBS_CHECKED),
+    "blob_garbage_collection_force_threshold": str(_GARBAGE_MAX),
+}
 _SIZES: Final = ("rocksdb.cur-size-all-mem-tables", "rocksdb.total-sst-files-size", "rocksdb.total-blob-file-size")
 
 
@@ -342,6 +350,28 @@ class Engine:
             "blob_garbage_collection_age_cutoff": str(blobs_checked),
         }
         self._set(options)
+
+    async def merge_all(self, *, blobs: bool) -> None:
+        """Have RocksDB's threads move every file that is a second old to the last level, until `merge_normally`.
+
+        With `blobs`, they also rewrite blob files until none has garbage. RocksDB looks for such work only when its
+        files or options change, so call this again whenever it is idle.
+        """
+        if blobs:
+            await self._clean_blobs()
+        await in_thread(lambda: self._set(_MERGE_ALL | (_CLEAN_ALL if blobs else {})))
+
+    async def merge_normally(self) -> None:
+        await in_thread(lambda: self._set(_MERGE_NORMALLY))
+
+    @property
+    def sequence(self) -> int:
+        """RocksDB's sequence number of the last write."""
+        return self._db.latest_sequence_number()
+
+    def describe_files(self) -> str:
+        """Return RocksDB's list of the table files and blob files that are in use."""
+        return self._db.property_value("rocksdb.sstables") or ""
 
     @property
     def merges_left(self) -> bool:

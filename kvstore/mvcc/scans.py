@@ -5,7 +5,7 @@ from typing import Final, Protocol, final
 from rocksdict import RdictIter
 
 from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import event_kv
+from kvstore.mvcc.encoding import event_kv, is_erased
 
 _CHUNK_BYTES: Final = 256 << 10  # at most so many bytes are read at once, since values may be large
 _KEYS_BYTES: Final = 2 << 20  # the same for keys alone, which are rarely large
@@ -23,10 +23,10 @@ class Database(Protocol):
 def large_kv(engine: Database, event_row: bytes, iterator: RdictIter | None = None) -> bytes:
     """The KeyValue of a row of `latest` that only names the event that has it. Raises StoreCorrupt.
 
-    iterator: where the row of `latest` comes from. It may be old, and the event pruned since then.
+    iterator: where the row of `latest` comes from. It may be old, and the event pruned or erased since then.
     """
     event = engine.get(event_row)
-    if event is None and iterator is not None:
+    if iterator is not None and (event is None or is_erased(event)):
         at = iterator.key()
         event = value_in(iterator, event_row)
         iterator.seek(at)

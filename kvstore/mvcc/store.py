@@ -24,6 +24,7 @@ from kvstore.auth.table import AuthTable
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.mvcc import schema
 from kvstore.mvcc.counts import COUNTS_MAX, WALKED_MIN, KeyCounts
+from kvstore.mvcc.encoding import ERASED_TAIL
 from kvstore.mvcc.engine import Engine, StoreCorrupt, StoreError, StoreInUse, UnknownStoreFormat, open_read_only
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.latest import Ended, LatestScan, hides, latest_scan, load_ended
@@ -224,6 +225,7 @@ class ReadView(EngineReader):
         self.indexed_revision = store.indexed_revision
         self.ended = store.ended
         self.auth = store.auth
+        self.erasures = store.erasures
         self._store = store
         self._writes = store.writes
         self._iterator: RdictIter | None = engine.iterator()
@@ -240,8 +242,10 @@ class ReadView(EngineReader):
 
     def get(self, row: bytes) -> bytes | None:
         found = super().get(row)
-        if found is None and self._iterator is not None and self._store.writes != self._writes:
-            return value_in(self._iterator, row)  # the row was pruned after the view was made
+        is_stale = self._iterator is not None and self._store.writes != self._writes
+        if is_stale and (found is None or found.endswith(ERASED_TAIL)):
+            assert self._iterator is not None
+            return value_in(self._iterator, row)  # the row may have been pruned or erased after the view was made
         return found
 
     def scan(self, low: bytes, high: bytes) -> Scan:
@@ -329,10 +333,12 @@ class MvccStore(EngineReader):
             raise engine.unreadable(error) from error
 
     def load_history(self) -> None:
-        """Reload the retention policy, what is pruned, and from which revision `versions` is complete."""
+        """Reload the retention policy, what is pruned or erased, and from which revision `versions` is complete."""
         compacted = self.engine.get(schema.META_COMPACTED)
         self.history = history_state(self.engine.get(schema.HISTORY))
         self.first_revision = self.history.first_revision
+        self.erasures = int.from_bytes(self.engine.get(schema.ERASURES) or b"", "big")  # how many are applied
+        self.erased = int.from_bytes((self.engine.get(schema.META_ERASED) or b"")[:8], "big")  # and done in the rows
         self.horizon = Horizon.decode(self.history.horizon, self.first_revision)
         # If this is not 0, only the states since the compact revision can be read (history/pruning.py).
         self.compacted_revision = 0 if compacted is None else schema.unpack_u64(compacted)

@@ -72,6 +72,7 @@ class WriteGroup(Reader):
         self._live = store.live  # the sizes of live.py: as of the last compaction, and the two that grow
         self._live_keys = store.live.keys
         self._written = store.live.written
+        self._permanent_bytes = 0
         self.leases = LeaseOverlay(store)
         self.auth = AuthChanges(store.auth)
         self.ended = store.ended
@@ -402,6 +403,11 @@ class WriteGroup(Reader):
     def put_cluster_row(self, row: bytes, value: bytes) -> None:
         self._cluster[row] = value
 
+    def count_for_quota(self, size: int) -> None:
+        """Count a row that stays for ever towards the quota."""
+        self._live_keys += size
+        self._permanent_bytes += size
+
     def delete_cluster_row(self, row: bytes) -> None:
         self._cluster[row] = None
 
@@ -510,7 +516,7 @@ class WriteGroup(Reader):
         for member, (boot, sequence) in self._seen.items():
             batch.put(schema.seen_row(member), schema.pack_pair(boot, sequence))
         granted = LEASE_BYTES * sum([one.granted for one in self.leases.changes])
-        self._written += granted
+        self._written += granted + self._permanent_bytes
         self._live_keys += granted - LEASE_BYTES * sum([one.row is None for one in self.leases.changes])
         live = self._live._replace(keys=self._live_keys, written=self._written)
         live.put(batch, self._store.live, self.current_revision)
@@ -529,7 +535,7 @@ class WriteGroup(Reader):
         else:
             self._store.update_counts(self._born, self._died)
         self.leases.committed()
-        if schema.HISTORY in self._cluster:
+        if schema.HISTORY in self._cluster or schema.ERASURES in self._cluster:
             self._store.load_history()
         self._store.live = live
         self._store.feature_level = self.feature_level

@@ -700,6 +700,7 @@ class HistoryCommand(_message.Message):
     BUDGET_FIELD_NUMBER: _builtins.int
     FORGET_FIELD_NUMBER: _builtins.int
     FORGET_BY_KEY_FIELD_NUMBER: _builtins.int
+    ERASE_FIELD_NUMBER: _builtins.int
     UNREAD_BYTES_FIELD_NUMBER: _builtins.int
     forget: _builtins.int
     """everything before this revision"""
@@ -708,19 +709,24 @@ class HistoryCommand(_message.Message):
     def budget(self) -> _history_pb2.HistoryBudget: ...
     @_builtins.property
     def forget_by_key(self) -> Global___HistoryHorizon: ...
+    @_builtins.property
+    def erase(self) -> _history_pb2.Erasure:
+        """apply sets its number and user"""
+
     def __init__(
         self,
         *,
         budget: _history_pb2.HistoryBudget | None = ...,
         forget: _builtins.int = ...,
         forget_by_key: Global___HistoryHorizon | None = ...,
+        erase: _history_pb2.Erasure | None = ...,
         unread_bytes: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "forget", b"forget", "forget_by_key", b"forget_by_key", "op", b"op", "unread_bytes", b"unread_bytes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "erase", b"erase", "forget", b"forget", "forget_by_key", b"forget_by_key", "op", b"op", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "forget", b"forget", "forget_by_key", b"forget_by_key", "op", b"op", "unread_bytes", b"unread_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "erase", b"erase", "forget", b"forget", "forget_by_key", b"forget_by_key", "op", b"op", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["budget", "forget", "forget_by_key", "unread_bytes"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["budget", "forget", "forget_by_key", "erase", "unread_bytes"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 

@@ -645,3 +645,208 @@ class HistoryDigestResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HistoryDigestResponse: _TypeAlias = HistoryDigestResponse  # noqa: Y015
+
+@_typing.final
+class EraseRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    RANGE_END_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    range_end: _builtins.bytes
+    revision: _builtins.int
+    """erase the values that were overwritten or deleted up to this revision; 0: up to the newest"""
+    dry_run: _builtins.bool
+    """change nothing, and only describe what would be erased"""
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        range_end: _builtins.bytes = ...,
+        revision: _builtins.int = ...,
+        dry_run: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "key", b"key", "range_end", b"range_end", "revision", b"revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EraseRequest: _TypeAlias = EraseRequest  # noqa: Y015
+
+@_typing.final
+class EraseResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    ERASURE_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    FIRST_KEYS_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
+    FIRST_KEPT_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
+    values: _builtins.int
+    """past values that the history had"""
+    keys: _builtins.int
+    """keys that had such values"""
+    kept: _builtins.int
+    """keys that exist at the revision, whose values at that point stay"""
+    more: _builtins.bool
+    """the range is too large to count, so these numbers are lower bounds"""
+    @_builtins.property
+    def header(self) -> _rpc_pb2.ResponseHeader: ...
+    @_builtins.property
+    def erasure(self) -> Global___Erasure:
+        """in a dry run, its number is 0"""
+
+    @_builtins.property
+    def first_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def first_kept(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        header: _rpc_pb2.ResponseHeader | None = ...,
+        erasure: Global___Erasure | None = ...,
+        values: _builtins.int = ...,
+        keys: _builtins.int = ...,
+        first_keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        kept: _builtins.int = ...,
+        first_kept: _abc.Iterable[_builtins.bytes] | None = ...,
+        more: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["erasure", b"erasure", "header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["erasure", b"erasure", "first_kept", b"first_kept", "first_keys", b"first_keys", "header", b"header", "kept", b"kept", "keys", b"keys", "more", b"more", "values", b"values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EraseResponse: _TypeAlias = EraseResponse  # noqa: Y015
+
+@_typing.final
+class Erasure(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    RANGE_END_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    TIME_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """erasures are numbered from 1"""
+    key: _builtins.bytes
+    range_end: _builtins.bytes
+    revision: _builtins.int
+    user: _builtins.str
+    """empty: authentication was off"""
+    time: _builtins.int
+    """nanoseconds since 1970"""
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        key: _builtins.bytes = ...,
+        range_end: _builtins.bytes = ...,
+        revision: _builtins.int = ...,
+        user: _builtins.str = ...,
+        time: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "number", b"number", "range_end", b"range_end", "revision", b"revision", "time", b"time", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Erasure: _TypeAlias = Erasure  # noqa: Y015
+
+@_typing.final
+class ErasuresRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BEFORE_FIELD_NUMBER: _builtins.int
+    before: _builtins.int
+    """list erasures with lower numbers; 0: the newest"""
+    def __init__(
+        self,
+        *,
+        before: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ErasuresRequest: _TypeAlias = ErasuresRequest  # noqa: Y015
+
+@_typing.final
+class ErasuresResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    ERASURES_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _rpc_pb2.ResponseHeader: ...
+    @_builtins.property
+    def erasures(self) -> _containers.RepeatedCompositeFieldContainer[Global___Erasure]:
+        """the newest first, at most 100"""
+
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___ErasureProgress]: ...
+    def __init__(
+        self,
+        *,
+        header: _rpc_pb2.ResponseHeader | None = ...,
+        erasures: _abc.Iterable[Global___Erasure] | None = ...,
+        members: _abc.Iterable[Global___ErasureProgress] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["erasures", b"erasures", "header", b"header", "members", b"members"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ErasuresResponse: _TypeAlias = ErasuresResponse  # noqa: Y015
+
+@_typing.final
+class ErasureProgress(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MEMBER_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    FINISHED_FIELD_NUMBER: _builtins.int
+    ACTIVITY_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    NO_ROOM_FIELD_NUMBER: _builtins.int
+    member: _builtins.int
+    name: _builtins.str
+    finished: _builtins.int
+    """no file of this member holds a value of the erasures up to this number"""
+    activity: _builtins.str
+    """what the member is doing about later ones"""
+    problem: _builtins.str
+    """why it cannot go on: it is unreachable, or lacks disk space"""
+    no_room: _builtins.str
+    """set if its disk is too full for another erasure; only between members"""
+    def __init__(
+        self,
+        *,
+        member: _builtins.int = ...,
+        name: _builtins.str = ...,
+        finished: _builtins.int = ...,
+        activity: _builtins.str = ...,
+        problem: _builtins.str = ...,
+        no_room: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["activity", b"activity", "finished", b"finished", "member", b"member", "name", b"name", "no_room", b"no_room", "problem", b"problem"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ErasureProgress: _TypeAlias = ErasureProgress  # noqa: Y015

@@ -45,6 +45,16 @@ class HistoryStub:
                 request_serializer=kvstore_dot_v1_dot_history__pb2.HistoryDigestRequest.SerializeToString,
                 response_deserializer=kvstore_dot_v1_dot_history__pb2.HistoryDigestResponse.FromString,
                 _registered_method=True)
+        self.Erase = channel.unary_unary(
+                '/kvstore.v1.History/Erase',
+                request_serializer=kvstore_dot_v1_dot_history__pb2.EraseRequest.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_history__pb2.EraseResponse.FromString,
+                _registered_method=True)
+        self.Erasures = channel.unary_unary(
+                '/kvstore.v1.History/Erasures',
+                request_serializer=kvstore_dot_v1_dot_history__pb2.ErasuresRequest.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_history__pb2.ErasuresResponse.FromString,
+                _registered_method=True)
 
 
 class HistoryServicer:
@@ -93,6 +103,20 @@ class HistoryServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Erase(self, request, context):
+        """Erases the past values of a range of keys. Returns once that is in the log; each member then works by itself.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Erasures(self, request, context):
+        """Who erased what and when, and how far each member has got. The member that is called queries the others.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_HistoryServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -125,6 +149,16 @@ def add_HistoryServicer_to_server(servicer, server):
                     servicer.Digest,
                     request_deserializer=kvstore_dot_v1_dot_history__pb2.HistoryDigestRequest.FromString,
                     response_serializer=kvstore_dot_v1_dot_history__pb2.HistoryDigestResponse.SerializeToString,
+            ),
+            'Erase': grpc.unary_unary_rpc_method_handler(
+                    servicer.Erase,
+                    request_deserializer=kvstore_dot_v1_dot_history__pb2.EraseRequest.FromString,
+                    response_serializer=kvstore_dot_v1_dot_history__pb2.EraseResponse.SerializeToString,
+            ),
+            'Erasures': grpc.unary_unary_rpc_method_handler(
+                    servicer.Erasures,
+                    request_deserializer=kvstore_dot_v1_dot_history__pb2.ErasuresRequest.FromString,
+                    response_serializer=kvstore_dot_v1_dot_history__pb2.ErasuresResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -289,6 +323,60 @@ class History:
             '/kvstore.v1.History/Digest',
             kvstore_dot_v1_dot_history__pb2.HistoryDigestRequest.SerializeToString,
             kvstore_dot_v1_dot_history__pb2.HistoryDigestResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Erase(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.History/Erase',
+            kvstore_dot_v1_dot_history__pb2.EraseRequest.SerializeToString,
+            kvstore_dot_v1_dot_history__pb2.EraseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Erasures(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.History/Erasures',
+            kvstore_dot_v1_dot_history__pb2.ErasuresRequest.SerializeToString,
+            kvstore_dot_v1_dot_history__pb2.ErasuresResponse.FromString,
             options,
             channel_credentials,
             insecure,

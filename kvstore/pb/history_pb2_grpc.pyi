@@ -51,6 +51,10 @@ class HistoryStub:
     """A hash of the changes between two revisions, as they are on the disk of the answering member. All members have the
     same. Ask for as many revisions as can be read within the deadline.
     """
+    Erase: _grpc.UnaryUnaryMultiCallable[_history_pb2.EraseRequest, _history_pb2.EraseResponse]
+    """Erases the past values of a range of keys. Returns once that is in the log; each member then works by itself."""
+    Erasures: _grpc.UnaryUnaryMultiCallable[_history_pb2.ErasuresRequest, _history_pb2.ErasuresResponse]
+    """Who erased what and when, and how far each member has got. The member that is called queries the others."""
 
 @_typing.type_check_only
 class HistoryAsyncStub(HistoryStub):
@@ -69,6 +73,10 @@ class HistoryAsyncStub(HistoryStub):
     """A hash of the changes between two revisions, as they are on the disk of the answering member. All members have the
     same. Ask for as many revisions as can be read within the deadline.
     """
+    Erase: _aio.UnaryUnaryMultiCallable[_history_pb2.EraseRequest, _history_pb2.EraseResponse]  # type: ignore[assignment]
+    """Erases the past values of a range of keys. Returns once that is in the log; each member then works by itself."""
+    Erasures: _aio.UnaryUnaryMultiCallable[_history_pb2.ErasuresRequest, _history_pb2.ErasuresResponse]  # type: ignore[assignment]
+    """Who erased what and when, and how far each member has got. The member that is called queries the others."""
 
 class HistoryServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -120,5 +128,21 @@ class HistoryServicer(metaclass=_abc_1.ABCMeta):
         """A hash of the changes between two revisions, as they are on the disk of the answering member. All members have the
         same. Ask for as many revisions as can be read within the deadline.
         """
+
+    @_abc_1.abstractmethod
+    def Erase(
+        self,
+        request: _history_pb2.EraseRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_history_pb2.EraseResponse, _abc.Awaitable[_history_pb2.EraseResponse]]:
+        """Erases the past values of a range of keys. Returns once that is in the log; each member then works by itself."""
+
+    @_abc_1.abstractmethod
+    def Erasures(
+        self,
+        request: _history_pb2.ErasuresRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_history_pb2.ErasuresResponse, _abc.Awaitable[_history_pb2.ErasuresResponse]]:
+        """Who erased what and when, and how far each member has got. The member that is called queries the others."""
 
 def add_HistoryServicer_to_server(servicer: HistoryServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

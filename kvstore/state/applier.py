@@ -375,7 +375,7 @@ _SHORT_OPS: Final[dict[str, Callable[[WriteGroup, Request, int], Result]]] = {
     "downgrade": lambda group, request, _: versions.apply_downgrade(group, request.downgrade),
     "cluster_version": lambda group, request, _: versions.apply_cluster_version(group, request.cluster_version),
     "feature_level": lambda group, request, _: features.apply_feature_level(group, request.feature_level),
-    "history": lambda group, request, _: history_retention.apply_history(group, request.history),
+    "history": lambda group, request, _: history_retention.apply_history(group, request.history, request.user),
     "member_publish": lambda group, request, _: cluster.apply_publish(group, request.member_publish),
     "member_update": lambda group, request, _: cluster.apply_update(group, request.member_update),
     **{op: lambda group, request, _: auth.apply_auth(group, request) for op in auth.AUTH_OPS},

@@ -1,8 +1,9 @@
-"""Applies changes to the history's retention policy and to how much is pruned: the row `c history`.
+"""Applies changes to the history's retention policy and to how much is pruned (the row `c history`), and erasures.
 
 An operator sets the policy (`budget` in the command). When the history exceeds it, the leader proposes to prune up to a
 revision (`forget`; server/maintenance/history_retention.py). Applying that only hides the changes. Each member then
-deletes them in the background (mvcc/history/pruning.py).
+deletes them in the background (mvcc/history/pruning.py). Likewise, applying an erasure only records it, and each
+member then removes the values (mvcc/history/erasing.py).
 """
 
 from kvstore.mvcc import schema
@@ -10,10 +11,13 @@ from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.store import history_state
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import HistoryCommand
+from kvstore.pb.history_pb2 import Erasure
 from kvstore.state.txn import AppliedResult
 
 
-def apply_history(group: WriteGroup, command: HistoryCommand) -> AppliedResult:
+def apply_history(group: WriteGroup, command: HistoryCommand, user: str = "") -> AppliedResult:
+    if command.HasField("erase") and group.feature_level >= schema.LEVEL_DELIVERY:
+        return _record_erasure(group, command.erase, user)
     state = history_state(group.get_cluster_row(schema.HISTORY))
     if command.HasField("budget"):
         state.budget.CopyFrom(command.budget)
@@ -27,3 +31,16 @@ def apply_history(group: WriteGroup, command: HistoryCommand) -> AppliedResult:
             state.horizon.CopyFrom(horizon.encode())
     group.put_cluster_row(schema.HISTORY, state.SerializeToString(deterministic=True))
     return AppliedResult(group.current_revision, b"")
+
+
+def _record_erasure(group: WriteGroup, wanted: Erasure, user: str) -> AppliedResult:
+    """The result's body is the Erasure."""
+    number = int.from_bytes(group.get_cluster_row(schema.ERASURES) or b"", "big") + 1
+    revision = min(wanted.revision, group.current_revision) if wanted.revision > 0 else group.current_revision
+    row = Erasure(
+        number=number, key=wanted.key, range_end=wanted.range_end, revision=revision, user=user, time=wanted.time
+    ).SerializeToString()
+    group.put_cluster_row(schema.ERASURE + schema.pack_u64(number), row)
+    group.put_cluster_row(schema.ERASURES, schema.pack_u64(number))
+    group.count_for_quota(len(row))
+    return AppliedResult(group.current_revision, row)

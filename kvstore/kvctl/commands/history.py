@@ -27,6 +27,7 @@ from kvstore.kvctl.changes import (
     revision_text,
     say,
     text_of,
+    value_text,
     when,
 )
 from kvstore.kvctl.failures import Failure, usage
@@ -154,7 +155,7 @@ async def history_state(
             elif session.write_out is WriteOut.TABLE:
                 rows.append(_columns(kv))
             else:
-                write(text_of(kv.key) if keys_only else f"{text_of(kv.key)}\t{text_of(kv.value)}")
+                write(text_of(kv.key) if keys_only else f"{text_of(kv.key)}\t{value_text(kv)}")
             flush()
     if session.write_out is WriteOut.TABLE:
         write_table(("KEY", "VALUE", "CREATE REVISION", "MOD REVISION", "VERSION", "LEASE"), rows)
@@ -164,7 +165,7 @@ async def history_state(
 
 def _columns(kv: KeyValue) -> tuple[str, ...]:
     numbers = (kv.create_revision, kv.mod_revision, kv.version)
-    return (text_of(kv.key), text_of(kv.value), *map(str, numbers), f"{kv.lease:x}")
+    return (text_of(kv.key), value_text(kv), *map(str, numbers), f"{kv.lease:x}")
 
 
 async def history_diff(
@@ -297,6 +298,12 @@ async def _differences(
     if found.items.more:
         raise _too_large(f"more than {KEYS_MAX} keys")
     wanted = [one for one in changes if not any(kv is not None and kv.lease for kv in (one.before, one.after))]
+    for one in wanted:
+        if one.after is not None and one.after.erased:
+            raise Failure(
+                f"the value that {quote(one.key)} had at that point has been erased, and nothing was restored: "
+                "choose another point, or a prefix without this key"
+            )
     return found, wanted, len(changes) - len(wanted)
 
 

@@ -9,6 +9,7 @@ from typing import Final
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
+from kvstore.mvcc.history.erasing import comparable_view
 from kvstore.mvcc.history.records import check_known
 from kvstore.mvcc.store import MvccStore
 
@@ -17,9 +18,9 @@ _CHUNK: Final = 256
 
 async def digest(store: MvccStore, first: int, last: int) -> bytes:
     """Return the SHA-256 of the revisions `first` to `last`, inclusive. Raises KvError if some are pruned."""
-    check_known(store, first)
     found = sha256()
-    with store.view() as view:
+    with await comparable_view(store) as view:
+        check_known(store, first)
         budget = view.background_budget()
         whole = schema.event_from(view.horizon.highest())  # retained events and all records sort after this row
         for row_from in (schema.event_from, schema.record_row):

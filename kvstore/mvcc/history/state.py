@@ -119,5 +119,9 @@ async def _changed(
     return keys, high
 
 
-def _value(kv: bytes | None) -> bytes | None:
-    return None if kv is None else KeyValue.FromString(kv).value
+def _value(kv: bytes | None) -> bytes | int | None:
+    """Return what a diff compares. An erased value is unknown, so it equals only itself."""
+    if kv is None:
+        return None
+    message = KeyValue.FromString(kv)
+    return message.mod_revision if message.erased else message.value

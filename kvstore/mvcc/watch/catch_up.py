@@ -101,7 +101,8 @@ class StoredEvents:
 
     async def read(self, watcher: Position, revision: int, meter: Meter) -> tuple[list[wire.Encoded], int]:
         """Like RecentEvents.read. When many clients reconnect and lack the same events, these are read only once."""
-        same = watcher.bounds, watcher.next_revision, watcher.variant, self._store.compact_revision
+        store = self._store
+        same = watcher.bounds, watcher.next_revision, watcher.variant, store.compact_revision, store.erased
         found = self._slices.get(same)
         if found is None:
             found = await self._read_stored(watcher, revision, meter)

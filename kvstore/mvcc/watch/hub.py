@@ -239,6 +239,11 @@ class WatchHub:
         responses = wire.event_responses(encoded, variant, self.limits.response_bytes_max, self.header)
         return responses, sum([len(events) for _, events in encoded])
 
+    def drop_cached_events(self) -> None:
+        """Make watchers that catch up read from the store, because values have been erased there."""
+        self._recent.clear(self.revision)
+        self._stored.clear()
+
     def reload(self) -> None:
         """Resynchronise after the store has advanced without a `notify` for each revision."""
         first_missing, self.revision = self.revision + 1, self.store.current_revision

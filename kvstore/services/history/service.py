@@ -1,7 +1,7 @@
 """kvstore.v1.History: past changes and past states, including those before the compact revision.
 
-No response holds a view for the lifetime of its stream, since a slow client would pin it. None needs to, because events
-never change.
+No response holds a view for the lifetime of its stream, since a slow client would pin it. None needs to, because an
+event changes only when its value is erased.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ from kvstore.errors import FUTURE_REVISION, KEY_NOT_PROVIDED, TOO_MANY_REQUESTS,
 from kvstore.mvcc.encoding import without_value
 from kvstore.mvcc.history.changes import read_history
 from kvstore.mvcc.history.digest import digest
+from kvstore.mvcc.history.erasing import preview, read_erasure
 from kvstore.mvcc.history.records import check_known, first_known, revision_at, revision_since, time_of
 from kvstore.mvcc.history.retention import history_bytes
 from kvstore.mvcc.history.state import differences, state_at
@@ -34,6 +35,8 @@ T = TypeVar("T")
 HEARTBEAT_SECONDS: Final = 1.0  # how long a stream is silent at most
 FOLLOWERS_MAX: Final = 1_000  # each gets a sign every second
 SEARCHES_MAX: Final = 16  # each may take 5 MB of memory
+ERASURES_MAX: Final = 100  # in one response
+ERASE_KEY_BYTES_MAX: Final = 4096  # the record of an erasure is kept for ever
 
 
 @final
@@ -153,13 +156,42 @@ class HistoryService(HistoryServicer):
         check(store.auth.refuse_read(identify(server, context), b"\0", b"\0"))
         if not 0 < request.from_revision <= request.to_revision:
             raise _bad(f"there are no revisions from {request.from_revision} to {request.to_revision}")
-        if request.to_revision > store.current_revision:
-            await server.linearizable()  # the caller may know it from another member
+        await server.linearizable()  # the other members may have applied more revisions, or an erasure
         if request.to_revision > store.current_revision:
             raise FUTURE_REVISION.fresh()
         with self._searches:
             found = await digest(store, request.from_revision, request.to_revision)
         return pb.HistoryDigestResponse(header=server.header_message(store.current_revision), sha256=found)
+
+    async def Erase(self, request: pb.EraseRequest, context: Any) -> pb.EraseResponse:
+        server, store = self._server, self._server.store
+        _check_erase(request)
+        await server.linearizable()
+        who = identify(server, context)
+        check(store.auth.refuse_root(who))
+        if request.revision > store.current_revision:
+            raise FUTURE_REVISION.fresh()
+        wanted = pb.Erasure(
+            key=request.key, range_end=request.range_end, revision=request.revision or store.current_revision
+        )
+        with self._searches:
+            await server.eraser.check_possible()
+            response = await preview(store, wanted)
+        erasure = wanted if request.dry_run else await server.eraser.propose(wanted, who)
+        response.erasure.CopyFrom(erasure)
+        response.header.CopyFrom(server.header_message(store.current_revision))
+        return response
+
+    async def Erasures(self, request: pb.ErasuresRequest, context: Any) -> pb.ErasuresResponse:
+        server, store = self._server, self._server.store
+        await server.linearizable()
+        check(store.auth.refuse_root(identify(server, context)))
+        newest = min(request.before - 1, store.erasures) if request.before else store.erasures
+        return pb.ErasuresResponse(
+            header=server.header_message(store.current_revision),
+            erasures=[read_erasure(store, number) for number in range(newest, max(newest - ERASURES_MAX, 0), -1)],
+            members=await server.eraser.progress_of_all(),
+        )
 
     async def _store(self, request: Any, context: Any, *, serializable: bool = False) -> MvccStore:
         """The store, when the caller may read these keys in it."""
@@ -176,6 +208,17 @@ class HistoryService(HistoryServicer):
 
 def _bad(message: str) -> KvError:
     return KvError(Code.INVALID_ARGUMENT, message)
+
+
+def _check_erase(request: pb.EraseRequest) -> None:
+    if not request.key:
+        raise KEY_NOT_PROVIDED.fresh()
+    if request.range_end not in (b"", b"\0") and request.key >= request.range_end:
+        raise _bad("there are no keys to erase, because range_end is not after the key")
+    if max(len(request.key), len(request.range_end)) > ERASE_KEY_BYTES_MAX:
+        raise _bad(f"a key to erase can have at most {ERASE_KEY_BYTES_MAX} bytes; give a prefix of it")
+    if request.revision < 0:
+        raise _bad(f"there is no revision {request.revision}")
 
 
 def _point(store: MvccStore, request: pb.StateAtRequest | pb.DiffRequest, revision: int, time: int) -> int:

@@ -148,7 +148,7 @@ def state_hash(store: MvccStore) -> str:
     scan = store.engine.scan(b"\0", b"\xff")
     while rows := scan.rows(1000):
         for key, value in rows:
-            local = (schema.META_COMPACTED, schema.META_PRUNED, schema.META_FORMAT)
+            local = (schema.META_COMPACTED, schema.META_PRUNED, schema.META_FORMAT, schema.META_SCRUBBED)
             if key in local or key.startswith(schema.META_LIVE):
                 continue
             if key.startswith(schema.META_ENDED):

@@ -9,6 +9,7 @@ from random import Random
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.hash import hash_kv
+from kvstore.mvcc.history.erasing import erase_rows
 from kvstore.mvcc.leases import LeaseSweeper
 from kvstore.mvcc.store import MvccStore
 from kvstore.server.state_machine import read_configuration
@@ -49,6 +50,8 @@ class Follower:
         self.seconds_max = max(self.seconds_max, (time.thread_time() - began) / len(entries))
 
     async def summary(self) -> dict[str, object]:
+        while self.store.erased < self.store.erasures:
+            await erase_rows(self.store)
         return await hashes(self.store, self._applier.tasks.ledger) | {"rows": state_hash(self.store)}
 
     async def restart(self) -> None:
@@ -89,6 +92,8 @@ class Followers:
                 await erratic.restart()
             elif choice < 0.3:
                 await LeaseSweeper(erratic.store).run()
+            elif choice < 0.5:
+                await erase_rows(erratic.store)
 
 
 async def hashes(store: MvccStore, ledger: Ledger) -> dict[str, object]:

@@ -15,6 +15,7 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
 from kvstore.errors import KvError
+from kvstore.mvcc.history.erasing import comparable_view
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import tasks_pb2
 from kvstore.rpc.server.base import UNEXPECTED
@@ -228,6 +229,7 @@ class Run:
 
         async def catch_up() -> None:
             leader, first = self._leader, followers.steady.store.applied_index + 1
+            (await comparable_view(leader.server.store)).close()
             last = leader.server.store.applied_index
             found["the leader"] = await hashes(leader.server.store, leader.server.tasks.ledger)
             await followers.follow([leader.log.pop(index) for index in range(first, last + 1)])

@@ -1,0 +1,122 @@
+"""Erasing past values from the history and from all members' files. etcd does not have these calls.
+
+    await client.delete("db/password")
+    erasure = (await client.erase_history("db/password")).erasure
+    while (await client.erasures()).pending(erasure.number):
+        await asyncio.sleep(1)
+"""
+
+from dataclasses import dataclass
+from typing import final
+
+from kvstore.client.kv import KvClient
+from kvstore.client.types import Bytes, key_range
+from kvstore.pb import history_pb2 as pb
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class Erasure:
+    """The permanent record of who erased which keys' past values, and when."""
+
+    number: int  # erasures are numbered from 1; 0 in a dry run
+    key: bytes
+    range_end: bytes  # empty for a single key
+    revision: int  # it covers the values that were overwritten or deleted up to this revision
+    user: str  # empty if authentication was off
+    time_ns: int  # Unix time
+
+    @classmethod
+    def of(cls, message: pb.Erasure) -> "Erasure":
+        return cls(message.number, message.key, message.range_end, message.revision, message.user, message.time)
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class EraseResult:
+    """The result of `Client.erase_history`."""
+
+    erasure: Erasure
+    values: int  # the number of past values that the history had
+    keys: int  # the number of keys that had them
+    first_keys: tuple[bytes, ...]  # up to ten of these keys
+    kept: int  # the number of keys that exist, and whose current values are not erased
+    first_kept: tuple[bytes, ...]  # up to ten of these keys
+    more: bool  # the range was too large to count, so the numbers are lower bounds
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class ErasureProgress:
+    """How far one member has got with the erasures."""
+
+    member_id: int
+    name: str
+    finished: int  # none of its files holds a value of the erasures up to this number
+    activity: str  # what it is doing about later ones
+    problem: str  # why it cannot go on: it is unreachable, or lacks disk space
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class Erasures:
+    """The result of `Client.erasures`."""
+
+    erasures: tuple[Erasure, ...]  # the newest first, at most 100
+    members: tuple[ErasureProgress, ...]
+
+    def pending(self, number: int) -> tuple[ErasureProgress, ...]:
+        """Return the members whose files may still hold values of the erasure with this number."""
+        return tuple(one for one in self.members if one.finished < number)
+
+
+class ErasureClient(KvClient):
+    """The calls for erasing, which `Client` inherits."""
+
+    async def erase_history(
+        self,
+        key: Bytes,
+        range_end: Bytes | None = None,
+        *,
+        prefix: bool = False,
+        revision: int = 0,
+        dry_run: bool = False,
+        timeout: float | None = None,
+    ) -> EraseResult:
+        """Permanently erase the overwritten and deleted values of keys. Requires kvstore, and the root role.
+
+        key, range_end, prefix: the keys, as for `get`. Their current values are not erased, so delete them first.
+        revision: erase only values that were overwritten or deleted up to this revision. The default is the newest.
+        dry_run: only report what would be erased.
+
+        The call returns once the erasure is committed. `erasures` reports when the members have carried it out.
+        """
+        if not key:
+            raise ValueError("the key or prefix to erase must not be empty")
+        first, end = key_range(key, range_end, prefix, False)
+        request = pb.EraseRequest(key=first, range_end=end, revision=revision, dry_run=dry_run)
+        # With a revision, a repeated request erases nothing more.
+        send = self._calls.read if dry_run else self._calls.repeat if revision else self._calls.mutate
+        found = await send(lambda e: e.history.Erase, request, timeout)
+        return EraseResult(
+            Erasure.of(found.erasure),
+            found.values,
+            found.keys,
+            tuple(found.first_keys),
+            found.kept,
+            tuple(found.first_kept),
+            found.more,
+        )
+
+    async def erasures(self, *, before: int = 0, timeout: float | None = None) -> Erasures:
+        """Return who erased what and when, and each member's progress. Requires kvstore, and the root role.
+
+        before: list the erasures with lower numbers, for pagination. The default is the newest.
+        """
+        found = await self._calls.read(lambda e: e.history.Erasures, pb.ErasuresRequest(before=before), timeout)
+        return Erasures(
+            tuple(map(Erasure.of, found.erasures)),
+            tuple(
+                ErasureProgress(one.member, one.name, one.finished, one.activity, one.problem) for one in found.members
+            ),
+        )

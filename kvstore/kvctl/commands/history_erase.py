@@ -1,0 +1,197 @@
+"""`kvctl history erase` and `erasures`: remove past values for good, and report when no file holds them."""
+
+import asyncio
+import os
+import sys
+import time
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from kvstore.client.types import prefix_end
+from kvstore.common.durations import parse_duration
+from kvstore.kvctl.arguments import Prefix
+from kvstore.kvctl.changes import say
+from kvstore.kvctl.failures import Failure, usage
+from kvstore.kvctl.formats import base64_text, flush, quote, write, write_json
+from kvstore.kvctl.session import Session
+from kvstore.kvctl.settings import WriteOut
+from kvstore.kvctl.times import shown_ns
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+    from kvstore.client.erasure import EraseResult, Erasure, ErasureProgress, Erasures
+
+POLL_SECONDS: Final = 0.25
+PROBLEM_SECONDS: Final = 3.0  # `erase` stops waiting when only members with a problem have been left for this long
+
+Wait = Annotated[str, typer.Option(metavar="DURATION", help="Wait at most this long for the members to finish.")]
+
+
+async def history_erase(
+    session: Session,
+    key: Annotated[str, typer.Argument(help="The key whose past values are erased.", show_default=False)],
+    prefix: Prefix = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not prompt for confirmation.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print what would be erased.")] = False,
+    wait: Wait = "30m",
+) -> None:
+    """Permanently erase a key's overwritten and deleted values from the history and from all members' files.
+
+    A key's current value is not erased, so delete or overwrite it first. The command prints what it will erase, prompts
+    for confirmation, and waits until no member's files hold the values. If a member has not finished, for example
+    because it is down, the exit code is 1. That member finishes by itself, which `kvctl history erasures` shows.
+    Existing backups keep the values.
+
+    Examples:
+
+    kvctl history erase db/password
+
+    kvctl history erase customers/4711/ --prefix --yes
+    """
+    session.simple_or_json("history erase")
+    if not key:
+        raise usage("history erase: KEY must not be empty")
+    seconds = _seconds(wait)
+    if not (yes or dry_run or sys.stdin.isatty()):
+        raise usage("history erase prompts for confirmation; add --yes when stdin is not a terminal")
+    raw = os.fsencode(key)
+    async with session.client() as client:
+        plan = await client.erase_history(raw, prefix=prefix, dry_run=True)
+        for line in _plan_lines(plan):
+            say(line)
+        if dry_run:
+            if session.write_out is WriteOut.JSON:
+                write_json(_result_json(plan))
+            return
+        if not yes:
+            typer.confirm("Erase permanently?", abort=True, err=True)
+        result = await client.erase_history(raw, prefix=prefix, revision=plan.erasure.revision)
+        number = result.erasure.number
+        say(f"Erasure {number} is committed. It goes on without this command; `kvctl history erasures` shows how far.")
+        found = await _wait(client, number, seconds, PROBLEM_SECONDS)
+    if session.write_out is WriteOut.JSON:
+        write_json(_result_json(result) | _members_json(found, number))
+    _report(session, found, number)
+    say("Backups and shipped logs from before now still hold the values.")
+
+
+async def history_erasures(session: Session, wait: Wait = "0s") -> None:
+    """Print who erased what and when, and whether any member's files may still hold erased values.
+
+    The exit code is 1 if a member has not finished or cannot be reached.
+
+    Examples:
+
+    kvctl history erasures
+
+    kvctl history erasures --wait 10m
+    """
+    session.simple_or_json("history erasures")
+    seconds = _seconds(wait)
+    async with session.client() as client:
+        found = await client.erasures()
+        erasures = list(found.erasures)
+        while erasures and erasures[-1].number > 1:
+            erasures += (await client.erasures(before=erasures[-1].number)).erasures
+        number = len(erasures)
+        if seconds and found.pending(number):
+            found = await _wait(client, number, seconds, seconds)
+    if session.write_out is WriteOut.JSON:
+        write_json({"erasures": [_erasure_json(one) for one in reversed(erasures)]} | _members_json(found, number))
+    else:
+        for one in reversed(erasures):
+            who = quote(one.user.encode()) if one.user else "(authentication off)"
+            write(f"{one.number}\t{shown_ns(one.time_ns)}\t{who}\t{_keys_text(one)}\tup to revision {one.revision}")
+    if erasures:
+        _report(session, found, number)
+    else:
+        say("Nothing has been erased")
+
+
+def _seconds(text: str) -> float:
+    try:
+        return parse_duration(text)
+    except ValueError:
+        raise usage(f"--wait must be a duration such as 30s or 10m, not {text!r}") from None
+
+
+def _plan_lines(plan: "EraseResult") -> list[str]:
+    least, keys = "at least " * plan.more, _keys_text(plan.erasure)
+    if plan.values or plan.more:
+        lines = [f"To erase: {least}{_count(plan.values, 'past value')} of {keys}"]
+    else:
+        lines = [f"The history has no past values of {keys}. Erasing still removes any that linger in files."]
+    if plan.erasure.range_end:
+        lines += _listed(plan.first_keys, plan.keys, least)
+    if plan.kept:
+        lines.append(f"NOT erased: the current value of {least}{_count(plan.kept, 'key')}")
+        lines += _listed(plan.first_kept, plan.kept, least)
+        lines.append("To erase a current value, first delete or overwrite its key.")
+    return lines
+
+
+def _listed(keys: tuple[bytes, ...], count: int, least: str) -> list[str]:
+    rest = [f"  and {least}{_count(count - len(keys), 'other key')}"] if count > len(keys) else []
+    return [f"  {quote(key)}" for key in keys] + rest
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}{'s' * (number != 1)}"
+
+
+def _keys_text(erasure: "Erasure") -> str:
+    if not erasure.range_end:
+        return f"the key {quote(erasure.key)}"
+    if erasure.range_end == prefix_end(erasure.key):
+        return f"the keys with the prefix {quote(erasure.key)}"
+    return f"the keys from {quote(erasure.key)} to {quote(erasure.range_end)}"
+
+
+async def _wait(client: "Client", number: int, seconds: float, problem_seconds: float) -> "Erasures":
+    """Poll until all members have finished, `seconds` have passed, or none has worked for `problem_seconds`."""
+    began = working_at = time.monotonic()
+    shown: set[str] = set()
+    while True:
+        found = await client.erasures()
+        now, pending = time.monotonic(), found.pending(number)
+        if any(not one.problem for one in pending):
+            working_at = now
+        if not pending or now - began >= seconds or now - working_at >= problem_seconds:
+            return found
+        lines = [f"  {_state(one)}" for one in pending]
+        for line in lines:
+            if line not in shown:
+                say(line)
+        shown = set(lines)
+        await asyncio.sleep(POLL_SECONDS)
+
+
+def _state(member: "ErasureProgress") -> str:
+    return f"{member.name}: {member.problem or member.activity or 'catching up with the cluster'}"
+
+
+def _report(session: Session, found: "Erasures", number: int) -> None:
+    """Print that all members have finished, or raise Failure."""
+    if pending := found.pending(number):
+        flush()
+        raise Failure(
+            f"{len(pending)} of {_count(len(found.members), 'member')} may still hold erased values "
+            f"({'; '.join(map(_state, pending))}). To check again, run `kvctl history erasures --wait 10m`"
+        )
+    if session.write_out is WriteOut.SIMPLE:
+        write(f"No file of any member holds the erased values ({_count(len(found.members), 'member')} confirmed)")
+
+
+def _erasure_json(erasure: "Erasure") -> dict[str, Any]:
+    return asdict(erasure) | {"key": base64_text(erasure.key), "range_end": base64_text(erasure.range_end)}
+
+
+def _result_json(result: "EraseResult") -> dict[str, Any]:
+    counts = {"values": result.values, "keys": result.keys, "kept": result.kept, "more": result.more}
+    return {"erasure": _erasure_json(result.erasure)} | counts
+
+
+def _members_json(found: "Erasures", number: int) -> dict[str, Any]:
+    return {"members": [asdict(one) for one in found.members], "finished": not found.pending(number)}

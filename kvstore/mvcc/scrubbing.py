@@ -1,0 +1,84 @@
+"""Rewrites RocksDB's files until none holds a row that had been overwritten or deleted before.
+
+An old row disappears only when a compaction merges it with its successor, and a large one only when its blob file is
+rewritten afterwards. `compact_range` would do both, but holds the GIL. So RocksDB's own threads are made to do it, and
+its list of files tells when they have finished:
+
+1. The last level has one version of each row. So old rows are gone once no file above it has a row from before the
+   start.
+2. RocksDB counts the garbage of each blob file. The files that have any at this point must all be replaced.
+
+The MANIFEST and the indexes of tables hold only keys of rows, and the store has no write-ahead log.
+"""
+
+import asyncio
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+from kvstore.mvcc.engine import Engine
+from kvstore.mvcc.store import MvccStore
+
+_LAST_LEVEL: Final = 6
+_POLL_SECONDS: Final = 0.1
+_LEVEL: Final = re.compile(r"--- level (\d+) ---")
+_TABLE: Final = re.compile(r" (\d+):\d+\[(\d+) \.\. \d+\]")
+_BLOB: Final = re.compile(r"blob_file_number: (\d+) .* garbage_blob_count: (\d+) ")
+
+
+@dataclass(slots=True)
+class _Files:
+    """The files that RocksDB uses, by number."""
+
+    numbers: set[int] = field(default_factory=set)
+    with_garbage: set[int] = field(default_factory=set)  # blob files
+    unmerged: list[int] = field(default_factory=list)  # the lowest sequence number of each table above the last level
+
+
+def _files(engine: Engine) -> _Files:
+    found, level = _Files(), -1
+    for line in engine.describe_files().splitlines():
+        if match := _LEVEL.match(line):
+            level = int(match[1])
+        elif match := _TABLE.match(line):
+            found.numbers.add(int(match[1]))
+            if level < _LAST_LEVEL:
+                found.unmerged.append(int(match[2]))
+        elif match := _BLOB.match(line):
+            found.numbers.add(int(match[1]))
+            if int(match[2]):
+                found.with_garbage.add(int(match[1]))
+        else:
+            assert not line or line.startswith("--- blob files"), f"RocksDB lists a file in an unknown way: {line:.80}"
+    return found
+
+
+async def scrub(store: MvccStore) -> bool:
+    """Rewrite the files while writes go on. Returns False if a snapshot has replaced the state. Raises StoreError."""
+    engine = store.engine
+
+    async def merge_until(is_done: Callable[[_Files], bool], *, blobs: bool) -> None:
+        while store.engine is engine and not is_done(_files(engine)):
+            if not engine.merges_left:
+                await engine.merge_all(blobs=blobs)
+            await asyncio.sleep(_POLL_SECONDS)
+
+    start = engine.sequence
+    await engine.flush()
+    try:
+        await engine.merge_all(blobs=False)
+        await merge_until(lambda files: all(sequence > start for sequence in files.unmerged), blobs=False)
+        if with_garbage := _files(engine).with_garbage:
+            await engine.merge_all(blobs=True)
+            await merge_until(lambda files: not files.numbers & with_garbage, blobs=True)
+    finally:
+        await engine.merge_normally()
+    return store.engine is engine
+
+
+def unused_files(engine: Engine) -> set[str]:
+    """Return the names of files that are still being written, or are replaced but still read by an iterator."""
+    names = [path.name for path in engine.path.iterdir() if path.suffix in (".sst", ".blob") and path.stem.isdecimal()]
+    used = _files(engine).numbers
+    return {name for name in names if int(name.partition(".")[0]) not in used}

@@ -1,0 +1,229 @@
+"""Removes the values that `kvctl history erase` names from all files of this member, and reports the progress.
+
+Every member does this by itself when it finds an erasure in its state, whether the log or a snapshot brought it. So
+the work needs no leader, and a member that was down does it when it returns.
+
+    step                                                     recorded in
+    1. empty the values in the rows (mvcc/history/erasing.py)  the row `m erased`
+    2. delete the log's files up to its present end
+    3. rewrite the store's files (mvcc/scrubbing.py)           the row `m scrubbed`
+    4. wait until older checkpoints and files are removed      the file DATA/erased
+
+The rows describe the database, so they travel with a snapshot. The file describes this data directory, and names the
+state that it was written for. After a snapshot has replaced that state, the steps run again.
+"""
+
+import asyncio
+from contextlib import suppress
+from typing import Final, final
+
+import structlog
+from google.protobuf.message import DecodeError
+
+from kvstore.auth.table import Identity
+from kvstore.common.failpoints import fail_async
+from kvstore.common.room import require_disk
+from kvstore.errors import MALFORMED, Code, KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.history.erasing import erase_rows
+from kvstore.mvcc.history.pruning import Compactor
+from kvstore.mvcc.scrubbing import scrub, unused_files
+from kvstore.mvcc.slices import in_thread
+from kvstore.mvcc.watch import WatchHub
+from kvstore.pb.command_pb2 import HistoryCommand
+from kvstore.pb.history_pb2 import Erasure, ErasureProgress
+from kvstore.server.data.folders import StateFolders
+from kvstore.server.members.features import FeatureGate
+from kvstore.server.members.leader_calls import ERASED, LeaderCalls
+from kvstore.server.members.peers import Peers
+from kvstore.server.replica import Replica
+from kvstore.state.command import Op
+from raft.storage.base import LogStorage
+
+log = structlog.get_logger(__name__)
+
+FINISHED_FILE: Final = "erased"
+POLL_SECONDS: Final = 0.1
+ROOM_POLL_SECONDS: Final = 1.0
+CATCH_UP_SECONDS: Final = 2.0  # how long the log waits for members that lack entries; later they need a snapshot
+RESPONSE_SECONDS: Final = 1.5
+
+
+@final
+class Eraser:
+    def __init__(
+        self,
+        replica: Replica,
+        calls: LeaderCalls,
+        peers: Peers,
+        features: FeatureGate,
+        storage: LogStorage,
+        folders: StateFolders,
+    ) -> None:
+        self._replica = replica
+        self._store = replica.store
+        self._calls = calls
+        self._peers = peers
+        self._features = features
+        self._storage = storage
+        self._folders = folders
+        self._rows_due = asyncio.Event()
+        self._files_due = asyncio.Event()
+        self._activity = self._problem = ""
+        self._recorded = self._read_finished()  # the number of erasures, and the name of the state's directory
+        calls.methods[ERASED] = self._answer
+
+    # Requests
+
+    async def check_possible(self) -> None:
+        """Raises KvError if a member runs an older version, or lacks the disk space to rewrite its files."""
+        await self._features.require_level("erasing history", schema.LEVEL_DELIVERY)
+        for one in await self._ask_all():
+            if one.no_room:
+                raise KvError(Code.RESOURCE_EXHAUSTED, f"{one.no_room} (on member {one.name})")
+
+    async def propose(self, wanted: Erasure, who: Identity) -> Erasure:
+        """Return the erasure as it was recorded. Raises KvError."""
+        command = HistoryCommand(erase=wanted)
+        command.erase.time = self._replica.agreed_time()
+        result = await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), who.user, who.revision)
+        return Erasure.FromString(result.body)
+
+    async def progress_of_all(self) -> list[ErasureProgress]:
+        found = await self._ask_all()
+        for one in found:
+            one.no_room = ""
+        return found
+
+    async def _ask_all(self) -> list[ErasureProgress]:
+        return await asyncio.gather(*[self._ask(member.id) for member in self._peers.table()])
+
+    async def _ask(self, member: int) -> ErasureProgress:
+        try:
+            is_own = member == self._replica.member_id
+            found = ErasureProgress.FromString(
+                await (self._answer(b"") if is_own else self._calls.ask(member, ERASED, b"", RESPONSE_SECONDS))
+            )
+        except DecodeError:
+            found = ErasureProgress(problem=MALFORMED.message)
+        except KvError:
+            found = ErasureProgress(problem="unreachable; it erases the values when it is back")
+        found.member, found.name = member, self._peers.name_of(member)
+        return found
+
+    async def _answer(self, _: bytes) -> bytes:
+        activity = "erasing the values" if self._store.erased < self._store.erasures else self._activity
+        found = ErasureProgress(finished=self.finished, activity=activity, problem=self._problem)
+        found.no_room = self._no_room()
+        return found.SerializeToString()
+
+    def _no_room(self) -> str:
+        """Old and new files exist side by side for a while, in the worst case for the whole store."""
+        try:
+            require_disk("erase history", self._folders.path, self._store.engine.size_bytes())
+        except KvError as error:
+            return error.message
+        return ""
+
+    # This member's work
+
+    @property
+    def finished(self) -> int:
+        """The number of erasures whose values are in no file of this member."""
+        number, state = self._recorded
+        return number if state == self._store.engine.path.name and number <= self._store.erasures else 0
+
+    def refresh(self) -> None:
+        """Call this when the cluster's rows have changed."""
+        if self.finished < self._store.erasures:
+            self._rows_due.set()
+
+    async def run_rows(self, hub: WatchHub) -> None:
+        """Step 1. It has its own task, so that values become unreadable even while an earlier erasure waits."""
+        self.refresh()
+        while True:
+            await self._rows_due.wait()
+            self._rows_due.clear()
+            while self._store.erased < self._store.erasures:
+                await erase_rows(self._store)
+                hub.drop_cached_events()
+                await asyncio.sleep(0)  # many small erasures may be waiting
+            self._files_due.set()
+
+    async def run_files(self, compactor: Compactor) -> None:
+        """Steps 2 to 4, for all erasures that have passed step 1. An error of the disk ends the process."""
+        store = self._store
+        while True:
+            await self._files_due.wait()
+            self._files_due.clear()
+            number, state = store.erased, store.engine.path.name
+            if self.finished >= number:
+                continue
+            log.info("removing erased values from the files", erasure=number)
+            await self._purge_log()
+            await self._scrub_store(compactor, number, state)
+            await self._wait_for_old_files(state)
+            await fail_async("eraseBeforeFinish")
+            if store.engine.path.name == state:
+                await self._record_finished(number, state)
+                log.info("no file holds the erased values", erasure=number)
+            self._activity = ""
+
+    async def _purge_log(self) -> None:
+        replica = self._replica
+        self._activity = "deleting the Raft log's files"
+        await replica.node.seal_log()
+        deadline = replica.now() + CATCH_UP_SECONDS
+        while (last := self._storage.sealed_index) is not None:
+            is_needed = replica.node.status().replicated_index < last and replica.now() < deadline
+            if is_needed or self._store.applied_index < last:
+                await asyncio.sleep(POLL_SECONDS)
+            else:
+                await replica.node.compact(await self._store.flush())
+        await replica.node.compact(0)  # another caller's compaction may still be deleting the files
+
+    async def _scrub_store(self, compactor: Compactor, number: int, state: str) -> None:
+        store = self._store
+        if int.from_bytes(store.get(schema.META_SCRUBBED) or b"", "big") >= number:
+            return
+        self._activity = "rewriting the store's files"
+        # Pruned history and the keys of a large revoke are hidden, but their rows hold values until they are deleted.
+        while compactor.running or compactor.pending or any(store.ended.values()):  # noqa: ASYNC110
+            await asyncio.sleep(POLL_SECONDS)
+        while problem := self._no_room().removeprefix("etcdserver: "):
+            if not self._problem:
+                log.warning("cannot finish an erasure yet", reason=problem)
+            self._problem = problem
+            await asyncio.sleep(ROOM_POLL_SECONDS)
+        self._problem = ""
+        await fail_async("eraseBeforeScrub")
+        if store.engine.path.name == state and await scrub(store):
+            batch = store.engine.batch()
+            batch.put(schema.META_SCRUBBED, schema.pack_u64(number))
+            store.write(batch)
+            await store.flush()
+
+    async def _wait_for_old_files(self, state: str) -> None:
+        """Wait for the snapshots, backups and reads that began earlier. Their owners remove their files."""
+        waiting = self._old_files()
+        while waiting and self._store.engine.path.name == state:
+            self._activity = f"waiting for a snapshot, backup or read that uses {min(waiting)}"
+            await asyncio.sleep(POLL_SECONDS)
+            waiting &= self._old_files()
+
+    def _old_files(self) -> set[str]:
+        folders = self._folders
+        found = [path for path in (*folders.orphans(), folders.arriving(folders.arrived())) if path.exists()]
+        return {path.name for path in found} | unused_files(self._store.engine)
+
+    def _read_finished(self) -> tuple[int, str]:
+        if self._store.erasures:
+            with suppress(OSError, ValueError):  # without the record, the steps run again
+                number, state = (self._folders.path / FINISHED_FILE).read_text(encoding="ascii").split()
+                return int(number), state
+        return 0, ""
+
+    async def _record_finished(self, number: int, state: str) -> None:
+        path = self._folders.path / FINISHED_FILE
+        await in_thread(lambda: path.write_text(f"{number} {state}\n", encoding="ascii"))
+        self._recorded = number, state
