@@ -1,9 +1,9 @@
 """Erasing past values from the history and from all members' files. etcd does not have these calls.
 
-    await client.delete("db/password")
-    erasure = (await client.erase_history("db/password")).erasure
-    while (await client.erasures()).pending(erasure.number):
-        await asyncio.sleep(1)
+await client.delete("db/password")
+erasure = (await client.erase_history("db/password")).erasure
+while (await client.erasures()).pending(erasure.number):
+    await asyncio.sleep(1)
 """
 
 from dataclasses import dataclass
