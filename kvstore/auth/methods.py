@@ -152,6 +152,8 @@ METHODS: Final[dict[str, Rule]] = {
     "/kvstore.v1.History/Follow": _history(FollowRequest),
     "/kvstore.v1.History/Budget": _budget,
     "/kvstore.v1.History/Digest": _every_key,
+    "/kvstore.v1.History/Erase": root,
+    "/kvstore.v1.History/Erasures": root,
     "/kvstore.v1.Peers/List": any_user,
     "/kvstore.v1.Peers/SetVoters": root,
     "/kvstore.v1.Peers/Invite": root,

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from kvstore.client.client import Client
     from kvstore.client.consumer import DeadLetter
     from kvstore.client.election import Election
+    from kvstore.client.erasure import EraseResult, Erasure, ErasureProgress, Erasures
     from kvstore.client.errors import ClientError
     from kvstore.client.history import CaughtUp, Difference, Differences, HistoryBudget, HistoryRetention, PastKeys
     from kvstore.client.lease import KeepAlive
@@ -64,6 +65,10 @@ __all__ = [
     "Differences",
     "Downgrade",
     "Election",
+    "EraseResult",
+    "Erasure",
+    "ErasureProgress",
+    "Erasures",
     "Event",
     "GetResult",
     "HashKv",
@@ -107,6 +112,10 @@ _MODULES = {
     "Difference": "history",
     "Differences": "history",
     "Election": "election",
+    "EraseResult": "erasure",
+    "Erasure": "erasure",
+    "ErasureProgress": "erasure",
+    "Erasures": "erasure",
     "HistoryBudget": "history",
     "HistoryRetention": "history",
     "KeepAlive": "lease",

@@ -351,6 +351,8 @@ class SyncClient(Blocking[Client]):
     history_retention = blocking(Client.history_retention)
     set_history_retention = blocking(Client.set_history_retention)
     history_digest = blocking(Client.history_digest)
+    erase_history = blocking(Client.erase_history)
+    erasures = blocking(Client.erasures)
     subscribe = making(Client.subscribe, SyncSubscription)
     consume = making(Client.consume, SyncConsumer)
     set_subscription = blocking(Client.set_subscription)

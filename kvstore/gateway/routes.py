@@ -86,6 +86,8 @@ _PATHS: Final = {
         "Follow": "/v3/history/follow",
         "Budget": "/v3/history/budget",
         "Digest": "/v3/history/digest",
+        "Erase": "/v3/history/erase",
+        "Erasures": "/v3/history/erasures",
     },
     "kvstore.v1.Tasks": {
         "Submit": "/v3/tasks/submit",

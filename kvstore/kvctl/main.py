@@ -40,6 +40,7 @@ MODULES: Final = {
         "history restore",
         "history retention",
     ),
+    "history_erase": ("history erase", "history erasures"),
     "history_export": ("history export",),
     "history_replay": ("history replay", "history verify"),
     "import_": ("import",),

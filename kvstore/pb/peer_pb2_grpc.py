@@ -4,6 +4,7 @@ import grpc
 
 from kvstore.pb import rpc_pb2 as etcdserverpb_dot_rpc__pb2
 from kvstore.pb import command_pb2 as kvstore_dot_v1_dot_command__pb2
+from kvstore.pb import history_pb2 as kvstore_dot_v1_dot_history__pb2
 from kvstore.pb import peer_pb2 as kvstore_dot_v1_dot_peer__pb2
 
 
@@ -86,6 +87,11 @@ class LeaderStub:
                 '/kvstore.v1.Leader/Clock',
                 request_serializer=kvstore_dot_v1_dot_peer__pb2.ClockRequest.SerializeToString,
                 response_deserializer=kvstore_dot_v1_dot_peer__pb2.ClockResponse.FromString,
+                _registered_method=True)
+        self.Erased = channel.unary_unary(
+                '/kvstore.v1.Leader/Erased',
+                request_serializer=kvstore_dot_v1_dot_history__pb2.ErasuresRequest.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_history__pb2.ErasureProgress.FromString,
                 _registered_method=True)
 
 
@@ -192,6 +198,13 @@ class LeaderServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Erased(self, request, context):
+        """How far the asked member has got with the erasures. Answered by every member.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_LeaderServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -264,6 +277,11 @@ def add_LeaderServicer_to_server(servicer, server):
                     servicer.Clock,
                     request_deserializer=kvstore_dot_v1_dot_peer__pb2.ClockRequest.FromString,
                     response_serializer=kvstore_dot_v1_dot_peer__pb2.ClockResponse.SerializeToString,
+            ),
+            'Erased': grpc.unary_unary_rpc_method_handler(
+                    servicer.Erased,
+                    request_deserializer=kvstore_dot_v1_dot_history__pb2.ErasuresRequest.FromString,
+                    response_serializer=kvstore_dot_v1_dot_history__pb2.ErasureProgress.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -644,6 +662,33 @@ class Leader:
             '/kvstore.v1.Leader/Clock',
             kvstore_dot_v1_dot_peer__pb2.ClockRequest.SerializeToString,
             kvstore_dot_v1_dot_peer__pb2.ClockResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Erased(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.Leader/Erased',
+            kvstore_dot_v1_dot_history__pb2.ErasuresRequest.SerializeToString,
+            kvstore_dot_v1_dot_history__pb2.ErasureProgress.FromString,
             options,
             channel_credentials,
             insecure,

@@ -13,6 +13,7 @@ from collections import abc as _abc
 from kvstore.pb import rpc_pb2 as _rpc_pb2
 from grpc import aio as _aio
 from kvstore.pb import command_pb2 as _command_pb2
+from kvstore.pb import history_pb2 as _history_pb2
 from kvstore.pb import peer_pb2 as _peer_pb2
 import abc as _abc_1
 import grpc as _grpc
@@ -73,6 +74,8 @@ class LeaderStub:
     """Tells a member that its state is damaged. It stops to serve, and takes another one's."""
     Clock: _grpc.UnaryUnaryMultiCallable[_peer_pb2.ClockRequest, _peer_pb2.ClockResponse]
     """The wall clock of the asked member. Answered by every member."""
+    Erased: _grpc.UnaryUnaryMultiCallable[_history_pb2.ErasuresRequest, _history_pb2.ErasureProgress]
+    """How far the asked member has got with the erasures. Answered by every member."""
 
 @_typing.type_check_only
 class LeaderAsyncStub(LeaderStub):
@@ -111,6 +114,8 @@ class LeaderAsyncStub(LeaderStub):
     """Tells a member that its state is damaged. It stops to serve, and takes another one's."""
     Clock: _aio.UnaryUnaryMultiCallable[_peer_pb2.ClockRequest, _peer_pb2.ClockResponse]  # type: ignore[assignment]
     """The wall clock of the asked member. Answered by every member."""
+    Erased: _aio.UnaryUnaryMultiCallable[_history_pb2.ErasuresRequest, _history_pb2.ErasureProgress]  # type: ignore[assignment]
+    """How far the asked member has got with the erasures. Answered by every member."""
 
 class LeaderServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -230,6 +235,14 @@ class LeaderServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.ClockResponse, _abc.Awaitable[_peer_pb2.ClockResponse]]:
         """The wall clock of the asked member. Answered by every member."""
+
+    @_abc_1.abstractmethod
+    def Erased(
+        self,
+        request: _history_pb2.ErasuresRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_history_pb2.ErasureProgress, _abc.Awaitable[_history_pb2.ErasureProgress]]:
+        """How far the asked member has got with the erasures. Answered by every member."""
 
 def add_LeaderServicer_to_server(servicer: LeaderServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 

@@ -46,6 +46,7 @@ from kvstore.server.maintenance import compaction as auto_compaction
 from kvstore.server.maintenance.alarms import Alarms
 from kvstore.server.maintenance.corruption import Corruption
 from kvstore.server.maintenance.defragment import Defragmenter
+from kvstore.server.maintenance.erasure import Eraser
 from kvstore.server.maintenance.history_retention import HistoryPruner
 from kvstore.server.maintenance.quota import Quota
 from kvstore.server.members.admission import Admission
@@ -151,6 +152,7 @@ class KvServer:
         self.quota = Quota(self, self.alarms)
         self.corruption = Corruption(self, calls, self.peers, self.alarms)
         self.defragmenter = Defragmenter(self)
+        self.eraser = Eraser(self, calls, self.peers, self.features, member.storage, member.folders)
         self.history = HistoryPruner(self, self.features)
         self.leases = Leases(self, calls)
         self.auth = Auth(self, config.auth)
@@ -345,6 +347,8 @@ class KvServer:
         self._spawn(self.housekeeper.run(self.node))
         self._spawn(self.housekeeper.run_compaction())
         self._spawn(self.history.run())
+        self._spawn(self.eraser.run_rows(self.hub))
+        self._spawn(self.eraser.run_files(self.compactor))
         compacts = auto_compaction.policy(self.config, self.now())
         if compacts is not None:
             self._spawn(auto_compaction.run(self, compacts))
@@ -442,6 +446,7 @@ class KvServer:
         self.clocks.refresh()
         self.versions.refresh()
         self.alarms.refresh()  # which looks at the version
+        self.eraser.refresh()
 
     @property
     def watched(self) -> bool:

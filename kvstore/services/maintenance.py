@@ -7,6 +7,7 @@ from kvstore.backup.save import blobs
 from kvstore.common.histogram import HASHES, HASHES_BY_REVISION
 from kvstore.errors import NO_LEADER
 from kvstore.mvcc.hash import hash_kv
+from kvstore.mvcc.history.erasing import comparable_view
 from kvstore.pb.rpc_pb2 import (
     AlarmRequest,
     AlarmResponse,
@@ -62,7 +63,7 @@ class MaintenanceService(MaintenanceServicer):
         )
 
     async def HashKV(self, request: HashKVRequest, context: Any) -> HashKVResponse:
-        with self._server.store.view() as view:
+        with await comparable_view(self._server.store) as view:
             with HASHES_BY_REVISION.time():
                 value, compact_revision, revision = await hash_kv(view, request.revision)
             header = self._server.header_message(view.current_revision)
@@ -75,7 +76,7 @@ class MaintenanceService(MaintenanceServicer):
 
     async def Hash(self, request: HashRequest, context: Any) -> HashResponse:
         """A hash of the keys. etcd hashes its file instead, but here files differ between members."""
-        with self._server.store.view() as view:
+        with await comparable_view(self._server.store) as view:
             with HASHES.time():
                 value, _, _ = await hash_kv(view, 0)
             header = self._server.header_message(view.current_revision)

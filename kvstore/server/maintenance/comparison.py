@@ -17,6 +17,7 @@ from zlib import crc32
 from google.protobuf.message import DecodeError
 
 from kvstore.errors import COMPACTED, MALFORMED, TIMEOUT_CONNECTION_LOST, KvError
+from kvstore.mvcc.history.erasing import comparable_view
 from kvstore.mvcc.range_hash import hash_keys, hash_ranges
 from kvstore.mvcc.store import ReadView
 from kvstore.pb.peer_pb2 import HashRangesRequest, HashRangesResponse, RangeHash
@@ -30,7 +31,7 @@ KEYS_MAX: Final = 10_000  # of one range, for which a member gives a hash each
 KEYS_BYTES_MAX: Final = 1 << 20
 WRONG_MAX: Final = 10  # keys that are named
 RESPONSE_SECONDS: Final = 60.0
-ATTEMPTS: Final = 5  # when compactions come in between
+ATTEMPTS: Final = 5  # when compactions or erasures come in between
 # The channel to a member that has just restarted fails every call until its back-off ends, which takes up to 1.2 s.
 RECONNECT_ATTEMPTS: Final = 12
 RECONNECT_PAUSE_SECONDS: Final = 0.25
@@ -84,14 +85,14 @@ class Comparison:
     async def _part(self, key: bytes, revision: int) -> Found:
         store = self._replica.store
         found = Found(revision or store.current_revision, store.compact_revision)
-        wanted = HashRangesRequest(revision=found.revision, compact_revision=found.compact_revision, key=key)
+        at = {"revision": found.revision, "compact_revision": found.compact_revision, "erasures": store.erasures}
+        wanted = HashRangesRequest(**at, key=key)
         own = await self._own(wanted)
         found.next_key = own.ranges[-1].end
         wanted.ends.extend([one.end for one in own.ranges])
         answers = {self._replica.member_id: own} | await self._others(wanted, found)
         for member, answer in answers.items():
             found.hashes[member] = _fold(answer)
-        at = {"revision": found.revision, "compact_revision": found.compact_revision}
         for position, end in enumerate(wanted.ends):
             wrong = self._judge({member: answer.ranges[position] for member, answer in answers.items()})
             if any(len(found.wrong.get(member, [])) < WRONG_MAX for member in wrong):
@@ -159,13 +160,16 @@ class Comparison:
     async def _answer(self, request: bytes) -> bytes:
         """Answer another member's call `HashRanges`. Raises KvError."""
         wanted = HashRangesRequest.FromString(request)
-        if wanted.revision > self._replica.store.current_revision:
+        store = self._replica.store
+        if wanted.revision > store.current_revision or wanted.erasures > store.erasures:
             await self._replica.linearizable()  # the asking member has it, so it is on its way here
         return (await self._own(wanted)).SerializeToString()
 
     async def _own(self, wanted: HashRangesRequest) -> HashRangesResponse:
         async with self._one:
-            with self._replica.store.view() as view:
+            with await comparable_view(self._replica.store) as view:
+                if view.erasures != wanted.erasures:
+                    raise COMPACTED.fresh()  # as after a compaction, the two members have different past values
                 return await (_by_key(view, wanted) if wanted.by_key else _by_range(view, wanted))
 
 

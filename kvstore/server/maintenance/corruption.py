@@ -3,9 +3,9 @@
     leader: its own hash at revision R --> HashKV(R) of all others --> a CORRUPT alarm for each member that differs
     each member, before it hashes: are its own rows consistent (mvcc/hash.py)?
 
-Only hashes with the same revision and compact revision are compared; a member at another revision is checked next time.
-The majority's data is considered correct. Without a majority the corrupt member is unknown, and the alarm names member
-0.
+Only hashes with the same revision, compact revision and number of erasures are compared; a member that differs in one
+of these is checked next time. The majority's data is considered correct. Without a majority the corrupt member is
+unknown, and the alarm names member 0.
 
 Tasks are hashed differently (task_hashes.py), but judged by the same rule.
 
@@ -22,9 +22,10 @@ from google.protobuf.message import DecodeError
 from kvstore.common.histogram import HASHES_BY_REVISION
 from kvstore.errors import CORRUPT, MALFORMED, KvError
 from kvstore.mvcc.hash import corrupt_key, hash_kv
+from kvstore.mvcc.history.erasing import comparable_view
 from kvstore.mvcc.store import StoreCorrupt
-from kvstore.pb.peer_pb2 import RepairRequest
-from kvstore.pb.rpc_pb2 import AlarmMember, AlarmRequest, AlarmType, HashKVRequest, HashKVResponse
+from kvstore.pb.peer_pb2 import MemberHash, RepairRequest
+from kvstore.pb.rpc_pb2 import AlarmMember, AlarmRequest, AlarmType, HashKVRequest
 from kvstore.server.data import repair
 from kvstore.server.maintenance.alarms import Alarms
 from kvstore.server.maintenance.comparison import NOBODY, Comparison, differing
@@ -90,9 +91,9 @@ class Corruption:
             await self._replica.linearizable()  # the asking member has it, so it is on its way here
         return (await self._own(revision)).SerializeToString()
 
-    async def _own(self, revision: int) -> HashKVResponse:
+    async def _own(self, revision: int) -> MemberHash:
         async with self._one:
-            with self._replica.store.view() as view:
+            with await comparable_view(self._replica.store) as view:
                 key = await corrupt_key(view)
                 if key is not None:
                     log.error(
@@ -101,23 +102,24 @@ class Corruption:
                     raise CORRUPT.fresh()
                 with HASHES_BY_REVISION.time():
                     value, compact, at = await hash_kv(view, revision)
-                return HashKVResponse(
+                return MemberHash(
                     header=self._replica.header_message(view.current_revision),
                     hash=value,
                     compact_revision=compact,
                     hash_revision=at,
+                    erasures=view.erasures,
                 )
 
-    async def _ask(self, member: int, revision: int, timeout: float) -> HashKVResponse | KvError:
+    async def _ask(self, member: int, revision: int, timeout: float) -> MemberHash | KvError:
         request = HashKVRequest(revision=revision).SerializeToString()
         try:
-            return HashKVResponse.FromString(await self._calls.ask(member, HASH_KV, request, timeout))
+            return MemberHash.FromString(await self._calls.ask(member, HASH_KV, request, timeout))
         except DecodeError:
             return MALFORMED
         except KvError as error:
             return error
 
-    async def _others(self, revision: int, timeout: float) -> dict[int, HashKVResponse | KvError]:
+    async def _others(self, revision: int, timeout: float) -> dict[int, MemberHash | KvError]:
         members = [member.id for member in self._peers.table() if member.id != self._replica.member_id]
         answers = await asyncio.gather(*[self._ask(member, revision, timeout) for member in members])
         return dict(zip(members, answers, strict=True))
@@ -243,11 +245,12 @@ class Corruption:
         return self._peers.name_of(member) if member else "unknown"
 
 
-def _comparable(own: HashKVResponse, answers: dict[int, HashKVResponse | KvError]) -> dict[int, int]:
+def _comparable(own: MemberHash, answers: dict[int, MemberHash | KvError]) -> dict[int, int]:
     """The hashes of the members that answered for the same revisions."""
     return {
         member: answer.hash
         for member, answer in answers.items()
-        if isinstance(answer, HashKVResponse)
+        if isinstance(answer, MemberHash)
         and (answer.hash_revision, answer.compact_revision) == (own.hash_revision, own.compact_revision)
+        and answer.erasures == own.erasures
     }

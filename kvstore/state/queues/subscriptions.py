@@ -14,7 +14,7 @@ from typing import Final
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import event_key, field
+from kvstore.mvcc.encoding import event_key, field, is_erased
 from kvstore.mvcc.history.changes import about
 from kvstore.mvcc.history.records import Records
 from kvstore.mvcc.store import EngineReader
@@ -89,12 +89,14 @@ def advance_offset(ledger: Ledger, found: TasksFeed) -> Task:
 
 
 def read_change(store: EngineReader, records: Records, id_: str) -> bytes | None:
-    """Return the encoded Change of a message, or None if it was pruned or the task is not a message."""
+    """Return the encoded Change of a message, or None if it was pruned or erased, or the task is not a message."""
     offset = _offset_of(id_)
     if offset is None:
         return None
     event = store.get(schema.event_row(*offset))
-    return None if event is None else field(b"\x0a", event) + about(records, *offset).SerializeToString()
+    if event is None or is_erased(event):
+        return None
+    return field(b"\x0a", event) + about(records, *offset).SerializeToString()
 
 
 def message_key(store: EngineReader, task: Task) -> bytes:

@@ -99,6 +99,7 @@ GRANTS: Final[dict[str, dict[str, list[tuple[Any, bytes, bytes]]]]] = {
 ANY, ROOT, OPEN = "any", "root", "open"
 ALL_KEYS = (("r", b"\0", END),)
 DIGEST = history_pb2.HistoryDigestRequest(from_revision=1, to_revision=1)
+ERASE = history_pb2.EraseRequest(key=b"never written", dry_run=True)
 BUDGET = history_pb2.HistoryBudgetRequest(budget=history_pb2.HistoryBudget())
 
 
@@ -417,6 +418,8 @@ def admin_cases() -> list[Case]:
         Case("/kvstore.v1.Peers/List", "", ANY, _unary(PEERS, "List", peer_pb2.ListPeersRequest())),
         Case("/kvstore.v1.History/Budget", "", ANY, _unary(HISTORY, "Budget", history_pb2.HistoryBudgetRequest())),
         Case("/kvstore.v1.History/Digest", "", ALL_KEYS, _unary(HISTORY, "Digest", DIGEST)),
+        Case("/kvstore.v1.History/Erase", "", ROOT, _unary(HISTORY, "Erase", ERASE)),
+        Case("/kvstore.v1.History/Erasures", "", ROOT, _unary(HISTORY, "Erasures", history_pb2.ErasuresRequest())),
         Case("/kvstore.v1.History/Budget", "change", ROOT, _unary(HISTORY, "Budget", BUDGET)),
         Case("/kvstore.v1.Peers/SetVoters", "", ROOT, _unary(PEERS, "SetVoters", peer_pb2.SetVotersRequest())),
         Case("/kvstore.v1.Peers/Invite", "", ROOT, _unary(PEERS, "Invite", peer_pb2.InviteRequest())),
