@@ -16,6 +16,9 @@ from kvstore.common.reserved import TOPIC_KEYS
 
 NAME_BYTES_MAX: Final = 128
 _NAME: Final = re.compile(r"[^/:*?\[\]\x00-\x20\x7f]+")
+_PATTERN: Final = re.compile(r"[^/:\[\]\x00-\x20\x7f]+")
+# The wildcards of NATS, MQTT, AMQP and SQL, the braces of a shell, and the marks of a regular expression.
+_FOREIGN: Final = re.compile(r"(?:^|(?<=[._*-]))[>#+%](?=$|[._-])|[>%]$|\{.*,.*\}|^\^|\$$|\\|\|")
 _WITH_HEADERS: Final = b"\0{"
 _NUMBERED: Final = re.compile(rb"(.*/)\d{16}", re.DOTALL)
 
@@ -34,6 +37,28 @@ def topic_key(topic: str, key: bytes = b"") -> bytes:
     """Return the store key of a topic's messages with this key. Raises ValueError."""
     check_name(topic)
     return b"%b%b/%b" % (TOPIC_KEYS, topic.encode(), key)
+
+
+def pattern_prefix(pattern: str) -> bytes:
+    """Return the prefix of the store keys of all topics that match a name or pattern. Raises ValueError."""
+    if not _PATTERN.fullmatch(pattern) or len(pattern.encode()) > NAME_BYTES_MAX:
+        raise ValueError(f"not a topic name or a pattern with * and ?: {pattern[:NAME_BYTES_MAX]!r}")
+    start = re.split(r"[*?]", pattern)[0]
+    return TOPIC_KEYS + start.encode() + (b"/" if start == pattern else b"")
+
+
+def foreign_syntax(pattern: str) -> str:
+    """Return an error text if the pattern seems to be written for another system, and otherwise an empty string.
+
+    Topic names may contain these characters, so callers accept the pattern if such a topic exists.
+    """
+    found = _FOREIGN.search(pattern)
+    if found is None:
+        return ""
+    return (
+        f"{found[0]!r} has no special meaning in {pattern!r}, and no topic has this name; "
+        "the wildcards are * for any text and ? for any character, as in orders.*"
+    )
 
 
 def id_key(topic: str, id_: str) -> bytes:
@@ -61,7 +86,7 @@ def decode(value: bytes) -> tuple[bytes, dict[str, str]]:
         head, line_feed, rest = value[1:].partition(b"\n")
         try:
             found = json.loads(head) if line_feed else None
-        except ValueError:
+        except (ValueError, RecursionError):  # the latter for deeply nested JSON
             found = None
         if isinstance(found, dict) and all(isinstance(one, str) for one in found.values()):
             return rest, found

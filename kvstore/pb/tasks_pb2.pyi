@@ -1228,6 +1228,8 @@ class Subscription(_message.Message):
     MISSED_REVISION_FIELD_NUMBER: _builtins.int
     QUEUE_FIELD_NUMBER: _builtins.int
     UNREAD_FIELD_NUMBER: _builtins.int
+    ACTIVE_CONSUMER_FIELD_NUMBER: _builtins.int
+    SET_BY_FIELD_NUMBER: _builtins.int
     DEFERRED_FIELD_NUMBER: _builtins.int
     DEFERRALS_FIELD_NUMBER: _builtins.int
     CHECKED_FIELD_NUMBER: _builtins.int
@@ -1254,6 +1256,10 @@ class Subscription(_message.Message):
     """the history had forgotten changes before this revision when their turn came; 0: none"""
     unread: _builtins.int
     """changes that are not in the queue yet, counted up to 10,000"""
+    active_consumer: _builtins.str
+    """of an ordered subscription: its host and process id, or its lease; empty: none"""
+    set_by: _builtins.int
+    """the `request_id` of the request that set it last"""
     deferrals: _builtins.int
     """how often `deferred` has changed"""
     gaps: _builtins.int
@@ -1298,6 +1304,8 @@ class Subscription(_message.Message):
         missed_revision: _builtins.int = ...,
         queue: Global___TaskQueue | None = ...,
         unread: _builtins.int = ...,
+        active_consumer: _builtins.str = ...,
+        set_by: _builtins.int = ...,
         deferred: _abc.Iterable[Global___DeferredKey] | None = ...,
         deferrals: _builtins.int = ...,
         checked: Global___CheckedSpan | None = ...,
@@ -1306,7 +1314,7 @@ class Subscription(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_backoff_max_ms", b"_backoff_max_ms", "_backoff_ms", b"_backoff_ms", "_retries", b"_retries", "_run_timeout_ms", b"_run_timeout_ms", "backoff_max_ms", b"backoff_max_ms", "backoff_ms", b"backoff_ms", "checked", b"checked", "gap", b"gap", "place", b"place", "queue", b"queue", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backoff_max_ms", b"_backoff_max_ms", "_backoff_ms", b"_backoff_ms", "_retries", b"_retries", "_run_timeout_ms", b"_run_timeout_ms", "backoff_max_ms", b"backoff_max_ms", "backoff_ms", b"backoff_ms", "checked", b"checked", "deferrals", b"deferrals", "deferred", b"deferred", "gap", b"gap", "gaps", b"gaps", "id", b"id", "is_ordered", b"is_ordered", "key", b"key", "kind", b"kind", "missed_revision", b"missed_revision", "name", b"name", "pattern", b"pattern", "place", b"place", "queue", b"queue", "range_end", b"range_end", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "unread", b"unread"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backoff_max_ms", b"_backoff_max_ms", "_backoff_ms", b"_backoff_ms", "_retries", b"_retries", "_run_timeout_ms", b"_run_timeout_ms", "active_consumer", b"active_consumer", "backoff_max_ms", b"backoff_max_ms", "backoff_ms", b"backoff_ms", "checked", b"checked", "deferrals", b"deferrals", "deferred", b"deferred", "gap", b"gap", "gaps", b"gaps", "id", b"id", "is_ordered", b"is_ordered", "key", b"key", "kind", b"kind", "missed_revision", b"missed_revision", "name", b"name", "pattern", b"pattern", "place", b"place", "queue", b"queue", "range_end", b"range_end", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "set_by", b"set_by", "unread", b"unread"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__backoff_max_ms: _TypeAlias = _typing.Literal["backoff_max_ms"]  # noqa: Y015
     _WhichOneofArgType__backoff_max_ms: _TypeAlias = _typing.Literal["_backoff_max_ms", b"_backoff_max_ms"]  # noqa: Y015
@@ -1438,10 +1446,7 @@ class TaskSkipPrunedResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     FROM_REVISION_FIELD_NUMBER: _builtins.int
     GAP_FIELD_NUMBER: _builtins.int
-    ACTIVE_CONSUMER_FIELD_NUMBER: _builtins.int
     from_revision: _builtins.int
-    active_consumer: _builtins.str
-    """of an ordered subscription: its host and process id, or its lease; empty: none"""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -1454,11 +1459,10 @@ class TaskSkipPrunedResponse(_message.Message):
         header: _rpc_pb2.ResponseHeader | None = ...,
         from_revision: _builtins.int = ...,
         gap: Global___Gap | None = ...,
-        active_consumer: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["gap", b"gap", "header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["active_consumer", b"active_consumer", "from_revision", b"from_revision", "gap", b"gap", "header", b"header"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_revision", b"from_revision", "gap", b"gap", "header", b"header"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1520,6 +1524,7 @@ class TaskSetSubscriptionRequest(_message.Message):
     FROM_TIME_FIELD_NUMBER: _builtins.int
     ONLY_NEW_FIELD_NUMBER: _builtins.int
     KEEP_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
     from_revision: _builtins.int
     """or begins here instead; 0: with the first change that is known"""
     from_time: _builtins.int
@@ -1528,6 +1533,8 @@ class TaskSetSubscriptionRequest(_message.Message):
     """or with the next change"""
     keep: _builtins.bool
     """leave one that is there as it is; it has to have the same keys"""
+    request_id: _builtins.int
+    """random, so that a seek which is sent again is applied once; 0: none"""
     @_builtins.property
     def subscription(self) -> Global___Subscription:
         """an existing one keeps its offset, and the keys and options that are not given"""
@@ -1540,10 +1547,11 @@ class TaskSetSubscriptionRequest(_message.Message):
         from_time: _builtins.int = ...,
         only_new: _builtins.bool = ...,
         keep: _builtins.bool = ...,
+        request_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_from_revision", b"_from_revision", "from_revision", b"from_revision", "subscription", b"subscription"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_from_revision", b"_from_revision", "from_revision", b"from_revision", "from_time", b"from_time", "keep", b"keep", "only_new", b"only_new", "subscription", b"subscription"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_from_revision", b"_from_revision", "from_revision", b"from_revision", "from_time", b"from_time", "keep", b"keep", "only_new", b"only_new", "request_id", b"request_id", "subscription", b"subscription"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__from_revision: _TypeAlias = _typing.Literal["from_revision"]  # noqa: Y015
     _WhichOneofArgType__from_revision: _TypeAlias = _typing.Literal["_from_revision", b"_from_revision"]  # noqa: Y015

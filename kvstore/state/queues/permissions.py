@@ -60,8 +60,10 @@ def refuse(table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows
     for queue in dict.fromkeys(_written(command, rows)):
         refused = refused or table.refuse_write(who, permission_key(queue))
     if command.HasField("set_subscription"):
-        source = command.set_subscription.subscription
-        refused = refused or table.refuse_read(who, source.key, source.range_end)
+        wanted = command.set_subscription.subscription
+        source = wanted if wanted.key else ledger.sources.get(SUBSCRIPTION_QUEUE + wanted.name)
+        if source is not None:
+            refused = refused or table.refuse_read(who, source.key, source.range_end)
     return refused or refuse_work(table, _worked(command, ledger), who, ledger)
 
 
@@ -124,7 +126,7 @@ def _written(command: TaskCommand, rows: TaskRows) -> list[str]:
     changed = command.set_schedule.schedule
     before = [read_schedule(rows, name) for name in (changed.name, command.delete_schedule.name) if name]
     made += [schedule.task.queue for schedule in (changed, *before) if schedule is not None and schedule.name]
-    named = (command.set_subscription.subscription.name, command.delete_subscription.name)
+    named = (command.set_subscription.subscription.name, command.delete_subscription.name, command.add_dead_letter.name)
     made += [SUBSCRIPTION_QUEUE + name for name in named if name]
     return [queue for queue in known if queue is not None] + made
 
@@ -144,4 +146,5 @@ def _worked(command: TaskCommand, ledger: Ledger) -> list[str]:
     """Return the queues that a request takes tasks from, or reports attempts of."""
     tokens = [command.complete.token, command.fail.token, *command.work.starting]
     tokens += [beat.token for beat in command.work.beats]
-    return [*command.work.queues, *[ledger.held[token].queue for token in tokens if token in ledger.held]]
+    named = [SUBSCRIPTION_QUEUE + command.add_dead_letter.name] if command.HasField("add_dead_letter") else []
+    return [*command.work.queues, *named, *[ledger.held[token].queue for token in tokens if token in ledger.held]]

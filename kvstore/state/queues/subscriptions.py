@@ -11,6 +11,7 @@ its offset.
 import re
 from typing import Final
 
+from kvstore.common.offsets import END_OF_REVISION as END_OF_REVISION
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
@@ -22,7 +23,7 @@ from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import Subscription, Task, TaskSetSubscriptionRequest, TasksFeed
 from kvstore.state.queues.assignment import Ledger
 
-END_OF_REVISION: Final = 2**32 - 1  # higher than the `sub` of any change in a revision
+OPTIONS: Final = ("retries", "backoff_ms", "backoff_max_ms", "run_timeout_ms")  # they stay unless a request has them
 _OFFSET: Final = re.compile(r"/(\d{1,18})\.(\d{1,9})$", re.ASCII)
 KEEP_MESSAGE_MS: Final = 60_000  # how long a completed message is kept, so that repeating the completion is idempotent
 
@@ -38,23 +39,57 @@ def is_subscription(queue: str) -> bool:
     return queue.startswith(SUBSCRIPTION_QUEUE)
 
 
-def set_subscription(ledger: Ledger, request: TaskSetSubscriptionRequest, revision: int) -> None:
-    """Create or update a subscription. `revision` is the current revision. Raises KvError."""
+def has_start(request: TaskSetSubscriptionRequest) -> bool:
+    return request.only_new or request.HasField("from_revision")
+
+
+def start_of(request: TaskSetSubscriptionRequest, revision: int) -> Place:
+    """Return the offset at which a request starts a subscription. `revision` is the current revision."""
+    return Place(revision=revision if request.only_new else max(request.from_revision - 1, 0), sub=END_OF_REVISION)
+
+
+def options_of(source: Subscription) -> Subscription:
+    """Return a subscription that has only the options that are set."""
+    found = Subscription()
+    for option in OPTIONS:
+        if source.HasField(option):
+            setattr(found, option, getattr(source, option))
+    return found
+
+
+def updated(known: Subscription | None, wanted: Subscription) -> Subscription:
+    """Return a copy of the subscription with the keys and options that a request names."""
+    source = Subscription(name=wanted.name)
+    if known is not None:
+        source.CopyFrom(known)
+    if wanted.key:
+        if keys_of(wanted)[:3] != keys_of(source)[:3]:
+            source.ClearField("checked")
+        source.key, source.range_end, source.pattern = wanted.key, wanted.range_end, wanted.pattern
+        source.kind = wanted.kind
+    source.MergeFrom(options_of(wanted))
+    for option in OPTIONS:
+        if option.endswith("_ms") and not getattr(source, option):
+            source.ClearField(option)  # older members do not store a zero, and all must store the same bytes
+    return source
+
+
+def replace_subscription(ledger: Ledger, request: TaskSetSubscriptionRequest, revision: int) -> None:
+    """Set a consumer group by the rules below LEVEL_DELIVERY. `revision` is the current revision. Raises KvError."""
     wanted, known = request.subscription, ledger.sources.get(SUBSCRIPTION_QUEUE + request.subscription.name)
     if known is not None and request.keep:
-        if _keys(wanted) != _keys(known):
+        if keys_of(wanted) != keys_of(known):
             raise OTHER_KEYS.fresh()
         return
-    if known is None or request.only_new or request.HasField("from_revision"):
-        before = revision if request.only_new else max(request.from_revision - 1, 0)
-        wanted.place.CopyFrom(Place(revision=before, sub=END_OF_REVISION))
-    else:
-        wanted.place.CopyFrom(known.place)
+    wanted.place.CopyFrom(start_of(request, revision) if known is None or has_start(request) else known.place)
     wanted.id = ledger.next_number()
     ledger.set_source(SUBSCRIPTION_QUEUE + wanted.name, wanted)
 
 
-def _keys(source: Subscription) -> tuple[bytes, bytes, str, int]:
+set_subscription = replace_subscription
+
+
+def keys_of(source: Subscription) -> tuple[bytes, bytes, str, int]:
     return source.key, source.range_end, source.pattern, source.kind
 
 
@@ -75,12 +110,19 @@ def advance_offset(ledger: Ledger, found: TasksFeed) -> Task:
     source = ledger.sources.get(found.queue)
     if source is None or source.id != found.id or source.place != found.after:
         raise OFFSET_ADVANCED.fresh()
+    if source.is_ordered or ledger.queues[found.queue].row.clearing:
+        raise OFFSET_ADVANCED.fresh()
     ledger.touch(found.queue)
     source.place.CopyFrom(found.place)
     source.missed_revision = found.missed_revision or source.missed_revision
+    return message_template(source)
+
+
+def message_template(source: Subscription) -> Task:
+    """Return what the tasks of a subscription's messages have in common. Its id is the prefix of theirs."""
     return Task(
         id=f"{source.name}/{source.id}/",
-        queue=found.queue,
+        queue=SUBSCRIPTION_QUEUE + source.name,
         backoff_ms=source.backoff_ms,
         backoff_max_ms=source.backoff_max_ms,
         run_timeout_ms=source.run_timeout_ms,
