@@ -17,7 +17,7 @@ def task_cost(request: TaskCommand) -> int:
     """Return the cost of new tasks and of the command's txn. Completing a task frees space, so that costs nothing."""
     wanted = request.submit
     tasks = sum([PUT_OVERHEAD + task.ByteSize() for task in wanted.tasks])
-    return tasks + max(txn_cost(wanted.txn), txn_cost(request.complete.txn))
+    return tasks + request.add_dead_letter.ByteSize() + max(txn_cost(wanted.txn), txn_cost(request.complete.txn))
 
 
 def txn_cost(request: TxnRequest) -> int:

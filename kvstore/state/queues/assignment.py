@@ -243,6 +243,12 @@ class Ledger:
         found = self.read(self._rows, self._first(queue)[1].decode()) if queue.row.waiting else None
         return 0 if found is None else found.since
 
+    def first_waiting(self, queue: Queue) -> Delivery:
+        """Return the item that will be assigned next. The queue must have a waiting item."""
+        found = self.read(self._rows, self._first(queue)[1].decode())
+        assert found is not None, f"a waiting item of {queue.name} has no delivery"
+        return found
+
     def _first(self, queue: Queue) -> tuple[bytes, bytes]:
         """Return the row and the item that will be assigned next."""
         if not queue.window:

@@ -39,7 +39,7 @@ class Queue:
     def is_open(self, now: int) -> bool:
         """Whether the queue is not paused, and its concurrency and rate limits allow another attempt to start."""
         row = self.row
-        if row.paused or (row.concurrency and self.running >= row.concurrency):
+        if row.paused or row.clearing or (row.concurrency and self.running >= row.concurrency):
             return False
         return not row.rate or row.next <= now + max(0, SECOND - self.interval)
 
@@ -53,7 +53,7 @@ class Queue:
     def is_unused(self) -> bool:
         """Whether the queue has no tasks, workers or settings, so that it can be removed."""
         row = self.row
-        counted = row.waiting or row.delayed or row.dead or self.running or self.listeners
+        counted = row.waiting or row.delayed or row.dead or self.running or self.listeners or row.clearing
         return not (counted or row.paused or row.concurrency or row.rate or row.HasField("source"))
 
 

@@ -86,9 +86,6 @@ def replace_subscription(ledger: Ledger, request: TaskSetSubscriptionRequest, re
     ledger.set_source(SUBSCRIPTION_QUEUE + wanted.name, wanted)
 
 
-set_subscription = replace_subscription
-
-
 def keys_of(source: Subscription) -> tuple[bytes, bytes, str, int]:
     return source.key, source.range_end, source.pattern, source.kind
 
@@ -96,13 +93,6 @@ def keys_of(source: Subscription) -> tuple[bytes, bytes, str, int]:
 def next_revision(offset: Place) -> int:
     """Return the revision of the first change after an offset."""
     return offset.revision + (offset.sub == END_OF_REVISION)
-
-
-def delete_subscription(ledger: Ledger, name: str) -> None:
-    """Delete a subscription. The messages in its queue remain. Raises KvError."""
-    if SUBSCRIPTION_QUEUE + name not in ledger.sources:
-        raise NO_SUBSCRIPTION.fresh()
-    ledger.set_source(SUBSCRIPTION_QUEUE + name, None)
 
 
 def advance_offset(ledger: Ledger, found: TasksFeed) -> Task:

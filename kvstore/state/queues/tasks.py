@@ -24,7 +24,6 @@ from kvstore.pb.tasks_pb2 import (
     Delivery,
     TaskCommand,
     TaskDeleteScheduleRequest,
-    TaskDeleteSubscriptionRequest,
     TaskSetQueueRequest,
     TaskSetScheduleRequest,
 )
@@ -34,7 +33,9 @@ from kvstore.state.queues.lifecycle import Lifecycle
 from kvstore.state.queues.limits import check_room
 from kvstore.state.queues.permissions import refuse, refuse_guarded
 from kvstore.state.queues.rows import TaskRows
-from kvstore.state.queues.subscriptions import (
+from kvstore.state.queues.subscription_commands import (
+    add_dead_letter,
+    check_consumer,
     delete_subscription,
     set_subscription,
 )
@@ -132,9 +133,12 @@ class Tasks:
         elif kind == "complete":
             body = await attempts.complete(tasks, group, command.complete, answer)
         elif kind == "work":
+            check_consumer(self.ledger, group, command.work)
             await attempts.work(tasks, group, command.work, who)
         elif kind == "set_subscription":
-            set_subscription(self.ledger, command.set_subscription, group.current_revision)
+            body = await set_subscription(tasks, group, command.set_subscription)
+        elif kind == "delete_subscription":
+            await delete_subscription(tasks, group, command.delete_subscription.name)
         elif kind == "mark":
             self.mark = command.mark.id
         elif kind in _STEPS:
@@ -175,10 +179,6 @@ def _delete_schedule(tasks: Lifecycle, wanted: TaskDeleteScheduleRequest, _now: 
     tasks.schedules.delete(wanted.name, tasks.ledger.totals)
 
 
-def _delete_subscription(tasks: Lifecycle, wanted: TaskDeleteSubscriptionRequest, _now: int) -> None:
-    delete_subscription(tasks.ledger, wanted.name)
-
-
 # Commands that take one synchronous step. The last argument is the entry's time.
 _STEPS: Final[dict[str, Callable[[Lifecycle, Any, int], bytes | None]]] = {
     "fail": attempts.fail,
@@ -189,5 +189,5 @@ _STEPS: Final[dict[str, Callable[[Lifecycle, Any, int], bytes | None]]] = {
     "set_queue": _set_queue,
     "set_schedule": _set_schedule,
     "delete_schedule": _delete_schedule,
-    "delete_subscription": _delete_subscription,
+    "add_dead_letter": add_dead_letter,
 }

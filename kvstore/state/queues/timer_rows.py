@@ -10,6 +10,7 @@ TIMERS: Final = b"t"  # the prefix of these rows
 
 # Kinds of timers. schedules.py has one more.
 DELIVERY: Final = b"d"  # a delayed task becomes ready
+CLEAR: Final = b"c"  # more messages from before a seek are removed
 DELETE: Final = b"f"  # a finished task is deleted
 LATE: Final = b"l"  # the start timeout of a task expires
 STAGED: Final = b"a"  # the next part of a staged group is created or discarded

@@ -14,10 +14,12 @@ from kvstore.pb.tasks_pb2 import (
 )
 from kvstore.state import cluster_time
 from kvstore.state.queues import schedules
+from kvstore.state.queues.clearing import continue_clearing
 from kvstore.state.queues.ids import id_in_queue
 from kvstore.state.queues.lifecycle import Lifecycle
 from kvstore.state.queues.reads import ENDS, read_end, read_task
 from kvstore.state.queues.timer_rows import (
+    CLEAR,
     DELETE,
     DELIVERY,
     GROUP_FAILED,
@@ -60,6 +62,8 @@ def fire(tasks: Lifecycle, found: TasksDue, now: int) -> None:
             tasks.ledger.due(timer, id_, now)
         elif kind == DELETE:
             _delete_finished(tasks, id_, timer, now)
+        elif kind == CLEAR:
+            continue_clearing(tasks, id_, now)
         elif kind == LATE:
             _start_timed_out(tasks, id_, timer_number(timer), now)
         elif kind == GROUP_FAILED:
