@@ -1,0 +1,177 @@
+"""Complete backups of a running member, through kvctl and the built-in job. kvctl runs in this process."""
+
+import asyncio
+import json
+import os
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, closing
+from pathlib import Path
+
+import pytest
+
+from kvstore.backup import codec
+from kvstore.backup.archive import Archive
+from kvstore.backup.codec import BackupError
+from kvstore.client import Client
+from kvstore.common import room
+from kvstore.errors import KvError
+from kvstore.kvctl.main import build
+from kvstore.mvcc import schema
+from kvstore.mvcc.engine import Engine, open_read_only
+from kvstore.server.data import backups
+from kvstore.services.queues import jobs
+from kvstore.services.queues.jobs import MemberJobs
+from tests.kvstore.server.live import Live, LiveMember
+from tests.support.waiting import until
+
+Kvctl = Callable[..., Awaitable[tuple[int, str, str]]]
+
+
+@pytest.fixture
+async def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LiveMember]:
+    monkeypatch.chdir(tmp_path)
+    Path("key").write_text(os.urandom(32).hex())
+    async with Live(tmp_path, 1) as live, Client(live.running[0].url) as client:
+        monkeypatch.setenv("KVCTL_ENDPOINTS", live.running[0].url)
+        await client.put("large", os.urandom(100_000))
+        await client.put("password", "first secret")
+        await client.compact((await client.put("password", "second secret")).header.revision)
+        yield live.running[0]
+
+
+@pytest.fixture
+def kvctl(capfd: pytest.CaptureFixture[str]) -> Kvctl:
+    async def run(*arguments: str) -> tuple[int, str, str]:
+        capfd.readouterr()
+        code = await asyncio.to_thread(build().main, list(arguments), prog_name="kvctl", standalone_mode=False)
+        sys.stdout.flush()
+        out, err = capfd.readouterr()
+        return int(code or 0), "".join(line for line in out.splitlines(True) if " [info " not in line), err
+
+    return run
+
+
+def rows_of(engine: Engine) -> list[tuple[bytes, bytes]]:
+    kinds = (schema.AUTH, schema.CLUSTER, schema.EVENT, schema.LATEST, schema.RECORD, schema.TASK, schema.VERSION)
+    return [row for kind in kinds for row in engine.scan(kind, schema.after(kind)).rest()]
+
+
+def checkpoints(member: LiveMember) -> list[Path]:
+    return list(member.config.data_dir.glob("snapshot-*"))
+
+
+async def test_a_backup_has_every_row(member: LiveMember, kvctl: Kvctl) -> None:
+    code, out, err = await kvctl("backup", "create", "a.db", "--key-file=key", "-w", "json")
+    assert (code, err) == (0, "")
+    made = json.loads(out)
+    assert (made["revision"], made["cluster_id"], made["encrypted"]) == (4, member.server.cluster_id, True)
+    assert made["size"] == Path("a.db").stat().st_size
+    assert b"secret" not in Path("a.db").read_bytes()
+    with Path("a.db").open("rb") as file:
+        Archive(file, "a.db", codec.read_key(Path("key"))).unpack(Path("store"))
+    with closing(open_read_only(Path("store"))) as engine:
+        assert rows_of(engine) == rows_of(member.server.store.engine)
+    await until(lambda: not checkpoints(member))
+
+    assert json.loads((await kvctl("backup", "verify", "a.db", "--key-file=key", "--deep", "-w", "json"))[1]) == made
+    assert json.loads((await kvctl("backup", "list", "-w", "json"))[1]) == [made]
+    assert json.loads((await kvctl("snapshot", "status", "a.db", "-w", "json"))[1])["revision"] == 4
+    assert await kvctl("backup", "verify", "a.db") == (
+        1,
+        "",
+        "Error: a.db is encrypted; give its key with --key-file\n",
+    )
+    os.truncate("a.db", made["size"] - 1)
+    for command in (("backup", "verify", "a.db", "--key-file=key"), ("snapshot", "status", "a.db")):
+        code, _, err = await kvctl(*command)
+        assert (code, err.startswith("Error: a.db is truncated")) == (1, True)
+
+
+async def test_a_deep_verification_finds_a_store_that_was_corrupt(member: LiveMember, kvctl: Kvctl) -> None:
+    await member.server.store.flush()
+    (blob,) = member.server.store.engine.path.glob("*.blob")
+    with blob.open("r+b") as file:
+        file.seek(50_000)
+        file.write(b"rotten")
+    assert (await kvctl("backup", "create", "a.db"))[0] == 0
+    code, _, err = await kvctl("backup", "verify", "--deep", "a.db")
+    assert (code, "the store in a.db was corrupt when it was backed up" in err) == (1, True), err
+
+
+async def test_a_failed_backup_leaves_the_good_one(
+    member: LiveMember, kvctl: Kvctl, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def unreadable(*_: object) -> bytes:
+        raise OSError(5, "Input/output error")
+
+    Path("a.db").write_bytes(b"good")
+    monkeypatch.setattr(backups._Checkpoint, "_read", unreadable)
+    code, _, err = await kvctl("backup", "create", "a.db")
+    assert (code, "of the store: Input/output error" in err) == (1, True), err
+    assert [(path.name, path.read_bytes()) for path in Path().glob("a.db*")] == [("a.db", b"good")]
+    assert checkpoints(member) == []
+
+
+@pytest.mark.parametrize("cause", ["not enough disk space", "nothing was read"])
+async def test_a_stalled_reader_does_not_hold_the_disk(
+    member: LiveMember, monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    monkeypatch.setattr(backups, "CHECK_SECONDS", 0.01)
+    stream = member.server.backups.stream
+    async with aclosing(stream()) as first, aclosing(stream()) as second:
+        await anext(first), await anext(second)
+        with pytest.raises(KvError, match="already taking 2 backups"):
+            await anext(stream())
+        assert len(checkpoints(member)) == 2
+        with monkeypatch.context() as patch:
+            if "disk" in cause:
+                patch.setattr(room, "free_disk_bytes", lambda _: 1 << 20)
+            else:
+                patch.setattr(backups, "STALL_SECONDS", 0)
+            await until(lambda: not member.server.backups._running)
+        assert checkpoints(member) == []
+        assert [remaining async for _, remaining in stream()][-1] == 0
+        with pytest.raises(KvError, match=f"abandoned.*{cause}"):
+            await anext(first)
+
+
+async def test_the_last_member_can_be_backed_up_and_says_so(
+    tmp_path: Path, kvctl: Kvctl, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backups, "CONFIRM_SECONDS", 0.05)
+    async with Live(tmp_path, 2) as live:
+        await live.members["m2"].stop()
+        code, _, err = await kvctl("backup", "create", str(tmp_path / "a.db"), "--endpoints", live.members["m1"].url)
+    assert (code, err) == (0, "Warning: member m1 could not reach a majority, so it may lack the newest writes.\n")
+
+
+async def test_the_job_encrypts_and_deletes_old_backups_only_after_a_success(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def failing_trial(*_: object) -> None:
+        raise RuntimeError("the backup cannot be restored")
+
+    folder, key_file = tmp_path / "backups", tmp_path / "key"
+    folder.mkdir()
+    old = folder / "kvstore-2001-01-01T00-00-00Z-1.db"
+    old.touch()
+
+    def files() -> list[Path]:
+        return [path for path in folder.iterdir() if path.name != "log"]
+
+    async with Live(tmp_path, 1, backup_dir=folder, backup_key_file=key_file) as live:
+        job = MemberJobs(live.running[0].server)
+        with pytest.raises(BackupError, match="cannot read the key file"):
+            await job._backup(keep=1)
+        key_file.write_text("ab" * 32)
+        monkeypatch.setattr(jobs, "_try_restore", failing_trial)
+        with pytest.raises(RuntimeError):
+            await job._backup(keep=1, try_restore=True)
+        assert files() == [old]
+        made = Path((await job._backup(keep=1))["file"])
+    assert files() == [made]
+    with made.open("rb") as file:
+        archive = Archive(file, "", codec.read_key(key_file))
+        archive.verify()
+    assert archive.is_encrypted
