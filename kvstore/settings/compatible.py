@@ -46,7 +46,6 @@ COMPATIBLE: Final = [
     _ignored("client-key-file"),
     _ignored("skip-client-san-verification", "bool", "false", "true"),  # meaningless in the file's client section
     _unsupported("wal-dir", "text"),
-    _unsupported("force-new-cluster", "bool", "false"),
     _unsupported("enable-v2v3", "text"),
     _unsupported("proxy", "text", "off", "false"),  # YAML reads off as false
     _unsupported("discovery", "text"),

@@ -81,6 +81,7 @@ class ServerConfig:
     initial_cluster: tuple[tuple[str, tuple[str, ...]], ...] = (("default", (LOCAL_PEER,)),)
     initial_cluster_given: bool = False  # given by the user, so an existing data directory must agree with it
     initial_cluster_state: str = "new"
+    force_new_cluster: bool = False
     join: tuple[str, ...] = ()  # peer URLs of members; initial_advertise_peer_urls may be empty with it
     join_token: str = field(default="", repr=False)  # from `kvctl member invite`
     zone: str = ""  # members in the same zone tend to fail together
@@ -115,6 +116,7 @@ class ServerConfig:
     lease_checkpoint: bool = False
     backup_dir: Path | None = None
     backup_url: str = ""
+    backup_log_retention: float = 72 * 3600.0  # seconds; 0: the log is not shipped
     backup_key_file: Path | None = None
     initial_corrupt_check: bool = False
     corrupt_check_time: float = 0.0  # seconds; 0: never
@@ -249,9 +251,16 @@ def _backup_url(values: Values) -> str:
     url = values.text("backup-url").rstrip("/")
     if url and "://" not in url:
         raise values.error("backup-url", "must be a URL such as s3://BUCKET/FOLDER")
-    if url and values.path("backup-dir") is None:
-        raise values.error("backup-url", "requires backup-dir, where each backup is written first")
     return url
+
+
+def _log_retention(values: Values) -> float:
+    """Require a unit, because a 7 that means days would otherwise keep seven seconds."""
+    flag = "backup-log-retention"
+    text = values.text(flag)
+    if text != "0" and re.fullmatch(r"[\d.]+", text):
+        raise values.error(flag, f"{text} has no unit: write for example {text}h or {text}d")
+    return values.seconds(flag)
 
 
 def _retention(values: Values) -> float:
@@ -368,6 +377,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         initial_cluster=_initial_cluster(values, name, peer_urls),
         initial_cluster_given=values.given("initial-cluster") or values.given("initial-cluster-token"),
         initial_cluster_state=values.text("initial-cluster-state"),
+        force_new_cluster=values.boolean("force-new-cluster"),
         join=joined,
         join_token=values.text("join-token"),
         zone=values.text("zone"),
@@ -404,6 +414,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         auth=_auth(values),
         backup_dir=values.path("backup-dir"),
         backup_url=_backup_url(values),
+        backup_log_retention=_log_retention(values),
         backup_key_file=values.path("backup-key-file"),
         repair_from_peers=values.boolean("repair-from-peers"),
         lease_checkpoint=values.boolean("experimental-enable-lease-checkpoint"),

@@ -1,0 +1,11 @@
+"""Disaster recovery. Each way back is a store, plus replayed log entries, made the first state of a new cluster.
+
+replay.py          applies log entries to a store outside of a member
+new_cluster.py     makes a store the first state of a new cluster
+rescue.py          takes the store and the entries from a stopped member's data directory
+force.py           --force-new-cluster, which does the same within the member's own directory
+timeline.py        the files of a shipped log: base backups and parts
+shipper.py         writes them continuously
+pruning.py         deletes old ones
+point_in_time.py   takes the store and the entries from them
+"""

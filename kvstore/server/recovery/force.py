@@ -1,0 +1,120 @@
+"""--force-new-cluster: makes a stopped member the only one of its cluster, within its own data directory.
+
+As in etcd, the ids of the cluster and the member stay, all other members are removed, and entries that are not known
+to be committed are dropped. Unlike in etcd, the member also takes the peer URLs of its settings.
+
+The new state is built beside the old one and installed as a snapshot is: one rename of CURRENT switches to it, and
+opening the directory then resets the log. So a crash leaves either the old cluster or the new one.
+"""
+
+import os
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import structlog
+
+from kvstore.mvcc.store import MvccStore, StoreError
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.server.data.directory import (
+    LOG_DIRECTORY,
+    BootstrapError,
+    Identity,
+    read_identity,
+    take_lock,
+    write_identity,
+)
+from kvstore.server.data.folders import FolderError, StateFolders
+from kvstore.server.data.repair import is_marked_corrupt
+from kvstore.server.data.restore import RestoreError
+from kvstore.server.fsync import sync_directory
+from kvstore.server.recovery.new_cluster import drop_unfinished
+from kvstore.server.recovery.replay import opened, replay
+from kvstore.server.recovery.rescue import read_tail
+from kvstore.settings.config import ServerConfig
+from kvstore.settings.flags import LOCAL_PEER
+from kvstore.state.cluster import ClusterTable, Member, replace_members
+from raft.errors import RaftError
+from raft.storage.segmented import SegmentedStorage
+
+log = structlog.get_logger(__name__)
+
+
+async def force_new_cluster(config: ServerConfig) -> None:
+    """Call it before the directory is opened. A directory without data is left alone. Raises BootstrapError."""
+    path = config.data_dir
+    lock = take_lock(path)
+    try:
+        identity = read_identity(path)
+        if identity is None or not identity.bootstrapped:
+            return
+        if identity.name != config.name:
+            raise BootstrapError(f"data directory {path} belongs to member {identity.name!r}, not to {config.name!r}")
+        if is_marked_corrupt(path):
+            raise RestoreError("this member was found to be corrupt")
+        await _force(config, identity)
+    except (RestoreError, RaftError, StoreError, FolderError, OSError) as error:
+        raise BootstrapError(
+            f"--force-new-cluster cannot use {path}, but `kvstore restore --from {path}` may save its data: {error}"
+        ) from error
+    finally:
+        os.close(lock)
+
+
+async def _force(config: ServerConfig, identity: Identity) -> None:
+    path = config.data_dir
+    log_index, log_term = _end_of_log(path)
+    folders = StateFolders(path)
+    current = folders.find()
+    folders.remove_orphans()
+    async with opened(current) as store:
+        if not ClusterTable(store).cluster_id:
+            raise RestoreError("its store is gone")
+        tail = read_tail(path, store)
+        if tail.problems and folders.installed_index != store.applied_index:
+            raise RestoreError(f"its log is damaged: {tail.problems[0]}")
+        await replay(store, [tail.committed])
+        before, own = ClusterTable(store).members(), _own_member(config, identity, store)
+        if before == [own] and store.applied_index >= log_index:
+            return
+        dropped = max(log_index - store.applied_index, 0)
+        # No entry has this position, which makes the next start reset the log.
+        index, term = max(log_index, store.applied_index) + 1, max(log_term, store.applied_term) + 1
+        folder = folders.state(index)
+        shutil.rmtree(folder, ignore_errors=True)
+        await store.flush()
+        store.engine.checkpoint(folder)
+    async with opened(folder) as store:
+        drop_unfinished(store)
+        group = WriteGroup(store, emit_events=False)
+        replace_members(group, identity.cluster_id, [own], is_same_cluster=True)
+        group.commit(index, term)
+    sync_directory(path)
+    write_identity(path, replace(identity, joined=True))  # from now on, its id does not follow from the settings
+    folders.swing(index)
+    log.warning(
+        "forced a new cluster of this member alone; remove --force-new-cluster before you add members",
+        removed=[member.name or f"{member.id:x}" for member in before if member.id != own.id],
+        peer_urls=list(own.peer_urls),
+        uncommitted=dropped,
+    )
+
+
+def _end_of_log(path: Path) -> tuple[int, int]:
+    """Return the log's last index and the member's term. Loading also cuts off a torn write, and refuses corruption."""
+    storage = SegmentedStorage(path / LOG_DIRECTORY)
+    loaded = storage.load()
+    storage.close()
+    if not loaded.configuration.voters:
+        raise RestoreError("its log is gone")
+    return storage.last_index, loaded.hard_state.term
+
+
+def _own_member(config: ServerConfig, identity: Identity, store: MvccStore) -> Member:
+    table = ClusterTable(store)
+    known = table.member(identity.member_id)
+    if known is None:
+        raise RestoreError("this member is not in the member list that it has")
+    urls = config.initial_advertise_peer_urls
+    is_given = urls not in ((), (LOCAL_PEER,))
+    return replace(known, peer_urls=urls if is_given else known.peer_urls, is_learner=False)

@@ -1,0 +1,143 @@
+"""Makes a store the first state of a new cluster, and builds a member's data directory around it.
+
+Everything that clients have stored is kept, and only the members are replaced. The step reads no clock and no random
+number, so all members that restore the same source get the same state. The cluster's id depends on that state.
+Members that were restored from different states by mistake therefore refuse each other instead of diverging.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, TypeAlias
+
+from kvstore.backup.archive import Archive
+from kvstore.backup.bucket import open_file
+from kvstore.backup.codec import BackupError
+from kvstore.backup.load import Loaded
+from kvstore.common.times import shown_ns
+from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import event_key
+from kvstore.mvcc.store import MvccStore
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb.command_pb2 import EntryRecord, Origin
+from kvstore.pb.rpc_pb2 import AlarmType
+from kvstore.server.data.directory import first_members, random_instance
+from kvstore.server.data.folders import StateFolders
+from kvstore.server.data.restore import Restored, RestoreError, complete_directory, new_directory
+from kvstore.server.recovery.replay import opened
+from kvstore.settings.config import ServerConfig
+from kvstore.state import alarms
+from kvstore.state.cluster import ClusterTable, cluster_id, replace_members
+
+_CHUNK: Final = 4096
+
+# Creates a store in the given folder, and returns lines that say what it has and what may be missing.
+Source: TypeAlias = Callable[[Path], Awaitable[list[str]]]
+
+
+@dataclass(frozen=True, slots=True)
+class Meter:
+    """Reports progress in bytes. `begin` gets the total once it is known."""
+
+    begin: Callable[[int], None] = lambda _: None
+    advance: Callable[[int], None] = lambda _: None
+
+
+def restore_from(config: ServerConfig, source: Source, bump: int = 0) -> tuple[Restored, list[str]]:
+    """Create config.data_dir from a source, and return the result with notes for the operator. Blocks.
+
+    bump: raises the revision by this number and compacts all older ones. Raises RestoreError.
+    """
+    try:
+        with new_directory(config.data_dir) as part:
+            return asyncio.run(_build(config, part, source, bump))
+    except BackupError as error:
+        raise RestoreError(str(error)) from error
+
+
+async def _build(config: ServerConfig, part: Path, source: Source, bump: int) -> tuple[Restored, list[str]]:
+    folder = part / "store"
+    notes = await source(folder)
+    members = first_members(config)
+    async with opened(folder) as store:
+        drop_unfinished(store)
+        # The log must begin after an entry, so that a member that is added later gets this state as a snapshot.
+        index, term = max(store.applied_index, 1), max(store.applied_term, 1)
+        position = (ClusterTable(store).cluster_id, index, term, store.current_revision, store.last_entry_time, bump)
+        cluster = cluster_id([*(member.id for member in members), *position])
+        group = WriteGroup(store, emit_events=False)
+        replace_members(group, cluster, members, is_same_cluster=False)
+        if bump:
+            _bump_revision(group, bump, index, term)
+        group.commit(index, term)
+        loaded = _summary(store)
+        notes += _alarm_notes(store)
+    folder.rename(StateFolders(part).state(index))
+    own = complete_directory(config, part, cluster, index, term, random_instance())
+    return Restored(cluster, own, loaded), notes
+
+
+def backup_source(location: str, key: bytes | None, meter: Meter) -> Source:
+    """The source for a complete backup at a path or URL."""
+
+    async def unpack(folder: Path) -> list[str]:
+        with open_file(location) as file:
+            archive = Archive(file, location, key)
+            header = archive.header
+            meter.begin(header.store_bytes)
+            archive.unpack(folder, meter.advance)
+        notes = [f"the backup was taken from {header.member} at {shown_ns(header.time_ns)}; later writes are missing"]
+        if not header.is_current:
+            notes.append("that member had no quorum then, so earlier writes may be missing too")
+        if key is not None and not archive.is_encrypted:
+            notes.append("the backup is not encrypted, so the key was not used")
+        return notes
+
+    return unpack
+
+
+def drop_unfinished(store: MvccStore) -> None:
+    """Delete the rows above the current revision, which a large write leaves if the member stops in its middle.
+
+    A member would overwrite them when it applies that entry again. A new cluster gives their revision to another write.
+    """
+    after = store.current_revision + 1
+    events = store.scan(schema.event_from(after), schema.after(schema.EVENT))
+    while rows := events.rows(_CHUNK):
+        batch = store.engine.batch()
+        for row, event in rows:
+            batch.delete(schema.version_key(event_key(event), *schema.split_event(row)))
+            batch.delete(row)
+        store.write(batch)
+    batch = store.engine.batch()
+    for row, _ in store.cluster_rows(schema.record_row(after), schema.after(schema.RECORD)):
+        batch.delete(row)
+    store.write(batch)
+
+
+def _bump_revision(group: WriteGroup, bump: int, index: int, term: int) -> None:
+    """Skip revisions and compact. The history, and with it every unread message, stays, as after any compaction."""
+    revision = group.current_revision + bump
+    if revision > schema.REVISION_MAX // 2:
+        raise RestoreError(f"revision {revision} is too large; give a smaller --bump-revision")
+    group.current_revision = revision
+    # Every revision needs a record. One without origins would mean that the history before it is unknown.
+    record = EntryRecord(index=index, term=term, time=group.entry_time, origins=[Origin(revision=revision)])
+    group.put_record(record.SerializeToString(deterministic=True))
+    group.compact(revision)
+
+
+def _summary(store: MvccStore) -> Loaded:
+    keys, scan = 0, store.scan_latest(b"", None)
+    while not scan.done:
+        keys += scan.count(_CHUNK)
+    leases = len(store.cluster_rows(schema.LEASE, schema.after(schema.LEASE)))
+    return Loaded(store.current_revision, store.compact_revision, keys, leases)
+
+
+def _alarm_notes(store: MvccStore) -> list[str]:
+    return [
+        f"the {AlarmType.Name(kind)} alarm is still raised; `kvctl alarm disarm` clears it"  # type: ignore[arg-type]
+        for kind in sorted(alarms.raised(store))
+    ]

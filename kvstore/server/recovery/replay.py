@@ -1,0 +1,69 @@
+"""Applies log entries to a store outside of a member, with the same applier that members use."""
+
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from struct import Struct
+from typing import Final, final
+
+from kvstore.mvcc.events import RevisionEvents
+from kvstore.mvcc.store import MvccStore, StoreError
+from kvstore.server.data.restore import RestoreError
+from kvstore.server.state_machine import read_configuration
+from kvstore.state.applier import Applier, Result
+from raft.types import NO_NODE, Entry, EntryKind
+
+_TIMED: Final = b"\x08\x01\x11"  # how a RequestBatch with a time begins
+_TIME: Final = Struct("<q")
+
+
+@final
+class _NoSinks:
+    """No client waits for a replayed entry."""
+
+    watched = False
+
+    def members(self) -> None: ...
+    def events(self, batch: list[RevisionEvents]) -> None: ...
+    def results(self, results: list[tuple[int, Result]]) -> None: ...
+    def applied(self, index: int, term: int) -> None: ...
+
+
+@asynccontextmanager
+async def opened(folder: Path) -> AsyncIterator[MvccStore]:
+    """Open a store, and make its changes durable if the block succeeds. Raises StoreError."""
+    store = MvccStore.open(folder)
+    try:
+        yield store
+        await store.flush()
+    finally:
+        store.close()
+
+
+async def replay(store: MvccStore, batches: Iterable[list[Entry]]) -> int:
+    """Apply the entries that follow the store's last one, and return their number. Raises RestoreError, StoreError.
+
+    Each batch is applied before the next one is requested.
+    """
+    before = store.applied_index
+    applier = Applier(store, NO_NODE, 0, _NoSinks(), read_configuration)
+    for batch in filter(None, batches):
+        assert batch[0].index == store.applied_index + 1, f"entry {batch[0].index} after {store.applied_index}"
+        try:
+            await applier.apply(list(batch))
+        except (OSError, StoreError):
+            raise
+        except Exception as error:
+            index = applier.current_index
+            raise RestoreError(
+                f"log entry {index} cannot be applied ({error!r}); "
+                f"`kvstore restore --before-index {index}` restores everything before it"
+            ) from error
+    return store.applied_index - before
+
+
+def entry_time(entry: Entry) -> int:
+    """Return the log time of an entry in nanoseconds, or 0 if it has none because it holds no requests."""
+    if entry.kind is not EntryKind.COMMAND or not entry.data.startswith(_TIMED):
+        return 0
+    return int(_TIME.unpack_from(entry.data, len(_TIMED))[0])

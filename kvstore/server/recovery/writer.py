@@ -1,0 +1,202 @@
+"""Appends one member's applied entries to a timeline, and renews its base backup. shipper.py decides when."""
+
+import asyncio
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from datetime import timedelta
+from typing import Final, TypeVar, final
+
+import structlog
+
+from kvstore.backup.bucket import Bucket, BucketError
+from kvstore.backup.codec import BackupError
+from kvstore.common.room import require_disk
+from kvstore.common.times import shown_ns
+from kvstore.mvcc.history.records import last_time
+from kvstore.mvcc.history.time_corrections import read_offset
+from kvstore.server.data.backups import Backups
+from kvstore.server.recovery import pruning
+from kvstore.server.recovery.replay import entry_time
+from kvstore.server.recovery.timeline import FOLDER, Base, Contents, Part, Timeline, fingerprint, last_restorable
+from kvstore.server.replica import Replica
+from raft.errors import Compacted
+from raft.storage.base import LogStorage
+from raft.types import Entry
+
+log = structlog.get_logger(__name__)
+
+PART_BYTES: Final = 16 << 20  # of entries; this bounds the memory that shipping takes
+READ_BYTES: Final = 256 << 10  # of entries that are read in one turn of the event loop
+PART_TIMEOUT: Final = timedelta(seconds=30)
+# A new base backup is due after this much log, unless the store is larger: then copying it would cost more than replay.
+RENEW_BYTES: Final = 256 << 20
+RENEW_PARTS: Final = 10_000
+RENEW_SECONDS: Final = 86_400.0
+
+T = TypeVar("T")
+
+
+class Diverged(Exception):
+    """The timeline has entries that this cluster never had, as after its disks were reset to an earlier state."""
+
+
+@final
+class TimelineWriter:
+    """Call `resume` first. `ship` may run beside `renew` and `prune`. They raise BackupError, KvError and OSError."""
+
+    def __init__(self, replica: Replica, storage: LogStorage, backups: Backups, root: Bucket, name: str) -> None:
+        self.name = name
+        self.shipped = 0  # the index of the last entry that needs no shipping
+        self.restorable = 0  # the last entry that a base backup and an unbroken chain of parts reach
+        self._replica = replica
+        self._store = replica.store
+        self._storage = storage
+        self._backups = backups
+        self._bucket = Bucket(root.url(f"{FOLDER}/{name}"))
+        self._timeline = Timeline(Bucket(self._bucket.location, PART_TIMEOUT))
+        self._base: Base | None = None  # the newest one
+        self._parts: list[Part] = []  # after that base backup
+        self._data_bytes = 0  # in these parts
+        self._previous = ""  # the fingerprint of entry `shipped`, if it is known
+
+    async def resume(self) -> None:
+        """Find where the timeline ends. Raises Diverged."""
+        bases = await _in_daemon_thread(self._timeline.bases)
+        if bases:
+            self._parts = await _in_daemon_thread(lambda: self._timeline.parts(bases[-1].last))
+            self._set_base(bases[-1])
+        self.shipped = self._parts[-1].last if self._parts else self.restorable
+        if self.shipped > self._store.applied_index:
+            await self._replica.linearizable()
+            if self.shipped > self._store.applied_index:
+                raise Diverged
+        if self._parts:
+            await self._check_last_part()
+        elif not bases:
+            self.shipped = self._store.applied_index
+        log.info("shipping the log", to=self._bucket.location, index=self.shipped)
+
+    async def _check_last_part(self) -> None:
+        part = self._parts[-1]
+        try:
+            self._previous = await _in_daemon_thread(lambda: self._timeline.check(part))
+        except BucketError:
+            raise
+        except BackupError as error:
+            log.warning("the shipped log is corrupt, so a new base backup is taken", reason=str(error))
+            self.restorable = 0
+            return
+        if any(fingerprint(own) != self._previous for own in self._read(part.last, part.last) or ()):
+            raise Diverged
+
+    def _set_base(self, base: Base) -> None:
+        self._base = base
+        self._parts = [part for part in self._parts if part.last > base.last]
+        self._data_bytes = sum([part.data_bytes for part in self._parts])
+        self.restorable = last_restorable(base, self._parts)
+
+    # Parts
+
+    async def ship(self) -> None:
+        """Ship everything that has been applied by now."""
+        applied = self._store.applied_index
+        while self.shipped < applied:
+            entries = await self._next_entries(applied)
+            if not entries:
+                self.shipped, self._previous = self._store.applied_index, ""
+                log.warning("entries left the log before they were shipped, so a new base backup is taken")
+                return
+            await self._write_part(entries)
+
+    async def _next_entries(self, high: int) -> list[Entry]:
+        entries: list[Entry] = []
+        low, size = self.shipped + 1, 0
+        while low <= high and size < PART_BYTES and (found := self._read(low, high)):
+            entries += found
+            low += len(found)
+            size += sum([len(entry.data) for entry in found])
+            await asyncio.sleep(0)
+        return entries
+
+    def _read(self, low: int, high: int) -> list[Entry] | None:
+        """Return the first few of these applied entries, or None if the log does not have them any more."""
+        storage, store = self._storage, self._store
+        try:
+            # While a snapshot is being installed, the log may still hold uncommitted entries below the applied index.
+            if store.applied_index > storage.last_index or storage.term_at(store.applied_index) != store.applied_term:
+                return None
+            return storage.entries(low, high, READ_BYTES)
+        except Compacted:
+            return None
+
+    async def _write_part(self, entries: list[Entry]) -> None:
+        time = next(filter(None, map(entry_time, reversed(entries))), self._store.last_entry_time)
+        size = sum([len(entry.data) for entry in entries])
+        part = Part(entries[-1].index, entries[0].index, size, max(time - read_offset(self._store), 0))
+        contents = Contents(self.name, self._previous, entries, False)
+        await self._put(size, lambda: self._timeline.write(part, contents, self._backups.key()))
+        self.shipped, self._previous = part.last, fingerprint(entries[-1])
+        self._parts.append(part)
+        self._data_bytes += size
+        if part.first - 1 <= self.restorable < part.last:
+            self.restorable = part.last
+
+    async def _put(self, size: int, write: Callable[[], None]) -> None:
+        folder, store_bytes = self._bucket.folder, self._store.engine.size_bytes()
+
+        def put() -> None:
+            if folder is not None:
+                require_disk("ship the log", folder, size, reserve=pruning.reserve_bytes(folder, store_bytes))
+            write()
+
+        await _in_daemon_thread(put)
+
+    # Base backups
+
+    @property
+    def needs_base(self) -> bool:
+        if self._base is None or self.restorable < self.shipped:
+            return True
+        seconds = min(RENEW_SECONDS, self._replica.config.backup_log_retention)
+        return bool(self._parts) and (
+            len(self._parts) >= RENEW_PARTS
+            or self._data_bytes >= max(RENEW_BYTES, self._base.size)
+            or self._parts[-1].time - self._base.time >= seconds * 1e9
+        )
+
+    async def renew(self) -> None:
+        """Write a new base backup."""
+        key = self._backups.key()
+        async with self._backups.checkpoint() as checkpoint:
+            header = checkpoint.header
+            base = Base(header.index, header.revision, max(last_time(self._store), 0), header.store_bytes)
+            await self._put(base.size, lambda: self._bucket.put(base.name, checkpoint.encoded(key)))
+        self._set_base(base)
+
+    async def prune(self) -> None:
+        since = min(self._replica.agreed_time(), self._replica.log_time() - read_offset(self._store))
+        since -= int(self._replica.config.backup_log_retention * 1e9)
+        store_bytes = self._store.engine.size_bytes()
+        expected = self.restorable
+        pruned = await _in_daemon_thread(lambda: pruning.prune(self._timeline, since, store_bytes))
+        if pruned.restorable < expected:
+            log.warning("files of the shipped log are missing, so a new base backup is taken", index=pruned.restorable)
+            self.restorable = 0
+        if pruned.is_early:
+            log.warning("pruned the shipped log early to save disk space", restorable_since=shown_ns(pruned.since))
+
+
+async def _in_daemon_thread(work: Callable[[], T]) -> T:
+    """A store that hangs must neither occupy the threads that flush the state nor keep the process from exiting."""
+    done: Future[T] = Future()
+    done.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            done.set_result(work())
+        except Exception as error:  # the caller raises it
+            done.set_exception(error)
+
+    threading.Thread(target=run, name="log shipping", daemon=True).start()
+    return await asyncio.wrap_future(done)
