@@ -70,9 +70,24 @@ class Bucket:
         with file:
             yield file
 
-    def list(self, folder: str = "") -> list[Stored]:
-        """Return the complete files directly in a subfolder, sorted by name. A missing folder has none."""
+    def subfolders(self, folder: str) -> list[str]:
+        """Return the sorted names of the folders directly in a subfolder."""
         with self._errors(folder):
+            if self.folder is None:
+                found = self._store.list_with_delimiter(folder)["common_prefixes"]
+                return sorted(name.rstrip("/").rpartition("/")[2] for name in found)
+            return sorted(path.name for path in (self.folder / folder).glob("*/"))
+
+    def list(self, folder: str = "", after: str = "") -> list[Stored]:
+        """Return the complete files directly in a subfolder, sorted by name. A missing folder has none.
+
+        after: leave out the files whose own names sort before it, without the cost of listing them.
+        """
+        with self._errors(folder):
+            if self.folder is None and after:
+                rest = self._store.list(folder, offset=f"{folder}/{after}").collect()
+                files = [Stored(one["path"], one["size"]) for one in rest]
+                return sorted(file for file in files if file.name.rpartition("/")[0] == folder)
             if self.folder is None:
                 objects = self._store.list_with_delimiter(folder or None)["objects"]
                 return sorted(Stored(one["path"], one["size"]) for one in objects)
@@ -80,7 +95,7 @@ class Bucket:
             with suppress(FileNotFoundError):
                 for path in (self.folder / folder).iterdir():
                     with suppress(FileNotFoundError):  # it was pruned meanwhile
-                        if path.is_file() and path.suffix != disk.PART:
+                        if path.name > after and path.is_file() and path.suffix != disk.PART:
                             found.append(Stored(str(path.relative_to(self.folder)), path.stat().st_size))
             return sorted(found)
 

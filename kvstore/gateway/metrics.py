@@ -90,8 +90,22 @@ class Metrics(Collector):
         yield from self._identity()
         yield from self._peers()
         yield from self._snapshots()
+        yield from self._shipping()
         yield from rpc_metrics(self._counts)
         yield from self._process()
+
+    def _shipping(self) -> Iterable[Metric]:
+        shipper = self._server.shipper
+        yield gauge(
+            "kvstore_log_shipping_lag_seconds",
+            "Age of the oldest write that the shipped log cannot restore yet; 0 on a member that does not ship.",
+            shipper.lag_seconds,
+        )
+        yield counter(
+            "kvstore_log_shipping_failures_total",
+            "The number of failed attempts to ship the log, to take its base backup or to prune it.",
+            shipper.failures,
+        )
 
     def _clocks(self) -> Iterable[Metric]:
         clocks = self._server.clocks

@@ -99,6 +99,10 @@ async def serve(
 
     ready: called when it serves clients. die: called when it cannot go on; nothing may be answered after that.
     """
+    if config.force_new_cluster:
+        from kvstore.server.recovery.force import force_new_cluster
+
+        await force_new_cluster(config)
     while await _run(config, stopping, ready, die):
         ready = _already
 

@@ -61,6 +61,7 @@ from kvstore.server.members.peers import LOST_DATA, Peers
 from kvstore.server.members.versions import ClusterVersions
 from kvstore.server.queues import schedule_check
 from kvstore.server.queues.timers import TaskClock
+from kvstore.server.recovery.shipper import LogShipper
 from kvstore.server.requests.batcher import SLOT_SECONDS, Batcher
 from kvstore.server.requests.headers import Headers
 from kvstore.server.requests.linger import BatchLinger
@@ -165,6 +166,7 @@ class KvServer:
         self.snapshots = Snapshots(member.store, member.folders, self.cluster_id)
         self.state_source = StateSource(self, calls, self.snapshots, self.peers.traffic)
         self.backups = Backups(self, self.snapshots)
+        self.shipper = LogShipper(self, member.storage, self.backups, self.peers, self.published)
         self.snapshot_files = SnapshotFiles(member.store, member.cluster, member.folders.path)
         self.node = Node(
             node_config(self.member_id, config),
@@ -344,7 +346,8 @@ class KvServer:
         self._spawn(self.clocks.run())
         self._spawn(TaskClock(self, self.tasks, self.clocks.is_ready).run())
         self._spawn(schedule_check.run(self))
-        self._spawn(self.housekeeper.run(self.node))
+        self.shipper.start()
+        self._spawn(self.housekeeper.run(self.shipper))  # which compacts the log as far as it is shipped
         self._spawn(self.housekeeper.run_compaction())
         self._spawn(self.history.run())
         self._spawn(self.eraser.run_rows(self.hub))
@@ -373,6 +376,7 @@ class KvServer:
         await self.auth.stop()
         if self._beat is not None:
             self._beat.cancel()
+        await self.shipper.stop()
         await self.node.stop()
         for task in self._tasks:
             task.cancel()

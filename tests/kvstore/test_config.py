@@ -107,7 +107,7 @@ def test_the_members_are_sorted_and_one_may_have_two_urls() -> None:
         ({"auto-compaction-retention": "-1"}, "'-1' is not a duration"),
         ({"auto-compaction-retention": "1h", "auto-compaction-mode": "revision"}, "'1h' is not a whole number"),
         ({"auto-compaction-mode": "never"}, "must be one of periodic, revision"),
-        ({"force-new-cluster": "true"}, "not supported by this version"),
+        ({"proxy": "on"}, "not supported by this version"),
         ({"config-file": "/nowhere.yaml"}, "/nowhere.yaml cannot be read"),
     ],
 )

@@ -156,7 +156,7 @@ def test_version_ends_quietly_when_nobody_reads_on() -> None:
         (["--foo"], "--foo: there is no such setting"),
         (["gateway", "start"], "'gateway' is not a flag"),
         (["--name"], "--name needs a value"),
-        (["--force-new-cluster"], "not supported by this version"),
+        (["--wal-dir=x"], "not supported by this version"),
     ],
 )
 def test_a_wrong_command_line_exits_2_with_one_line(path: Path, arguments: list[str], text: str) -> None:

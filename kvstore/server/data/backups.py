@@ -105,7 +105,7 @@ class Backups:
 
     async def write(self, bucket: Bucket, key: bytes | None = None) -> Header:
         """Store a backup under the `file_name` of the returned header. Raises KvError, BackupError."""
-        async with self._checkpoint() as checkpoint:
+        async with self.checkpoint() as checkpoint:
             if bucket.folder is not None:
                 disk.check_room(bucket.folder, checkpoint.header.store_bytes)
             await asyncio.to_thread(bucket.put, checkpoint.header.file_name, checkpoint.encoded(key))
@@ -114,7 +114,7 @@ class Backups:
     async def stream(self) -> AsyncGenerator[tuple[bytes, int], None]:
         """Yield an unencrypted backup in parts, with the bytes of the store that remain after each. Raises KvError."""
         try:
-            async with self._checkpoint() as checkpoint:
+            async with self.checkpoint() as checkpoint:
                 parts = checkpoint.encoded(None)
                 while (part := await in_thread(lambda: next(parts, None))) is not None:
                     yield part, checkpoint.remaining
@@ -122,7 +122,8 @@ class Backups:
             raise KvError(Code.ABORTED, f"kvstore: {error}") from error
 
     @asynccontextmanager
-    async def _checkpoint(self) -> AsyncIterator[_Checkpoint]:
+    async def checkpoint(self) -> AsyncIterator[_Checkpoint]:
+        """Hold the present state for a backup. Raises KvError, BackupError."""
         if len(self._running) >= BACKUPS_MAX:
             raise BUSY.fresh()
         self._running.add(slot := object())

@@ -125,7 +125,7 @@ async def open_member(
     path = config.data_dir
     lock = take_lock(path)
     try:
-        found = _read_identity(path)
+        found = read_identity(path)
         if config.discovery.domain:
             config = await discovered(config, has_data=found is not None and found.bootstrapped)
         joining, with_features = None, False
@@ -312,7 +312,7 @@ def _check_same(path: Path, config: ServerConfig, found: Identity, own: int, clu
         )
 
 
-def _read_identity(path: Path) -> Identity | None:
+def read_identity(path: Path) -> Identity | None:
     try:
         text = (path / MEMBER_FILE).read_text(encoding="utf-8")
     except FileNotFoundError:

@@ -3,6 +3,7 @@
 Each member of the new cluster is restored from the same file, with the same --initial-cluster and token. So all members
 begin with the same state, as if it were the snapshot of an entry that they all have (kvstore/backup/load.py), and their
 logs begin after that entry. Their IDs are those that a new cluster with these settings would have.
+All other sources of a restore are in kvstore/server/recovery/.
 
 The directory is created under a temporary name and renamed when it is complete and durable. If the process exits
 earlier, no member can mistake the remains for a data directory, and the next attempt removes them.
@@ -11,7 +12,8 @@ earlier, no member can mistake the remains for a data directory, and the next at
 import asyncio
 import os
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -70,30 +72,46 @@ def restore(
     cluster then gets an error; otherwise it could miss changes, since new ones would have the same numbers (etcd
     #16028). told: called with each number of bytes read, `work_bytes(path)` in total.
     """
-    place = config.data_dir
+    with new_directory(config.data_dir) as part:
+        try:
+            if not skip_hash_check:
+                file.verify(path, told)
+            _check_room(config.data_dir, file.database_bytes(path))
+            members = first_members(config)
+            loaded = _build_store(StateFolders(part).state(load.INDEX), members, path, bump, told)
+        except BboltError as error:
+            raise RestoreError(str(file.unusable(path, error))) from error
+        cluster = cluster_id([member.id for member in members])
+        own = complete_directory(config, part, cluster, load.INDEX, load.TERM, new_instance())
+    return Restored(cluster, own, loaded)
+
+
+@contextmanager
+def new_directory(place: Path) -> Iterator[Path]:
+    """Yield an empty directory, which becomes `place` if the block succeeds and is removed if it fails.
+
+    Raises RestoreError, also in place of the block's errors about files.
+    """
     part = place.with_name(place.name + PART)
     try:
-        if not skip_hash_check:
-            file.verify(path, told)
         _check_place(place)
-        _check_room(place, file.database_bytes(path))
         lock = take_lock(part)
         try:
             _remove_rest(part)
-            restored = _build(config, part, path, bump, told, new_instance)
+            yield part
             (part / LOCK_FILE).unlink()
             sync_directory(part)
             part.rename(place)
             sync_directory(place.parent)
+        except BaseException:
+            shutil.rmtree(part, ignore_errors=True)
+            raise
         finally:
             os.close(lock)
-    except BboltError as error:
-        raise RestoreError(str(file.unusable(path, error))) from error
     except (BootstrapError, SnapshotFileError, StoreError, RaftError) as error:
         raise RestoreError(str(error)) from error
     except OSError as error:
         raise RestoreError(f"{error.filename or place}: {error.strerror or error}") from error
-    return restored
 
 
 def work_bytes(path: Path, *, skip_hash_check: bool) -> int:
@@ -126,19 +144,15 @@ def _remove_rest(part: Path) -> None:
             path.unlink()
 
 
-def _build(
-    config: ServerConfig, part: Path, path: Path, bump: int, told: OnProgress, new_instance: Callable[[], int]
-) -> Restored:
+def complete_directory(config: ServerConfig, part: Path, cluster: int, index: int, term: int, instance: int) -> int:
+    """Add a log and an identity to a directory that has the state after entry index@term. Returns the member's id."""
     members = first_members(config)
     own = next(member.id for member in members if member.name == config.name)
-    cluster = cluster_id([member.id for member in members])
-    folders = StateFolders(part)
-    loaded = _build_store(folders.state(load.INDEX), members, path, bump, told)
-    folders.swing(load.INDEX)
+    StateFolders(part).swing(index)
     storage = SegmentedStorage(part / LOG_DIRECTORY, segment_bytes=config.log_segment_bytes)
     try:
         storage.load()
-        storage.reset(load.INDEX, load.TERM, Configuration(tuple(member.id for member in members)))
+        storage.reset(index, term, Configuration(tuple(member.id for member in members)))
     finally:
         storage.close()
     (part / FEATURES_FILE).touch()
@@ -149,12 +163,12 @@ def _build(
             cluster_id=cluster,
             member_id=own,
             name=config.name,
-            instance=new_instance(),
+            instance=instance,
             boot=0,
             bootstrapped=True,
         ),
     )
-    return Restored(cluster, own, loaded)
+    return own
 
 
 def _build_store(folder: Path, members: list[Member], path: Path, bump: int, told: OnProgress) -> load.Loaded:

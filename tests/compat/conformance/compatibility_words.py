@@ -66,7 +66,6 @@ UNSERVED_SETTINGS = {
     # Refused.
     "config": "Use --config-file. etcd ignores this flag.",
     "discovery|discovery-(endpoints|proxy|token)": "Use --initial-cluster, --join or DNS SRV records.",
-    "force-new-cluster": "Use `kvstore restore` to bootstrap a new cluster from a snapshot.",
     "proxy": "This is etcd's v2 proxy. `etcd grpc-proxy` works in front of kvstore.",
     r"test\..*": "These belong to etcd's own tests.",
     "wal-dir": "The log and the state are in one directory.",
