@@ -19,7 +19,7 @@ from typing import Any, Final, Self, TypeAlias
 import grpc.aio
 
 from kvstore.client.endpoints import EOF, Endpoint, EndpointPool, to_client_error
-from kvstore.client.errors import ClientError, NotFound, Unavailable
+from kvstore.client.errors import ClientError, NotFound, Overloaded, Unavailable
 from kvstore.client.types import LeaseKept
 from kvstore.errors import LEASE_NOT_FOUND
 from kvstore.pb import rpc_pb2
@@ -44,6 +44,7 @@ class KeepAlive:
         self.last: LeaseKept | None = None  # the most recent renewal
         self._hub = hub
         self._timeout = timeout
+        self._expires_locally = True  # a session that outlasts outages turns this off
         self._sent_at: float | None = None  # when the pending renewal was sent
         self._renewed = asyncio.Event()  # cleared by the iterator when it waits for the next renewal
         self._lost = asyncio.Event()
@@ -118,8 +119,9 @@ class KeepAlive:
             if timer is not None:
                 timer.cancel()
         self._next = loop.call_at(sent_at + ttl / RENEWALS_PER_TTL, self.ask)
-        expired = Unavailable(f"no keep-alive response for {ttl} s; the lease may have expired")
-        self._expiry = loop.call_at(sent_at + ttl, self.lose, expired)
+        if self._expires_locally:
+            expired = Unavailable(f"no keep-alive response for {ttl} s; the lease may have expired")
+            self._expiry = loop.call_at(sent_at + ttl, self.lose, expired)
         self.ttl = ttl
         self.last = LeaseKept.of(message)
         self.renewals += 1
@@ -199,7 +201,7 @@ class LeaseHub:
             try:
                 await endpoint.connect(self._dial_timeout)
                 await self._follow(endpoint)
-            except Unavailable as error:
+            except (Unavailable, Overloaded) as error:
                 self.last_failure = error
                 self._pool.failed(endpoint)
             except ClientError as error:

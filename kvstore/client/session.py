@@ -23,12 +23,15 @@ class Session:
     """A lease that is kept alive. Entering grants the lease; leaving revokes it, which deletes its keys.
 
     ttl: the seconds after which the lease expires if this process becomes unreachable.
+    outlasts_outages: count the lease as lost only when the cluster says so, and not already after `ttl` seconds without
+        a response. A new leader extends all leases. This is safe only for work that the cluster fences, unlike a lock.
     """
 
-    def __init__(self, client: KvClient, ttl: int = SESSION_TTL) -> None:
+    def __init__(self, client: KvClient, ttl: int = SESSION_TTL, *, outlasts_outages: bool = False) -> None:
         self.client = client
         self.lease = 0  # the lease id, which `put` takes to attach a key to the session
         self._ttl = ttl
+        self._outlasts_outages = outlasts_outages
         self._kept: KeepAlive | None = None
         self._stack = AsyncExitStack()
 
@@ -36,7 +39,9 @@ class Session:
         self.lease = (await self.client.lease_grant(self._ttl)).id
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._revoke)
-            self._kept = await stack.enter_async_context(self.client.lease_keep_alive(self.lease))
+            kept = self.client.lease_keep_alive(self.lease)
+            kept._expires_locally = not self._outlasts_outages
+            self._kept = await stack.enter_async_context(kept)
             self._stack = stack.pop_all()
         return self
 

@@ -1,0 +1,93 @@
+"""Hooks: code that runs around a worker, each of its processes, and each attempt.
+
+A hook is a generator function with one `yield`, a function that returns a context manager, or a plain function that
+runs beforehand. Hooks nest in the order of their registration, with the first one outermost.
+"""
+
+import inspect
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+)
+from typing import Any, TypeAlias, final
+
+Hook: TypeAlias = Callable[..., Any]
+
+
+@final
+class Hooks:
+    """The hooks of an app."""
+
+    def __init__(self) -> None:
+        self.worker: list[Hook] = []
+        self.process: list[Hook] = []
+        self.task: list[Hook] = []
+
+    @property
+    def modules(self) -> list[str]:
+        """The modules that a child process imports to get its hooks."""
+        return [name for hook in self.process + self.task if (name := getattr(hook, "__module__", None))]
+
+
+def is_async(hook: Hook) -> bool:
+    function = inspect.unwrap(hook)
+    return inspect.isasyncgenfunction(function) or inspect.iscoroutinefunction(function)
+
+
+@contextmanager
+def around(hooks: Sequence[Hook], *arguments: object) -> Iterator[None]:
+    """Run a block inside the hooks that are not asynchronous."""
+    with ExitStack() as stack:
+        for hook in hooks:
+            if not is_async(hook):
+                _enter(stack, _call(hook, arguments))
+        yield
+
+
+@asynccontextmanager
+async def around_async(hooks: Sequence[Hook], *arguments: object) -> AsyncIterator[None]:
+    """Run a block inside the hooks."""
+    async with AsyncExitStack() as stack:
+        for hook in hooks:
+            made = _call(hook, arguments)
+            if isinstance(made, AbstractAsyncContextManager):
+                await _enter_async(stack, made)
+            elif inspect.isawaitable(made):
+                await made
+            else:
+                _enter(stack, made)
+        yield
+
+
+def _call(hook: Hook, arguments: Sequence[object]) -> object:
+    if inspect.isgeneratorfunction(hook):
+        hook = contextmanager(hook)
+    elif inspect.isasyncgenfunction(hook):
+        hook = asynccontextmanager(hook)
+    return hook(*arguments)
+
+
+# A hook cannot suppress an exception. Otherwise one that only reports errors would commit the writes of a failed task.
+
+
+def _enter(stack: ExitStack | AsyncExitStack, made: object) -> None:
+    if isinstance(made, AbstractContextManager):
+
+        def leave(*error: Any) -> None:
+            made.__exit__(*error)
+
+        made.__enter__()
+        stack.push(leave)
+
+
+async def _enter_async(stack: AsyncExitStack, made: AbstractAsyncContextManager[Any]) -> None:
+    async def leave(*error: Any) -> None:
+        await made.__aexit__(*error)
+
+    await made.__aenter__()
+    stack.push_async_exit(leave)
