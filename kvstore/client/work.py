@@ -36,6 +36,7 @@ class WorkStream:
         self._outbox: asyncio.Queue[pb.TaskWorkRequest] = asyncio.Queue()
         self._starts: dict[int, asyncio.Future[bool]] = {}  # by token
         self._has_ended = False
+        self.reconnects = True  # if False, iteration ends with the first connection
 
     def set_capacity(self, capacity: int) -> None:
         """Set how many attempts the worker may hold. With 0, it is assigned no more."""
@@ -85,6 +86,8 @@ class WorkStream:
                     if not endpoint.wants_login(error):
                         raise
                     self._pool.failed(endpoint)
+                if not self.reconnects:
+                    return
                 await asyncio.sleep(self._pool.wait_seconds())
         finally:
             self._has_ended = True

@@ -16,9 +16,11 @@ from kvstore.tasks.change import Change
 from kvstore.tasks.errors import TaskCancelled as TaskCancelled
 from kvstore.tasks.errors import TaskFailed as TaskFailed
 from kvstore.tasks.function import TaskFunction, TaskOptions
+from kvstore.tasks.hooks import Hook, Hooks, is_async
 
 P = ParamSpec("P")
 R = TypeVar("R")
+H = TypeVar("H", bound=Hook)
 
 POLL_SECONDS: Final = 30.0  # the timeout of each request for a result
 GROUP_TASKS: Final = 500  # tasks of a group per request
@@ -100,6 +102,7 @@ class App:
         self._options = options
         self._client: Client | None = None
         self.functions: dict[str, TaskFunction[..., Any]] = {}
+        self.hooks = Hooks()
 
     async def __aenter__(self) -> Self:
         return self
@@ -157,6 +160,31 @@ class App:
             return made
 
         return register if function is None else register(function)
+
+    def around_worker(self, hook: H) -> H:
+        """Register a hook that runs on a worker's event loop, around all its work. It may be asynchronous.
+
+        A hook is a generator function with one `yield`, a function that returns a context manager, or a plain function
+        that runs beforehand.
+        """
+        self.hooks.worker.append(hook)
+        return hook
+
+    def around_process(self, hook: H) -> H:
+        """Register a hook that runs once in each process that runs tasks: the worker and each of its children."""
+        if is_async(hook):
+            raise TypeError("a process hook cannot be asynchronous; use around_worker")
+        self.hooks.process.append(hook)
+        return hook
+
+    def around_task(self, hook: H) -> H:
+        """Register a hook that runs around each attempt, in the thread and process of the task's function.
+
+        The hook gets the `TaskFunction` and the `Attempt`. It sees the task's exception and may raise another one, but
+        cannot suppress it. An asynchronous hook applies only to coroutine functions.
+        """
+        self.hooks.task.append(hook)
+        return hook
 
     async def submit(self, function: TaskFunction[P, R], *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Submit a task that calls the function with these arguments. The task is durable when this returns."""

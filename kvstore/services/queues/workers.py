@@ -162,6 +162,8 @@ class WorkerStream:
             self._beats[beat.token] = now
             if beat.progress:
                 self._progress[beat.token] = beat.progress[:PROGRESS_LENGTH_MAX]
+        if self._is_told and not self._is_dropped:  # the worker may have been disconnected when these attempts ended
+            self.cancel([beat.token for beat in beats[:CAPACITY_MAX] if beat.token not in held])
 
     def _register(self, request: pb.TaskWorkRequest) -> None:
         try:
