@@ -46,6 +46,8 @@ WRONG = {
     "KvstoreLeaderChanges": {"leader_changes": "0+1"},
     "KvstoreWritesFail": {"proposals_failed": "0+60"},
     "KvstoreBackupFailed": {"tasks.*dead": "1"},
+    "KvstoreSubscriptionGap": {"subscription_gaps": "0+1"},
+    "KvstoreSubscriptionHoldsHistory": {"history_unread_bytes": "1500000000"},
     "KvstoreClockSkew": {"clock_skew.*m1": "-5"},
     "KvstoreTimeAhead": {"time_ahead": "86400"},
     "KvstoreFilesRunOut": {"open_fds": "1000000"},
@@ -77,12 +79,17 @@ def words(expression: str) -> set[str]:
 def page(tmp_path_factory: pytest.TempPathFactory, certificates: Certificates) -> list[str]:
     """The lines of two members' /metrics with Prometheus' labels, while a task waits and both alarms are active."""
     task = tasks_pb2.Task(id="a", name="backup", queue="kvstore/backup")
+    group = tasks_pb2.Subscription(name="mail", pattern="orders")
     with Cluster(2, tmp_path_factory.mktemp("members"), tls=certificates) as cluster:
         channel = cluster.members[0].channel
         maintenance = rpc_pb2_grpc.MaintenanceStub(channel)
         requests: list[tuple[Any, Any]] = [
             (cluster.kv().Put, pb.PutRequest(key=b"k")),
             (tasks_pb2_grpc.TasksStub(channel).Submit, tasks_pb2.TaskSubmitRequest(tasks=[task])),
+            (
+                tasks_pb2_grpc.TasksStub(channel).SetSubscription,
+                tasks_pb2.TaskSetSubscriptionRequest(subscription=group),
+            ),
             (maintenance.Alarm, pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, alarm=pb.AlarmType.CORRUPT)),
             (maintenance.Alarm, pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, alarm=pb.AlarmType.NOSPACE)),
         ]

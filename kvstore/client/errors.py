@@ -4,7 +4,7 @@
       +- InvalidRequest
       |    +- RequestTooLarge, KeyNotFound
       +- RevisionError
-      |    +- Compacted, FutureRevision
+      |    +- Compacted, FutureRevision, MessagesPruned
       +- NotFound, PreconditionFailed, PermissionDenied, Unauthenticated, Unimplemented
       +- Overloaded
       |    +- NoSpace
@@ -71,6 +71,26 @@ class Compacted(RevisionError):
 
 class FutureRevision(RevisionError):
     """The revision does not exist yet."""
+
+
+class MessagesPruned(RevisionError):
+    """A subscription has a gap: messages that it had not read were pruned. Its next start continues after the gap.
+
+    subscription: the name of the subscription.
+    first_revision, last_revision: the missed messages were made in these revisions, inclusive.
+    """
+
+    def __init__(self, subscription: str, first_revision: int, last_revision: int) -> None:
+        super().__init__(
+            f"subscription {subscription!r} has missed messages in revisions {first_revision} to {last_revision}, "
+            "which were pruned from the history; it continues after them"
+        )
+        self.subscription = subscription
+        self.first_revision = first_revision
+        self.last_revision = last_revision
+
+    def __reduce__(self) -> tuple[type["MessagesPruned"], tuple[str, int, int]]:
+        return type(self), (self.subscription, self.first_revision, self.last_revision)
 
 
 class NotFound(ClientError):

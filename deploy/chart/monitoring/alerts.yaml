@@ -137,6 +137,23 @@ groups:
           action: "Find the cause with `kvctl task list --queue kvstore/backup`, then run `kvctl task retry`."
           runbook: docs/operations/backup-restore.md#schedule-backups
 
+      - alert: KvstoreSubscriptionGap
+        expr: max by (namespace, job, subscription) (delta(kvstore_subscription_gaps_total{job=~"kvstore.*"}[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The subscription {{ $labels.subscription }} of {{ $labels.job }} has lost unread messages to the retention policy"
+          action: "Start or speed up its consumers, and repair what the missed messages would have done. Delete the subscription if it is no longer used."
+          runbook: docs/operations/monitoring.md#subscriptions-that-fall-behind
+
+      - alert: KvstoreSubscriptionHoldsHistory
+        expr: max by (namespace, job) (kvstore_history_unread_bytes{job=~"kvstore.*"} / (kvstore_history_unread_limit_bytes > 0)) > 0.5
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A subscription of {{ $labels.job }} has used {{ $value | humanizePercentage }} of the history that is kept for unread messages; beyond that it loses them"
+          action: "Find it with `kvctl subscription list`, then start its consumers, delete it, or raise `kvctl history retention --unread-size`."
+          runbook: docs/operations/monitoring.md#subscriptions-that-fall-behind
+
       - alert: KvstoreClockSkew
         expr: abs(kvstore_clock_skew_seconds{job=~"kvstore.*"}) > 1
         for: 10m

@@ -9,7 +9,7 @@ stays correct when the retention policy changes.
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import final
 
@@ -52,9 +52,11 @@ class Horizon:
 
     def highest(self, low: bytes = b"", high: bytes | None = None) -> int:
         """Return the highest revision among the keys of [low, high)."""
+        return max([self.revisions[step] for step in self._steps(low, high)])
+
+    def _steps(self, low: bytes, high: bytes | None) -> range:
         first = bisect_right(self.keys, low) - 1
-        end = len(self.keys) if high is None else max(bisect_left(self.keys, high), first + 1)
-        return max(self.revisions[first:end])
+        return range(first, len(self.keys) if high is None else max(bisect_left(self.keys, high), first + 1))
 
     def beside(self, other: "Horizon") -> list[tuple[bytes, int, int]]:
         """Return the steps of both horizons as (first key, this horizon's revision, the other's revision)."""
@@ -62,6 +64,14 @@ class Horizon:
 
     def raised(self, other: "Horizon") -> "Horizon":
         return Horizon.of((key, max(ours, theirs)) for key, ours, theirs in self.beside(other))
+
+    def held(self, holds: Sequence[tuple[int, bytes, bytes | None]]) -> "Horizon":
+        """Lower each step to the lowest hold that overlaps it. A hold is (revision, low key, high key or None)."""
+        revisions = list(self.revisions)
+        for revision, low, high in holds:
+            for step in self._steps(low, high):
+                revisions[step] = min(revisions[step], revision)
+        return Horizon.of(zip(self.keys, revisions, strict=True))
 
     def capped(self, revision: int) -> "Horizon":
         return Horizon.of((key, min(ours, revision)) for key, ours in zip(self.keys, self.revisions, strict=True))

@@ -39,17 +39,37 @@ def due_revision(store: MvccStore, budget: HistoryBudget, now: int) -> int:
     if budget.HasField("bytes") and not budget.bytes:
         due = compact
     elif budget.HasField("bytes") and history_bytes(store) > budget.bytes + budget.bytes // SLACK:
-        wanted, high = store.live.base_written - budget.bytes, compact
-        while due < high:
-            middle = (due + high) // 2
-            if written_at(store, middle) >= wanted:
-                high = middle
-            else:
-                due = middle + 1
+        due = _first_with(store, store.live.base_written - budget.bytes, compact)
     if budget.HasField("age_seconds"):
         longest = max([budget.age_seconds, *(one.age_seconds for one in budget.prefixes)])
         due = max(due, _aged(store, longest, first, now))
     return due if due > max(first, 1) else 0
+
+
+def _first_with(store: MvccStore, written: int, last: int) -> int:
+    """Return the first retained revision by which this much had been written, or `last` if that is earlier."""
+    first = store.first_revision
+    while first < last:
+        middle = (first + last) // 2
+        if written_at(store, middle) >= written:
+            last = middle
+        else:
+            first = middle + 1
+    return first
+
+
+def floor_of(store: MvccStore, due: Horizon, extra_bytes: int) -> Horizon:
+    """Return how far `due` may be lowered for subscriptions, if that may keep `extra_bytes` more history."""
+    if not extra_bytes:
+        return due
+    floor = cache(lambda revision: _first_with(store, written_at(store, revision) - extra_bytes, revision))
+    return Horizon.of(zip(due.keys, map(floor, due.revisions), strict=True))
+
+
+def held_bytes(store: MvccStore, due: Horizon) -> int:
+    """Return how much history is retained beyond `due`, for the keys where that is the most."""
+    steps = due.beside(store.horizon)
+    return max([0, *[written_at(store, wanted) - written_at(store, first) for _, wanted, first in steps]])
 
 
 def due_horizon(store: MvccStore, budget: HistoryBudget, now: int) -> Horizon:

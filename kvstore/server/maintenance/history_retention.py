@@ -2,7 +2,8 @@
 
 The policy is part of the replicated state. Until one is set, history may use as much space as the quota allows the
 keys. A cluster that was bootstrapped before retention policies existed keeps everything, and its members warn before
-their disks fill up.
+their disks fill up. What subscriptions have not read is kept beyond the policy, up to a limit of its own
+(server/queues/retention.py).
 """
 
 import asyncio
@@ -13,13 +14,15 @@ from typing import Final, final
 import structlog
 
 from kvstore.errors import Code, KvError
+from kvstore.mvcc import schema
 from kvstore.mvcc.history.horizon import Horizon
-from kvstore.mvcc.history.retention import daily_bytes, due_horizon, due_revision, history_bytes
+from kvstore.mvcc.history.retention import daily_bytes, due_horizon, due_revision, floor_of, held_bytes, history_bytes
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import HistoryBudget
 from kvstore.server.maintenance.quota import DEFAULT_BYTES
 from kvstore.server.members.features import PREFIX_RETENTION, RETENTION, FeatureGate
+from kvstore.server.queues.retention import SubscriptionRetention
 from kvstore.server.replica import Replica
 from kvstore.state.command import Op
 
@@ -37,7 +40,10 @@ class HistoryPruner:
     def __init__(self, replica: Replica, features: FeatureGate) -> None:
         self._replica = replica
         self._features = features
-        self._refused = ""  # why nothing could be forgotten the last time
+        self.subscriptions = SubscriptionRetention(replica)
+        self.held_bytes = 0  # the history that subscriptions hold back; only the leader knows it
+        self._refused = ""  # why nothing could be pruned the last time
+        self._holder = ""  # the subscription that was last logged as holding history back
         self._compact_revision = replica.store.compact_revision
         self._compacted = asyncio.Event()
 
@@ -52,8 +58,24 @@ class HistoryPruner:
         state = self._replica.store.history
         if state.HasField("budget"):
             return state.budget
+        return HistoryBudget(bytes=self._default_bytes)
+
+    @property
+    def unread_bytes(self) -> int:
+        """How much history beyond the policy is kept for what subscriptions have not read."""
+        state = self._replica.store.history
+        return state.unread_bytes if state.HasField("unread_bytes") else self._default_bytes
+
+    @property
+    def _default_bytes(self) -> int:
         quota = self._replica.config.quota_backend_bytes
-        return HistoryBudget(bytes=quota if quota > 0 else DEFAULT_BYTES)
+        return quota if quota > 0 else DEFAULT_BYTES
+
+    async def set_unread_bytes(self, size: int, user: str, auth_revision: int) -> None:
+        """Raises KvError."""
+        await self._features.require_level("a limit for unread history", schema.LEVEL_DELIVERY)
+        command = HistoryCommand(unread_bytes=size)
+        await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), user, auth_revision)
 
     async def set(self, budget: HistoryBudget, user: str, auth_revision: int) -> None:
         """Raises KvError."""
@@ -76,43 +98,57 @@ class HistoryPruner:
             self._compacted.clear()
             if self._replica.leads:
                 await self.prune()
+            else:
+                self.held_bytes = 0
             if self._replica.now() >= told + WARN_SECONDS:
                 told = self._replica.now()
                 self._warn_if_filling()
 
     async def prune(self) -> None:
-        """Propose what has to be forgotten now, if anything has."""
+        """Prune what the policy no longer allows and no subscription holds back."""
         store = self._replica.store
         if store.compacted_revision:
-            return  # how much it takes is not known yet (mvcc/history/pruning.py)
-        command = self._due()
-        if command is None:
+            return  # the history's size is not known yet (mvcc/history/pruning.py)
+        due = self._due()
+        if due.raised(store.horizon) == store.horizon:
+            self.held_bytes, self._holder = 0, ""
             return
         before = history_bytes(store)
         try:
             await self._features.require(RETENTION)
-            await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
+            allowed = await self.subscriptions.prepare(due, floor_of(store, due, self.unread_bytes))
+            if allowed.raised(store.horizon) != store.horizon:
+                await self._replica.propose_one(Op.HISTORY, _command(allowed).SerializeToString())
+                size = history_bytes(store)
+                log.info("pruned old history", first_revision=store.first_revision, bytes=size, before=before)
         except KvError as error:
             if error.message != self._refused:
                 log.warning("could not prune history", bytes=before, reason=error.message, again_in=CHECK_SECONDS)
             self._refused = error.message
         else:
             self._refused = ""
+            self._note_held(due)
+
+    def _note_held(self, due: Horizon) -> None:
+        self.held_bytes, holder = held_bytes(self._replica.store, due), self.subscriptions.oldest
+        if holder and holder != self._holder:
             log.info(
-                "pruned old history", first_revision=store.first_revision, bytes=history_bytes(store), before=before
+                "keeping history beyond the retention policy for a subscription",
+                subscription=holder,
+                bytes=self.held_bytes,
+                limit=self.unread_bytes,
             )
+        self._holder = holder
 
     def _now(self) -> int:
         """Pruning cannot be undone, so a change is old only if both the cluster's time and the clocks say so."""
         return min(self._replica.agreed_time(), self._replica.log_time() - read_offset(self._replica.store))
 
-    def _due(self) -> HistoryCommand | None:
+    def _due(self) -> Horizon:
+        """Return where the history would begin by the policy alone."""
         store, budget, now = self._replica.store, self.budget, self._now()
-        revision = due_revision(store, budget, now)
-        if not budget.prefixes:
-            return HistoryCommand(forget=revision) if revision else None
-        horizon = due_horizon(store, budget, now).raised(Horizon(revisions=(revision,)))
-        return None if horizon == store.horizon else HistoryCommand(forget_by_key=horizon.encode())
+        due = Horizon(revisions=(due_revision(store, budget, now),))
+        return due_horizon(store, budget, now).raised(due) if budget.prefixes else due
 
     def full_seconds(self) -> int:
         """Until the disk is full, if all goes on as in the last day; 0: history has a budget, or nothing is written."""
@@ -130,6 +166,13 @@ class HistoryPruner:
                 in_days=round(days, 1),
                 what_to_do="kvctl history retention --size 10GB",
             )
+
+
+def _command(horizon: Horizon) -> HistoryCommand:
+    """Only a policy with prefixes has steps, so members that do not support prefixes never get any."""
+    if len(horizon.keys) == 1:
+        return HistoryCommand(forget=horizon.revisions[0])
+    return HistoryCommand(forget_by_key=horizon.encode())
 
 
 def _check_prefixes(prefixes: list[bytes]) -> None:

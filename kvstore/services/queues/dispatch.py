@@ -2,55 +2,72 @@
 
 At most `WINDOW` changes of a subscription are in its queue, so its backlog costs nothing. If two members believe that
 they lead, or a response was lost, apply accepts one batch (TasksFeed) from each offset and refuses the others.
+
+Messages with the same key are delivered one at a time, so a failing or slow key can fill the window while consumers are
+idle. Such a key is *deferred*: it gets an offset of its own, and its messages no longer count for the window.
+
+    log        a a a a a a a a b a a c a a b a
+                     ^ the offset of a       ^ the offset of the group, which skips a
+
+A deferred key gets its next batch when it has finished the previous one. It rejoins the group once it has caught up.
 """
 
 import asyncio
-import re
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import aclosing
-from fnmatch import translate
 from hashlib import blake2b
 from typing import Final, final
 
 import structlog
 
 from kvstore.common.key_ranges import range_bounds
-from kvstore.common.reserved import SUBSCRIPTION_KEYS
-from kvstore.common.topics import order_of, split_key
+from kvstore.common.offsets import END_OF_REVISION
+from kvstore.common.topics import order_of
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import event_key, is_delete
+from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.history.log import events_of
-from kvstore.pb.history_pb2 import Change, Place
-from kvstore.pb.tasks_pb2 import Fed, Subscription, TaskCommand, TasksFeed
+from kvstore.pb.history_pb2 import Place
+from kvstore.pb.tasks_pb2 import DeferredKey, DeferredKeys, Fed, Subscription, TaskCommand, TasksFeed
 from kvstore.server.background import Background
+from kvstore.server.queues.backlog import queued
 from kvstore.server.server import KvServer
 from kvstore.services.history.follow import new_spans
 from kvstore.state.command import Op
 from kvstore.state.queues.assignment import Ledger
-from kvstore.state.queues.subscriptions import END_OF_REVISION, next_revision
+from kvstore.state.queues.gaps import row_after
+from kvstore.state.queues.selection import is_of_kind, is_wanted, pattern_of
+from kvstore.state.queues.subscriptions import OFFSET_ADVANCED, next_revision
 from kvstore.state.queues.tasks import TaskEvents
 
 log = structlog.get_logger(__name__)
 
 WINDOW: Final = 1000  # changes in a queue; when half of them are done, the next ones come
 FED_MAX: Final = 500  # in one entry
+DEFERRED_MAX: Final = 64  # keys of one group; their offsets are written whenever its queue changes
 KEY_BYTES_MAX: Final = 1024  # of a key that is shown beside its task, so that a feed is never too large
-PASSED_MAX: Final = 10_000  # revisions without a wanted change, until the place is moved
+PASSED_MAX: Final = 10_000  # revisions without a wanted change, until the offset is moved
 READS_MAX: Final = 16  # subscriptions that read events at the same time; each holds their values meanwhile
-POLL_SECONDS: Final = 0.5  # whether this member leads
+POLL_SECONDS: Final = 0.25  # whether this member leads, and whether a full window is stalled
+CALM_POLLS: Final = 8  # polls that a stalled window waits after no key could be deferred
 RETRY_SECONDS: Final = 0.2
 RETRY_SECONDS_MAX: Final = 10.0  # as while the cluster has an alarm
+
+Bounds = tuple[bytes, bytes | None]
 
 
 @final
 class Dispatchers:
+    """Runs a dispatcher for each consumer group while this member leads, and wakes those that wait."""
+
     def __init__(self, server: KvServer) -> None:
-        self._server = server
+        self.server = server
+        self.full: dict[Dispatcher, None] = {}  # the dispatchers that wait for room in their windows
+        self.tails: dict[str, asyncio.Event] = {}  # by task id: set when this last message of a deferred key finishes
+        self.reads = asyncio.Semaphore(READS_MAX)
         self._leads = False  # when `look` was called last
         self._dispatchers: dict[str, tuple[int, asyncio.Task[None]]] = {}  # by queue, with the subscription's id
-        self._full: dict[str, asyncio.Event] = {}  # by queue: set when there is room again
-        self._reads = asyncio.Semaphore(READS_MAX)
         self._background = Background()
         server.tasks.on_events.append(self._on_events)
 
@@ -60,11 +77,13 @@ class Dispatchers:
     async def _run(self) -> None:
         while True:
             self.look()
+            for dispatcher in self.full:
+                dispatcher.wake_if_stalled()
             await asyncio.sleep(POLL_SECONDS)
 
     def look(self) -> None:
-        """Begin and end feeders, where this member has begun or ceased to lead, or subscriptions have changed."""
-        ledger, leads = self._server.tasks.ledger, self._server.leads
+        """Start and stop dispatchers, if this member has begun or ceased to lead, or subscriptions have changed."""
+        ledger, leads = self.server.tasks.ledger, self.server.leads
         changed, ledger.changed_sources = ledger.changed_sources, set()
         if leads != self._leads:
             self._leads = leads
@@ -72,6 +91,8 @@ class Dispatchers:
         for queue in sorted(changed):
             source = ledger.sources.get(queue) if leads else None
             id_, dispatcher = self._dispatchers.get(queue, (0, None))
+            if source is not None and source.is_ordered:
+                source = None  # its subscriber reads the history itself
             if dispatcher is not None and (source is None or source.id != id_):
                 dispatcher.cancel()
                 del self._dispatchers[queue]
@@ -85,118 +106,279 @@ class Dispatchers:
             dispatcher.cancel()
         await asyncio.gather(*dispatchers, return_exceptions=True)
 
-    def _on_events(self, _: TaskEvents) -> None:
+    def _on_events(self, events: TaskEvents) -> None:
         self.look()
-        for queue, event in self._full.items():
-            if fed(self._server.tasks.ledger, queue) <= WINDOW // 2:
-                event.set()
-
-    # One of them
+        for dispatcher in self.full:
+            dispatcher.wake_if_room()
+        if self.tails:
+            for id_ in self.tails.keys() & events.ended:
+                self.tails[id_].set()
 
     async def _feed(self, queue: str, id_: int) -> None:
-        """As long as the subscription is there. What fails is begun anew at the place that the state has."""
+        """Dispatch while the subscription exists. After a failure, start again from the offsets in the state."""
         wait = RETRY_SECONDS
-        while (source := self._server.tasks.ledger.sources.get(queue)) is not None and source.id == id_:
-            before = _tuple(source.place)
+        while (source := self.server.tasks.ledger.sources.get(queue)) is not None and source.id == id_:
+            before = _progress(source)
             try:
-                await self._follow(queue, source)
-            except KvError as error:
-                log.info("restarting the dispatcher of a subscription", subscription=queue, reason=error.message)
-            except Exception:  # top of a task
+                await self._skip_pruned(queue, source)
+                await Dispatcher(self, queue, source).run()
+            except* KvError as errors:
+                reason = str(errors.exceptions[0])
+                log.info("restarting the dispatcher of a subscription", subscription=queue, reason=reason)
+            except* Exception:  # top of a task
                 log.exception("could not dispatch the changes of a subscription", subscription=queue)
-            wait = min(2 * wait, RETRY_SECONDS_MAX) if _tuple(source.place) == before else RETRY_SECONDS
+            wait = min(2 * wait, RETRY_SECONDS_MAX) if _progress(source) == before else RETRY_SECONDS
             await asyncio.sleep(wait)
 
-    async def _follow(self, queue: str, source: Subscription) -> None:
-        first = self._server.store.horizon.highest(*range_bounds(source.key, source.range_end))
-        if source.place.revision and next_revision(source.place) < first:
-            log.warning("subscription missed changes that were pruned from history", subscription=queue, before=first)
-            await self._propose(queue, source, Place(revision=first - 1, sub=END_OF_REVISION), missed=first)
+    async def _skip_pruned(self, queue: str, source: Subscription) -> None:
+        """Move a group whose offset is behind the horizon to the retained history. Raises KvError."""
+        store, retention = self.server.store, self.server.history.subscriptions
+        if not retention.is_behind(source):
+            return
+        if store.feature_level >= schema.LEVEL_DELIVERY:
+            await retention.catch_up(queue)
+            return
+        first = store.horizon.highest(*range_bounds(source.key, source.range_end))
+        feed = TasksFeed(queue=queue, id=source.id, after=source.place, place=_end_of(first - 1))
+        if await retention.has_missed(queue):
+            log.warning("subscription missed changes that were pruned from history", subscription=source.name)
+            feed.missed_revision = first
+        await self.server.propose_one(Op.TASK, TaskCommand(feed=feed).SerializeToString())
+
+
+@final
+class Dispatcher:
+    """Fills the queue of one consumer group, until a proposal fails."""
+
+    def __init__(self, shared: Dispatchers, queue: str, source: Subscription) -> None:
+        self._shared = shared
+        self._server = shared.server
+        self._ledger = shared.server.tasks.ledger
+        self._queue = queue
+        self._source = source  # the ledger's own object, which apply keeps up to date
+        self._expected = source.id, source.gaps, source.deferrals
+        self._bounds: Bounds = range_bounds(source.key, source.range_end)
+        self._tasks = asyncio.TaskGroup()
+        self._proposing = asyncio.Lock()  # the offsets and the deferred keys change only under this lock
+        self._shares: dict[bytes, int] = {}  # by deferred key: at least the number of its messages in the queue
+        self._wake = asyncio.Event()
+        self._polled = 0  # the messages in the full queue at the last poll
+        self._drained = 0  # how many fewer they were than at the poll before
+        self._calm = 0  # polls to skip
+
+    async def run(self) -> None:
+        """Raises an ExceptionGroup."""
+        async with self._tasks:
+            for key in self._source.deferred:
+                self._tasks.create_task(self._follow_key(key.order))
+            await self._follow()
+
+    # The group's offset
+
+    async def _follow(self) -> None:
+        source = self._source
         begin = next_revision(source.place)
         async with aclosing(new_spans(self._server.hub, source.key, source.range_end, begin)) as spans:
             async for first, last in spans:
                 if first <= last:
-                    await self._read(queue, source, first, last)
-                if last - source.place.revision >= PASSED_MAX:  # whoever leads next need not look at it again
-                    await self._propose(queue, source, Place(revision=last, sub=END_OF_REVISION))
+                    await self._read(first, last)
+                if last - source.place.revision >= PASSED_MAX:  # the next leader need not read these revisions again
+                    async with self._proposing:
+                        await self._propose(_end_of(last))
 
-    async def _read(self, queue: str, source: Subscription, first: int, last: int) -> None:
+    async def _read(self, first: int, last: int) -> None:
         """Propose what the subscription wants of these revisions."""
         begin, end = schema.event_from(first if first > 1 else 0), schema.event_from(last + 1)  # 0: whatever is known
         while begin < end:
-            async with self._reads:
-                await asyncio.sleep(0)  # or all subscriptions would read in one turn of the loop
-                found, begin = await self._find(queue, source, begin, end)
+            found, begin = await self._find(self._bounds, self._source.place, begin, end)
             while found:
-                room = min(await self._room(queue), FED_MAX)
-                await self._propose(queue, source, found[min(room, len(found)) - 1].place, found[:room])
-                del found[:room]
+                await self._wait_for_room()
+                async with self._proposing:
+                    if row_after(found[0].place) <= row_after(self._source.place):
+                        raise OFFSET_ADVANCED.fresh()
+                    deferred = {key.order for key in self._source.deferred}
+                    room = max(min(self._room(), FED_MAX), 1)
+                    taken = [at for at, one in enumerate(found) if one.order not in deferred]
+                    count = taken[room] if len(taken) > room else len(found)
+                    await self._propose(found[count - 1].place, [found[at] for at in taken[:room]])
+                del found[:count]
 
-    async def _find(self, queue: str, source: Subscription, begin: bytes, end: bytes) -> tuple[list[Fed], bytes]:
-        """The wanted changes among the next events, and where to go on. No value is kept while a feeder waits."""
-        pattern, bounds = pattern_of(source), range_bounds(source.key, source.range_end)
-        place, kind = schema.event_row(source.place.revision, source.place.sub), source.kind
-        async with aclosing(events_of(self._server.store, *bounds, begin, end)) as lists:
+    async def _find(self, bounds: Bounds, after: Place, begin: bytes, end: bytes) -> tuple[list[Fed], bytes]:
+        """Return the wanted changes among the next events, and where to continue. No value is kept."""
+        pattern, kind, first = pattern_of(self._source), self._source.kind, row_after(after)
+        async with self._shared.reads, aclosing(events_of(self._server.store, *bounds, begin, end)) as lists:
+            await asyncio.sleep(0)  # or all subscriptions would read in one turn of the loop
             async for events in lists:
-                keyed = [(row, event_key(event)) for row, event in events if row > place and _is_of(kind, event)]
+                keyed = [(row, event_key(event)) for row, event in events if row >= first and is_of_kind(kind, event)]
                 # Messages of a topic have few keys.
-                common = {key: _fed(queue, key) for key in {key for _, key in keyed} if is_wanted(pattern, key)}
+                common = {key: _fed(self._queue, key) for key in {key for _, key in keyed} if is_wanted(pattern, key)}
                 if events:
                     return [_placed(common[key], row) for row, key in keyed if key in common], events[-1][0] + b"\0"
         return [], end
 
-    async def _room(self, queue: str) -> int:
-        """How many changes the queue can take, which is at least one."""
-        ledger = self._server.tasks.ledger
-        if fed(ledger, queue) >= WINDOW:
-            event = self._full[queue] = asyncio.Event()
-            try:
-                await event.wait()
-            finally:
-                del self._full[queue]
-        return max(WINDOW - fed(ledger, queue), 1)
-
     async def _propose(
-        self, queue: str, source: Subscription, place: Place, changes: Sequence[Fed] = (), missed: int = 0
+        self, place: Place, changes: Sequence[Fed] = (), deferred: Sequence[DeferredKey] | None = None
     ) -> None:
-        """Raises KvError. Then maybe the place has moved all the same."""
+        """Raises KvError. The proposal may still be applied then."""
+        source = self._source
+        self._check_unchanged()
         feed = TasksFeed(
-            queue=queue, id=source.id, after=source.place, place=place, changes=changes, missed_revision=missed
+            queue=self._queue,
+            id=source.id,
+            after=source.place,
+            place=max(place, source.place, key=row_after),  # retention may have moved the offset further
+            changes=changes,
+            deferrals=source.deferrals,
+            deferred=None if deferred is None else DeferredKeys(keys=deferred),
         )
         await self._server.propose_one(Op.TASK, TaskCommand(feed=feed).SerializeToString())
+        self._expected = feed.id, self._expected[1], feed.deferrals + (deferred is not None)
 
+    def _check_unchanged(self) -> None:
+        """Raise KvError after a seek, a gap, or a late proposal of an earlier dispatcher."""
+        if self._expected != (self._source.id, self._source.gaps, self._source.deferrals):
+            raise OFFSET_ADVANCED.fresh()
 
-def _tuple(place: Place) -> tuple[int, int]:
-    return place.revision, place.sub
+    # The window
+
+    def _room(self) -> int:
+        """Return how many more changes the queue can take."""
+        return WINDOW + min(sum(self._shares.values()), DEFERRED_MAX * WINDOW) - fed(self._ledger, self._queue)
+
+    async def _wait_for_room(self) -> None:
+        if self._room() > 0:
+            return
+        self._polled = 0
+        self._shared.full[self] = None
+        try:
+            while self._room() < WINDOW // 2:
+                self._wake.clear()
+                await self._wake.wait()
+                if self._room() < WINDOW // 2:
+                    await self._defer_busy_keys()
+                    if self._room() > 0:
+                        return
+        finally:
+            del self._shared.full[self]
+
+    def wake_if_room(self) -> None:
+        if self._room() >= WINDOW // 2:
+            self._wake.set()
+
+    def wake_if_stalled(self) -> None:
+        """The window is stalled if it has been full for a whole poll, and yet consumers have almost nothing to take."""
+        queue, before = self._ledger.queues.get(self._queue), self._polled
+        self._polled = fed(self._ledger, self._queue)
+        self._calm = max(self._calm - 1, 0)
+        if queue is None or not before or self._calm:
+            return
+        if queue.listeners and not queue.row.paused and queue.row.waiting < _busy_min() <= queue.row.behind:
+            self._drained = before - self._polled
+            self._wake.set()
+
+    # Deferred keys
+
+    async def _defer_busy_keys(self) -> None:
+        """Defer the keys that have more messages in the queue than the whole group finishes between two polls.
+
+        Each deferred key reads the log once more, so this rule spares the groups that are fast.
+        """
+        store, features = self._server.store, self._server.features
+        await features.prefer_level()
+        self._calm = CALM_POLLS
+        if store.feature_level < schema.LEVEL_DELIVERY:
+            return
+        async with self._proposing:
+            source = self._source
+            counts = Counter([one.order async for one in queued(store, source.name, store.budget()) if one.order])
+            known, least = {key.order for key in source.deferred}, max(self._drained, _busy_min())
+            busy = [order for order, count in counts.most_common() if count >= least and order not in known]
+            del busy[DEFERRED_MAX - len(known) :]
+            if busy:
+                added = [DeferredKey(order=order, place=source.place) for order in busy]
+                await self._propose(source.place, deferred=[*source.deferred, *added])
+                self._calm = 0
+            self._shares = {key.order: counts[key.order] for key in source.deferred}
+        for order in busy:
+            self._tasks.create_task(self._follow_key(order))
+
+    async def _follow_key(self, order: bytes) -> None:
+        """Dispatch the messages of a deferred key, a batch at a time, until it has caught up with the group."""
+        source, bounds = self._source, self._bounds
+        while True:
+            await self._wait_until_finished(order)
+            async with self._proposing:
+                self._check_unchanged()
+                after = next(key.place for key in source.deferred if key.order == order)
+            found, reached = await self._find_of_key(order, bounds, after)
+            if found:
+                bounds = _narrowed(self._bounds, found[0].key)
+            async with self._proposing:
+                if len(found) < FED_MAX:  # the group's offset may have moved during the search, but now it cannot
+                    found += (await self._find_of_key(order, bounds, reached))[0]
+                is_behind, found = len(found) >= FED_MAX, found[:FED_MAX]
+                others = [key for key in source.deferred if key.order != order]
+                own = [DeferredKey(order=order, place=found[-1].place)] if is_behind else []
+                await self._propose(source.place, found, [*others, *own])
+                if not is_behind:
+                    self._shares.pop(order, None)
+                    return
+                self._shares[order] = len(found)
+            self.wake_if_room()
+
+    async def _wait_until_finished(self, order: bytes) -> None:
+        """Wait until the queue has no message with this ordering key."""
+        while (tail := self._ledger.last_in_line(order)) is not None:
+            finished = self._shared.tails[tail] = asyncio.Event()
+            try:
+                await finished.wait()
+            finally:
+                if self._shared.tails.get(tail) is finished:
+                    del self._shared.tails[tail]
+
+    async def _find_of_key(self, order: bytes, bounds: Bounds, after: Place) -> tuple[list[Fed], Place]:
+        """Return a key's messages from `after` to the group's offset, or FED_MAX and more, and the group's offset."""
+        head = Place(revision=self._source.place.revision, sub=self._source.place.sub)
+        found: list[Fed] = []
+        begin, end = row_after(after), row_after(head)
+        while begin < end and len(found) < FED_MAX:
+            changes, begin = await self._find(bounds, after, begin, end)
+            found += [one for one in changes if one.order == order]
+        return found, head
 
 
 def fed(ledger: Ledger, queue: str) -> int:
-    """How many changes are in the queue and have not ended."""
+    """Return how many changes are in the queue and have not finished."""
     known = ledger.queues.get(queue)
     if known is None:
         return 0
     return known.row.waiting + known.row.behind + known.row.delayed + known.running
 
 
-def pattern_of(source: Subscription) -> re.Pattern[str] | None:
-    """Of the names of topics."""
-    return re.compile(translate(source.pattern)) if source.pattern else None
+def _busy_min() -> int:
+    """Return the fewest messages in the window for which a key is deferred."""
+    return max(WINDOW // DEFERRED_MAX, 2)
 
 
-def is_wanted(pattern: re.Pattern[str] | None, key: bytes) -> bool:
-    """Places of subscriptions are no news: who reads all keys would read of each place that is reached."""
-    if pattern is None:
-        return not key.startswith(SUBSCRIPTION_KEYS)
-    message = split_key(key)
-    return message is not None and pattern.fullmatch(message[0]) is not None
+def _progress(source: Subscription) -> tuple[bytes, int]:
+    return row_after(source.place), source.deferrals
 
 
-def _is_of(kind: "Change.Kind.ValueType", event: bytes) -> bool:
-    return kind == Change.ANY or is_delete(event) == (kind == Change.DELETE)
+def _end_of(revision: int) -> Place:
+    return Place(revision=revision, sub=END_OF_REVISION)
+
+
+def _narrowed(bounds: Bounds, key: bytes) -> Bounds:
+    """Return a part of `bounds` that has all keys with the same ordering key as `key`, which may be truncated."""
+    order = order_of(key)
+    if len(key) == KEY_BYTES_MAX:
+        return bounds
+    high = schema.after(order) if order.endswith(b"/") else order + b"\0"  # the events of a stream share its prefix
+    return max(bounds[0], order), high if bounds[1] is None else min(bounds[1], high)
 
 
 def _fed(queue: str, key: bytes) -> bytes:
-    """An encoded Fed without its place."""
+    """Return an encoded Fed without its offset."""
     order = order_of(key)
     digest = blake2b(b"%b\0%b" % (queue.encode(), order), digest_size=16).digest() if order else b""
     return Fed(key=key[:KEY_BYTES_MAX], order=digest).SerializeToString()

@@ -4,12 +4,19 @@ from kvstore.pb.tasks_pb2 import Delivery, TasksFeed
 from kvstore.state.queues.ids import id_in_queue
 from kvstore.state.queues.lifecycle import TASK_BYTES, Lifecycle, new_delivery
 from kvstore.state.queues.reads import TASKS
-from kvstore.state.queues.subscriptions import advance_offset
+from kvstore.state.queues.subscriptions import OFFSET_ADVANCED, advance_offset
 
 
 def dispatch(tasks: Lifecycle, found: TasksFeed, now: int) -> None:
     """Turn a subscription's changes into tasks. This is faster than `create_all`, since they share their options."""
+    source = tasks.ledger.sources.get(found.queue)
+    if source is None or source.deferrals != found.deferrals:
+        raise OFFSET_ADVANCED.fresh()
     task = advance_offset(tasks.ledger, found)
+    if found.HasField("deferred"):
+        del source.deferred[:]
+        source.deferred.extend(found.deferred.keys)
+        source.deferrals += 1
     prefix, common = task.id, new_delivery(task).SerializeToString()
     count = size = 0
     for change in found.changes:

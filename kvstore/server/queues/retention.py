@@ -1,0 +1,215 @@
+"""Retention for subscriptions: pruning keeps what they have not read, up to a limit, and beyond it records a gap.
+
+    the policy's horizon --> what is unread? --> lower the horizon, down to a floor --> record the checks --> prune
+
+The checks (state/queues/gaps.py) are in the log before the pruning is. So an offset behind the horizon is normally
+explained by a check. If it is not, because an older version pruned or a subscription was moved back, the subscription
+is checked when it is read next, by the traces that pruning leaves (backlog.py).
+"""
+
+import asyncio
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from typing import Final, final
+
+import structlog
+
+from kvstore.common.key_ranges import range_bounds
+from kvstore.common.reserved import SUBSCRIPTION_QUEUE
+from kvstore.errors import Code, KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.history.horizon import Horizon
+from kvstore.mvcc.slices import Budget
+from kvstore.pb.tasks_pb2 import CheckedSpan, Gap, Subscription, SubscriptionCheck, TaskCommand, TasksChecked
+from kvstore.server.queues.backlog import Search, may_hide_unread, oldest_dead_letter, queued, search_all
+from kvstore.server.replica import Replica
+from kvstore.state.command import Op
+from kvstore.state.queues.assignment import Ledger
+from kvstore.state.queues.gaps import message_revision, resume_revision
+from kvstore.state.queues.offsets import offset_of, unregistered
+from kvstore.state.queues.subscriptions import next_revision
+
+log = structlog.get_logger(__name__)
+
+# Revisions beyond the horizon that a search covers, so that an idle subscription is not written at every pruning.
+LOOKAHEAD: Final = 100_000
+ITEMS_MAX: Final = 1000  # checks and pruned messages in one request
+
+CHANGED: Final = KvError(Code.UNAVAILABLE, "kvstore: a subscription changed while it was being checked")
+
+
+@final
+@dataclass(slots=True)
+class _Progress:
+    """How far one subscription has read."""
+
+    source: Subscription  # a copy
+    search: Search
+    resume: int  # where reading would have continued
+    unread: int = 0  # the first revision after the offset that may have a wanted change
+    pending: int = 0  # the lowest revision that is unread, in the queue or deferred
+    needed: int = 0  # the lowest revision to keep, which may also be that of a dead letter
+    bounds: tuple[bytes, bytes | None] = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.bounds = self.search.low, self.search.high
+
+
+@final
+class SubscriptionRetention:
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._behind: set[str] = set()  # the queues that wait for `catch_up`
+        self._catching_up = asyncio.Lock()
+        self.oldest = ""  # the subscription that held back the most history at the last pruning
+
+    @property
+    def _ledger(self) -> Ledger:
+        return self._replica.tasks.ledger
+
+    async def prepare(self, due: Horizon, floor: Horizon) -> Horizon:
+        """Return how much of `due` may be pruned, which is at least `floor`, and record the checks for that.
+
+        Raises KvError. Then nothing may be pruned.
+        """
+        store = self._replica.store
+        strangers = await unregistered(store, self._ledger)
+        ids = {queue: source.id for queue, source in self._ledger.sources.items()}
+        found = await self._examine(ids, due.raised(store.horizon), LOOKAHEAD)
+        holds = [(one.needed, *one.bounds, one.source.name) for one in found]
+        # The keys of an unregistered subscription are unknown. Once it is behind the horizon, nothing can help it.
+        offsets = [(next_revision(one.place), one.name) for one in strangers]
+        holds += [(revision, b"", None, name) for revision, name in offsets if revision >= store.first_revision]
+        # A subscription that was created or moved during the search has not been examined.
+        for queue, source in self._ledger.sources.items():
+            if ids.get(queue) != source.id:
+                revision = resume_revision(source, offset_of(store, source))
+                holds.append((revision, *range_bounds(source.key, source.range_end), source.name))
+        holds.sort(key=lambda hold: hold[0])
+        allowed = due.held([hold[:3] for hold in holds]).raised(floor)
+        self.oldest = next((name for revision, low, high, name in holds if revision < due.highest(low, high)), "")
+        if self._replica.store.feature_level >= schema.LEVEL_DELIVERY:
+            await self._record(found, due.raised(store.horizon), allowed.raised(store.horizon))
+        return allowed
+
+    def is_behind(self, source: Subscription) -> bool:
+        """Whether the history at which a subscription would continue is pruned."""
+        store = self._replica.store
+        first = store.horizon.highest(*range_bounds(source.key, source.range_end))
+        resumed = [resume_revision(source, offset_of(store, source)), *_deferred_revisions(source)]
+        return any(0 < revision < first for revision in resumed)
+
+    async def catch_up(self, queue: str) -> None:
+        """Check a subscription that is behind, at LEVEL_DELIVERY. Concurrent calls share one search. Raises KvError."""
+        self._behind.add(queue)
+        async with self._catching_up:
+            if queue in self._behind:
+                queues, self._behind = self._behind, set()
+                horizon = self._replica.store.horizon
+                await self._record(await self._examine(queues, horizon, 1), horizon, horizon)
+        source = self._ledger.sources.get(queue)
+        if source is not None and self.is_behind(source):
+            raise CHANGED.fresh()
+
+    async def has_missed(self, queue: str) -> bool:
+        """Whether a subscription that is behind has missed a change. This records nothing, so it needs no level."""
+        horizon = self._replica.store.horizon
+        return any(one.unread < horizon.highest(*one.bounds) for one in await self._examine([queue], horizon, 1))
+
+    async def _examine(self, queues: Collection[str], due: Horizon, lookahead: int) -> list[_Progress]:
+        store = self._replica.store
+        budget, end = store.background_budget(), min(due.highest() + lookahead, store.current_revision + 1)
+        found: list[_Progress] = []
+        for queue in sorted(queues):
+            if queue in self._ledger.sources:
+                found.append(self._begin(self._ledger.sources[queue]))
+            await budget.pause_if_spent()
+        await search_all(store, [one.search for one in found if one.resume < due.highest(*one.bounds)], end)
+        for one in found:
+            first = store.horizon.highest(*one.bounds)
+            if one.resume < due.highest(*one.bounds):
+                one.unread = schema.split_event(one.search.found)[0] if one.search.found else end
+            else:
+                one.unread = one.resume
+            if one.resume < first and (one.unread < first or self._is_hidden(one)):
+                one.unread = one.resume  # earlier changes than the one that was found may be gone
+            await self._examine_queue(one, first, budget)
+            await budget.pause_if_spent()
+        return found
+
+    def _begin(self, known: Subscription) -> _Progress:
+        store, source = self._replica.store, Subscription()
+        source.CopyFrom(known)
+        offset = offset_of(store, source)
+        resume = resume_revision(source, offset) or store.horizon.highest(*range_bounds(source.key, source.range_end))
+        return _Progress(source, Search.of(source, offset, resume), resume)
+
+    def _is_hidden(self, one: _Progress) -> bool:
+        store = self._replica.store
+        is_at_horizon = one.search.found and one.unread == store.horizon.highest(*one.bounds)
+        return bool(is_at_horizon) and may_hide_unread(store, one.search)
+
+    async def _examine_queue(self, one: _Progress, first: int, budget: Budget) -> None:
+        """Call this after the offset was read, since messages move from the log to the queue to the dead letters."""
+        store, name = self._replica.store, one.source.name
+        one.pending = min([one.unread, *_deferred_revisions(one.source)])
+        queue = self._ledger.queues.get(SUBSCRIPTION_QUEUE + name)
+        if queue is not None and (queue.row.waiting or queue.row.delayed or queue.running):
+            one.pending = min([one.pending, *[revision for revision, _ in await self._messages(name, budget)]])
+        one.needed = one.pending
+        if queue is not None and queue.row.dead:
+            one.needed = await oldest_dead_letter(store, name, first, one.pending, budget)
+
+    async def _messages(self, name: str, budget: Budget) -> list[tuple[int, str]]:
+        """Return the revision and the task id of each message in the queue that is still to be delivered."""
+        return [
+            (revision, delivery.item)
+            async for delivery in queued(self._replica.store, name, budget)
+            if not delivery.task.is_cancelled and (revision := message_revision(delivery.item)) is not None
+        ]
+
+    async def _record(self, found: Sequence[_Progress], due: Horizon, horizon: Horizon) -> None:
+        """Propose the checks that let the history begin at `horizon`. Raises KvError."""
+        checks: list[SubscriptionCheck] = []
+        for one in found:
+            first = horizon.highest(*one.bounds)
+            if one.pending < first:
+                await self._record_gap(one, first)
+            elif one.resume < one.unread and one.resume < due.highest(*one.bounds):
+                checks.append(_check(one, one.unread))
+            if len(checks) == ITEMS_MAX:
+                await self._propose(checks)
+                checks = []
+        if checks:
+            await self._propose(checks)
+
+    async def _record_gap(self, one: _Progress, first: int) -> None:
+        name, check = one.source.name, _check(one, max(one.unread, first))
+        check.gap.CopyFrom(Gap(first_revision=one.pending, last_revision=first - 1))
+        messages = await self._messages(name, self._replica.store.budget())
+        # The newest go first: removing the first message of a key would deliver the next one, which is pruned too.
+        pruned = [id_ for revision, id_ in sorted(messages, reverse=True) if revision < first]
+        check.pruned.extend(pruned[:ITEMS_MAX])
+        await self._propose([check])
+        log.warning(
+            "subscription missed changes that were pruned from history",
+            subscription=name,
+            first_revision=one.pending,
+            last_revision=first - 1,
+        )
+        for at in range(ITEMS_MAX, len(pruned), ITEMS_MAX):
+            more = pruned[at : at + ITEMS_MAX]
+            await self._propose([SubscriptionCheck(queue=check.queue, id=check.id, gaps=check.gaps + 1, pruned=more)])
+
+    async def _propose(self, checks: list[SubscriptionCheck]) -> None:
+        command = TaskCommand(checked=TasksChecked(checks=checks))
+        await self._replica.propose_one(Op.TASK, command.SerializeToString())
+
+
+def _deferred_revisions(source: Subscription) -> list[int]:
+    return [next_revision(key.place) for key in source.deferred]
+
+
+def _check(one: _Progress, before: int) -> SubscriptionCheck:
+    source, checked = one.source, CheckedSpan(after=one.search.offset, before_revision=before)
+    return SubscriptionCheck(queue=SUBSCRIPTION_QUEUE + source.name, id=source.id, gaps=source.gaps, checked=checked)

@@ -1,0 +1,27 @@
+"""Which changes in its range of keys a subscription wants."""
+
+import re
+from fnmatch import translate
+
+from kvstore.common.reserved import SUBSCRIPTION_KEYS
+from kvstore.common.topics import split_key
+from kvstore.mvcc.encoding import is_delete
+from kvstore.pb.history_pb2 import Change
+from kvstore.pb.tasks_pb2 import Subscription
+
+
+def pattern_of(source: Subscription) -> re.Pattern[str] | None:
+    """Return the pattern for the names of the subscribed topics, or None if the subscription reads plain keys."""
+    return re.compile(translate(source.pattern)) if source.pattern else None
+
+
+def is_wanted(pattern: re.Pattern[str] | None, key: bytes) -> bool:
+    """Offset keys are skipped, or a subscriber to all keys would see its own commits."""
+    if pattern is None:
+        return not key.startswith(SUBSCRIPTION_KEYS)
+    message = split_key(key)
+    return message is not None and pattern.fullmatch(message[0]) is not None
+
+
+def is_of_kind(kind: "Change.Kind.ValueType", event: bytes) -> bool:
+    return kind == Change.ANY or is_delete(event) == (kind == Change.DELETE)
