@@ -76,7 +76,8 @@ def _range_stream(table: AuthTable, who: Identity, request: bytes) -> KvError | 
 
 
 def _budget(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
-    changes = HistoryBudgetRequest.FromString(request).HasField("budget")
+    wanted = HistoryBudgetRequest.FromString(request)
+    changes = wanted.HasField("budget") or wanted.HasField("unread_bytes")
     return table.refuse_root(who) if changes else table.refuse_user(who)
 
 
@@ -179,6 +180,7 @@ METHODS: Final[dict[str, Rule]] = {
     "/kvstore.v1.Tasks/Subscriptions": keys,
     "/kvstore.v1.Tasks/SetSubscription": keys,
     "/kvstore.v1.Tasks/DeleteSubscription": keys,
+    "/kvstore.v1.Tasks/SkipPruned": keys,
     "/kvstore.v1.Tasks/SetOrderedSubscription": keys,
     "/kvstore.v1.Tasks/AddDeadLetter": keys,
     "/grpc.health.v1.Health/Check": anybody,

@@ -80,6 +80,7 @@ class HistoryRetention:
     )  # the time until the disk is full at the current growth rate, or None if it will not fill
     prefixes: Ages  # the maximum age by key prefix
     whole_revision: int  # the oldest revision that is retained for all keys
+    unread_size: int | None = None  # the bytes kept beyond the policy for subscriptions; None on an earlier version
 
 
 HistoryBudget = HistoryRetention  # the former name
@@ -367,6 +368,16 @@ class HistoryClient(ErasureClient):
                 budget.prefixes.add(prefix=to_bytes(prefix), age_seconds=round(own.total_seconds()))
         return await self._retention(pb.HistoryBudgetRequest(budget=budget), timeout)
 
+    async def set_unread_retention(self, size: int, *, timeout: float | None = None) -> HistoryRetention:
+        """Set how much history is kept beyond the retention policy for messages that subscriptions have not read.
+
+        size: the limit in bytes. A subscription that is further behind gets a gap. With 0, pruning never waits.
+        """
+        found = await self._retention(pb.HistoryBudgetRequest(unread_bytes=size), timeout)
+        if found.unread_size is None:
+            raise Unimplemented("the member runs an earlier version that does not keep unread messages")
+        return found
+
     history_budget = history_retention  # the former name
     set_history_budget = set_history_retention  # the former name
 
@@ -394,6 +405,7 @@ class HistoryClient(ErasureClient):
             disk_full=timedelta(seconds=found.full_seconds) if found.full_seconds else None,
             prefixes={one.prefix: timedelta(seconds=one.age_seconds) for one in budget.prefixes},
             whole_revision=found.whole_revision or found.first_revision,
+            unread_size=found.unread_bytes if found.HasField("unread_bytes") else None,
         )
 
     async def follow(

@@ -350,6 +350,7 @@ class SyncClient(Blocking[Client]):
     state_at = finding(Client.state_at, SyncPastKeys)
     history_retention = blocking(Client.history_retention)
     set_history_retention = blocking(Client.set_history_retention)
+    set_unread_retention = blocking(Client.set_unread_retention)
     history_digest = blocking(Client.history_digest)
     erase_history = blocking(Client.erase_history)
     erasures = blocking(Client.erasures)

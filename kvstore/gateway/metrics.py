@@ -190,6 +190,16 @@ class Metrics(Collector):
             "Size in bytes of the history retained after compaction. The retention policy applies to it.",
             history_bytes(store),
         )
+        yield gauge(
+            "kvstore_history_unread_bytes",
+            "Size in bytes of the history kept beyond the retention policy for subscriptions. 0 except on the leader.",
+            server.history.held_bytes,
+        )
+        yield gauge(
+            "kvstore_history_unread_limit_bytes",
+            "The limit of kvstore_history_unread_bytes, beyond which subscriptions get gaps.",
+            server.history.unread_bytes,
+        )
         yield gauge("kvstore_history_first_revision", "The oldest revision retained in history.", first_known(store))
         yield gauge(
             "kvstore_history_disk_full_seconds",

@@ -107,6 +107,7 @@ _PATHS: Final = {
         "Subscriptions": "/v3/subscriptions",
         "SetSubscription": "/v3/subscriptions/set",
         "DeleteSubscription": "/v3/subscriptions/delete",
+        "SkipPruned": "/v3/subscriptions/skip-pruned",
         "SetOrderedSubscription": "/v3/subscriptions/set/ordered",
         "AddDeadLetter": "/v3/subscriptions/deadletter",
     },

@@ -29,6 +29,12 @@ def task_metrics(ledger: Ledger, now: int) -> Iterable[Metric]:
     yield gauges("kvstore_task_wait_seconds", "Seconds that the queue's next task has been waiting.", ("queue",), waits)
     workers = {(name,): queue.listeners for name, queue in queues.items()}
     yield gauges("kvstore_task_workers", "Number of workers that take tasks from the queue.", ("queue",), workers)
+    yield counters(
+        "kvstore_subscription_gaps_total",
+        "Times that unread messages of the subscription were pruned. All members report the same value.",
+        ("subscription",),
+        {(source.name,): source.gaps for source in ledger.sources.values()},
+    )
     for metric, text, counted in (
         ("tasks_submitted", "Tasks submitted.", {(name,): queue.submitted for name, queue in queues.items()}),
         ("tasks_completed", "Tasks completed.", {(name,): queue.completed for name, queue in queues.items()}),

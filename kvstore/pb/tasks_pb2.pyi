@@ -1280,7 +1280,7 @@ class Subscription(_message.Message):
 
     @_builtins.property
     def checked(self) -> Global___CheckedSpan:
-        """missing: retention has not examined the subscription at this offset"""
+        """missing: retention has not had to examine the subscription"""
 
     @_builtins.property
     def gap(self) -> Global___Gap:

@@ -14,6 +14,7 @@ from kvstore.settings.config import ServerConfig
 from kvstore.state.applier import AppliedResult
 from kvstore.state.cluster import ClusterTable
 from kvstore.state.command import Op
+from kvstore.state.queues.tasks import Tasks
 from raft.node import Node
 
 
@@ -24,6 +25,7 @@ class Replica(Protocol):
     store: MvccStore
     cluster: ClusterTable  # the members as the store has them
     node: Node  # created after the parts, so their constructors cannot use it
+    tasks: Tasks  # likewise
     wall_clock: Callable[[], int]  # nanoseconds since 1970; it may be wrong, so decisions use `agreed_time`
 
     @property

@@ -21,6 +21,7 @@ from kvstore.services.maintenance import MaintenanceService
 from kvstore.services.peers import PeersService
 from kvstore.services.permissions import is_only_learner
 from kvstore.services.queues.dispatch import Dispatchers
+from kvstore.services.queues.gaps import GapService
 from kvstore.services.queues.jobs import MemberJobs
 from kvstore.services.queues.subscriptions import SubscriptionService
 from kvstore.services.queues.tasks import TaskService
@@ -85,6 +86,7 @@ def register(rpc: RpcServer, server: KvServer) -> Services:
     tasks.register(rpc)
     subscriptions = SubscriptionService(server, tasks)
     subscriptions.register(rpc)
+    GapService(server, tasks).register(rpc)
     rpc.add_servicer(rpc_pb2_grpc.add_ClusterServicer_to_server, _make(ClusterService, server))
     rpc.add_servicer(rpc_pb2_grpc.add_MaintenanceServicer_to_server, _make(MaintenanceService, server))
     rpc.add_servicer(peer_pb2_grpc.add_PeersServicer_to_server, _make(PeersService, server))

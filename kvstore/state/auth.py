@@ -39,7 +39,11 @@ def _members(_: AuthTable, __: Identity, ___: Request) -> None:
 
 
 def _history(table: AuthTable, who: Identity, request: Request) -> KvError | None:
-    is_operators = request.history.WhichOneof("op") in ("budget", "erase")  # the leader prunes by itself
+    is_operators = request.history.WhichOneof("op") in (
+        "budget",
+        "unread_bytes",
+        "erase",
+    )  # the leader prunes by itself
     return table.refuse_root(who) if is_operators else None
 
 

@@ -21,6 +21,8 @@ def apply_history(group: WriteGroup, command: HistoryCommand, user: str = "") ->
     state = history_state(group.get_cluster_row(schema.HISTORY))
     if command.HasField("budget"):
         state.budget.CopyFrom(command.budget)
+    elif command.HasField("unread_bytes"):
+        state.unread_bytes = command.unread_bytes
     else:
         # Never prune revisions that clients can still read, whatever the leader proposed.
         wanted = Horizon.decode(command.forget_by_key, command.forget).capped(group.compact_revision)

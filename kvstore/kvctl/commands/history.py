@@ -361,11 +361,17 @@ async def history_retention(
         ),
     ] = None,
     none: Annotated[bool, typer.Option("--none", help="Keep all history.")] = False,
+    unread_size: Annotated[
+        str,
+        typer.Option(
+            metavar="BYTES", help="Keep up to this much more history for messages that subscriptions have not read."
+        ),
+    ] = "",
 ) -> None:
     """Show or set the history retention policy, and show how much history is stored.
 
     The policy applies only to compacted revisions. They are pruned permanently on all members, oldest first. Setting
-    any option replaces the whole policy.
+    any option replaces the whole policy, except for --unread-size, which is set on its own.
 
     Examples:
 
@@ -378,13 +384,13 @@ async def history_retention(
     session.simple_or_json("history retention")
     if none and (size or age or prefix):
         raise usage("history retention: --none cannot be combined with other options")
+    limits = None if not size else parse_size(size), None if not age else parse_age(age)
+    prefixes = _parse_prefixes(prefix or [])
     async with session.client() as client:
+        if unread_size:
+            await client.set_unread_retention(parse_size(unread_size, "--unread-size"))
         if size or age or prefix or none:
-            found = await client.set_history_retention(
-                None if not size else parse_size(size),
-                None if not age else parse_age(age),
-                prefixes=_parse_prefixes(prefix or []),
-            )
+            found = await client.set_history_retention(*limits, prefixes=prefixes)
         else:
             found = await client.history_retention()
     if session.write_out is WriteOut.JSON:
@@ -397,6 +403,7 @@ async def history_retention(
                     for key, own in found.prefixes.items()
                 ],
                 "whole_revision": found.whole_revision,
+                "unread_size": found.unread_size,
                 "is_default": found.is_default,
                 "bytes": found.bytes,
                 "first_revision": found.first_revision,
@@ -413,15 +420,17 @@ async def history_retention(
     if found.whole_revision > found.first_revision:
         write(f"  the history of some keys begins later, at revision {found.whole_revision} at most")
     write(f"this member's store takes {shown_size(found.disk_bytes)} on disk")
+    if found.unread_size is not None:
+        write(f"subscriptions can keep {shown_size(found.unread_size)} more for their unread messages")
     if found.disk_full is not None:
         write(f"its disk will be full in about {_age_text(found.disk_full)}; set a retention policy: --size 10GB")
 
 
-def parse_size(text: str) -> int:
+def parse_size(text: str, what: str = "--size") -> int:
     """Parse a size such as 10GB or 500MiB into bytes. Raises Failure."""
     found = _SIZE.fullmatch(text.strip())
     if found is None:
-        raise usage(f"--size must be a size such as 10GB or 500MiB, not {text!r}")
+        raise usage(f"{what} must be a size such as 10GB or 500MiB, not {text!r}")
     return int(float(found[1]) * (1024 if found[3] else 1000) ** " kmgt".index(found[2].lower() or " "))
 
 

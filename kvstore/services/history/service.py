@@ -133,6 +133,9 @@ class HistoryService(HistoryServicer):
 
     async def Budget(self, request: pb.HistoryBudgetRequest, context: Any) -> pb.HistoryBudgetResponse:
         server, store = self._server, self._server.store
+        if request.HasField("unread_bytes"):
+            who = identify(server, context)
+            await server.history.set_unread_bytes(request.unread_bytes, who.user, who.revision)
         if request.HasField("budget"):
             who = identify(server, context)
             await server.history.set(request.budget, who.user, who.revision)
@@ -149,6 +152,7 @@ class HistoryService(HistoryServicer):
             first_time=time_of(store, first),
             disk_bytes=store.engine.size_bytes(),
             full_seconds=server.history.full_seconds(),
+            unread_bytes=server.history.unread_bytes,
         )
 
     async def Digest(self, request: pb.HistoryDigestRequest, context: Any) -> pb.HistoryDigestResponse:

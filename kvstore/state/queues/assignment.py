@@ -204,6 +204,11 @@ class Ledger:
         delivery.is_behind = True
         self.write(delivery)
 
+    def last_in_line(self, order: bytes) -> str | None:
+        """Return the last unfinished item with this ordering key, if there is one."""
+        last = self._rows.get(_LAST + order)
+        return None if last is None else last.decode()
+
     def next_turn(self, gone: Delivery) -> Delivery | None:
         """Return the successor of a finished item with an ordering key. The caller offers or withdraws it."""
         if not gone.next:

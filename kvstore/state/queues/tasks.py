@@ -2,6 +2,7 @@
 
     submission.py   submit, cancel and retry tasks
     dispatch.py     the messages of consumer groups
+    gaps.py         what retention does to subscriptions
     attempts.py     the commands of workers
     timers.py       delays, timeouts and schedules that are due
     lifecycle.py    the transitions of a task, which these three share
@@ -28,7 +29,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskSetScheduleRequest,
 )
 from kvstore.state.command import UnknownRequest
-from kvstore.state.queues import attempts, dispatch, submission, timers
+from kvstore.state.queues import attempts, dispatch, gaps, submission, timers
 from kvstore.state.queues.lifecycle import Lifecycle
 from kvstore.state.queues.limits import check_room
 from kvstore.state.queues.permissions import refuse, refuse_guarded
@@ -125,7 +126,7 @@ class Tasks:
         if request.HasField("time"):
             return timers.change_time(tasks, group, request.time)
         kind = command.WhichOneof("command")
-        if kind not in ("due", "mark", "feed"):
+        if kind not in ("due", "mark", "feed", "checked"):
             self._check(group, command, who)
         body: bytes | KvError | None = None
         if kind == "submit":
@@ -186,6 +187,7 @@ _STEPS: Final[dict[str, Callable[[Lifecycle, Any, int], bytes | None]]] = {
     "cancel": submission.cancel,
     "retry": submission.retry,
     "feed": dispatch.dispatch,
+    "checked": gaps.apply_checks,
     "set_queue": _set_queue,
     "set_schedule": _set_schedule,
     "delete_schedule": _delete_schedule,

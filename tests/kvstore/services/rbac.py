@@ -565,6 +565,12 @@ def task_cases() -> list[Case]:
         case("SetSubscription", "of own keys", (move, point("r", b"k1")), of_keys(b"k1")),
         case("SetSubscription", "of foreign keys", (move, point("r", b"zz")), of_keys(b"zz")),
         Case("/kvstore.v1.Tasks/DeleteSubscription", "", (move,), delete_subscription),
+        case(
+            "SkipPruned",
+            "nobody's",
+            (point("r", b"kvstore/subscriptions/nobody"), point("w", b"kvstore/subscriptions/nobody")),
+            tasks.TaskSkipPrunedRequest(name="nobody"),
+        ),
         Case(
             "/kvstore.v1.Tasks/Work",
             "of foreign keys",
