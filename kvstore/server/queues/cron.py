@@ -29,12 +29,13 @@ def too_long(schedule: TaskSchedule) -> str:
 def first_time(wanted: TaskSchedule, stored: TaskSchedule | None, now_ms: int, offset_ms: int) -> int:
     """Return the next time of a schedule that is being set. Raises KvError if the schedule is invalid.
 
-    Programs set their schedules at each start, which must not cancel a run that is due and has not been made yet.
+    Programs set their schedules at each start, which must neither cancel a run that is due nor postpone the next one.
     """
     following = next_time(wanted, now_ms, offset_ms)
-    if stored is not None and 0 < stored.next_ms <= now_ms and _calendar(stored) == _calendar(wanted):
-        return stored.next_ms
-    return following
+    _zone(wanted.time_zone)  # an interval does not use it, but a mistake is still reported
+    if stored is None or not stored.next_ms or _calendar(stored) != _calendar(wanted):
+        return following
+    return min(stored.next_ms, following) if wanted.every_ms or stored.next_ms <= now_ms else following
 
 
 def _calendar(schedule: TaskSchedule) -> tuple[str, str, int]:
@@ -70,10 +71,7 @@ def _next_interval(schedule: TaskSchedule, after_ms: int) -> int:
 def _next_cron(schedule: TaskSchedule, after_ms: int) -> int:
     if len(schedule.cron.split()) != 5:
         raise _bad(f"cron needs five fields (minute hour day month weekday), not {schedule.cron!r}")
-    try:
-        zone = ZoneInfo(schedule.time_zone or "UTC")
-    except Exception:  # the name is used as a path and as a module, so there is no short list of errors
-        raise _bad(f"unknown time zone {schedule.time_zone!r}; use a name such as Europe/Berlin") from None
+    zone = _zone(schedule.time_zone)
     try:
         moments = CronSim(schedule.cron, datetime.fromtimestamp(after_ms // 1000, UTC).astimezone(zone))
         # In the hour that repeats in autumn, a fixed time of day means its first occurrence, which may be over.
@@ -84,6 +82,13 @@ def _next_cron(schedule: TaskSchedule, after_ms: int) -> int:
         raise _bad(f"cron {schedule.cron!r} never matches in the next 50 years") from None
     except Exception:  # the parser lets errors of Python through for some malformed lines
         raise _bad(f"cron {schedule.cron!r} is invalid") from None
+
+
+def _zone(name: str) -> ZoneInfo:
+    try:
+        return ZoneInfo(name or "UTC")
+    except Exception:  # the name is used as a path and as a module, so there is no short list of errors
+        raise _bad(f"unknown time zone {name!r}; use a name such as Europe/Berlin") from None
 
 
 def _bad(text: str) -> KvError:

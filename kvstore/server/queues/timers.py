@@ -9,10 +9,12 @@ import structlog
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.time_corrections import read_offset
+from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.pb.tasks_pb2 import TaskCommand, TasksDue
 from kvstore.server.queues.cron import next_time, too_long
 from kvstore.server.replica import Replica
 from kvstore.server.requests.proposal import Proposal
+from kvstore.state.alarms import raised
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
 from kvstore.state.queues import schedules
@@ -71,6 +73,8 @@ class TaskClock:
                 due.next[name] = self._next_time(name, now // MILLISECOND)
                 if self._replica.now() >= deadline:
                     break
+        if due.next and self._replica.store.feature_level >= schema.LEVEL_DELIVERY:
+            due.is_full = AlarmType.NOSPACE in raised(self._replica.store)
         self._has_more = len(timers) == TIMERS_MAX or len(due.timers) < len(timers)
         return due
 

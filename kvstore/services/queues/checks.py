@@ -28,7 +28,9 @@ from kvstore.state.checks import check_all_ops, check_txn
 from kvstore.state.queues.assignment import Ledger
 from kvstore.state.queues.limits import check_room
 from kvstore.state.queues.permissions import refuse_guarded
+from kvstore.state.queues.reads import queue_of
 from kvstore.state.queues.rows import TaskRows
+from kvstore.state.queues.submission import unknown_tasks
 from kvstore.state.queues.subscriptions import is_subscription
 
 DEFAULT_QUEUE: Final = "default"
@@ -74,7 +76,10 @@ def check_id(id_: str) -> None:
 
 
 def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Identity) -> None:
-    """Make the checks that apply lacks below LEVEL_GUARDED, on this member's state. Raises KvError."""
+    """Make the checks that apply lacks at lower feature levels, on this member's state. Raises KvError."""
+    if store.feature_level >= schema.LEVEL_DELIVERY:
+        return
+    _check_not_dropped(TaskRows(store), command.submit.tasks)
     if store.feature_level < schema.LEVEL_GUARDED:
         rows = TaskRows(store)
         refused = refuse_guarded(store.auth, command, who, rows, ledger) if store.auth.enabled else None
@@ -83,8 +88,18 @@ def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Ide
         check_room(command, rows, ledger)
 
 
+def _check_not_dropped(rows: TaskRows, tasks: Sequence[Task]) -> None:
+    """Below LEVEL_DELIVERY, apply takes a request for a retry if its first id is known, and drops its new tasks."""
+    is_repeated = len(tasks) > 1 and queue_of(rows, tasks[0].id) == tasks[0].queue
+    if is_repeated and any(not task.unique_key for task in unknown_tasks(rows, tasks)):
+        raise KvError(
+            Code.FAILED_PRECONDITION,
+            f"kvstore: the task {tasks[0].id} exists; until all members are upgraded, submit new tasks without it",
+        )
+
+
 def fill_in(tasks: Sequence[Task]) -> None:
-    """Put into new tasks what their client has left out. Raises KvError where one makes no sense."""
+    """Validate new tasks and fill in their defaults. Raises KvError."""
     if len(tasks) > TASKS_MAX:
         raise bad_request(f"{len(tasks)} tasks in one request; at most {TASKS_MAX} are allowed")
     for task in tasks:
@@ -106,6 +121,8 @@ def fill_in(tasks: Sequence[Task]) -> None:
             raise bad_request(
                 "a task of a group cannot have a unique key: if it were skipped, the group would never complete"
             )
+        if task.then == task.id:
+            raise bad_request(f"the task {task.id} cannot wait for itself")
         if task.waits_for > GROUP_MAX:
             raise bad_request(f"a task can wait for at most {GROUP_MAX} others, not {task.waits_for}")
         if task.priority > 255:
@@ -118,7 +135,7 @@ def fill_in(tasks: Sequence[Task]) -> None:
 
 
 def fill_in_schedule(schedule: TaskSchedule) -> None:
-    """The same for a schedule. Raises KvError."""
+    """Validate a schedule and fill in its defaults. Raises KvError."""
     schedule.DiscardUnknownFields()
     check_name("the name of a schedule", schedule.name)
     if schedule.name.startswith(QUALIFIED_ID):  # the ids of its tasks begin with its name
@@ -148,10 +165,23 @@ def check_work(request: TaskWorkRequest) -> None:
 
 
 def check_submit(max_ops: int, request: TaskSubmitRequest) -> None:
-    if not request.tasks:
+    if not (request.tasks or request.part.offset):
         raise bad_request("the request has no task; use KV.Txn to change only keys")
     fill_in(request.tasks)
     check_txn(request.txn, max_ops)
+    if request.HasField("part"):
+        _check_part(request)
+
+
+def _check_part(request: TaskSubmitRequest) -> None:
+    check_name("part.group", request.part.group)
+    members = list(request.tasks)
+    if not request.part.offset:
+        final = members.pop(0)
+        if not final.waits_for or final.then:
+            raise bad_request("the first part of a group must begin with its final task, which is in no other group")
+    if request.HasField("txn") or any(task.waits_for for task in members):
+        raise bad_request("a part of a group cannot have a transaction or the final task of another group")
 
 
 def check_complete(max_ops: int, request: TaskCompleteRequest) -> None:

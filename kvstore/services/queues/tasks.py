@@ -40,6 +40,7 @@ from kvstore.services.queues.checks import (
     txns_of,
 )
 from kvstore.services.queues.cursors import Cursors
+from kvstore.services.queues.space import admit
 from kvstore.services.queues.workers import Workers
 from kvstore.services.txn_screen import TxnScreen
 from kvstore.state.applier import AppliedResult, Result
@@ -53,7 +54,6 @@ from kvstore.state.queues.schedules import list_schedules, read_schedule
 from kvstore.state.queues.submission import NO_TASK
 from kvstore.state.queues.tasks import TaskEvents
 from kvstore.state.queues.timer_rows import MILLISECOND
-from kvstore.state.quota import task_cost
 
 log = structlog.get_logger(__name__)
 
@@ -136,8 +136,7 @@ class TaskService:
         self, name: str, parse: Callable[[bytes], Any], check_: Callable[[Any], None], calls: list[Call]
     ) -> None:
         good = parsed(calls, parse, check_)
-        if self._server.quota.tight:
-            good = self._server.quota.admit(good, lambda request: sum(map(task_cost, _commands(name, request))))
+        good = admit(self._server, good, partial(_commands, name))
         propose = partial(self._propose_admitted, name)
         propose(self._screen.admit(self._delete_limit.admit(good, _deletes), _costly_txns, propose))
 
@@ -350,7 +349,7 @@ class Completions:
 
 
 def _commands(name: str, request: Any) -> list[pb.TaskCommand]:
-    """What it puts into the log."""
+    """Return the commands that a request puts into the log."""
     if isinstance(request, pb.TaskCompleteManyRequest):
         return [pb.TaskCommand(complete=attempt) for attempt in request.attempts]
     return [pb.TaskCommand(**{name: request})]

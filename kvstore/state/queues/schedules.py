@@ -85,7 +85,7 @@ class Schedules:
         return schedule, task
 
     def made(self, schedule: TaskSchedule, id_: str, task: Task, totals: LedgerTotals, number: int) -> None:
-        """Record a run. `id_` is the id of the new task, or of the one it would overlap. `number` is for the timer."""
+        """Record a run, which was skipped unless `id_` is the id of `task`. `number` identifies the next timer."""
         if id_ == task.id:
             schedule.last_id = id_
         else:

@@ -1,5 +1,10 @@
-"""The commands that add tasks to a queue or take them back: submit, cancel and retry."""
+"""The commands that add tasks to a queue or take them back: submit, cancel and retry.
 
+r DIGEST                                   a receipt: a request with these task ids has run its transaction
+"""
+
+from collections.abc import Sequence
+from hashlib import blake2b
 from typing import Final
 
 from kvstore.errors import Code, KvError
@@ -10,6 +15,7 @@ from kvstore.pb.tasks_pb2 import (
     DONE,
     FAILED,
     RUNNING,
+    Task,
     TaskCancelRequest,
     TaskCancelResponse,
     TaskRetryRequest,
@@ -18,31 +24,99 @@ from kvstore.pb.tasks_pb2 import (
 )
 from kvstore.state.queues.ids import isolate
 from kvstore.state.queues.lifecycle import Lifecycle, new_delivery, unique_row
-from kvstore.state.queues.reads import read_end, read_options, read_task
-from kvstore.state.queues.subscriptions import (
-    is_subscription,
-)
+from kvstore.state.queues.reads import TASKS, read_end, read_options, read_task
+from kvstore.state.queues.rows import TaskRows
+from kvstore.state.queues.staging import PART_LOST, submit_part
+from kvstore.state.queues.subscriptions import is_subscription
+from kvstore.state.queues.timer_rows import MILLISECOND, RECEIPT
 from kvstore.state.queues.txns import run_txn, with_txn
 
 NO_TASK: Final = KvError(Code.NOT_FOUND, "kvstore: there is no such task")
 NOT_RETRYABLE: Final = KvError(
     Code.FAILED_PRECONDITION, "kvstore: only a task that has failed or was cancelled can be retried"
 )
+GROUP_TAKEN: Final = KvError(
+    Code.FAILED_PRECONDITION,
+    "kvstore: a task of the new group has the id of an existing task, so it would never complete",
+)
+RECEIPT_MS: Final = 600_000  # longer than clients retry a request
+
+_RECEIPTS: Final = b"r"
 
 
-async def submit(tasks: Lifecycle, group: WriteGroup, wanted: TaskSubmitRequest, answer: bool) -> bytes | KvError:
-    if tasks.isolates(group):
+async def submit(
+    tasks: Lifecycle, group: WriteGroup, wanted: TaskSubmitRequest, answer: bool, user: str = ""
+) -> bytes | KvError:
+    isolates, now = tasks.isolates(group), group.entry_time
+    if tasks.has_delivery and wanted.HasField("part"):
+        response = submit_part(tasks, wanted, user, isolates, now)
+        if response is not None:
+            return response
+        if not tasks.is_known(wanted.tasks[0].then):  # otherwise the group was begun at a lower feature level
+            raise PART_LOST.fresh()
+    if isolates:
         isolate(tasks.rows, wanted.tasks)
-    if wanted.tasks and tasks.is_known(wanted.tasks[0].id):
-        ids = [task.id for task in wanted.tasks]
-        return TaskSubmitResponse(ids=ids, repeated=True).SerializeToString()
-    if wanted.HasField("txn") and any(map(tasks.unique_key_owner, wanted.tasks)):
+    new = _new_tasks(tasks, wanted)
+    if wanted.tasks and not new:
+        return TaskSubmitResponse(ids=_repeated_ids(tasks, wanted.tasks), repeated=True).SerializeToString()
+    if wanted.HasField("txn") and any(map(tasks.unique_key_owner, new)):
         # The task would not be created, so a retry of this request would go unrecognised and write the keys again.
         return TaskSubmitResponse(txn=TxnResponse()).SerializeToString()
-    tasks.groups.check(wanted.tasks)
+    tasks.groups.check(new)
+    if len(new) < len(wanted.tasks):
+        finals = {task.id for task in new if task.waits_for}
+        if any(task.then in finals and tasks.is_known(task.id) for task in wanted.tasks):
+            raise GROUP_TAKEN.fresh()
     succeeded, done = await run_txn(group, wanted, answer)
-    ids = tasks.create_all(wanted.tasks, group.entry_time) if succeeded else []
+    ids = tasks.create_all(wanted.tasks, now) if succeeded else []
+    if succeeded and tasks.has_delivery and (receipt := _receipt(wanted)):
+        tasks.rows.put(_RECEIPTS + receipt.encode(), b"")
+        tasks.set_timer(now + RECEIPT_MS * MILLISECOND, RECEIPT, receipt)
     return with_txn(TaskSubmitResponse(ids=ids), done)
+
+
+def _new_tasks(tasks: Lifecycle, wanted: TaskSubmitRequest) -> Sequence[Task]:
+    """Return the tasks that the request adds. There are none if it is a retry of a request that was applied."""
+    if not tasks.has_delivery:
+        return [] if wanted.tasks and tasks.is_known(wanted.tasks[0].id) else wanted.tasks
+    new = unknown_tasks(tasks.rows, wanted.tasks)
+    receipt = _receipt(wanted)
+    has_receipt = receipt and tasks.rows.get(_RECEIPTS + receipt.encode()) is not None
+    return [] if has_receipt and any(tasks.is_known(task.id) for task in wanted.tasks) else new
+
+
+def unknown_tasks(rows: TaskRows, wanted: Sequence[Task]) -> list[Task]:
+    """Return the tasks whose ids are new, except those that share a unique key with an earlier one of `wanted`."""
+    firsts = _first_by_unique_key(wanted)
+    return [
+        task
+        for task in wanted
+        if rows.get(TASKS + task.id.encode()) is None and firsts.get((task.queue, task.unique_key), task.id) == task.id
+    ]
+
+
+def _first_by_unique_key(wanted: Sequence[Task]) -> dict[tuple[str, str], str]:
+    return {(task.queue, task.unique_key): task.id for task in reversed(wanted) if task.unique_key}
+
+
+def _repeated_ids(tasks: Lifecycle, wanted: Sequence[Task]) -> list[str]:
+    firsts = _first_by_unique_key(wanted) if tasks.has_delivery else {}
+    return [one.id if tasks.is_known(one.id) else firsts.get((one.queue, one.unique_key), one.id) for one in wanted]
+
+
+def _receipt(wanted: TaskSubmitRequest) -> str:
+    """Return the name of the request's receipt, or "" if it needs none.
+
+    If one of its tasks is deleted soon, a retry looks like a new request with some known ids. Only a receipt then keeps
+    the transaction from running twice.
+    """
+    if len(wanted.tasks) > 1 and wanted.HasField("txn") and any(0 < one.keep_ms < RECEIPT_MS for one in wanted.tasks):
+        return blake2b("\0".join([task.id for task in wanted.tasks]).encode(), digest_size=16).hexdigest()
+    return ""
+
+
+def delete_receipt(tasks: Lifecycle, receipt: str, _now: int) -> None:
+    tasks.rows.put(_RECEIPTS + receipt.encode(), None)
 
 
 def cancel(tasks: Lifecycle, wanted: TaskCancelRequest, now: int) -> bytes:

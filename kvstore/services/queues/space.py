@@ -1,0 +1,50 @@
+"""Admits task requests against the quota.
+
+Whatever adds work is refused when the store is full: new tasks, follow-up tasks, writes and larger schedules. A result
+counts once it is stored but is never refused, so that workers can drain a full cluster.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+from kvstore.errors import NO_SPACE
+from kvstore.pb.rpc_pb2 import AlarmType
+from kvstore.pb.tasks_pb2 import TaskCommand, TaskSchedule
+from kvstore.rpc.server.base import Call
+from kvstore.server.server import KvServer
+from kvstore.state.queues.lifecycle import TASK_BYTES
+from kvstore.state.queues.rows import TaskRows
+from kvstore.state.queues.schedules import read_schedule
+from kvstore.state.quota import task_cost
+
+
+def admit(
+    server: KvServer, calls: list[tuple[Call, Any]], commands: Callable[[Any], list[TaskCommand]]
+) -> list[tuple[Call, Any]]:
+    """Return the calls that fit, and refuse the others. `commands` returns what a request puts into the log."""
+
+    def cost(request: Any) -> int:
+        return sum([_cost(server, command) for command in commands(request)])
+
+    # Apply knows only `task_cost`, so the alarm is obeyed here too.
+    if server.alarms.active and any(one.alarm == AlarmType.NOSPACE for one in server.alarms.active):
+        free = []
+        for call, request in calls:
+            if cost(request):
+                call.fail(NO_SPACE)
+            else:
+                free.append((call, request))
+        return free
+    return server.quota.admit(calls, cost) if server.quota.tight else calls
+
+
+def _cost(server: KvServer, command: TaskCommand) -> int:
+    if command.HasField("set_schedule"):
+        return _growth(server, command.set_schedule.schedule)
+    return task_cost(command) + sum([TASK_BYTES + task.ByteSize() for task in command.complete.tasks])
+
+
+def _growth(server: KvServer, wanted: TaskSchedule) -> int:
+    """Programs set their schedules at each start, and operators pause them, which must work in a full store."""
+    stored = read_schedule(TaskRows(server.store), wanted.name)
+    return wanted.ByteSize() if stored is None else max(0, wanted.task.ByteSize() - stored.task.ByteSize())
