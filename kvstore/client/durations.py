@@ -10,7 +10,6 @@ from kvstore.client.errors import InvalidRequest
 Duration: TypeAlias = float | timedelta  # a number is in seconds
 
 DURATION_SECONDS_MAX: Final = 100 * 365 * 86400
-TIME_SECONDS_MAX: Final = 2 * DURATION_SECONDS_MAX
 
 
 class InvalidOption(InvalidRequest, ValueError, TypeError):
@@ -30,8 +29,8 @@ def time_ms(option: str, value: object) -> int:
     if isinstance(value, datetime) and value.utcoffset() is None:
         raise InvalidOption(f"{option} must have a time zone, such as tzinfo=UTC, but is {value!r}")
     seconds = value.timestamp() if isinstance(value, datetime) else _number(value)
-    if seconds is None or not 0 <= seconds <= TIME_SECONDS_MAX:
-        raise InvalidOption(f"{option} must be a datetime or Unix time in seconds, from 1970 to 2169, not {value!r}")
+    if seconds is None or not 0 <= seconds <= DURATION_SECONDS_MAX:
+        raise InvalidOption(f"{option} must be a datetime or Unix time in seconds, from 1970 to 2069, not {value!r}")
     return round(1000 * seconds)
 
 

@@ -10,11 +10,14 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, final
 
 from kvstore.client.calls import Calls
+from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.endpoints import EndpointPool
 from kvstore.client.errors import PreconditionFailed, Unavailable, Unimplemented, from_status
+from kvstore.client.task_groups import PART_TASKS, submit_in_parts
 from kvstore.client.types import TxnResult
 from kvstore.client.work import WorkStream
 from kvstore.errors import APPLIED, Code
@@ -201,12 +204,32 @@ class TaskCalls:
     async def submit(
         self, tasks: Sequence[Task], txn: TxnRequest | None = None, *, timeout: float | None = None
     ) -> Submitted:
-        """Submit tasks, atomically with `txn` if one is given. Tasks without an id are given one."""
+        """Submit up to 1,000 tasks, atomically with `txn` if one is given. Tasks without an id are given one.
+
+        Tasks whose ids are known are skipped. If all are known, the request counts as a retry and `txn` does not run.
+        """
         for task in tasks:
             task.id = task.id or new_id()
         request = pb.TaskSubmitRequest(tasks=tasks, txn=txn)
         response = await self._write(lambda e: e.tasks.Submit, request, timeout)
         return Submitted(tuple(response.ids), response.repeated, _txn(response))
+
+    async def submit_group(
+        self, tasks: Sequence[Task], last: Task, *, part_tasks: int = PART_TASKS, timeout: float | None = None
+    ) -> str:
+        """Submit `tasks` and the final task `last`, which waits for them, all or none. Returns the id of `last`.
+
+        part_tasks: the maximum number of tasks in one request. `timeout` applies to each request.
+        """
+        if any(task.unique_key for task in (last, *tasks)):
+            raise InvalidOption("a task of a group cannot have a unique key: if it were skipped, the group would hang")
+        last.id, last.waits_for = last.id or new_id(), len(tasks)
+        for task in tasks:
+            task.id, task.then = task.id or new_id(), last.id
+        if len({task.id for task in (last, *tasks)}) <= len(tasks):
+            raise InvalidOption("two tasks of the group have the same id")
+        send = partial(self._write, lambda e: e.tasks.Submit, timeout=timeout)
+        return await submit_in_parts(send, [last, *tasks], part_tasks)
 
     async def complete(
         self,
@@ -327,6 +350,8 @@ class TaskCalls:
         timeout: float | None = None,
     ) -> None:
         """Pause a queue or change its limits. A limit of 0 means no limit, and omitted settings are unchanged."""
+        if concurrency is not None and not (isinstance(concurrency, int) and 0 <= concurrency < 2**32):
+            raise InvalidOption(f"concurrency must be a whole number of tasks, or 0 for no limit, not {concurrency!r}")
         request = pb.TaskSetQueueRequest(name=name, paused=paused, concurrency=concurrency, rate=rate)
         await self._write(lambda e: e.tasks.SetQueue, request, timeout)
 
@@ -347,22 +372,30 @@ class TaskCalls:
         task: Task,
         *,
         cron: str = "",
-        every: float = 0,
+        every: Duration = 0,
         time_zone: str = "",
         paused: bool = False,
         may_overlap: bool = False,
         timeout: float | None = None,
     ) -> None:
-        """Create or replace a schedule that submits `task` repeatedly.
+        """Create or replace a schedule that submits `task` repeatedly. An unchanged schedule keeps its next time.
 
         cron, time_zone: a cron expression (minute hour day month weekday) and its time zone, by default UTC.
-        every: an interval in seconds, instead of `cron`.
+        every: an interval in seconds or as a `timedelta`, instead of `cron`.
         may_overlap: submit the task even if the previous run has not finished.
         """
+        if not isinstance(task, Task):
+            raise InvalidOption(f"task must be a Task, such as report.task('sales'), not {task!r:.200}")
+        for option, text in (("name", name), ("cron", cron), ("time_zone", time_zone)):
+            if not isinstance(text, str | None):
+                raise InvalidOption(f"{option} must be text, not {text!r}")
+        for option, flag in (("paused", paused), ("may_overlap", may_overlap)):
+            if flag not in (True, False, None):
+                raise InvalidOption(f"{option} must be True or False, not {flag!r}")
         schedule = pb.TaskSchedule(
             name=name,
             cron=cron,
-            every_ms=round(every * 1000),
+            every_ms=duration_ms("every", every),
             time_zone=time_zone,
             task=task,
             paused=paused,

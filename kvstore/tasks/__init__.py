@@ -15,10 +15,13 @@
 made through `current()` are committed exactly once.
 """
 
-from kvstore.tasks.app import App, Handle
+from kvstore.client.durations import InvalidOption
+from kvstore.tasks.app import App
 from kvstore.tasks.change import Attempt, Change, current
 from kvstore.tasks.errors import NonRetryable, Retry, TaskCancelled, TaskFailed
 from kvstore.tasks.function import TaskFunction
+from kvstore.tasks.handle import Handle
+from kvstore.tasks.inline import InlineAttempt
 from kvstore.tasks.sync import SyncApp
 from kvstore.tasks.worker import Worker
 
@@ -27,6 +30,8 @@ __all__ = [
     "Attempt",
     "Change",
     "Handle",
+    "InlineAttempt",
+    "InvalidOption",
     "NonRetryable",
     "Retry",
     "SyncApp",

@@ -1,29 +1,47 @@
-"""App, which registers task functions and submits tasks, and Handle, which tracks a submitted task."""
+"""App, which registers task functions and submits tasks."""
 
-import asyncio
+import inspect
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
+from copy import copy
+from datetime import timedelta
 from types import TracebackType
-from typing import Any, Final, Generic, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, cast, final, overload
+from typing import Any, Final, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, final, overload
 
 from kvstore import rpc
 from kvstore.client.client import Client
-from kvstore.client.errors import DeadlineExceeded
-from kvstore.client.tasks import TaskInfo
+from kvstore.client.durations import Duration, InvalidOption
+from kvstore.client.task_groups import PART_TASKS
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.change import Change
-from kvstore.tasks.errors import TaskCancelled as TaskCancelled
-from kvstore.tasks.errors import TaskFailed as TaskFailed
-from kvstore.tasks.function import TaskFunction, TaskOptions
+from kvstore.tasks.connections import Connections
+from kvstore.tasks.errors import TaskCancelled, TaskFailed
+from kvstore.tasks.function import BY_KEYWORD, TaskFunction, given, given_function
+from kvstore.tasks.handle import Handle
 from kvstore.tasks.hooks import Hook, Hooks, is_async
+from kvstore.tasks.options import TaskOptions
+
+# Programs also import Handle and the exceptions from here.
+__all__ = [
+    "App",
+    "ClientOptions",
+    "Handle",
+    "P",
+    "R",
+    "ScheduleOptions",
+    "TaskCancelled",
+    "TaskDecorator",
+    "TaskFailed",
+    "Transaction",
+    "group_task_id",
+]
 
 P = ParamSpec("P")
 R = TypeVar("R")
 H = TypeVar("H", bound=Hook)
 
-POLL_SECONDS: Final = 30.0  # the timeout of each request for a result
-GROUP_TASKS: Final = 500  # tasks of a group per request
+GROUP_TASKS: Final = PART_TASKS  # tasks of a group per request
 
 
 def group_task_id(last_id: str, number: int) -> str:
@@ -34,7 +52,7 @@ def group_task_id(last_id: str, number: int) -> str:
 class ClientOptions(TypedDict, total=False):
     """The options that `App` passes to `Client`."""
 
-    timeout: float
+    timeout: Duration
     tls: rpc.ChannelTls | None
     user: str
     password: str
@@ -44,48 +62,10 @@ class ScheduleOptions(TypedDict, total=False):
     """The options of `App.schedule`. Give either `cron` or `every`."""
 
     cron: str  # a cron expression: minute hour day month weekday
-    every: float  # an interval in seconds
+    every: Duration  # an interval, in seconds or as a `timedelta`
     time_zone: str  # the time zone of `cron`; the default is UTC
     paused: bool  # create the schedule without starting it
     may_overlap: bool  # submit the task even if the previous run has not finished
-
-
-@final
-class Handle(Generic[R]):
-    """A reference to a submitted task."""
-
-    def __init__(self, client: Client, id_: str) -> None:
-        self._client = client
-        self.id = id_
-
-    async def result(self, timeout: float | None = None) -> R:
-        """Wait up to `timeout` seconds for the task to finish, and return its result.
-
-        Raises `TaskFailed`, `TaskCancelled` or `TimeoutError`. It may also raise `Unavailable` during a cluster outage;
-        the task is unaffected, so call it again.
-        """
-        async with asyncio.timeout(timeout):
-            while True:
-                try:
-                    info = await self._client.tasks.get(self.id, wait=True, timeout=POLL_SECONDS)
-                except DeadlineExceeded:
-                    continue
-                if info.state not in ("done", "failed", "cancelled"):
-                    continue
-                if info.state == "failed":
-                    raise TaskFailed(info.error)
-                if info.state == "cancelled":
-                    raise TaskCancelled(self.id)
-                found: Any = json.loads(info.result) if info.result else None
-                return cast(R, found)
-
-    async def info(self) -> TaskInfo:
-        """Return the task's current state."""
-        return await self._client.tasks.get(self.id)
-
-    async def cancel(self) -> str:
-        """Cancel the task and return its state, which stays "running" until its worker has stopped it."""
-        return await self._client.tasks.cancel(self.id)
 
 
 @final
@@ -94,32 +74,34 @@ class App:
 
     endpoints, options: as for `kvstore.client.Client`.
 
-    The app connects on first use and is then bound to that event loop until `async with` closes the connection.
+    Any event loop, thread or forked process can use the app. Each loop connects on first use, and its connection is
+    closed at the end of `async with` or of `asyncio.run`.
     """
 
     def __init__(self, endpoints: str | Sequence[str] = "127.0.0.1:2379", **options: Unpack[ClientOptions]) -> None:
         self.endpoints = endpoints
+        if isinstance(timeout := options.get("timeout"), timedelta):
+            options["timeout"] = timeout.total_seconds()
+        if unknown := options.keys() - inspect.signature(Client).parameters.keys():
+            raise InvalidOption(f"App has no option {min(unknown)}")
         self._options = options
-        self._client: Client | None = None
+        self._connections = Connections(lambda: self.endpoints, options)
         self.functions: dict[str, TaskFunction[..., Any]] = {}
         self.hooks = Hooks()
 
     async def __aenter__(self) -> Self:
+        self._connections.enter()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        client, self._client = self._client, None
-        if client is not None:
-            await client.close()
+        await self._connections.leave()
 
     @property
     def client(self) -> Client:
-        """The app's `Client`, for any other calls."""
-        if self._client is None:
-            self._client = Client(self.endpoints, **self._options)
-        return self._client
+        """The app's `Client` for the running event loop, for any other calls."""
+        return self._connections.client()
 
     @overload
     def task(self, function: Callable[P, Awaitable[R]], /) -> TaskFunction[P, R]: ...
@@ -142,7 +124,7 @@ class App:
         """Register a task function, as `@app.task` or `@app.task(queue="images", retries=5)`.
 
         A coroutine function runs on the worker's event loop, and any other function runs in a thread. Arguments and
-        results must be JSON-serializable.
+        results are JSON data, or of a type that the function's annotations name, such as a `datetime` or a dataclass.
 
         name: the task's name in the store. The default is the function's qualified name.
         isolated: run the function in a child process, for CPU-bound work or work that may have to be killed.
@@ -151,11 +133,15 @@ class App:
         """
 
         def register(function: Callable[..., Any]) -> TaskFunction[..., Any]:
+            if not callable(function):
+                raise InvalidOption(f"expected a function, not {function!r:.200}; give a task's name as name=")
+            if options.get("id"):
+                raise InvalidOption("id would make every call the same task; give it to using() instead")
             made: TaskFunction[..., Any] = TaskFunction(
                 function, name or function.__qualname__, isolated=isolated or in_process, options=options, app=self
             )
             if made.name in self.functions:
-                raise ValueError(f"a task named {made.name} is already registered; pass a different name=")
+                raise InvalidOption(f"a task named {made.name} is already registered; pass a different name=")
             self.functions[made.name] = made
             return made
 
@@ -186,46 +172,58 @@ class App:
         self.hooks.task.append(hook)
         return hook
 
-    async def submit(self, function: TaskFunction[P, R], *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+    async def submit(
+        self, function: TaskFunction[P, R] = BY_KEYWORD, /, *args: P.args, **kwargs: P.kwargs
+    ) -> Handle[R]:
         """Submit a task that calls the function with these arguments. The task is durable when this returns."""
-        submitted = await self.client.tasks.submit([function.task(*args, **kwargs)])
-        return Handle(self.client, submitted.ids[0])
+        function = given_function(function, kwargs)
+        task = function.task(*args, **kwargs)
+        return self._handle((await self.client.tasks.submit([task])).ids[0], task, function)
 
     async def submit_group(
-        self, tasks: Sequence[Task], function: TaskFunction[P, R], *args: P.args, **kwargs: P.kwargs
+        self,
+        tasks: Iterable[Task] = BY_KEYWORD,
+        function: TaskFunction[P, R] = BY_KEYWORD,
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
     ) -> Handle[R]:
         """Submit `tasks`, and a final task that calls `function` when all of them are done.
 
             await app.submit_group([thumbnail.task(name) for name in names], make_album, "summer")
 
         The function finds their results, in order, in `current().results`. If one of the tasks is dead-lettered, the
-        final task fails too; retrying the dead-lettered task resumes the group. A group of 500 or more tasks is
-        submitted in several requests, so an error can leave it partly submitted.
+        final task fails too; retrying the dead-lettered task resumes the group. The group is submitted whole or not at
+        all, even if this program dies during the call.
         """
-        last = function.task(*args, **kwargs)
-        last.waits_for = len(tasks)
+        tasks, function = given("tasks", tasks, kwargs), given_function(function, kwargs)
+        last, members = function.task(*args, **kwargs), []
         for number, task in enumerate(tasks):
+            if not isinstance(task, Task):
+                raise InvalidOption(f"a group consists of tasks, such as thumbnail.task(name), not {task!r:.200}")
             task.id, task.then = group_task_id(last.id, number), last.id
-        submitted = await self.client.tasks.submit([last, *tasks[: GROUP_TASKS - 1]])
-        last_id = submitted.ids[0]  # differs from last.id if a task in another queue has that id
-        for task in tasks:
-            task.then = last_id
-        for at in range(GROUP_TASKS - 1, len(tasks), GROUP_TASKS):
-            await self.client.tasks.submit(tasks[at : at + GROUP_TASKS])
-        return Handle(self.client, last_id)
+            members.append(copy(task))  # the same task may be listed twice
+        id_ = await self.client.tasks.submit_group(members, last, part_tasks=GROUP_TASKS)
+        return self._handle(id_, last, function)
+
+    def _handle(self, id_: str, task: Task, function: TaskFunction[..., R]) -> Handle[R]:
+        # A unique key may have led to the task of another function.
+        return Handle(self, id_, function.decode_result if id_.endswith(task.id) else None)
 
     async def schedule(self, name: str, task: Task, **when: Unpack[ScheduleOptions]) -> None:
         """Create or replace a schedule that submits `task` repeatedly.
 
             await app.schedule("nightly", report.task("sales"), cron="0 3 * * *", time_zone="Europe/Berlin")
 
-        `client.tasks.delete_schedule` deletes the schedule.
+        Setting an unchanged schedule again keeps its next time. `client.tasks.delete_schedule` deletes it.
         """
+        if unknown := when.keys() - {*ScheduleOptions.__annotations__, "timeout"}:
+            raise InvalidOption(f"a schedule has no option {min(unknown)}; give a task's options to using()")
         await self.client.tasks.set_schedule(name, task, **when)
 
     def handle(self, id_: str) -> Handle[Any]:
         """Return a handle for the task with this id."""
-        return Handle(self.client, id_)
+        return Handle(self, id_)
 
     def decode_result(self, name: str, data: bytes) -> Any:
         """Decode the result of the task `name`, as plain JSON if the app has no such function."""

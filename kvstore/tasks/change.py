@@ -1,19 +1,24 @@
 """Writes and tasks that are committed atomically, and the attempt of the running task."""
 
+import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, ParamSpec, Unpack
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, Unpack
 
 from kvstore.client import txn
-from kvstore.client.types import Bytes
-from kvstore.pb.rpc_pb2 import Compare, TxnRequest
+from kvstore.client.blocking import loop_thread
+from kvstore.client.types import Bytes, to_bytes
+from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, TxnRequest
 from kvstore.pb.tasks_pb2 import Task
+from kvstore.tasks.function import BY_KEYWORD, TaskFunction, given_function
 
 if TYPE_CHECKING:
     from kvstore.tasks.app import App
-    from kvstore.tasks.function import TaskFunction
 
 P = ParamSpec("P")
+
+PROGRESS_LENGTH_MAX: Final = 128  # the cluster stores no more
 
 
 class Change:
@@ -23,21 +28,32 @@ class Change:
         self.compares: list[Compare] = []
         self.operations: list[txn.Request] = []
         self.tasks: list[Task] = []
+        self._keys_written: set[bytes] = set()
 
     def when(self, *compares: Compare) -> None:
         """Commit only if these comparisons, built with `kvstore.client.txn`, are true at commit time."""
         self.compares += compares
 
     def put(self, key: Bytes, value: Bytes = b"", **options: Unpack[txn.PutOptions]) -> None:
-        """Add a write. The arguments are those of `Client.put`."""
-        self.operations.append(txn.put(key, value, **options))
+        """Add a write, which replaces an earlier write of the same key. The arguments are those of `Client.put`."""
+        self._add(txn.put(key, value, **options))
 
     def delete(self, key: Bytes, range_end: Bytes | None = None, **options: Unpack[txn.DeleteOptions]) -> None:
         """Add a deletion. The arguments are those of `Client.delete`."""
-        self.operations.append(txn.delete(key, range_end, **options))
+        self._add(txn.delete(key, range_end, **options))
 
-    def submit(self, function: "TaskFunction[P, object]", *args: P.args, **kwargs: P.kwargs) -> str:
+    def _add(self, operation: PutRequest | DeleteRangeRequest) -> None:
+        """A transaction may write each key only once."""
+        key = _replaced_key(operation)
+        if key in self._keys_written:
+            self.operations[:] = [one for one in self.operations if _replaced_key(one) != key]
+        elif key:
+            self._keys_written.add(key)
+        self.operations.append(operation)
+
+    def submit(self, function: TaskFunction[P, object] = BY_KEYWORD, /, *args: P.args, **kwargs: P.kwargs) -> str:
         """Add a task, which is submitted with the commit. Returns its id."""
+        function = given_function(function, kwargs)
         task = function.task(*args, **kwargs)
         self.tasks.append(task)
         return task.id
@@ -47,6 +63,13 @@ class Change:
         if not (self.compares or self.operations):
             return None
         return txn.txn(self.compares, self.operations)
+
+
+def _replaced_key(operation: txn.Request) -> bytes:
+    """Return the single key whose state the operation replaces entirely, or b"" if there is none."""
+    if isinstance(operation, PutRequest):
+        return b"" if operation.ignore_value or operation.ignore_lease else operation.key
+    return operation.key if isinstance(operation, DeleteRangeRequest) and not operation.range_end else b""
 
 
 class Attempt(Change):
@@ -70,10 +93,54 @@ class Attempt(Change):
         self.is_cancelled = False  # the attempt was stopped; threads cannot be interrupted and should poll this
         self._report_progress = tell
         self._app = app
+        self._reads: dict[bytes, tuple[bytes | None, int]] = {}  # by key: its value and its mod revision
 
-    def progress(self, text: str) -> None:
-        """Report progress as a string such as "3/10" or "40%", which `kvctl task` shows."""
-        self._report_progress(text)
+    def progress(self, text: object) -> None:
+        """Report progress such as "3/10" or "40%", which `kvctl task` shows. Any other value is converted to text."""
+        shown = text.decode(errors="replace") if isinstance(text, bytes) else str(text)
+        self._report_progress(shown[:PROGRESS_LENGTH_MAX].encode(errors="replace").decode())
+
+    def get(self, key: Bytes, *, check: bool = True) -> bytes | None:
+        """Return the value of a key, or None if it does not exist. The attempt sees its own writes.
+
+        check: commit the attempt's writes and tasks only if the key has not changed since. Otherwise the task runs
+            again, without using up a retry.
+        """
+        with suppress(RuntimeError):
+            asyncio.get_running_loop()
+            raise TypeError("get would block the event loop; in a coroutine, use `await current().aget(key)`")
+        return loop_thread().run(self.aget(key, check=check))
+
+    async def aget(self, key: Bytes, *, check: bool = True) -> bytes | None:
+        """Like `get`, for coroutines."""
+        wanted = to_bytes(key)
+        if written := self._written(wanted):
+            return written[0]
+        if check and wanted in self._reads:
+            return self._reads[wanted][0]
+        if self._app is None:
+            raise RuntimeError("this attempt has no app to read keys with; in a test, use InlineAttempt")
+        found = await self._app.client.get(wanted)
+        read = (found.value, found.kvs[0].mod_revision if found.kvs else 0)
+        return (self._reads.setdefault(wanted, read) if check else read)[0]
+
+    def _written(self, key: bytes) -> list[bytes | None]:
+        """Return the value that the attempt has given the key, as a list that is empty if there is none."""
+        for one in reversed(self.operations):
+            if isinstance(one, PutRequest) and one.key == key and not one.ignore_value:
+                return [one.value]
+            if isinstance(one, DeleteRangeRequest) and (
+                one.key == key or (one.key < key and (key < one.range_end or one.range_end == b"\0"))
+            ):
+                return [None]
+        return []
+
+    def request(self) -> TxnRequest | None:
+        """Return the transaction, or None if there is none. Reads are conditions only for writes and tasks."""
+        if not (self._reads and (self.operations or self.tasks)):
+            return super().request()
+        unchanged = [txn.mod_revision(key).equals(revision) for key, (_, revision) in self._reads.items()]
+        return txn.txn([*self.compares, *unchanged], self.operations)
 
 
 running: ContextVar[Attempt] = ContextVar("kvstore task")
@@ -81,4 +148,7 @@ running: ContextVar[Attempt] = ContextVar("kvstore task")
 
 def current() -> Attempt:
     """Return the current task attempt. Raises `LookupError` outside a task."""
-    return running.get()
+    try:
+        return running.get()
+    except LookupError:
+        raise LookupError("current() works only in a running task; in a test, use InlineAttempt") from None

@@ -1,13 +1,18 @@
-"""Task functions, their options, and the encoding of their arguments and results."""
+"""Task functions, and the tasks that call them."""
 
+import inspect
 import json
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
-from functools import update_wrapper
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar, Unpack
+from functools import cache, update_wrapper
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, Unpack
 
+from kvstore.client.durations import InvalidOption
 from kvstore.client.tasks import new_id
 from kvstore.pb.tasks_pb2 import Task
+from kvstore.tasks.options import TaskOptions as TaskOptions  # noqa: PLC0414 -- programs import it from here
+from kvstore.tasks.options import task_template
+from kvstore.tasks.signature import Signature, dump_arguments
 
 if TYPE_CHECKING:
     from kvstore.tasks.app import App
@@ -15,34 +20,7 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
 
-
-class TaskOptions(TypedDict, total=False):
-    """The options of `App.task` and `TaskFunction.using`. Times are in seconds."""
-
-    queue: str  # the name of the queue; the default is "default"
-    priority: int  # 0 to 255; higher priorities start first
-    delay: float  # the time before the task may start
-    start_time: float  # the earliest start, as Unix time
-    unique_key: str  # deduplicates submissions while a task in the queue has the same key
-    retries: int  # the number of attempts after the first; the default is 3
-    backoff: float  # the wait before the first retry, doubled for each further one; the default is 1
-    backoff_max: float  # the longest wait before a retry; the default is 600
-    run_timeout: float  # the time limit of one attempt
-    heartbeat_timeout: float  # an attempt fails after this long without a heartbeat
-    start_timeout: float  # the task fails if no worker takes it this long after it is due
-    keep: float  # how long the finished task and its result are kept; the default is a day
-
-
-_SECONDS = {
-    "delay": "delay_ms",
-    "start_time": "start_time_ms",
-    "backoff": "backoff_ms",
-    "backoff_max": "backoff_max_ms",
-    "run_timeout": "run_timeout_ms",
-    "heartbeat_timeout": "heartbeat_timeout_ms",
-    "start_timeout": "start_timeout_ms",
-    "keep": "keep_ms",
-}
+BY_KEYWORD: Final[Any] = None  # the default of a positional-only parameter that `given` looks up by name
 
 
 class TaskFunction(Generic[P, R]):
@@ -58,20 +36,25 @@ class TaskFunction(Generic[P, R]):
         in_process: bool = False,
         app: "App | None" = None,
     ) -> None:
-        self.app = app  # the app that registered the function
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise InvalidOption(f"the task {name} is a generator, so calling it would not run it")
+        update_wrapper(self, function)  # first, because it copies the function's attributes
         self.function = function
         self.name = name
         self.isolated = isolated or in_process
+        self.app = app  # the app that registered the function
         self._options = options
-        update_wrapper(self, function)
+        self._template = task_template(name, options)
+        # Annotations may name classes that are defined after the function, so they are evaluated on first use.
+        self._signature = cache(lambda: Signature(name, function))
 
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Any:
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Any:
         return self.function(*args, **kwargs)
 
     @property
     def queue(self) -> str:
         """The name of the queue to which tasks are submitted."""
-        return self._options.get("queue", "default")
+        return self._template.queue or "default"
 
     @property
     def in_process(self) -> bool:
@@ -86,37 +69,32 @@ class TaskFunction(Generic[P, R]):
         """Return a copy with other options, as in `app.submit(thumbnail.using(delay=60), "cat.png")`."""
         made = copy(self)
         made._options = {**self._options, **options}
+        made._template = task_template(self.name, made._options)
         return made
 
-    def task(self, *args: P.args, **kwargs: P.kwargs) -> Task:
+    def task(self, /, *args: P.args, **kwargs: P.kwargs) -> Task:
         """Build a task without submitting it, for groups, schedules and the `tasks` argument of `done`."""
-        return make_task(self.name, args, kwargs, self._options)
+        task = Task(id=new_id(), payload=self._signature().encode_arguments(args, kwargs))
+        task.MergeFrom(self._template)
+        return task
 
     def decode_arguments(self, payload: bytes) -> tuple[list[Any], dict[str, Any]]:
-        """Return the positional and keyword arguments of a task's call."""
-        return arguments(payload)
+        """Return the positional and keyword arguments of a task's call, as the types that the function declares."""
+        return self._signature().decode_arguments(payload)
 
     def encode_result(self, result: object) -> bytes:
         """Encode what the function returned."""
-        return encode_result(self.name, result)
+        return self._signature().encode_result(result)
 
     def decode_result(self, data: bytes) -> Any:
-        """Decode what `encode_result` returned."""
-        return json.loads(data or b"null")
+        """Decode a stored result as the type that the function declares."""
+        return self._signature().decode_result(data)
 
 
 def make_task(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: TaskOptions) -> Task:
-    """Build a task that calls the function registered under `name`."""
-    try:
-        payload = json.dumps([args, kwargs], separators=(",", ":")).encode()
-    except TypeError as error:
-        raise TypeError(f"the arguments of the task {name} must be JSON-serializable: {error}") from None
-    task = Task(id=new_id(), name=name, payload=payload)
-    for option, value in options.items():
-        if option in _SECONDS:
-            setattr(task, _SECONDS[option], round(1000 * float(value)))  # type: ignore[arg-type]
-        else:
-            setattr(task, option, value)
+    """Build a task that calls the function registered under `name`, with arguments that are JSON data."""
+    task = task_template(name, options)
+    task.id, task.payload = task.id or new_id(), dump_arguments(name, args, kwargs)
     return task
 
 
@@ -126,8 +104,20 @@ def arguments(payload: bytes) -> tuple[list[Any], dict[str, Any]]:
 
 
 def encode_result(name: str, result: object) -> bytes:
-    """Encode a result as JSON, or None as no bytes."""
-    try:
-        return b"" if result is None else json.dumps(result, separators=(",", ":")).encode()
-    except TypeError as error:
-        raise TypeError(f"the result of the task {name} must be JSON-serializable: {error}") from None
+    return Signature(name, lambda: None).encode_result(result)
+
+
+def given(name: str, value: Any, kwargs: Any) -> Any:
+    """Return one of our own arguments. They are positional, so that a task may have parameters of the same names.
+
+    Programs may still pass one by keyword, and it is then removed from `kwargs`.
+    """
+    return kwargs.pop(name, None) if value is BY_KEYWORD else value
+
+
+def given_function(function: "TaskFunction[P, R]", kwargs: Any) -> "TaskFunction[P, R]":
+    """Like `given`, for the task function. Raises `InvalidOption` if it is anything else."""
+    found = given("function", function, kwargs)
+    if not isinstance(found, TaskFunction):
+        raise InvalidOption(f"expected a function that is registered with @app.task, not {found!r:.200}")
+    return found

@@ -7,15 +7,16 @@
 Threads and forked processes can share a SyncApp.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from copy import copy
 from typing import Any, Generic, ParamSpec, Self, TypeVar, final
 
 from kvstore.client.blocking import Blocking, blocking
+from kvstore.client.durations import Duration
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.app import App, Handle, Transaction
-from kvstore.tasks.function import TaskFunction
+from kvstore.tasks.function import BY_KEYWORD, TaskFunction
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -29,7 +30,7 @@ class SyncHandle(Blocking[Handle[R]], Generic[R]):
     def id(self) -> str:
         return self._target.id
 
-    def result(self, timeout: float | None = None) -> R:
+    def result(self, timeout: Duration | None = None) -> R:
         """Wait up to `timeout` seconds for the task's result. Raises the same errors as `Handle.result`."""
         thread, handle = self._reach()
         return thread.run(handle.result(timeout))
@@ -49,7 +50,7 @@ class SyncApp(Blocking[App]):
     def __init__(self, app: App) -> None:
         def make() -> App:
             made = copy(app)
-            made._client = None
+            made._connections = app._connections.separate()
             return made
 
         super().__init__(make(), make)
@@ -61,16 +62,23 @@ class SyncApp(Blocking[App]):
         thread, app = self._reach()
         thread.run(app.__aexit__(None, None, None))
 
-    def submit(self, function: TaskFunction[P, R], *args: P.args, **kwargs: P.kwargs) -> SyncHandle[R]:
+    def submit(self, function: TaskFunction[P, R] = BY_KEYWORD, /, *args: P.args, **kwargs: P.kwargs) -> SyncHandle[R]:
         """Submit a task that calls the function with these arguments. The task is durable when this returns."""
         thread, app = self._reach()
         return self._handle(thread.run(app.submit(function, *args, **kwargs)))
 
     def submit_group(
-        self, tasks: Sequence[Task], function: TaskFunction[P, R], *args: P.args, **kwargs: P.kwargs
+        self,
+        tasks: Iterable[Task] = BY_KEYWORD,
+        function: TaskFunction[P, R] = BY_KEYWORD,
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
     ) -> SyncHandle[R]:
         """Submit `tasks`, and a final task that calls `function` when all are done. See `App.submit_group`."""
         thread, app = self._reach()
+        if tasks is not BY_KEYWORD:
+            tasks = list(tasks)  # a generator may query a database, so it runs in the caller's thread
         return self._handle(thread.run(app.submit_group(tasks, function, *args, **kwargs)))
 
     schedule = blocking(App.schedule)
@@ -96,4 +104,4 @@ class SyncApp(Blocking[App]):
         thread.run(block.__aexit__(None, None, None))
 
     def _handle(self, handle: Handle[R]) -> SyncHandle[R]:
-        return SyncHandle(handle, lambda: self._reach()[1].handle(handle.id))
+        return SyncHandle(handle, lambda: handle)

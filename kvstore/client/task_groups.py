@@ -1,0 +1,50 @@
+"""Submits a group, in several requests if it is large. The cluster creates all of its tasks or none."""
+
+import secrets
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Final
+
+from kvstore.client.errors import ClientError
+from kvstore.pb.tasks_pb2 import GroupPart, Task, TaskSubmitRequest, TaskSubmitResponse
+
+PART_TASKS: Final = 500
+PART_BYTES: Final = 512 << 10  # well below the default limit on a request
+
+
+async def submit_in_parts(
+    send: Callable[[TaskSubmitRequest], Awaitable[TaskSubmitResponse]], tasks: Sequence[Task], part_tasks: int
+) -> str:
+    """Submit a group whose final task comes first, and return that task's id."""
+    first, *others = _parts(tasks, part_tasks)
+    if not others:
+        return (await send(TaskSubmitRequest(tasks=first))).ids[0]
+    place = GroupPart(group=secrets.token_hex(16))
+    response = await send(TaskSubmitRequest(tasks=first, part=place))
+    place.offset = len(first)
+    # Only a cluster with members of an earlier version returns an id here: it creates each part at once.
+    final_id = response.ids[0] if response.ids else ""
+    for part in others:
+        request = TaskSubmitRequest(tasks=part, part=place)
+        for task in request.tasks:
+            task.then = final_id
+        response = await send(request)
+        place.offset += len(part)
+    final_id = final_id or response.group
+    # The group is committed. The cluster would move the rest into the queues by itself, only more slowly.
+    with suppress(ClientError):
+        while response.pending:
+            response = await send(TaskSubmitRequest(part=place))
+    return final_id
+
+
+def _parts(tasks: Sequence[Task], part_tasks: int) -> list[list[Task]]:
+    parts: list[list[Task]] = []
+    size = 0
+    for task in tasks:
+        size += task.ByteSize()
+        if not parts or len(parts[-1]) == part_tasks or size > PART_BYTES:
+            parts.append([])
+            size = task.ByteSize()
+        parts[-1].append(task)
+    return parts

@@ -1,0 +1,78 @@
+"""The connections of an app. A `Client` works on one event loop, so an app has one for each loop and process."""
+
+import asyncio
+import os
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, final
+
+from kvstore.client.client import Client
+
+
+@final
+class _LoopClient(Client):
+    """A client that is closed when `asyncio.run` shuts its event loop down."""
+
+    def __init__(self, endpoints: str | Sequence[str], options: Mapping[str, Any]) -> None:
+        super().__init__(endpoints, **options)
+        self.given_endpoints = endpoints
+        self.blocks = 0  # the number of `async with` blocks that use the client
+        # A loop has no shutdown hooks, but it closes the asynchronous generators that were started on it.
+        self._closer = self._close_at_shutdown()
+        with suppress(StopIteration):
+            self._closer.asend(None).send(None)
+
+    async def _close_at_shutdown(self) -> AsyncGenerator[None, None]:
+        pid = os.getpid()
+        try:
+            yield
+        finally:
+            if pid == os.getpid():
+                await self.close()
+
+
+@final
+class Connections:
+    def __init__(self, endpoints: Callable[[], str | Sequence[str]], options: Mapping[str, Any]) -> None:
+        self._endpoints = endpoints
+        self._options = options
+        # A forked child keeps its parent's clients, because closing their sockets would disturb the parent.
+        self._clients: dict[tuple[int, asyncio.AbstractEventLoop], _LoopClient] = {}
+
+    def separate(self) -> "Connections":
+        """Return other connections to the same cluster."""
+        return Connections(self._endpoints, self._options)
+
+    def client(self) -> Client:
+        """Return the running loop's client. Outside a loop, return a new client that any one loop can use."""
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            return Client(self._endpoints(), **self._options)
+        return self._loop_client()
+
+    def enter(self) -> None:
+        self._loop_client().blocks += 1
+
+    async def leave(self) -> None:
+        """Close the running loop's client, unless another block still uses it."""
+        client = self._clients.get(_key())
+        if client is not None:
+            client.blocks -= 1
+            if client.blocks <= 0:
+                del self._clients[_key()]
+                await client.close()
+
+    def _loop_client(self) -> _LoopClient:
+        key, endpoints = _key(), self._endpoints()
+        client = self._clients.get(key)
+        if client is None or client.given_endpoints != endpoints:
+            for pid, loop in self._clients.copy():  # other threads may change the dictionary
+                if pid == key[0] and loop.is_closed():
+                    self._clients.pop((pid, loop), None)
+            client = self._clients[key] = _LoopClient(endpoints, self._options)
+        return client
+
+
+def _key() -> tuple[int, asyncio.AbstractEventLoop]:
+    return os.getpid(), asyncio.get_running_loop()

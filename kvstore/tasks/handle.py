@@ -1,0 +1,100 @@
+"""Handle, which tracks a submitted task."""
+
+import asyncio
+import json
+from collections.abc import Callable
+from math import inf
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, final
+
+import structlog
+
+from kvstore.client.client import Client
+from kvstore.client.durations import Duration, duration_ms
+from kvstore.client.errors import ClientError, NotFound, Unavailable
+from kvstore.client.tasks import TaskInfo
+from kvstore.errors import Code
+from kvstore.tasks.errors import TaskCancelled, TaskFailed
+
+if TYPE_CHECKING:
+    from kvstore.tasks.app import App
+
+R = TypeVar("R")
+
+log = structlog.get_logger(__name__)
+
+POLL_SECONDS: Final = 30.0  # the timeout of each request for a result
+RETRY_SECONDS: Final = 0.5
+
+# Apart from Unavailable: a member is overloaded, or it stopped in the middle of the call.
+_TRANSIENT: Final = (Code.RESOURCE_EXHAUSTED, Code.CANCELLED)
+
+
+@final
+class Handle(Generic[R]):
+    """A reference to a submitted task. One that an `App` returned works on any event loop."""
+
+    def __init__(self, client: "Client | App", id_: str, decode: Callable[[bytes], Any] | None = None) -> None:
+        self._source = client
+        self._decode = decode
+        self.id = id_
+
+    @property
+    def _client(self) -> Client:
+        return self._source if isinstance(self._source, Client) else self._source.client
+
+    async def result(self, timeout: Duration | None = None) -> R:
+        """Wait up to `timeout` seconds for the task to finish, and return its result. It keeps waiting in an outage.
+
+        Raises `TaskFailed`, `TaskCancelled` or `TimeoutError`, which does not affect the task. Raises `NotFound` if the
+        task finished longer ago than its `keep`. With a timeout of 0, it checks once without waiting.
+        """
+        if isinstance(timeout, int | float):  # callers subtract the time from a deadline
+            timeout = None if timeout == inf else max(timeout, 0)
+        seconds = None if timeout is None else duration_ms("timeout", timeout) / 1000
+        try:
+            async with asyncio.timeout(seconds or None):
+                info = await self._finished(wait=seconds != 0)
+        except TimeoutError:
+            raise TimeoutError(f"the task {self.id} was not seen to finish within {seconds:g} s") from None
+        except NotFound as error:
+            raise NotFound(f"{error.message}: {self.id}; a finished task is deleted after its `keep` time") from None
+        if info.state == "failed":
+            raise TaskFailed(info.error)
+        if info.state == "cancelled":
+            raise TaskCancelled(self.id)
+        return cast(R, self._decoded(info))
+
+    async def _finished(self, *, wait: bool) -> TaskInfo:
+        is_reachable = True
+        while True:
+            try:
+                info = await self._client.tasks.get(self.id, wait=wait, timeout=POLL_SECONDS if wait else None)
+            except ClientError as error:
+                if not (isinstance(error, Unavailable) or error.code in _TRANSIENT):
+                    raise
+                if wait:
+                    if is_reachable:
+                        log.warning("cluster is unreachable; still waiting", task=self.id, reason=error.message)
+                    is_reachable = False
+                    await asyncio.sleep(RETRY_SECONDS)
+            else:
+                if info.state in ("done", "failed", "cancelled"):
+                    return info
+                is_reachable = True
+            if not wait:
+                raise TimeoutError
+
+    def _decoded(self, info: TaskInfo) -> Any:
+        if self._decode is not None:
+            return self._decode(info.result)
+        if isinstance(self._source, Client):
+            return json.loads(info.result or b"null")
+        return self._source.decode_result(info.name, info.result)
+
+    async def info(self) -> TaskInfo:
+        """Return the task's current state."""
+        return await self._client.tasks.get(self.id)
+
+    async def cancel(self) -> str:
+        """Cancel the task and return its state, which stays "running" until its worker has stopped it."""
+        return await self._client.tasks.cancel(self.id)

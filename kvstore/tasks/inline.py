@@ -1,0 +1,77 @@
+"""Runs a task function in the calling thread, without a cluster or a worker, for unit tests."""
+
+import asyncio
+import inspect
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, ParamSpec, TypeVar, cast, final
+
+from kvstore.client.tasks import new_id
+from kvstore.client.types import Bytes, to_bytes
+from kvstore.tasks.change import Attempt, running
+from kvstore.tasks.function import TaskFunction
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+@final
+class InlineAttempt(Attempt):
+    """An attempt for unit tests, which needs no cluster.
+
+        attempt = InlineAttempt({"stock/cats": "3"})
+        assert attempt.run(sell, "cats") == 2
+        assert attempt.get("stock/cats") == b"2"
+
+    Arguments and results are encoded and decoded as for a worker. Exceptions, including `Retry`, reach the caller.
+    No hooks run, and nothing is committed: conditions stay in `compares`, unevaluated, and follow-up tasks in `tasks`.
+
+    keys: the keys that the function can read.
+    number, results: the values of `current().number` and `current().results`.
+    """
+
+    def __init__(
+        self, keys: Mapping[Any, Bytes] | None = None, *, number: int = 1, results: Sequence[Any] = ()
+    ) -> None:
+        self.reported: list[str] = []  # the texts that were passed to `progress`
+        self._keys = {to_bytes(key): to_bytes(value) for key, value in (keys or {}).items()}
+        super().__init__(new_id(), number, self.reported.append, results, token=number)
+
+    def run(self, function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call the function and return its result. A coroutine function gets an event loop of its own."""
+        with self._as_current():
+            result = _call(function, args, kwargs)
+            if inspect.iscoroutine(result):
+                result = asyncio.run(result)
+        return cast(R, function.decode_result(function.encode_result(result)))
+
+    async def arun(self, function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Like `run`, for tests that are coroutines."""
+        with self._as_current():
+            result = _call(function, args, kwargs)
+            if inspect.iscoroutine(result):
+                result = await result
+        return cast(R, function.decode_result(function.encode_result(result)))
+
+    def get(self, key: Bytes, *, check: bool = True) -> bytes | None:
+        """Return the value that the function wrote to a key, or else the one in `keys`."""
+        wanted = to_bytes(key)
+        written = self._written(wanted)
+        return written[0] if written else self._keys.get(wanted)
+
+    async def aget(self, key: Bytes, *, check: bool = True) -> bytes | None:
+        """Like `get`, for coroutines."""
+        return self.get(key, check=check)
+
+    @contextmanager
+    def _as_current(self) -> Iterator[None]:
+        token = running.set(self)
+        try:
+            yield
+        finally:
+            running.reset(token)
+
+
+def _call(function: TaskFunction[..., Any], args: Any, kwargs: Any) -> Any:
+    args, kwargs = function.decode_arguments(function.task(*args, **kwargs).payload)
+    return function.function(*args, **kwargs)

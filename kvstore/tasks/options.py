@@ -1,0 +1,71 @@
+"""The options of tasks, and their conversion to the fields of a `Task`."""
+
+from collections.abc import Mapping
+from datetime import datetime
+from difflib import get_close_matches
+from operator import index
+from typing import Any, Final, TypedDict
+
+from kvstore.client.durations import Duration, InvalidOption, duration_ms, time_ms
+from kvstore.common.reserved import QUALIFIED_ID, SUBSCRIPTION_QUEUE
+from kvstore.pb.tasks_pb2 import Task
+
+NAME_BYTES_MAX: Final = 128  # of a queue name, an id or a unique key
+FUNCTION_BYTES_MAX: Final = 1024  # of a task's name
+
+
+class TaskOptions(TypedDict, total=False):
+    """The options of `App.task` and `TaskFunction.using`. A duration is a number of seconds or a `timedelta`."""
+
+    queue: str  # the name of the queue; the default is "default"
+    priority: int  # 0 to 255; higher priorities start first
+    delay: Duration  # the time before the task may start
+    start_time: float | datetime  # the earliest start, as Unix time or a `datetime` with a time zone
+    id: str  # an idempotency key, for `using` only: submitting a known id again does nothing
+    unique_key: str  # deduplicates submissions while a task in the queue has the same key
+    retries: int  # the number of attempts after the first; the default is 3
+    backoff: Duration  # the wait before the first retry, doubled for each further one; the default is 1
+    backoff_max: Duration  # the longest wait before a retry; the default is 600
+    run_timeout: Duration  # the time limit of one attempt
+    heartbeat_timeout: Duration  # an attempt fails after this long without a heartbeat
+    start_timeout: Duration  # the task fails if no worker takes it this long after it is due
+    keep: Duration  # how long the finished task and its result are kept; the default is a day
+
+
+_DURATIONS: Final = ("delay", "backoff", "backoff_max", "run_timeout", "heartbeat_timeout", "start_timeout", "keep")
+_COUNTS_MAX: Final = {"priority": 255, "retries": 2**32 - 1}
+_RESERVED: Final = {"queue": SUBSCRIPTION_QUEUE, "id": QUALIFIED_ID}
+
+
+def task_template(name: str, options: Mapping[str, Any]) -> Task:
+    """Return a task without a payload. Raises `InvalidOption` for a name or an option that cannot work."""
+    if not isinstance(name, str) or len(name.encode(errors="replace")) > FUNCTION_BYTES_MAX:
+        raise InvalidOption(f"a task's name must be text of at most {FUNCTION_BYTES_MAX} bytes, not {name!r:.200}")
+    task = Task(name=name)
+    for option, value in options.items():
+        if option in _DURATIONS:
+            setattr(task, f"{option}_ms", duration_ms(option, value))
+        elif option == "start_time":
+            task.start_time_ms = time_ms(option, value)
+        elif option in _COUNTS_MAX:
+            setattr(task, option, _count(option, value))
+        elif option in ("queue", "id", "unique_key"):
+            setattr(task, option, _name(option, value))
+        else:
+            similar = get_close_matches(option, TaskOptions.__annotations__, 1)
+            raise InvalidOption(f"there is no option {option}" + (f"; did you mean {similar[0]}?" if similar else ""))
+    return task
+
+
+def _count(option: str, value: Any) -> int:
+    if isinstance(value, bool) or not hasattr(value, "__index__") or not 0 <= index(value) <= _COUNTS_MAX[option]:
+        raise InvalidOption(f"{option} must be a whole number from 0 to {_COUNTS_MAX[option]}, not {value!r}")
+    return index(value)
+
+
+def _name(option: str, value: object) -> str:
+    if not isinstance(value, str) or not value.isprintable() or len(value.encode()) > NAME_BYTES_MAX:
+        raise InvalidOption(f"{option} must be printable text of at most {NAME_BYTES_MAX} bytes, not {value!r:.200}")
+    if option in _RESERVED and value.startswith(_RESERVED[option]):
+        raise InvalidOption(f"{option} may not begin with {_RESERVED[option]}, which is reserved for the cluster")
+    return value

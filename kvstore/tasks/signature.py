@@ -1,0 +1,111 @@
+"""Checks a call against the signature of a task function, and converts its arguments and result."""
+
+import inspect
+import json
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from inspect import Parameter
+from typing import Any, final
+
+from kvstore.client.durations import InvalidOption
+from kvstore.tasks import codec
+
+
+@final
+class Signature:
+    """The parameters of the task function `name`, and the types of those that need a conversion."""
+
+    def __init__(self, name: str, function: Callable[..., Any]) -> None:
+        self._name = name
+        # A decorator may supply arguments itself, so only the outermost function says which calls are possible.
+        self._called = _signature(function, follow_wrapped=False)
+        self._declared = _signature(function, follow_wrapped=True)
+        inner = inspect.unwrap(function)
+        namespace = getattr(getattr(inner, "func", inner), "__globals__", {})  # `func` is that of a partial
+        self._hints = {one.name: _hint(one.annotation, namespace) for one in self._declared.parameters.values()}
+        self._is_plain = all(map(codec.is_plain, self._hints.values()))
+        self._result = _hint(self._declared.return_annotation, namespace)
+
+    def encode_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+        """Return the payload of a call. Raises `InvalidOption` if a worker could not make that call."""
+        try:
+            self._called.bind(*args, **kwargs)
+        except TypeError as error:
+            raise InvalidOption(f"the arguments do not fit the task {self._name}: {error}") from None
+        if self._is_plain:
+            return dump_arguments(self._name, args, kwargs)
+        payload = dump_arguments(self._name, *self._convert(codec.encode, args, kwargs))
+        self.decode_arguments(payload)
+        return payload
+
+    def decode_arguments(self, payload: bytes) -> tuple[list[Any], dict[str, Any]]:
+        args, kwargs = json.loads(payload or b"[[], {}]")
+        return (args, kwargs) if self._is_plain else self._convert(codec.decode, args, kwargs)
+
+    def encode_result(self, result: object) -> bytes:
+        """Encode a result, or None as no bytes. A result that could not be decoded is refused."""
+        if result is None:
+            return b""
+        what = f"the result of the task {self._name}"
+        data = _dump(what, _converted(codec.encode, what, result, self._result))
+        if not codec.is_plain(self._result):
+            self.decode_result(data)
+        return data
+
+    def decode_result(self, data: bytes) -> Any:
+        what = f"the result of the task {self._name}"
+        return _converted(codec.decode, what, json.loads(data or b"null"), self._result)
+
+    def _convert(
+        self, convert: Callable[[Any, Any], Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> tuple[list[Any], dict[str, Any]]:
+        def one(name: str, value: Any) -> Any:
+            what = f"the argument {name} of the task {self._name}"
+            return _converted(convert, what, value, self._hints.get(name, Any))
+
+        by_position = self._names(Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+        by_position += self._names(Parameter.VAR_POSITIONAL) * len(args)
+        by_keyword = self._names(Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
+        other = "".join(self._names(Parameter.VAR_KEYWORD))
+        try:
+            self._declared.bind(*args, **kwargs)
+        except TypeError:  # a decorator adds arguments, so it is unknown which parameter a position stands for
+            by_position = [""] * len(args)
+        return (
+            [one(name, value) for name, value in zip(by_position, args, strict=False)],
+            {name: one(name if name in by_keyword else other, value) for name, value in kwargs.items()},
+        )
+
+    def _names(self, *kinds: object) -> list[str]:
+        return [one.name for one in self._declared.parameters.values() if one.kind in kinds]
+
+
+def dump_arguments(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+    """Return the payload for arguments that are JSON data."""
+    return _dump(f"the arguments of the task {name}", [args, kwargs])
+
+
+def _dump(what: str, data: object) -> bytes:
+    try:
+        return json.dumps(data, separators=(",", ":")).encode()
+    except (TypeError, ValueError) as error:
+        raise InvalidOption(
+            f"{what} must be JSON-serializable, or of a supported type that the function's annotation names: {error}"
+        ) from None
+
+
+def _converted(convert: Callable[[Any, Any], Any], what: str, value: Any, hint: Any) -> Any:
+    try:
+        return convert(value, hint)
+    except Exception as error:  # constructors and validators may raise anything
+        raise InvalidOption(f"{what} does not fit its annotation: {error}") from error
+
+
+def _hint(annotation: Any, namespace: dict[str, Any]) -> Any:
+    return Any if annotation is Parameter.empty else codec.resolve(annotation, namespace)
+
+
+def _signature(function: Callable[..., Any], *, follow_wrapped: bool) -> inspect.Signature:
+    with suppress(ValueError, NameError):  # some built-in functions have none
+        return inspect.signature(function, follow_wrapped=follow_wrapped)
+    return inspect.signature(lambda *args, **kwargs: None)

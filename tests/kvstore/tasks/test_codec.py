@@ -1,0 +1,172 @@
+"""Arguments and results arrive as the types that the function's annotations name."""
+
+import functools
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum, IntEnum, StrEnum
+from pathlib import Path
+from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, Optional, TypedDict, TypeVar
+from uuid import UUID
+
+import pydantic
+import pytest
+
+from kvstore.tasks import App, InlineAttempt, InvalidOption, TaskFunction
+
+T = TypeVar("T")
+NOW = datetime(2026, 12, 24, 18, 0, 0, 7, UTC)
+ID = UUID(int=7)
+OrderId = NewType("OrderId", UUID)
+
+
+class Color(Enum):
+    RED = 1
+
+
+class Size(StrEnum):
+    BIG = "big"
+
+
+class Level(IntEnum):
+    HIGH = 9
+
+
+@dataclass(frozen=True, slots=True)
+class Cat:
+    born: date
+    kittens: "list[Cat]" = field(default_factory=list)
+
+
+@dataclass
+class Dog:
+    born: date
+
+
+@dataclass
+class Puppy(Dog):
+    toy: str = "ball"
+
+
+@dataclass
+class Box(Generic[T]):
+    items: list[T]
+
+
+class Pair(NamedTuple):
+    at: datetime
+    price: Decimal
+
+
+class Row(TypedDict, total=False):
+    at: datetime
+
+
+class Order(pydantic.BaseModel):
+    id: UUID = pydantic.Field(alias="orderId")
+    prices: list[Decimal]
+
+
+class Login(pydantic.BaseModel):
+    password: pydantic.SecretStr
+
+
+def echo(hint: Any) -> TaskFunction[..., Any]:
+    def function(value: Any) -> Any:
+        return value
+
+    function.__annotations__ = {"value": hint, "return": hint}
+    return App().task(function)
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        *[(type(one), one) for one in (NOW, NOW.date(), time(1, 2), timedelta(1, 2, 3), Decimal("1.10"), ID, b"\xff")],
+        *[(type(one), one) for one in (Color.RED, Size.BIG, Level.HIGH, Pair(NOW, Decimal(1)), (1, 2), {1})],
+        (Path, Path("a/b")),
+        ("datetime | None", NOW),
+        (Optional[datetime], None),  # noqa: UP045
+        (Annotated[OrderId, []], ID),
+        (Literal[Color.RED, "other"], Color.RED),
+        (Cat, Cat(NOW.date(), [Cat(NOW.date())])),
+        (Box[Decimal], Box([Decimal(1)])),
+        (Row, {"at": NOW}),
+        (list[Order], [Order(orderId=ID, prices=[Decimal("0.10")])]),
+        (Sequence[bytes | None], [b"", None]),
+        (tuple[int, UUID], (1, ID)),
+        (tuple[UUID, ...], (ID, ID)),
+        (frozenset[Size], frozenset([Size.BIG])),
+        (Mapping[UUID, list[datetime]], {ID: [NOW]}),
+        *[(dict[type(key), int], {key: 1}) for key in (1, "1", Color.RED, Size.BIG, b"k", Decimal(1), (1, 2))],
+        *[(str | date | datetime | Decimal, one) for one in ("2026-12-24", NOW.date(), NOW, Decimal(20261224))],
+        *[(Cat | Dog | dict[str, str], one) for one in (Cat(NOW.date()), Dog(NOW.date()), {"born": "2026-12-24"})],
+        *[(int | Level | bytes, one) for one in (9, Level.HIGH, b"9")],
+        (list[str] | list[UUID], [ID]),
+    ],
+    ids=str,
+)
+def test_a_value_arrives_unchanged(hint: Any, value: Any) -> None:
+    function = echo(hint)
+    (arrived,), _ = function.decode_arguments(function.task(value).payload)
+    assert repr(arrived) == repr(value)
+    assert repr(InlineAttempt().run(function, value=value)) == repr(value)
+
+
+@pytest.mark.parametrize("hint", [Any, int, bytes, "Unknown", list[int], int | datetime, Callable[[], int], T])
+def test_json_data_is_sent_and_received_as_before(hint: Any) -> None:
+    function = echo(hint)
+    for value, payload in (([1, "é"], b'[[[1,"\\u00e9"]],{}]'), ("text", b'[["text"],{}]'), (None, b"[[null],{}]")):
+        assert function.task(value).payload == payload
+        assert function.decode_arguments(payload) == ([value], {})
+
+
+def test_other_languages_can_send_the_plain_forms() -> None:
+    payload = b'[[["2026-12-24T18:00:00.000007Z", 1.1, {"born": "2026-12-24", "new": 1}]], {}]'
+    (arrived,), _ = echo(tuple[datetime, Decimal, Dog | None]).decode_arguments(payload)
+    assert arrived == (NOW, Decimal("1.1"), Dog(NOW.date()))
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "text"),
+    [
+        (Any, NOW, "must be JSON-serializable, or of a supported type"),
+        (str, ID, "must be JSON-serializable"),
+        (datetime, "yesterday", "the argument value of the task .* does not fit its annotation"),
+        (date, NOW, "the argument value"),
+        (Decimal, "much", "'much' is not a Decimal"),
+        (Color, 2, "not a valid Color"),
+        (Order, {"prices": []}, "orderId"),
+        (Dog, Puppy(NOW.date()), "a Puppy would arrive as a Dog"),
+        (Login, Login(password="secret"), "would be lost"),
+    ],
+    ids=str,
+)
+def test_a_value_that_would_not_arrive_is_refused(hint: Any, value: Any, text: str) -> None:
+    with pytest.raises(InvalidOption, match=text):
+        echo(hint).task(value)
+    with pytest.raises(InvalidOption, match="the result of the task"):
+        echo(hint).encode_result(value)
+
+
+def test_every_kind_of_parameter_has_its_own_type() -> None:
+    @App().task
+    def function(first: UUID, /, second: date, *more: Decimal, last: bytes = b"", **others: Color) -> str:
+        return repr((first, second, more, last, others))
+
+    arguments = (ID, NOW.date(), Decimal(1), Decimal(2))
+    named = {"last": b"x", "first": Color.RED}
+    assert InlineAttempt().run(function, *arguments, **named) == function(*arguments, **named)
+
+
+def test_a_decorator_may_supply_arguments() -> None:
+    def function(database: UUID, count: int, *, day: date) -> str:
+        return f"{database} {count} {day.year}"
+
+    @App().task
+    @functools.wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> str:
+        return function("db", *args, **kwargs)
+
+    assert InlineAttempt().run(wrapper, 3, day=NOW.date()) == "db 3 2026"
