@@ -19,7 +19,7 @@ from kvstore.backup import schema
 from kvstore.backup.bbolt.reader import BboltError, BboltReader
 from kvstore.backup.file import OnProgress
 from kvstore.mvcc import schema as rows
-from kvstore.mvcc.encoding import delete_event, key_value, put_event
+from kvstore.mvcc.encoding import ERASED_TAIL, delete_event, key_value, put_event
 from kvstore.mvcc.leases import LeaseRow, lease_of
 from kvstore.mvcc.live import KEY_BYTES, LEASE_BYTES, LiveBytes
 from kvstore.mvcc.store import MvccStore, StateRow
@@ -240,7 +240,7 @@ class _Loading:
                 self._batch.delete(rows.LATEST + kv.key)
             return
         encoded = _encoded_put(kv, revision, sub)
-        self._put(event_row, put_event(encoded))
+        self._put(event_row, put_event(encoded + ERASED_TAIL * (kv.erased and not kv.value)))
         self._put(rows.version_key(kv.key, revision, sub), b"")
         if is_latest and len(encoded) < rows.LARGE_BYTES:
             self._put(rows.LATEST + kv.key, encoded)

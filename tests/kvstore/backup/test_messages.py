@@ -10,7 +10,7 @@ from kvstore.common.offsets import END_OF_REVISION, offset_key
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.kvctl.changes import iso_time
 from kvstore.mvcc import schema as rows
-from kvstore.mvcc.encoding import event_key
+from kvstore.mvcc.encoding import erased_event, event_key
 from kvstore.mvcc.history.retention import due_horizon, due_revision
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import HistoryCommand
@@ -110,6 +110,14 @@ async def test_messages_are_dropped_once_etcd_has_compacted_the_file(state: Stat
     assert await restored_history(state, tmp_path / "file") == {}, (
         "without its deletion, a message would revive its key"
     )
+
+
+async def test_an_erased_message_is_not_restored_as_an_empty_one(state: State, tmp_path: Path) -> None:
+    row, batch = rows.event_row(5, 0), state.store.engine.batch()
+    batch.put(row, erased_event(state.store.get(row)))
+    state.store.write(batch)
+    await compact_and_save(state, tmp_path / "file")
+    assert await restored_history(state, tmp_path / "file") == {MESSAGE: [2, 5, 8, 11]}
 
 
 def test_an_unknown_time_is_printed_as_unknown() -> None:
