@@ -33,7 +33,8 @@ SECTIONS: Final = {
         "kvstore.client.topics": "Published",
     },
     "Tasks": {
-        "kvstore.tasks": "App SyncApp TaskFunction Handle current Attempt Change Worker TaskFailed TaskCancelled",
+        "kvstore.tasks": "App SyncApp TaskFunction Handle current Attempt Change Worker TaskFailed TaskCancelled "
+        "Retry NonRetryable InvalidOption InlineAttempt",
         "kvstore.tasks.function": "TaskOptions",
         "kvstore.tasks.app": "ScheduleOptions Transaction",
     },

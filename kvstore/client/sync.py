@@ -56,6 +56,7 @@ class SyncAuthCalls(Blocking[AuthCalls]):
 
 class SyncTaskCalls(Blocking[TaskCalls]):
     submit = blocking(TaskCalls.submit)
+    submit_group = blocking(TaskCalls.submit_group)
     complete = blocking(TaskCalls.complete)
     complete_many = blocking(TaskCalls.complete_many)
     fail = blocking(TaskCalls.fail)

@@ -183,7 +183,8 @@ Global___TaskSubmitRequest: _TypeAlias = TaskSubmitRequest  # noqa: Y015
 @_typing.final
 class GroupPart(_message.Message):
     """The parts are sent in order, beginning with the group's final task. They stay invisible until all of them are stored.
-    A cluster that predates this field creates the tasks of each part at once.
+    A cluster that predates this field creates the tasks of each part at once. It then returns their ids, and the later
+    parts must name the final task in `then`.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -191,7 +192,7 @@ class GroupPart(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     OFFSET_FIELD_NUMBER: _builtins.int
     group: _builtins.str
-    """the requested id of the final task"""
+    """a random text that all parts of this submission share"""
     offset: _builtins.int
     """the number of tasks in the earlier parts"""
     def __init__(

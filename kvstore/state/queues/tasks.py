@@ -3,6 +3,7 @@
     submission.py   submit, cancel and retry tasks
     dispatch.py     the messages of consumer groups
     gaps.py         what retention does to subscriptions
+    staging.py      groups that are submitted in parts
     attempts.py     the commands of workers
     timers.py       delays, timeouts and schedules that are due
     lifecycle.py    the transitions of a task, which these three share
@@ -130,7 +131,7 @@ class Tasks:
             self._check(group, command, who)
         body: bytes | KvError | None = None
         if kind == "submit":
-            body = await submission.submit(tasks, group, command.submit, answer)
+            body = await submission.submit(tasks, group, command.submit, answer, who.user)
         elif kind == "complete":
             body = await attempts.complete(tasks, group, command.complete, answer)
         elif kind == "work":

@@ -13,10 +13,11 @@ from kvstore.pb.tasks_pb2 import (
     TasksDue,
 )
 from kvstore.state import cluster_time
-from kvstore.state.queues import schedules
+from kvstore.state.queues import schedules, staging, submission
 from kvstore.state.queues.clearing import continue_clearing
 from kvstore.state.queues.ids import id_in_queue
 from kvstore.state.queues.lifecycle import Lifecycle
+from kvstore.state.queues.permissions import is_job_queue
 from kvstore.state.queues.reads import ENDS, read_end, read_task
 from kvstore.state.queues.timer_rows import (
     CLEAR,
@@ -25,6 +26,8 @@ from kvstore.state.queues.timer_rows import (
     GROUP_FAILED,
     LATE,
     MILLISECOND,
+    RECEIPT,
+    STAGED,
     timer_number,
     timer_row,
     timer_time,
@@ -34,6 +37,8 @@ from kvstore.state.txn import AppliedResult
 KEEP_LONGER_MS: Final = 3_600_000  # how long the deletion of a task is postponed while its group is unfinished
 # From LEVEL_GUARDED on. Timers beyond this limit wait until the leader proposes them again.
 DUE_BYTES_MAX: Final = 16 << 20  # of payloads and results that the timers of one request read and write
+
+_BY_NAME: Final = {STAGED: staging.timer_fired, RECEIPT: submission.delete_receipt}  # these need only the timer's name
 
 
 def change_time(tasks: Lifecycle, group: WriteGroup, command: TimeCommand) -> AppliedResult:
@@ -70,7 +75,9 @@ def fire(tasks: Lifecycle, found: TasksDue, now: int) -> None:
             then, _, dead = id_.partition("\0")
             tasks.fail_group(then, dead, now)
         elif kind == schedules.TIMER:
-            _scheduled(tasks, timer, id_, found.next[id_], now)
+            _scheduled(tasks, timer, id_, found.next[id_], found.is_full, now)
+        elif kind in _BY_NAME:
+            _BY_NAME[kind](tasks, id_, now)
     for token in found.tokens:
         delivery = tasks.ledger.held.get(token)
         if delivery is not None and 0 < delivery.at <= now:
@@ -81,7 +88,7 @@ def fire(tasks: Lifecycle, found: TasksDue, now: int) -> None:
         tasks.ledger.touch(queue)
 
 
-def _scheduled(tasks: Lifecycle, timer: bytes, name: str, next_ms: int, now: int) -> None:
+def _scheduled(tasks: Lifecycle, timer: bytes, name: str, next_ms: int, is_full: bool, now: int) -> None:
     found = tasks.schedules.due(timer, name, next_ms)
     if found is not None:
         schedule, task = found
@@ -89,7 +96,10 @@ def _scheduled(tasks: Lifecycle, timer: bytes, name: str, next_ms: int, now: int
             task.id = id_in_queue(tasks.rows, task.queue, task.id)
         # A lagging member may reset a schedule to the run that just happened, whose task may be deleted by now.
         is_repeated = tasks.is_guarded and task.id == schedule.last_id
-        id_ = task.id if is_repeated else tasks.create_all([task], now)[0]
+        if is_full and tasks.has_delivery and not is_job_queue(task.queue):  # backups go on in a full store
+            id_ = ""
+        else:
+            id_ = task.id if is_repeated else tasks.create_all([task], now)[0]
         tasks.schedules.made(schedule, id_, task, tasks.ledger.totals, tasks.ledger.next_number())
 
 
