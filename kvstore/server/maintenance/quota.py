@@ -1,6 +1,8 @@
 """This member's space quota. When its store is full, it raises the NOSPACE alarm, which all members obey.
 
-mvcc/live.py defines what counts. The quota is a setting and may differ between members, so apply does not use it. Apply
+Tasks count, and the keys as mvcc/live.py defines.
+
+The quota is a setting and may differ between members, so apply does not use it. Apply
 refuses writes because of the alarm, which goes through the log (state/alarms.py). Requests are also refused here,
 before they are proposed, so that they fail early and the alarm is already active when the first client sees the error.
 
@@ -29,16 +31,19 @@ class Quota:
         self._replica = replica
         self._alarms = alarms
         self.flag = replica.config.quota_backend_bytes or DEFAULT_BYTES  # negative: no quota
-        self._used = replica.store.live.total
+        self._used = self._stored_bytes()
         self._margin = replica.config.max_request_bytes + PUT_OVERHEAD
         self.tight = self._is_tight()
+
+    def _stored_bytes(self) -> int:
+        return self._replica.store.live.total + self._replica.store.task_bytes
 
     def _is_tight(self) -> bool:
         return 0 < self.flag <= self._used + self._margin
 
     def applied(self) -> None:
         """A batch has become visible."""
-        before, self._used = self._used, self._replica.store.live.total
+        before, self._used = self._used, self._stored_bytes()
         self.tight = self._is_tight()
         # Needed although `admit` exists: clients may write through a member with a larger quota. Only growth raises the
         # alarm, so after an operator has disarmed it, it comes again with the next write and not at once.
