@@ -24,7 +24,7 @@ from kvstore.pb.tasks_pb2 import LedgerQueue, Subscription
 from kvstore.state.queues.assignment import DELIVERIES
 from kvstore.state.queues.offsets import offset_of
 from kvstore.state.queues.reads import DEAD
-from kvstore.state.queues.subscriptions import _offset_of as message_offset
+from kvstore.state.queues.subscriptions import message_offset
 
 _CHUNK: Final = 256
 _QUEUES: Final = b"q"  # the rows of queues among those of tasks

@@ -78,8 +78,10 @@ def restore(site: Machines, source: str, token: str, revision: str) -> None:
 
 def back_up_and_restore(site: Machines) -> None:
     site.paste("m1", "upgrade#rolling-upgrade", "Snapshot saved", retry=True)
-    site.paste("m1", "backup-restore#take-a-backup", "Snapshot saved")
+    site.paste("m1", "backup-restore#take-a-backup", r"Backup saved.*\nVerified")
     site.paste("m1", "backup-restore#take-a-backup:2", "restored 1 keys")
+    site.paste("m1", "backup-restore#take-a-backup:3", r"kvstore-backup.db \| 20")
+    site.paste("m1", "backup-restore#encrypt-backups", "Verified.*encrypted")
     site.paste("m1", "backup-restore#schedule-backups", r"member: m\d, file: ")
     site.paste("m1", "backup-restore#schedule-backups:2", r"(?s)nightly.*done")
     site.run("m1", "kvctl put config/color lost")

@@ -122,7 +122,7 @@ def message_template(source: Subscription) -> Task:
 
 def read_change(store: EngineReader, records: Records, id_: str) -> bytes | None:
     """Return the encoded Change of a message, or None if it was pruned or erased, or the task is not a message."""
-    offset = _offset_of(id_)
+    offset = message_offset(id_)
     if offset is None:
         return None
     event = store.get(schema.event_row(*offset))
@@ -133,11 +133,12 @@ def read_change(store: EngineReader, records: Records, id_: str) -> bytes | None
 
 def message_key(store: EngineReader, task: Task) -> bytes:
     """Return the key that a message is about. The task itself has only the beginning of a long key."""
-    offset = _offset_of(task.id)
+    offset = message_offset(task.id)
     event = None if offset is None else store.get(schema.event_row(*offset))
     return task.payload if event is None else event_key(event)
 
 
-def _offset_of(id_: str) -> tuple[int, int] | None:
+def message_offset(id_: str) -> tuple[int, int] | None:
+    """Return the offset in the id of a message, or None if the task is not a message."""
     found = _OFFSET.search(id_)
     return None if found is None else (int(found[1]), int(found[2]))
