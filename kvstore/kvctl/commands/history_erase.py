@@ -74,6 +74,8 @@ async def history_erase(
     if session.write_out is WriteOut.JSON:
         write_json(_result_json(result) | _members_json(found, number))
     _report(session, found, number)
+    if result.kept:
+        say(f"The current value of {_count(result.kept, 'key')} was not erased, even if it equals a past one.")
     say("Backups and shipped logs from before now still hold the values.")
 
 

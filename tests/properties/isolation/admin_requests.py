@@ -27,6 +27,7 @@ FOR_USERS: Final = (
 FOR_ROOT: Final = (
     *_methods("Auth", "AuthEnable AuthDisable UserList RoleList"),
     *_methods("Cluster", "MemberAdd MemberRemove MemberUpdate MemberPromote"),
+    *_methods("History", "Erase Erasures"),
     *_methods("Maintenance", "Defragment Hash HashKV Snapshot MoveLeader Downgrade"),
     *_methods("Peers", "SetVoters Invite Check Repair CorrectTime Backup"),
 )
@@ -160,6 +161,7 @@ def survey(world: World, user: User) -> list[Request]:
         return harmless
     messages = {method: empty_request(method) for method in FOR_ROOT}
     messages["Cluster/MemberAdd"].peerURLs.append("http://other:2380")
+    messages["History/Erase"].key = b"a"
     messages["Maintenance/Alarm"] = rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, alarm=rpc.NOSPACE)
     messages["History/Budget"] = HistoryBudgetRequest(budget=HistoryBudget(bytes=1))
     return harmless + [Request(method, message, False) for method, message in messages.items()]
