@@ -37,6 +37,7 @@ from kvstore.server.members.features import FeatureGate
 from kvstore.server.members.leader_calls import ERASED, LeaderCalls
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
+from kvstore.server.state_machine import LogCompactor
 from kvstore.state.command import Op
 from raft.storage.base import LogStorage
 
@@ -45,7 +46,8 @@ log = structlog.get_logger(__name__)
 FINISHED_FILE: Final = "erased"
 POLL_SECONDS: Final = 0.1
 ROOM_POLL_SECONDS: Final = 1.0
-CATCH_UP_SECONDS: Final = 2.0  # how long the log waits for members that lack entries; later they need a snapshot
+# How long the log is kept for lagging members and the log shipper. Later they need a snapshot or a new base backup.
+CATCH_UP_SECONDS: Final = 5.0
 RESPONSE_SECONDS: Final = 1.5
 
 
@@ -114,6 +116,8 @@ class Eraser:
     async def _answer(self, _: bytes) -> bytes:
         activity = "erasing the values" if self._store.erased < self._store.erasures else self._activity
         found = ErasureProgress(finished=self.finished, activity=activity, problem=self._problem)
+        if self._store.erasures and any(name.startswith("state-") for name in self._other_folders()):
+            found.finished, found.activity = 0, "receiving a snapshot"  # its sender may not have finished
         found.no_room = self._no_room()
         return found.SerializeToString()
 
@@ -150,7 +154,7 @@ class Eraser:
                 await asyncio.sleep(0)  # many small erasures may be waiting
             self._files_due.set()
 
-    async def run_files(self, compactor: Compactor) -> None:
+    async def run_files(self, compactor: Compactor, shipper: LogCompactor | None = None) -> None:
         """Steps 2 to 4, for all erasures that have passed step 1. An error of the disk ends the process."""
         store = self._store
         while True:
@@ -160,7 +164,7 @@ class Eraser:
             if self.finished >= number:
                 continue
             log.info("removing erased values from the files", erasure=number)
-            await self._purge_log()
+            await self._purge_log(shipper or self._replica.node)
             await self._scrub_store(compactor, number, state)
             await self._wait_for_old_files(state)
             await fail_async("eraseBeforeFinish")
@@ -169,17 +173,21 @@ class Eraser:
                 log.info("no file holds the erased values", erasure=number)
             self._activity = ""
 
-    async def _purge_log(self) -> None:
-        replica = self._replica
+    async def _purge_log(self, shipper: LogCompactor) -> None:
+        """`shipper` compacts the log only as far as it has been shipped."""
+        replica, store = self._replica, self._store
         self._activity = "deleting the Raft log's files"
         await replica.node.seal_log()
-        deadline = replica.now() + CATCH_UP_SECONDS
+        deadline, durable = replica.now() + CATCH_UP_SECONDS, 0
         while (last := self._storage.sealed_index) is not None:
-            is_needed = replica.node.status().replicated_index < last and replica.now() < deadline
-            if is_needed or self._store.applied_index < last:
+            if durable < last <= store.applied_index:
+                durable = await store.flush()
+            if replica.now() >= deadline:
+                await replica.node.compact(durable)
+            elif replica.node.status().replicated_index >= last:
+                await shipper.compact(durable)
+            if self._storage.sealed_index is not None:
                 await asyncio.sleep(POLL_SECONDS)
-            else:
-                await replica.node.compact(await self._store.flush())
         await replica.node.compact(0)  # another caller's compaction may still be deleting the files
 
     async def _scrub_store(self, compactor: Compactor, number: int, state: str) -> None:
@@ -212,9 +220,12 @@ class Eraser:
             waiting &= self._old_files()
 
     def _old_files(self) -> set[str]:
+        return self._other_folders() | unused_files(self._store.engine)
+
+    def _other_folders(self) -> set[str]:
+        """Return the names of checkpoints, snapshot files, and states that are arriving or have been replaced."""
         folders = self._folders
-        found = [path for path in (*folders.orphans(), folders.arriving(folders.arrived())) if path.exists()]
-        return {path.name for path in found} | unused_files(self._store.engine)
+        return {path.name for path in (*folders.orphans(), folders.arriving(folders.arrived())) if path.exists()}
 
     def _read_finished(self) -> tuple[int, str]:
         if self._store.erasures:
