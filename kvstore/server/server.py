@@ -351,7 +351,7 @@ class KvServer:
         self._spawn(self.housekeeper.run_compaction())
         self._spawn(self.history.run())
         self._spawn(self.eraser.run_rows(self.hub))
-        self._spawn(self.eraser.run_files(self.compactor))
+        self._spawn(self.eraser.run_files(self.compactor, self.shipper))
         compacts = auto_compaction.policy(self.config, self.now())
         if compacts is not None:
             self._spawn(auto_compaction.run(self, compacts))

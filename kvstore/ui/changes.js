@@ -180,7 +180,7 @@ function cells(change) {
   const { key, mod_revision: revision } = kv;
   const origin = `via member ${id(member ?? 0)}${request ? `, request ${request}` : ""}`;
   const diff = address("changes", { key, from: BigInt(revision) - 1n, to: revision, show: "diff" });
-  change.preview ??= isDelete ? badge("deleted", "bad") : preview(key, kv.value);
+  change.preview ??= isDelete ? badge("deleted", "bad") : kv.erased ? badge("erased", "bad") : preview(key, kv.value);
   return [
     at ? relativeTime(at) : "unknown",
     count(revision),

@@ -41,6 +41,7 @@ export class Difference {
     const { key, before, base } = this;
     if (isInternal(key)) return nothing; // a write would publish a message again, or move a consumer's offset
     if (this.isRestored) return html`<span role="status">${badge(before ? "Restored" : "Removed", "good")}</span>`;
+    if (before?.erased) return badge("old value erased", "bad");
     const losesLease = before && !base && before.lease !== "0";
     const [label, confirmation] = before
       ? ["Restore old value", losesLease ? "Restore without a lease" : "Confirm restore"]
