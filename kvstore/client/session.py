@@ -9,9 +9,12 @@ from contextlib import AsyncExitStack, suppress
 from types import TracebackType
 from typing import Final, Self, TypeVar
 
+from kvstore.client.calls import with_header
 from kvstore.client.errors import ClientError, SessionExpired, Unavailable
 from kvstore.client.kv import KvClient
 from kvstore.client.lease import KeepAlive
+from kvstore.common.reserved import WORKER_LEASE
+from kvstore.pb.rpc_pb2 import LeaseGrantRequest
 
 SESSION_TTL: Final = 60  # seconds, as in etcd
 RETRY_SECONDS: Final = 0.1
@@ -36,7 +39,7 @@ class Session:
         self._stack = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
-        self.lease = (await self.client.lease_grant(self._ttl)).id
+        self.lease = await self._grant()
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._revoke)
             kept = self.client.lease_keep_alive(self.lease)
@@ -49,6 +52,13 @@ class Session:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self._stack.aclose()
+
+    async def _grant(self) -> int:
+        if not self._outlasts_outages:
+            return (await self.client.lease_grant(self._ttl)).id
+        # This is a worker's session, which must also be able to start while the NOSPACE alarm is active.
+        header, request = ("request-id", WORKER_LEASE), LeaseGrantRequest(TTL=self._ttl)
+        return (await self.client._calls.mutate(lambda e: with_header(e.lease.LeaseGrant, header), request, None)).ID
 
     async def _revoke(self) -> None:
         with suppress(ClientError):  # the lease has expired already, or will after its TTL

@@ -14,3 +14,6 @@ BACKUP_QUEUE: Final = "kvstore/backup"
 
 # Task ids
 QUALIFIED_ID: Final = "kvstore/id/"  # + a hash of the queue, a slash and the requested id (task_ids.py)
+
+# Request ids
+WORKER_LEASE: Final = "kvstore/worker"  # a worker asks for its lease, which is granted even while the store is full

@@ -14,6 +14,7 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from kvstore.auth.table import NOBODY, Identity
+from kvstore.common.reserved import WORKER_LEASE
 from kvstore.errors import TOO_MANY_REQUESTS, KvError
 from kvstore.mvcc.encoding import field
 from kvstore.pb.command_pb2 import LeaseRevoke
@@ -31,7 +32,7 @@ from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.background import Background
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
-from kvstore.services.kv import parsed
+from kvstore.services.kv import REQUEST_ID, parsed
 from kvstore.services.leader_streams import LeaderStreams
 from kvstore.services.permissions import check, check_leases
 from kvstore.services.watch import MALFORMED_MESSAGE
@@ -79,10 +80,18 @@ class LeaseService:
     # Through the log
 
     def grant(self, calls: list[Call]) -> None:
+        server = self._server
+        if (server.quota.tight or server.alarms.active) and server.features.has_level:
+            # Only workers can drain a full cluster, and a worker cannot start without a lease.
+            self._grant([call for call in calls if call.text(REQUEST_ID) == WORKER_LEASE], WORKER_LEASE)
+            calls = [call for call in calls if call.text(REQUEST_ID) != WORKER_LEASE]
+        self._grant(calls, "")
+
+    def _grant(self, calls: list[Call], request_id: str) -> None:
         granted: list[tuple[Call, bytes]] = []
         room = LEASES_MAX - len(self._leases.lessor)
         good = parsed(calls, LeaseGrantRequest.FromString, lambda _: None)  # apply checks them, after the alarms
-        if self._server.quota.tight:
+        if self._server.quota.tight and not request_id:
             good = self._server.quota.admit(good, lambda _: LEASE_BYTES)
         for call, request in good:
             if len(granted) >= room:
@@ -95,7 +104,8 @@ class LeaseService:
                 request.TTL = ttl_min
                 raw = request.SerializeToString()
             granted.append((call, raw))
-        self._propose(Op.LEASE_GRANT, granted)
+        if granted:
+            self._propose(Op.LEASE_GRANT, granted, request_id)
 
     def revoke(self, calls: list[Call]) -> None:
         """The request is encoded anew, so that a client cannot set fields that only the leader may use."""
@@ -104,7 +114,7 @@ class LeaseService:
             Op.LEASE_REVOKE, [(call, LeaseRevoke(ids=[request.ID]).SerializeToString()) for call, request in good]
         )
 
-    def _propose(self, op: Op, calls: list[tuple[Call, bytes]]) -> None:
+    def _propose(self, op: Op, calls: list[tuple[Call, bytes]], request_id: str = "") -> None:
         proposals = []
         auth = self._server.auth if self._server.store.auth.enabled else None
         who = NOBODY
@@ -115,7 +125,7 @@ class LeaseService:
                 except KvError as error:
                     call.fail(error)
                     continue
-            proposals.append(Proposal(op, raw, partial(self._done, call), who.user, who.revision))
+            proposals.append(Proposal(op, raw, partial(self._done, call), who.user, who.revision, request_id))
         self._server.propose(proposals)
 
     def _done(self, call: Call, result: Result) -> None:

@@ -11,6 +11,7 @@ from struct import Struct
 from typing import Final, Protocol
 
 from kvstore import errors
+from kvstore.common.reserved import WORKER_LEASE
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.transaction import WriteGroup
@@ -88,6 +89,8 @@ def refusal(alarms: Raised, request: Request) -> KvError | None:
     op = request.WhichOneof("op")
     if AlarmType.CORRUPT in alarms and op in _WRITES:
         return errors.CORRUPT
+    if op == "lease_grant" and request.request_id == WORKER_LEASE:  # members propose this from LEVEL_DELIVERY on
+        return None
     if AlarmType.NOSPACE in alarms and (op in ("put", "lease_grant") or (op == "txn" and txn_cost(request.txn) > 0)):
         return errors.NO_SPACE
     if AlarmType.NOSPACE in alarms and op == "task" and task_cost(request.task) > 0:

@@ -1,6 +1,6 @@
 """This member's space quota. When its store is full, it raises the NOSPACE alarm, which all members obey.
 
-Tasks count, and the keys as mvcc/live.py defines.
+What counts is the size of the tasks, and that of the keys as mvcc/live.py defines it.
 
 The quota is a setting and may differ between members, so apply does not use it. Apply
 refuses writes because of the alarm, which goes through the log (state/alarms.py). Requests are also refused here,
