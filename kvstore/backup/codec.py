@@ -137,7 +137,7 @@ class Decoder:
 
         source = PieceFile(self._decrypted() if self.is_encrypted else self.blocks())
         try:
-            reader = ZstdDecompressor().stream_reader(source, PIECE_BYTES, read_across_frames=True)  # type: ignore[arg-type]
+            reader = ZstdDecompressor().stream_reader(source, PIECE_BYTES, read_across_frames=True)
             while piece := reader.read(PIECE_BYTES):
                 yield piece
         except ZstdError as error:
