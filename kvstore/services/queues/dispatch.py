@@ -379,9 +379,13 @@ def _narrowed(bounds: Bounds, key: bytes) -> Bounds:
 
 def _fed(queue: str, key: bytes) -> bytes:
     """Return an encoded Fed without its offset."""
+    return Fed(key=key[:KEY_BYTES_MAX], order=order_digest(queue, key)).SerializeToString()
+
+
+def order_digest(queue: str, key: bytes) -> bytes:
+    """Return the `order` of the tasks for this key's changes."""
     order = order_of(key)
-    digest = blake2b(b"%b\0%b" % (queue.encode(), order), digest_size=16).digest() if order else b""
-    return Fed(key=key[:KEY_BYTES_MAX], order=digest).SerializeToString()
+    return blake2b(b"%b\0%b" % (queue.encode(), order), digest_size=16).digest() if order else b""
 
 
 def _placed(fed: bytes, row: bytes) -> Fed:
