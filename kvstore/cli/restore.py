@@ -2,15 +2,26 @@
 
 import os
 import tempfile
+from contextlib import suppress
+from datetime import datetime
 from pathlib import Path
-from typing import Annotated, NoReturn
+from typing import TYPE_CHECKING, Annotated, Literal, NoReturn
 
 import typer
 
-from kvstore.backup import bucket
+from kvstore.backup import archive, bucket
+from kvstore.backup.codec import BackupError, read_key
+from kvstore.cli.progress import Progress
+from kvstore.common.times import parse_point
 from kvstore.settings.config import ServerConfig, resolve
 from kvstore.settings.flags import SETTINGS
 from kvstore.settings.values import SettingsError
+
+if TYPE_CHECKING:
+    from kvstore.server.data.restore import Restored
+    from kvstore.server.recovery.point_in_time import Target
+
+_Kind = Literal["snapshot", "backup", "data directory", "shipped log"]
 
 _FAILED = 1
 _USAGE_ERROR = 2
@@ -21,8 +32,9 @@ def restore(
         str,
         typer.Option(
             "--from",
-            metavar="FILE",
-            help="Path or s3:// URL of a snapshot written by `kvctl snapshot save` or `etcdctl snapshot save`.",
+            metavar="SOURCE",
+            help="A backup or an etcd snapshot, the --backup-dir or --backup-url that has a shipped log, or the data "
+            "directory of a stopped member. A path or an s3:// URL.",
         ),
     ],
     name: Annotated[str, typer.Option(help="Name of this member.")] = "default",
@@ -43,26 +55,47 @@ def restore(
     ] = False,
     bump_revision: Annotated[
         int,
-        typer.Option(min=0, metavar="N", help="Start N revisions above the snapshot's revision, typically 1000000000."),
+        typer.Option(min=0, metavar="N", help="Start N revisions above the restored revision, typically 1000000000."),
     ] = 0,
     mark_compacted: Annotated[
         bool,
         typer.Option("--mark-compacted", help="Mark all older revisions as compacted. Required with --bump-revision."),
     ] = False,
+    at: Annotated[
+        str | None,
+        typer.Option(metavar="POINT", help="Restore a shipped log to a time or a revision. Default: latest"),
+    ] = None,
+    before_index: Annotated[
+        int | None,
+        typer.Option(min=1, metavar="N", help="Leave out log entry N and all later ones."),
+    ] = None,
+    keep_uncommitted: Annotated[
+        bool,
+        typer.Option("--keep-uncommitted", help="Also restore the entries that a member did not know to be committed."),
+    ] = False,
+    key_file: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", envvar="KVSTORE_BACKUP_KEY_FILE", help="The key of an encrypted source."),
+    ] = None,
 ) -> None:
-    """Create a member's data directory for a new cluster from an etcd or kvstore snapshot file.
+    """Create a member's data directory for a new cluster from a backup, a shipped log or another data directory.
 
-    Run this for every member, with the same file, --initial-cluster and --initial-cluster-token, and with the member's
-    own --name and --initial-advertise-peer-urls. Then start each member with the same options.
+    Run this for every member, with the same source, --initial-cluster and --initial-cluster-token, and with the
+    member's own --name and --initial-advertise-peer-urls. Then start each member with the same options. The source is
+    never changed.
 
-    The new cluster has the snapshot's keys, revisions, leases and users. If clients may remember newer revisions of the
-    old cluster, as Kubernetes does, pass --bump-revision and --mark-compacted to make them read everything again.
+    If clients may remember newer revisions of the old cluster, as Kubernetes does, pass --bump-revision and
+    --mark-compacted to make them read everything again.
 
     [bold]kvstore restore --from backup.db --data-dir data/a[/bold]
+
+    [bold]kvstore restore --from s3://backups/prod --at "2026-12-24 18:00" --data-dir data/a[/bold]
 
     [bold]kvstore restore --from backup.db --name a --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380
     --initial-advertise-peer-urls http://10.0.0.1:2380 --bump-revision 1000000000 --mark-compacted[/bold]
     """
+    from kvstore.server.data.restore import RestoreError
+
     if bool(bump_revision) != mark_compacted:
         _fail("--bump-revision and --mark-compacted must be given together", _USAGE_ERROR)
     given = {
@@ -76,37 +109,115 @@ def restore(
         config = resolve({flag: text for flag, text in given.items() if text}, {})
     except SettingsError as error:
         _fail(str(error), _USAGE_ERROR)
-    if "://" not in path:
-        _run(config, Path(path), skip_hash_check, bump_revision)
-        return
-    with tempfile.TemporaryDirectory(prefix="kvstore-") as folder:
-        file = Path(folder) / "snapshot.db"
-        try:
-            bucket.download(path, file)
-        except bucket.BucketError as error:
-            _fail(str(error), _FAILED)
-        _run(config, file, skip_hash_check, bump_revision)
-
-
-def _run(config: ServerConfig, path: Path, skip_hash_check: bool, bump: int) -> None:
-    from kvstore.cli.progress import Progress
-    from kvstore.server.data import restore as work
-
+    target = _target(at, before_index)
     os.umask(0o077)
     try:
-        total = work.work_bytes(path, skip_hash_check=skip_hash_check)
-        with Progress("restore", total, in_bytes=True) as progress:
-            made = work.restore(config, path, skip_hash_check=skip_hash_check, bump=bump, told=progress.advance)
+        kind = _kind_of(path)
+        for option, is_given, kinds in (
+            ("--at", at is not None and at.strip().lower() != "latest", ["shipped log"]),
+            ("--before-index", before_index is not None, ["shipped log", "data directory"]),
+            ("--keep-uncommitted", keep_uncommitted, ["data directory"]),
+        ):
+            if is_given and kind not in kinds:
+                _fail(f"{option} needs a {' or a '.join(kinds)}, but {path} is a {kind}", _USAGE_ERROR)
+        if kind == "snapshot":
+            made, notes = _from_snapshot(config, path, skip_hash_check, bump_revision), list[str]()
+        else:
+            made, notes = _from_store(config, path, kind, target, key_file, keep_uncommitted, bump_revision)
     except OSError as error:
         _fail(f"{path}: {error.strerror or error}", _FAILED)
-    except work.RestoreError as error:
+    except (BackupError, RestoreError) as error:
         _fail(str(error), _FAILED)
+    _report(config, made, notes)
+
+
+def _target(at: str | None, before_index: int | None) -> "Target":
+    from kvstore.server.recovery.point_in_time import Target
+
+    if at is not None and before_index is not None:
+        _fail("give either --at or --before-index", _USAGE_ERROR)
+    if at is None or at.strip().lower() == "latest":
+        return Target() if before_index is None else Target(before_index=before_index)
+    try:
+        point = parse_point(at, datetime.now().astimezone())
+    except ValueError as error:
+        _fail(f"--at: {error}", _USAGE_ERROR)
+    return Target(revision=point) if isinstance(point, int) else Target(time=round(point.timestamp() * 1e6) * 1000)
+
+
+def _kind_of(path: str) -> _Kind:
+    """Raises BackupError."""
+    from kvstore.server.recovery.point_in_time import has_log
+    from kvstore.server.recovery.rescue import is_data_directory
+
+    folder = bucket.Bucket(path).folder
+    if folder is not None and folder.is_dir():
+        if is_data_directory(folder):
+            return "data directory"
+        if has_log(path):
+            return "shipped log"
+        if (folder / "member/snap/db").exists():
+            raise BackupError(f"{path} belongs to etcd; give --from {folder}/member/snap/db --skip-hash-check")
+        newest = max(folder.glob(archive.FILE_NAME.format("*", "*")), default=None)
+        advice = f"; its newest backup is {newest}" if newest else ""
+        raise BackupError(f"{path} is not a data directory and has no shipped log{advice}")
+    # An object store has no folders to look at, and credentials that may read a file may not be allowed to list.
+    if folder is None and not path.endswith(".db"):
+        with suppress(BackupError):
+            if has_log(path):
+                return "shipped log"
+    return "backup" if archive.is_backup(path) else "snapshot"
+
+
+def _from_snapshot(config: ServerConfig, path: str, skip_hash_check: bool, bump: int) -> "Restored":
+    from kvstore.server.data import restore as work
+
+    def run(file: Path) -> "Restored":
+        with Progress("restore", work.work_bytes(file, skip_hash_check=skip_hash_check), in_bytes=True) as progress:
+            return work.restore(config, file, skip_hash_check=skip_hash_check, bump=bump, told=progress.advance)
+
+    if "://" not in path:
+        return run(Path(path))
+    with tempfile.TemporaryDirectory(prefix="kvstore-") as folder:
+        bucket.download(path, Path(folder) / "snapshot.db")
+        return run(Path(folder) / "snapshot.db")
+
+
+def _from_store(
+    config: ServerConfig,
+    path: str,
+    kind: _Kind,
+    target: "Target",
+    key_file: Path | None,
+    keep_uncommitted: bool,
+    bump: int,
+) -> "tuple[Restored, list[str]]":
+    from kvstore.server.recovery.new_cluster import Meter, backup_source, restore_from
+    from kvstore.server.recovery.point_in_time import log_source
+    from kvstore.server.recovery.rescue import directory_source
+
+    if kind == "data directory" and config.data_dir.resolve().is_relative_to(Path(path).resolve()):
+        _fail(f"{path} is never changed; give a --data-dir outside of it", _USAGE_ERROR)
+    with Progress("restore", None, in_bytes=True) as progress:
+        meter = Meter(progress.begin, progress.advance)
+        if kind == "data directory":
+            source = directory_source(Path(path), meter, target.before_index, keep_uncommitted=keep_uncommitted)
+        elif kind == "shipped log":
+            source = log_source(path, target, read_key(key_file), meter)
+        else:
+            source = backup_source(path, read_key(key_file), meter)
+        return restore_from(config, source, bump)
+
+
+def _report(config: ServerConfig, made: "Restored", notes: list[str]) -> None:
     loaded = made.loaded
     typer.echo(
         f"restored {loaded.keys} keys and {loaded.leases} leases at revision {loaded.revision} "
         f"(compacted: {loaded.compact_revision}) to {config.data_dir}"
     )
     typer.echo(f"member {made.member_id:x} of cluster {made.cluster_id:x}: start it with the same options")
+    for note in notes:
+        typer.echo(note)
 
 
 def _fail(text: str, code: int) -> NoReturn:

@@ -5,7 +5,8 @@ new_cluster.py     makes a store the first state of a new cluster
 rescue.py          takes the store and the entries from a stopped member's data directory
 force.py           --force-new-cluster, which does the same within the member's own directory
 timeline.py        the files of a shipped log: base backups and parts
-shipper.py         writes them continuously
-pruning.py         deletes old ones
-point_in_time.py   takes the store and the entries from them
+shipper.py         decides which member ships when, and how much log it keeps for that
+writer.py          appends a member's entries to a timeline
+pruning.py         deletes old files
+point_in_time.py   takes the store and the entries from a timeline
 """

@@ -24,7 +24,6 @@ from kvstore.server.data.restore import RestoreError
 from kvstore.server.recovery.new_cluster import Meter, Source
 from kvstore.server.recovery.replay import entry_time, opened, replay
 from kvstore.server.recovery.timeline import (
-    FOLDER,
     PARTS,
     Base,
     Contents,
@@ -80,7 +79,7 @@ def log_source(location: str, target: Target, key: bytes | None, meter: Meter) -
 
 def _choose_timeline(root: Bucket, target: Target) -> tuple[Timeline, list[str]]:
     """Return the newest timeline that had begun at the target's time, and the locations of the others."""
-    timelines = {name: Timeline(Bucket(root.url(f"{FOLDER}/{name}"))) for name in timeline_names(root)}
+    timelines = {name: Timeline.of(root, name) for name in timeline_names(root)}
     if not timelines:
         return Timeline(root), []
     begun = [name for name in timelines if target.time is None or started_at(name) <= target.time]

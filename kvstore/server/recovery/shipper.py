@@ -1,7 +1,8 @@
 """Ships a member's committed log entries to --backup-url or --backup-dir, for point-in-time recovery.
 
-All members reach the same URL, so only the leader ships to it. A folder may be on the member's own disk, so every
-member that has one ships a complete copy there.
+A folder may be on the member's own disk, so every member that has one ships a complete copy there. All members reach
+the same URL, so the leader ships to it and the followers stand by. They step in if nothing arrives, because the leader
+may lack the setting or the network path.
 
 The Raft log is the only buffer. Nothing is done on the path of a write: every few seconds the applied entries are read
 from the log, and a thread compresses and stores them. The log's compaction waits for that, but only up to a size.
@@ -24,8 +25,8 @@ from kvstore.pb.command_pb2 import TimelineChange
 from kvstore.server.background import Background
 from kvstore.server.data.backups import Backups
 from kvstore.server.members.peers import Peers
-from kvstore.server.recovery.timeline import new_name
-from kvstore.server.recovery.writer import Diverged, TimelineWriter
+from kvstore.server.recovery.timeline import Timeline, new_name
+from kvstore.server.recovery.writer import PART_TIMEOUT, Diverged, TimelineWriter, in_daemon_thread
 from kvstore.server.replica import Replica
 from kvstore.state.command import Op
 from raft.storage.base import LogStorage
@@ -39,7 +40,8 @@ STOP_SECONDS: Final = 2.0  # how long a member that stops may take to ship its l
 RETRY_SECONDS_MAX: Final = 4.0
 RENEW_RETRY_SECONDS_MAX: Final = 60.0  # each attempt flushes the store
 WARN_SECONDS: Final = 60.0
-STANDBY_SECONDS: Final = 20.0  # a follower keeps so much log, which it must ship if it becomes the leader
+STANDBY_CHECKS: Final = 3  # a follower steps in when so many checks in a row find no new entries
+STEP_IN_SECONDS: Final = 3600.0  # after which it stands by again, as it does when there is a new leader
 HELD_BYTES_MAX: Final = 256 << 20  # of log that is kept only because it has not been shipped
 _MARKS_MAX: Final = 10_000
 
@@ -66,18 +68,15 @@ class LogShipper:
         self._supervisor = Background()
         self._session = Background()
         self._marks: deque[tuple[int, float]] = deque()  # applied indexes that are not safe yet, and since when
-        self._safe = 0  # the last index that is restorable, or that the leader has had time to ship
+        self._safe = 0  # the last index that is restorable, or that another member has shipped
+        self._stepped_in = (0, 0.0)  # in which term, and until when
         self._prune_at = replica.now() + PRUNE_SECONDS
         self._warn_at = 0.0
 
     @property
-    def _ships(self) -> bool:
-        return self._root is not None and (self._root.folder is not None or self._replica.leads)
-
-    @property
     def lag_seconds(self) -> float:
-        """The age of the oldest applied entry that cannot be restored yet, or 0 if this member does not ship."""
-        return self._replica.now() - self._marks[0][1] if self._marks and self._ships else 0.0
+        """The age of the oldest applied entry that cannot be restored yet, or 0 if shipping is off."""
+        return self._replica.now() - self._marks[0][1] if self._marks else 0.0
 
     async def compact(self, index: int) -> None:
         """Compact the log up to `index`, except for entries that may still have to be shipped."""
@@ -92,19 +91,20 @@ class LogShipper:
             self._supervisor.start(self._supervise(self._root))
 
     async def _supervise(self, root: Bucket) -> None:
-        """Begin a session whenever this member starts to ship, or the timeline changes."""
+        """Begin a new session whenever this member's role or the timeline changes."""
         current = None
         while True:
             self._mark()
-            wanted = None
-            if self._ships and self._published.is_set():
-                term = self._replica.node.term if root.folder is None else 0
-                wanted = (self._replica.cluster.timeline(), term)
-            if wanted != current:
+            replica = self._replica
+            name, term = replica.cluster.timeline(), 0 if root.folder else replica.node.term
+            has_stepped_in = term == self._stepped_in[0] and replica.now() < self._stepped_in[1]
+            ships = root.folder is not None or replica.leads or has_stepped_in
+            if self._published.is_set() and current != (name, term, ships):
                 await self._session.stop()
-                current, self._writer = wanted, None
-                if wanted is not None:
-                    self._session.start(self._run_session(root, wanted[0]))
+                if current is not None and name != current[0]:
+                    self._safe = 0
+                current, self._writer = (name, term, ships), None
+                self._session.start(self._ship(root, name) if ships else self._stand_by(root, name, term))
             await asyncio.sleep(CHECK_SECONDS)
 
     async def stop(self) -> None:
@@ -121,13 +121,33 @@ class LogShipper:
             marks[-1] = (applied, marks[-1][1])
         elif applied > (marks[-1][0] if marks else self._safe):
             marks.append((applied, now))
-        restorable = self._writer.restorable if self._writer else 0
-        while marks and (marks[0][0] <= restorable if self._ships else marks[0][1] < now - STANDBY_SECONDS):
-            self._safe = marks.popleft()[0]
+        if self._writer is not None:
+            self._safe = self._writer.restorable
+        while marks and marks[0][0] <= self._safe:
+            marks.popleft()
 
     # One session
 
-    async def _run_session(self, root: Bucket, name: str) -> None:
+    async def _stand_by(self, root: Bucket, name: str, term: int) -> None:
+        """Follow how far another member has shipped, until it seems that none does."""
+        timeline, idle_checks = Timeline.of(root, name, PART_TIMEOUT), 0
+
+        async def check() -> None:
+            nonlocal idle_checks
+            before, checks, idle_checks = self._safe, idle_checks, 0
+            if name:
+                self._safe = await in_daemon_thread(lambda: timeline.last_index(before))
+            if self._safe == before and self._replica.leader_id:
+                idle_checks = checks + 1
+
+        while idle_checks < STANDBY_CHECKS:
+            await asyncio.sleep(SHIP_SECONDS)
+            if self._marks:
+                await self._attempt(check)
+        log.warning("the leader does not ship the log, so this member does; check its --backup-url")
+        self._stepped_in = (term, self._replica.now() + STEP_IN_SECONDS)
+
+    async def _ship(self, root: Bucket, name: str) -> None:
         async def resume() -> None:
             if not name:
                 await self._begin_timeline(name)

@@ -14,12 +14,12 @@ can be restored. TIME is the cluster time of the file's last entry, in nanosecon
 import re
 import secrets
 from collections.abc import Iterable
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from struct import Struct
-from typing import Final, NamedTuple, final
+from typing import Final, NamedTuple, Self, final
 
 from kvstore.backup import codec
-from kvstore.backup.bucket import Bucket
+from kvstore.backup.bucket import TIMEOUT, Bucket
 from kvstore.server.recovery.replay import entry_time
 from raft.types import Entry, EntryKind
 
@@ -107,17 +107,30 @@ class Timeline:
     def __init__(self, bucket: Bucket) -> None:
         self.bucket = bucket
 
+    @classmethod
+    def of(cls, root: Bucket, name: str, timeout: timedelta = TIMEOUT) -> Self:
+        """Return the timeline of this name in a backup folder. `timeout` applies to each request."""
+        return cls(Bucket(root.url(f"{FOLDER}/{name}"), timeout))
+
     def bases(self) -> list[Base]:
         """Return the base backups, the oldest first."""
-        found = [(_BASE.fullmatch(name), size) for name, size in self.bucket.list(BASES)]
-        return sorted(Base(int(name[1]), int(name[2]), int(name[3]), size) for name, size in found if name)
+        return sorted(Base(*numbers) for numbers in self._list(_BASE, BASES))
 
     def parts(self, after: int = 0) -> list[Part]:
         """Return the parts that have entries after the given one, ordered by their last entries."""
-        found = [(_PART.fullmatch(name), size) for name, size in self.bucket.list(PARTS, f"{after + 1:020}")]
-        return sorted(
-            Part(int(name[1]), int(name[2]), int(name[3]), int(name[4]), size) for name, size in found if name
-        )
+        return sorted(Part(*numbers) for numbers in self._list(_PART, PARTS, f"{after + 1:020}"))
+
+    def _list(self, pattern: re.Pattern[str], folder: str, after: str = "") -> list[list[int]]:
+        """Return the numbers in each matching file's name, followed by its size."""
+        files = [(pattern.fullmatch(name), size) for name, size in self.bucket.list(folder, after)]
+        return [[*map(int, found.groups()), size] for found, size in files if found]
+
+    def last_index(self, known: int) -> int:
+        """Return the last entry in any file. `known` is an earlier result or 0, and saves listing older parts."""
+        if not known or not (parts := self.parts(known)):
+            known = max([known, *(base.last for base in self.bases())])
+            parts = self.parts(known)
+        return parts[-1].last if parts else known
 
     def write(self, part: Part, contents: Contents, key: bytes | None) -> None:
         entries = contents.entries

@@ -18,7 +18,7 @@ from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.server.data.backups import Backups
 from kvstore.server.recovery import pruning
 from kvstore.server.recovery.replay import entry_time
-from kvstore.server.recovery.timeline import FOLDER, Base, Contents, Part, Timeline, fingerprint, last_restorable
+from kvstore.server.recovery.timeline import Base, Contents, Part, Timeline, fingerprint, last_restorable
 from kvstore.server.replica import Replica
 from raft.errors import Compacted
 from raft.storage.base import LogStorage
@@ -53,8 +53,8 @@ class TimelineWriter:
         self._store = replica.store
         self._storage = storage
         self._backups = backups
-        self._bucket = Bucket(root.url(f"{FOLDER}/{name}"))
-        self._timeline = Timeline(Bucket(self._bucket.location, PART_TIMEOUT))
+        self._bucket = Timeline.of(root, name).bucket  # with the longer timeout that base backups need
+        self._timeline = Timeline.of(root, name, PART_TIMEOUT)
         self._base: Base | None = None  # the newest one
         self._parts: list[Part] = []  # after that base backup
         self._data_bytes = 0  # in these parts
@@ -62,9 +62,9 @@ class TimelineWriter:
 
     async def resume(self) -> None:
         """Find where the timeline ends. Raises Diverged."""
-        bases = await _in_daemon_thread(self._timeline.bases)
+        bases = await in_daemon_thread(self._timeline.bases)
         if bases:
-            self._parts = await _in_daemon_thread(lambda: self._timeline.parts(bases[-1].last))
+            self._parts = await in_daemon_thread(lambda: self._timeline.parts(bases[-1].last))
             self._set_base(bases[-1])
         self.shipped = self._parts[-1].last if self._parts else self.restorable
         if self.shipped > self._store.applied_index:
@@ -80,7 +80,7 @@ class TimelineWriter:
     async def _check_last_part(self) -> None:
         part = self._parts[-1]
         try:
-            self._previous = await _in_daemon_thread(lambda: self._timeline.check(part))
+            self._previous = await in_daemon_thread(lambda: self._timeline.check(part))
         except BucketError:
             raise
         except BackupError as error:
@@ -150,7 +150,7 @@ class TimelineWriter:
                 require_disk("ship the log", folder, size, reserve=pruning.reserve_bytes(folder, store_bytes))
             write()
 
-        await _in_daemon_thread(put)
+        await in_daemon_thread(put)
 
     # Base backups
 
@@ -179,7 +179,7 @@ class TimelineWriter:
         since -= int(self._replica.config.backup_log_retention * 1e9)
         store_bytes = self._store.engine.size_bytes()
         expected = self.restorable
-        pruned = await _in_daemon_thread(lambda: pruning.prune(self._timeline, since, store_bytes))
+        pruned = await in_daemon_thread(lambda: pruning.prune(self._timeline, since, store_bytes))
         if pruned.restorable < expected:
             log.warning("files of the shipped log are missing, so a new base backup is taken", index=pruned.restorable)
             self.restorable = 0
@@ -187,7 +187,7 @@ class TimelineWriter:
             log.warning("pruned the shipped log early to save disk space", restorable_since=shown_ns(pruned.since))
 
 
-async def _in_daemon_thread(work: Callable[[], T]) -> T:
+async def in_daemon_thread(work: Callable[[], T]) -> T:
     """A store that hangs must neither occupy the threads that flush the state nor keep the process from exiting."""
     done: Future[T] = Future()
     done.set_running_or_notify_cancel()

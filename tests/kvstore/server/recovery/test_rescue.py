@@ -1,0 +1,236 @@
+"""A new cluster from the data directory of a stopped member, and --force-new-cluster."""
+
+import asyncio
+import re
+from pathlib import Path
+
+import pytest
+
+from kvstore.client import SyncClient
+from kvstore.client.errors import Compacted
+from kvstore.debug.directory import state_directory
+from kvstore.debug.state import open_state
+from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import delete_event
+from kvstore.mvcc.store import MvccStore
+from kvstore.pb.rpc_pb2 import PutRequest
+from kvstore.pb.tasks_pb2 import Task
+from kvstore.server.data.folders import StateFolders
+from kvstore.server.data.restore import RestoreError
+from kvstore.server.recovery.new_cluster import Meter, restore_from
+from kvstore.server.recovery.rescue import directory_source
+from kvstore.settings.config import ServerConfig
+from kvstore.state.command import Op, encode_batch, encode_request
+from raft.core.membership import encode_configuration
+from raft.storage.dump import read_log
+from raft.storage.record import RecordType
+from raft.storage.segmented import SegmentedStorage
+from raft.types import Configuration, Entry, EntryKind, HardState
+from raft.varint import varint
+from tests.kvstore.server.recovery.support import as_after_a_crash, files_of, flip_byte, restore, running
+from tests.kvstore.state.support import state_hash
+
+SMALL_SEGMENTS = {"log_segment_bytes": "4096"}
+
+
+@pytest.fixture(scope="module")
+def crashed(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory whose store has the key `flushed`, and whose log also has k00 to k19 in several segments."""
+    folder = tmp_path_factory.mktemp("crashed")
+    with running(folder / "live", **SMALL_SEGMENTS) as client:
+        client.put("flushed", "v")
+    with running(folder / "live", **SMALL_SEGMENTS) as client:
+        for number in range(20):
+            client.put(f"k{number:02}", "v" * 500)
+        return as_after_a_crash(folder / "live", folder / "crashed")
+
+
+@pytest.fixture
+def source(crashed: Path, tmp_path: Path) -> Path:
+    return as_after_a_crash(crashed, tmp_path / "source")
+
+
+def first_keys(count: int) -> list[str]:
+    return ["flushed", *(f"k{number:02}" for number in range(count))]
+
+
+def put(key: str, sequence: int) -> bytes:
+    return encode_batch(1, [encode_request(Op.PUT, PutRequest(key=key.encode()).SerializeToString(), 9, 1, sequence)])
+
+
+def append(source: Path, *data: bytes, committed: int) -> int:
+    """Add two more voters to the log and then these entries. Returns the index of the first of them."""
+    storage = SegmentedStorage(source / "log", segment_bytes=4096)
+    loaded = storage.load()
+    term, first = loaded.hard_state.term, storage.last_index + 2
+    three = encode_configuration(Configuration((*loaded.configuration.voters, 8, 9)), b"")
+    entries = [Entry(first - 1, term, three, EntryKind.CONFIGURATION)]
+    entries += [Entry(first + number, term, one) for number, one in enumerate(data)]
+    storage.save(HardState(term, 0, first - 1 + committed), entries, True)
+    storage.close()
+    return first
+
+
+def test_the_log_completes_the_store_and_the_source_is_unchanged(source: Path, tmp_path: Path) -> None:
+    before = files_of(source)
+    done = restore(tmp_path, source)
+    assert done.keys() == first_keys(20)
+    assert re.search(r"kept the store up to entry \d+ and 2\d entries from the log", done.said)
+    assert "missing" not in done.said
+    assert files_of(source) == before
+
+
+def test_uncommitted_entries_are_left_out_unless_they_are_wanted(source: Path, tmp_path: Path) -> None:
+    first = append(source, put("sure", 1), put("unsure", 2), committed=1)
+    done = restore(tmp_path, source)
+    assert done.keys() == [*first_keys(20), "sure"]
+    assert f"left out entries {first + 1} to {first + 1}, which this member did not know to be committed" in done.said
+    assert "writes that only other members had received are missing" in done.said
+    assert restore(tmp_path, source, "--keep-uncommitted").keys() == [*first_keys(20), "sure", "unsure"]
+
+
+def test_an_entry_that_stops_members(source: Path, tmp_path: Path) -> None:
+    index = append(source, put("x", 1), b"\x08\x63", put("y", 2), committed=3) + 1
+    assert f"`kvstore restore --before-index {index}`" in restore(tmp_path, source).refusal()
+    done = restore(tmp_path, source, f"--before-index={index}")
+    assert done.keys() == [*first_keys(20), "x"]
+    assert f"left out entries {index} to {index + 1}, as --before-index says" in done.said
+    assert "has already applied entry" in restore(tmp_path, source, "--before-index=2").refusal()
+
+
+def test_a_corrupt_log_is_used_up_to_the_damage(source: Path, tmp_path: Path) -> None:
+    record = next(one for one in read_log(source / "log").records() if b"k10" in one.body)
+    flip_byte(record.path, record.offset + 60)
+    done = restore(tmp_path, source)
+    assert done.keys() == first_keys(10)
+    assert f"the log is damaged, so later writes may be missing: {record.path.name}: corrupt at byte" in done.said
+
+
+def test_entries_that_a_lost_record_replaced_are_not_restored(source: Path, tmp_path: Path) -> None:
+    first = append(source, put("overwritten", 1), committed=0)
+    storage = SegmentedStorage(source / "log", segment_bytes=1 << 20)
+    term = storage.load().hard_state.term + 1
+    storage.save(HardState(term, 0, first - 1), [Entry(first, term, put("kept", 2))], True)
+    storage.close()
+    storage = SegmentedStorage(source / "log", segment_bytes=1)  # so that the commit is in another segment
+    storage.load()
+    storage.save(HardState(term, 0, first), [], True)
+    storage.close()
+    assert restore(tmp_path, source).keys() == [*first_keys(20), "kept"]
+    record = next(one for one in read_log(source / "log").records() if one.type is RecordType.TRUNCATE)
+    flip_byte(record.path, record.offset)
+    assert restore(tmp_path, source).keys() == first_keys(20)
+
+
+@pytest.mark.parametrize("content", [None, b"", b"noise" * 100])
+def test_the_store_alone(source: Path, tmp_path: Path, content: bytes | None) -> None:
+    for segment in (source / "log").glob("*.log"):
+        segment.unlink() if content is None else segment.write_bytes(content)
+    done = restore(tmp_path, source)
+    assert done.keys() == ["flushed"]
+    assert "the log is damaged" in done.said
+
+
+def test_a_corrupt_or_missing_store_is_refused(source: Path, tmp_path: Path) -> None:
+    table = max(state_directory(source).glob("*.sst"))
+    flip_byte(table, 20)
+    said = restore(tmp_path, source).refusal()
+    assert f"the store in {source} is corrupt" in said
+    assert table.name in said
+    (state_directory(source) / "CURRENT").unlink()
+    assert "has no store" in restore(tmp_path, source).refusal()
+
+
+def test_wrong_sources_and_options(source: Path, tmp_path: Path) -> None:
+    with running(source):
+        assert "a member is running on" in restore(tmp_path, source).refusal()
+    assert "is never changed" in restore(tmp_path, source, f"--data-dir={source}/new").refusal()
+    assert "--at needs a shipped log" in restore(tmp_path, source, "--at=5").refusal()
+    assert "is not a revision or a time" in restore(tmp_path, source, "--at=soon").refusal()
+    assert "is not a data directory and has no shipped log" in restore(tmp_path, source / "log").refusal()
+
+
+def test_rows_of_an_unfinished_write_do_not_become_history(source: Path, tmp_path: Path) -> None:
+    store = MvccStore.open(state_directory(source))
+    revision, batch = store.current_revision + 1, store.engine.batch()
+    batch.put(schema.event_row(revision, 7), delete_event(b"flushed", varint(revision)))
+    batch.put(schema.version_key(b"flushed", revision, 7), schema.TOMBSTONE)
+    store.write(batch)
+    asyncio.run(store.flush())
+    before = store.applied_index + 1
+    store.close()
+    with running(restore(tmp_path, source, f"--before-index={before}").data_dir) as client:
+        client.put("a", "v")
+        client.put("b", "v")
+        assert [change.event.kv.key for change in client.history()] == [b"flushed", b"a", b"b"]
+        assert client.get("flushed", revision=revision).kvs
+
+
+def test_members_begin_alike_and_only_the_same_state_makes_the_same_cluster(source: Path, tmp_path: Path) -> None:
+    def restored(name: str, before: int) -> tuple[int, str]:
+        members = tuple((one, (f"http://{one}:2380",)) for one in "abc")
+        config = ServerConfig(name=name, data_dir=tmp_path / name, initial_cluster=members)
+        made, _ = restore_from(config, directory_source(source, Meter(), before), 1000)
+        store = open_state(config.data_dir)
+        try:
+            return made.cluster_id, state_hash(store)
+        finally:
+            store.close()
+
+    assert restored("a", 20) == (same := restored("b", 20))
+    assert restored("c", 19)[0] != same[0]
+    with pytest.raises(RestoreError, match="already exists"):
+        restored("a", 20)
+
+
+def test_a_bumped_revision_keeps_history_tasks_and_unread_messages(tmp_path: Path) -> None:
+    def read(client: SyncClient, count: int) -> tuple[list[bytes], list[bytes]]:
+        ordered, grouped = [], []
+        with client.subscribe("ordered", topic="t") as changes:
+            for _, change in zip(range(count), changes, strict=False):
+                ordered.append(change.event.kv.value)
+                changes.done(change)
+        with client.consume("group", topic="t") as messages:
+            for _, message in zip(range(count), messages, strict=False):
+                grouped.append(message.value)
+                messages.done(message)
+        return ordered, grouped
+
+    with running(tmp_path / "old") as client:
+        for number in range(5):
+            client.publish("t", str(number), key="same")
+        assert read(client, 2) == ([b"0", b"1"],) * 2
+        client.tasks.submit([Task(id="waits", queue="q", name="n")])
+        client.compact(last := client.put("k", "v").header.revision)
+        history = list(client.history(to_revision=last))
+    done = restore(tmp_path, tmp_path / "old", "--bump-revision=1000000000", "--mark-compacted")
+    with running(done.data_dir) as client:
+        assert client.put("k", "new").header.revision > last + 1_000_000_000
+        with pytest.raises(Compacted):
+            client.get("k", revision=last + 5)
+        assert list(client.history(to_revision=last)) == history
+        assert [change.event.kv.value for change in client.history("k", backwards=True)] == [b"new", b"v"]
+        assert [kv.value for kv in client.state_at("k", revision=last + 5)] == [b"v"]
+        assert client.tasks.get("waits").state == "waiting"
+        client.publish("t", "5", key="same")
+        assert read(client, 4) == ([b"2", b"3", b"4", b"5"],) * 2
+
+
+def test_force_new_cluster_survives_a_crash_at_its_switch(source: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    append(source, put("sure", 1), put("unsure", 2), committed=1)
+    swing = StateFolders.swing
+
+    def crash(folders: StateFolders, index: int) -> None:
+        if is_after:
+            swing(folders, index)
+        raise OSError("crash")
+
+    for is_after in (False, True):  # noqa: B007 -- `crash` reads it
+        with monkeypatch.context() as patch:
+            patch.setattr(StateFolders, "swing", crash)
+            with pytest.raises(Exception, match="crash"), running(source, force_new_cluster="true"):
+                pass
+    for settings in ({"force_new_cluster": "true"}, {}):
+        with running(source, **settings) as client:
+            client.put("flushed", "again")
+            assert [kv.key.decode() for kv in client.get("", prefix=True).kvs] == [*first_keys(20), "sure"]

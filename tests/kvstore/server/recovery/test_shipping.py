@@ -1,0 +1,290 @@
+"""Log shipping to a folder, and restores from it. tests/e2e/test_disaster.py has several members and S3."""
+
+import asyncio
+import shutil
+import threading
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+from types import SimpleNamespace
+from urllib.request import urlopen
+
+import pytest
+
+from kvstore.backup.bucket import Bucket, BucketError
+from kvstore.client import Client, SyncClient
+from kvstore.embedded import Member
+from kvstore.server.recovery import pruning, shipper, writer
+from kvstore.server.recovery.timeline import Base, Part, Timeline, last_restorable, timeline_names
+from kvstore.settings.config import resolve
+from kvstore.settings.values import SettingsError
+from tests.kvstore.server.recovery.support import Outcome, files_of, flip_byte, restore, running
+from tests.support.waiting import wait_for
+
+QUICK_COMPACTION = {"snapshot_count": "5", "log_segment_bytes": "4096"}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def quick() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        for name in ("SHIP_SECONDS", "CHECK_SECONDS", "RETRY_SECONDS_MAX", "RENEW_RETRY_SECONDS_MAX"):
+            patch.setattr(shipper, name, 0.01)
+        yield
+
+
+def timelines(folder: Path) -> list[Timeline]:
+    return [Timeline.of(Bucket(folder), name) for name in timeline_names(Bucket(folder))]
+
+
+def put_shipped(client: SyncClient, folder: Path, key: str, number: int = 1) -> None:
+    """Put a key, and wait until timeline `number` can restore it."""
+    client.put(key, "v")
+    wait_shipped(client, folder, number)
+
+
+def wait_shipped(client: SyncClient, folder: Path, number: int = 1) -> None:
+    index = next(iter(client.history(backwards=True, limit=1))).index
+
+    def is_shipped() -> bool:
+        found = timelines(folder)[number - 1 : number]
+        return any(last_restorable(base, one.parts()) >= index for one in found for base in one.bases())
+
+    wait_for(is_shipped, "the entry is shipped")
+
+
+def metric(member: Member, name: str) -> float:
+    with urlopen(f"http://{member.address}/metrics") as response:
+        lines = response.read().decode().splitlines()
+    return next(float(line.split()[1]) for line in lines if line.startswith(f"kvstore_log_shipping_{name} "))
+
+
+def at(time_ns: int) -> str:
+    return f"--at={datetime.fromtimestamp(time_ns // 1000 / 1e6, UTC).isoformat()}"
+
+
+@pytest.fixture(scope="module")
+def shipped(tmp_path_factory: pytest.TempPathFactory) -> SimpleNamespace:
+    """A folder with the keys a to d, of which a is in the base backup and each other one in a part of its own."""
+    path = tmp_path_factory.mktemp("shipped")
+    with running(path / "data") as client:
+        client.put("a", "v")
+    with running(path / "data", backup_dir=str(path / "backups")) as client:
+        wait_shipped(client, path / "backups")
+        for key in "bcd":
+            put_shipped(client, path / "backups", key)
+        return SimpleNamespace(folder=path / "backups", changes=list(client.history()), data=path / "data")
+
+
+@pytest.fixture
+def folder(shipped: SimpleNamespace, tmp_path: Path) -> Path:
+    return shutil.copytree(shipped.folder, tmp_path / "backups")
+
+
+def test_a_time_a_revision_an_entry_or_the_latest(shipped: SimpleNamespace, tmp_path: Path) -> None:
+    def restored(*options: str) -> Outcome:
+        return restore(tmp_path, shipped.folder, *options)
+
+    c = shipped.changes[2]
+    assert restored().keys() == restored("--at=latest").keys() == list("abcd")
+    assert restored(at(c.time_ns + 2000)).keys() == restored(f"--at={c.revision}").keys() == list("abc")
+    assert restored(at(c.time_ns - 2000)).keys() == restored(f"--before-index={c.index}").keys() == list("ab")
+    assert "the shipped log ends there" in restored("--at=now").said
+    assert "the oldest state in" in restored("--at=1h ago").refusal()
+    assert "the oldest state in" in restored("--at=1").refusal()
+    assert "before revision 99" in restored("--at=99").refusal()
+    first = restored(at(c.time_ns + 2000)).said
+    _, source, *options = first.rpartition(": ")[2].split()
+    assert restore(tmp_path, source, *options).said.splitlines()[1] == first.splitlines()[1], "the same cluster"
+
+
+@pytest.mark.parametrize("fault", ["truncated", "changed", "empty", "missing", "swapped"])
+def test_a_faulty_part_is_named(shipped: SimpleNamespace, folder: Path, tmp_path: Path, fault: str) -> None:
+    (timeline,), index = timelines(folder), shipped.changes[2].index
+    *_, part, last = [Path(timeline.bucket.url(one.name)) for one in timeline.parts()]
+    {
+        "truncated": lambda: part.write_bytes(part.read_bytes()[:-12]),
+        "changed": lambda: flip_byte(part, -20),
+        "empty": lambda: part.write_bytes(b""),
+        "missing": part.unlink,
+        "swapped": lambda: shutil.copy(last, part),
+    }[fault]()
+    for options in ([], ["--at=now"], ["--at=5"]):
+        said = restore(tmp_path, folder, *options).refusal()
+        assert (f"entries {index} to {index} are missing" if fault == "missing" else str(part)) in said
+        assert f"--before-index {index} restores everything before" in said
+    assert restore(tmp_path, folder, f"--before-index={index}").keys() == list("ab")
+
+
+def test_a_revision_in_the_middle_of_an_entry(tmp_path: Path) -> None:
+    async def put_many(address: str) -> None:
+        async with Client(address) as client:
+            await asyncio.gather(*[client.put(f"k{number}", "v") for number in range(30)])
+
+    folder = tmp_path / "backups"
+    with Member(backup_dir=str(folder)) as member, SyncClient(member.address) as client:
+        put_shipped(client, folder, "first")
+        asyncio.run(put_many(member.address))
+        changes = list(client.history())
+    middle = next(number for number, one in enumerate(changes) if one.index == changes[number + 1].index)
+    wanted = sorted(change.event.kv.key.decode() for change in changes[: middle + 1])
+    assert restore(tmp_path, folder, f"--at={changes[middle].revision}").keys() == wanted
+    assert len(restore(tmp_path, folder).keys()) == 31, "a member ships its last entries when it stops"
+
+
+def test_encryption(tmp_path: Path) -> None:
+    folder, key = tmp_path / "backups", tmp_path / "key"
+    key.write_text("ab" * 32)
+    with running(tmp_path / "data", backup_dir=str(folder), backup_key_file=str(key)) as client:
+        put_shipped(client, folder, "one-secret")
+        put_shipped(client, folder, "another-secret")
+    assert not any(b"-secret" in content for content, _ in files_of(folder).values())
+    assert len(restore(tmp_path, folder, f"--key-file={key}").keys()) == 2
+    assert "is encrypted" in restore(tmp_path, folder).refusal()
+
+
+@pytest.mark.parametrize("how", ["restored", "reset to an earlier copy"])
+def test_a_new_history_gets_a_new_timeline(shipped: SimpleNamespace, folder: Path, tmp_path: Path, how: str) -> None:
+    if how == "restored":  # with the same token, and so with the same member id
+        data = restore(tmp_path, folder).data_dir
+    else:
+        data, ahead = (shutil.copytree(shipped.data, tmp_path / name) for name in ("data", "ahead"))
+        with running(ahead, backup_dir=str(folder)) as client:
+            put_shipped(client, folder, "lost")
+        with running(data) as client:  # it passes the end of the timeline before it ships again
+            client.put("x", "v")
+            client.delete("x")
+    before = files_of(folder)
+    with running(data, backup_dir=str(folder)) as client:
+        put_shipped(client, folder, "new", 2)
+    assert before.items() <= files_of(folder).items()
+    done = restore(tmp_path, folder)
+    assert done.keys() == [*"abcd", "new"]
+    assert f"other timelines, which --from also accepts: {timelines(folder)[0].bucket.location}" in done.said
+    assert restore(tmp_path, folder, at(shipped.changes[1].time_ns + 2000)).keys() == list("ab")
+
+
+def test_clusters_that_share_a_folder_are_kept_apart(tmp_path: Path) -> None:
+    folder = tmp_path / "backups"
+    with running(tmp_path / "one", backup_dir=str(folder)) as one:
+        put_shipped(one, folder, "one")
+        with running(tmp_path / "two", backup_dir=str(folder)) as two:
+            put_shipped(two, folder, "two", 2)
+        put_shipped(one, folder, "one more")
+    assert "clusters that ran at the same time" in restore(tmp_path, folder).refusal()
+    assert [restore(tmp_path, one.bucket.location).keys() for one in timelines(folder)] == [
+        ["one", "one more"],
+        ["two"],
+    ]
+
+
+def test_the_parts_of_a_copied_cluster_are_not_mixed_in(shipped: SimpleNamespace, folder: Path, tmp_path: Path) -> None:
+    other = shutil.copytree(folder, tmp_path / "other")
+    for name, place in (("original", folder), ("copy", other)):
+        with running(shutil.copytree(shipped.data, tmp_path / name), backup_dir=str(place)) as client:
+            for number in range(2 if name == "original" else 3):
+                put_shipped(client, place, f"{name}{number}")
+    foreign = max(other.rglob("*.log"))
+    shutil.copy(foreign, folder / foreign.relative_to(other))
+    assert f"{foreign.name} does not continue the part before it" in restore(tmp_path, folder).refusal()
+
+
+@pytest.mark.parametrize("is_long", [False, True])
+def test_an_outage_of_the_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_long: bool) -> None:
+    """The log is kept for a while. If that is not enough, a new base backup follows the hole."""
+    folder, is_up, real_put = tmp_path / "backups", threading.Event(), Bucket.put
+
+    def put(bucket: Bucket, name: str, data: bytes) -> None:
+        if not is_up.is_set():
+            is_up.wait()
+            raise BucketError("timed out")
+        real_put(bucket, name, data)
+
+    is_up.set()
+    monkeypatch.setattr(Bucket, "put", put)
+    if is_long:
+        monkeypatch.setattr(shipper, "HELD_BYTES_MAX", 1000)
+    with Member(backup_dir=str(folder), **QUICK_COMPACTION) as member, SyncClient(member.address) as client:
+        put_shipped(client, folder, "before")
+        is_up.clear()
+        revisions = [client.put(f"k{number:02}", "v" * 1000).header.revision for number in range(40)]
+        wait_for(lambda: metric(member, "lag_seconds") > 0.1, "the lag grows")
+        is_up.set()
+        put_shipped(client, folder, "z")
+        wait_for(lambda: metric(member, "lag_seconds") == 0, "the lag ends")
+        assert metric(member, "failures_total") == 1
+    assert len(timelines(folder)[0].bases()) == 1 + is_long
+    assert len(restore(tmp_path, folder).keys()) == 42
+    during = restore(tmp_path, folder, f"--at={revisions[9]}")
+    assert "are missing from" in during.refusal() if is_long else len(during.keys()) == 11
+
+
+def test_base_backups_are_renewed_and_old_ones_pruned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(writer, "RENEW_PARTS", 1)
+    folder = tmp_path / "backups"
+    with running(tmp_path / "data", backup_dir=str(folder), backup_log_retention="1ms") as client:
+        for key in "abcd":
+            put_shipped(client, folder, key)
+            revision = client.get(key).header.revision
+            wait_for(lambda: timelines(folder)[0].bases()[-1].revision == revision)  # noqa: B023
+        wait_for(lambda: [base.revision for base in timelines(folder)[0].bases()] == [4, 5], "two bases are left")
+    newest = max(folder.rglob("*.db"))
+    flip_byte(newest, -20)
+    assert f"{newest} is corrupt" in restore(tmp_path, folder).refusal()
+    newest.unlink()
+    assert restore(tmp_path, folder).keys() == list("abcd")
+
+
+def test_lost_files_are_replaced_by_a_base_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shipper, "PRUNE_SECONDS", 0.01)
+    folder = tmp_path / "backups"
+    with running(tmp_path / "data", backup_dir=str(folder)) as client:
+        put_shipped(client, folder, "a")
+        folder.rename(tmp_path / "gone")
+        put_shipped(client, folder, "b")
+    assert restore(tmp_path, folder).keys() == list("ab")
+
+
+@pytest.mark.parametrize(
+    ("since", "free", "kept"),
+    [
+        (0, 10**12, [10, 20, 30, 40]),
+        (25, 10**12, [20, 30, 40]),
+        (99, 10**12, [30, 40]),
+        (0, 10**6, [30, 40]),
+        (0, 0, [40]),
+    ],
+)
+def test_what_pruning_keeps(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, since: int, free: int, kept: list[int]
+) -> None:
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=10**6, free=free))
+    monkeypatch.setattr("kvstore.backup.disk.check_room", lambda *_: None)
+    timeline = Timeline(Bucket(tmp_path))
+    for index in (10, 20, 30, 40):
+        timeline.bucket.put(Base(index, index, index).name, bytes(150_000))
+        timeline.bucket.put(Part(index + 5, index - 4, 0, index + 5).name, b"")
+    pruned = pruning.prune(timeline, since, 0)
+    assert [base.last for base in timeline.bases()] == kept
+    assert last_restorable(timeline.bases()[0], timeline.parts()) == pruned.restorable == 45
+    assert (len(timeline.parts()), pruned.is_early) == (len(kept), free < 10**12)
+
+
+def test_shipping_pauses_before_the_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    folder = tmp_path / "backups"
+    with Member(backup_dir=str(folder)) as member, SyncClient(member.address) as client:
+        put_shipped(client, folder, "a")
+        with monkeypatch.context() as patch:
+            patch.setattr(pruning, "reserve_bytes", lambda *_: 1 << 60)
+            client.put("b", "v")
+            wait_for(lambda: metric(member, "failures_total") > 1, "shipping is refused")
+            assert restore(tmp_path, folder).keys() == ["a"]
+        wait_shipped(client, folder)
+
+
+def test_a_retention_needs_a_unit_and_zero_turns_shipping_off(tmp_path: Path) -> None:
+    with pytest.raises(SettingsError, match="7 has no unit"):
+        resolve({"backup-log-retention": "7"}, {})
+    with Member(backup_dir=str(tmp_path / "b"), backup_log_retention="0") as member, SyncClient(member.address) as one:
+        one.put("a", "v")
+        assert metric(member, "lag_seconds") == 0
+    assert not (tmp_path / "b").exists()
