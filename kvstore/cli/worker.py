@@ -2,14 +2,30 @@
 
 import importlib
 import os
-import signal
 import sys
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from kvstore.common.sizes import parse_bytes
+
 if TYPE_CHECKING:
     from kvstore.tasks import App
+
+LOG_LEVELS: Final = {"debug": "debug", "info": "info", "warn": "warn", "warning": "warn", "error": "error"}
+
+
+def _size(text: str) -> int:
+    try:
+        return parse_bytes(str(text))
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from None
+
+
+def _level(text: str) -> str:
+    if text.lower() not in LOG_LEVELS:
+        raise typer.BadParameter(f"must be debug, info, warn or error, not {text!r}")
+    return LOG_LEVELS[text.lower()]
 
 
 def worker(
@@ -31,6 +47,21 @@ def worker(
         int,
         typer.Option(min=0, max=1000, help="Number of additional tasks to prefetch. This speeds up very short tasks."),
     ] = 0,
+    max_tasks_per_child: Annotated[
+        int, typer.Option(min=0, help="Replace a child process after this many isolated tasks. 0: never.")
+    ] = 0,
+    max_memory_per_child: Annotated[
+        int,
+        typer.Option(
+            parser=_size, metavar="SIZE", help="Replace a child process that has grown to this size, such as 500MB."
+        ),
+    ] = 0,
+    log_level: Annotated[
+        str, typer.Option(parser=_level, metavar="LEVEL", help="debug, info, warn or error.")
+    ] = "info",
+    reload: Annotated[
+        bool, typer.Option("--reload", help="Restart when a Python file under the current directory changes.")
+    ] = False,
 ) -> None:
     """Run a task worker until SIGTERM or Ctrl-C.
 
@@ -39,51 +70,30 @@ def worker(
     After the signal the worker accepts no new tasks, and exits when the running tasks have finished. A second signal
     makes it exit immediately, and other workers take over its tasks.
     """
-    import asyncio
+    from functools import partial
 
-    from kvstore.client.errors import ClientError
-    from kvstore.common.event_loop import loop_factory
-    from kvstore.member import logs
+    from kvstore.cli import worker_log, worker_process
+    from kvstore.cli.reload import Sources
     from kvstore.tasks import Worker
 
-    logs.set_up("info", "auto")
-    found = _find(app)
+    set_up_log = partial(worker_log.set_up, log_level, app.partition(":")[0].partition(".")[0])
+    standard_log = set_up_log()
+    sources = Sources() if reload else None
+    found = _find(app) if sources is None else sources.restart_on_error(partial(_find, app))
     if endpoints:
         found.endpoints = endpoints
-
-    async def run() -> bool:
-        async with found:
-            made = Worker(
-                found,
-                [name for name in queues.split(",") if name],
-                concurrency=concurrency,
-                grace=grace,
-                prefetch=prefetch,
-            )
-            loop = asyncio.get_running_loop()
-            for number in (signal.SIGTERM, signal.SIGINT):
-                loop.add_signal_handler(number, _stop, made)
-            await made.run()
-            return made.has_given_up
-
-    try:
-        with asyncio.Runner(loop_factory=loop_factory()) as runner:
-            has_given_up = runner.run(run())
-        if has_given_up:
-            sys.stdout.flush()
-            os._exit(0)
-    except ClientError as error:
-        typer.echo(f"kvstore: the cluster rejected this worker: {error.message}", err=True)
-        raise typer.Exit(1) from None
-
-
-def _stop(made: object) -> None:
-    from kvstore.tasks import Worker
-
-    assert isinstance(made, Worker)
-    if made.is_stopping:
-        os._exit(1)
-    made.stop()
+    made = Worker(
+        found,
+        [name for name in queues.split(",") if name],
+        concurrency=concurrency,
+        grace=grace,
+        prefetch=prefetch,
+        max_tasks_per_child=max_tasks_per_child,
+        max_memory_per_child=max_memory_per_child,
+        child_initializer=set_up_log,
+        task_logger=worker_log.fast_logger(standard_log),
+    )
+    raise typer.Exit(worker_process.run(found, made, sources))
 
 
 def _find(where: str) -> "App":
@@ -93,15 +103,15 @@ def _find(where: str) -> "App":
     module, _, name = where.partition(":")
     sys.path.insert(0, os.getcwd())
     try:
-        found = getattr(importlib.import_module(module), name or "app")
+        found: Any = getattr(importlib.import_module(module), name or "app", None)
     except ModuleNotFoundError as error:
         if error.name != module:
             raise
         raise typer.BadParameter(
             f"there is no module {module} in {os.getcwd()} or among the installed packages"
         ) from None
-    except AttributeError:
-        raise typer.BadParameter(f"{module} has no {name or 'app'}") from None
+    if found is None:
+        raise typer.BadParameter(f"{module} has no {name or 'app'}")
     if not isinstance(found, App):
         raise typer.BadParameter(f"{where} is not a kvstore.tasks.App")
     return found

@@ -1,102 +1,171 @@
-"""Runs isolated tasks in child processes, so that a hung task can be killed and a crash affects no other task."""
+"""The worker's pool of child processes, in which a hung task can be killed and a crash affects no other task."""
 
 import asyncio
-import importlib
-import multiprocessing
-import traceback
+import multiprocessing.spawn
+import os
+import pickle
+import signal
+import socket
+import subprocess
+import sys
 from collections.abc import Callable
-from multiprocessing.connection import Connection
+from contextlib import suppress
 from typing import Any, Final, final
 
-from kvstore.pb.rpc_pb2 import TxnRequest
-from kvstore.pb.tasks_pb2 import Task
-from kvstore.tasks.change import Attempt, running
-from kvstore.tasks.function import TaskFunction, encode_result
+from kvstore.pb.tasks_pb2 import TaskCompleteRequest
+from kvstore.tasks import guard
+from kvstore.tasks.app import App
+from kvstore.tasks.call import Call
+from kvstore.tasks.child_main import LENGTH, Finished, Load, Run, Setup, encode
+from kvstore.tasks.function import TaskFunction
+from kvstore.tasks.outcome import Failure, Outcome, Success
 
-# Not forked: the worker has threads and sockets.
-_CONTEXT: Final = multiprocessing.get_context("spawn")
-_PROGRESS: Final = 0
-_DONE: Final = 1
-_FAILED: Final = 2
-
-
-class ChildFailed(Exception):
-    """The function raised; the message is its traceback."""
+LOAD_SECONDS: Final = 600.0  # for a child to import the app and run the process hooks
+EXIT_SECONDS: Final = 5.0  # for an idle child to run the rest of its hooks and exit
+POLL_SECONDS: Final = 0.01
 
 
 @final
 class Child:
-    """A child process that runs one task at a time."""
+    """A child process that runs one attempt at a time."""
 
-    def __init__(self) -> None:
-        self._connection, theirs = _CONTEXT.Pipe()
-        self._process = _CONTEXT.Process(target=_serve, args=(theirs,), daemon=True)
-        self._process.start()
-        theirs.close()
+    def __init__(self, setup: Setup) -> None:
+        self.attempts = 0
+        self.memory = 0
+        self.is_ready = False  # it has answered the last request, and can take another one
+        self._socket, theirs = socket.socketpair()
+        self._socket.setblocking(False)
+        self._unsent = encode(setup)
+        arguments = [str(os.getpid()), str(theirs.fileno()), *map(str, sys.path)]
+        with theirs:
+            self._guard = subprocess.Popen(
+                [sys.executable, "-P", guard.__file__, *arguments],
+                stdin=subprocess.DEVNULL,
+                pass_fds=[theirs.fileno()],
+                start_new_session=True,  # a signal to the worker's process group must not end the attempt
+            )
 
-    async def run(self, function: TaskFunction[..., Any], attempt: Attempt, args: Any, kwargs: Any) -> bytes:
-        """Run the function, copy its writes and tasks into `attempt`, and return its encoded result.
-
-        Raises ChildFailed if the function raised, or EOFError if the process died.
-        """
-        where = (function.function.__module__, function.function.__qualname__)
-        self._connection.send((where, attempt.id, attempt.number, attempt.results, attempt.token, args, kwargs))
-        while True:
-            kind, content = await self._receive()
-            if kind == _PROGRESS:
-                attempt.progress(content)
-            elif kind == _FAILED:
-                raise ChildFailed(content)
-            else:
-                result, encoded_txn, tasks = content
-                if encoded_txn is not None:
-                    request = TxnRequest.FromString(encoded_txn)
-                    attempt.when(*request.compare)
-                    attempt.operations += [getattr(op, op.WhichOneof("request") or "") for op in request.success]
-                attempt.tasks += [Task.FromString(task) for task in tasks]
-                return bytes(result)
-
-    async def _receive(self) -> tuple[int, Any]:
-        loop = asyncio.get_running_loop()
-        readable = asyncio.Event()
-        loop.add_reader(self._connection.fileno(), readable.set)
+    async def load(self, function: TaskFunction[..., Any]) -> Failure | None:
+        """Prepare the child for `run`. This also proves that it is alive."""
+        inner = function.function
         try:
-            await readable.wait()
+            async with asyncio.timeout(LOAD_SECONDS):
+                await self._send(Load(function.name, inner.__module__, getattr(inner, "__qualname__", function.name)))
+                failure: Failure | None = await self._receive()
+                return failure
+        except TimeoutError:
+            return Failure(f"the task's child process did not load the app within {LOAD_SECONDS:g} s")
+        except (EOFError, ConnectionError):
+            return await self._died()
+
+    async def run(self, call: Call) -> Outcome:
+        attempt = call.attempt
+        try:
+            await self._send(Run(attempt.id, attempt.number, attempt.token, call.payload, call.results))
+            while not isinstance(message := await self._receive(), Finished):
+                attempt.progress(message)
+        except (EOFError, ConnectionError):
+            return await self._died()
+        self.attempts, self.memory, self.is_ready = self.attempts + 1, message.memory, True
+        if isinstance(message.outcome, Failure):
+            return message.outcome
+        request = TaskCompleteRequest.FromString(message.outcome)
+        return Success(request.result, request.txn if request.HasField("txn") else None, request.tasks)
+
+    async def end(self) -> None:
+        """Wait until the child and all that it started are gone. Only an idle child gets time to exit by itself."""
+        try:
+            if self.is_ready:
+                with suppress(OSError):  # TimeoutError is one
+                    self._socket.shutdown(socket.SHUT_WR)
+                    await asyncio.wait_for(self._exit_code(), EXIT_SECONDS)
         finally:
-            loop.remove_reader(self._connection.fileno())
-        message: tuple[int, Any] = self._connection.recv()
-        return message
+            self.kill()
+            self._socket.close()
+        await self._exit_code()
 
     def kill(self) -> None:
-        self._process.kill()
-        self._process.join()
-        self._connection.close()
+        self._guard.send_signal(guard.KILL_SIGNAL)
+
+    async def _exit_code(self) -> int:
+        while (code := self._guard.poll()) is None:  # noqa: ASYNC110 (asyncio cannot wait for a Popen)
+            await asyncio.sleep(POLL_SECONDS)
+        return code
+
+    async def _died(self) -> Failure:
+        code = await self._exit_code()
+        number = -code if code < 0 else code - guard.SIGNALLED
+        cause = f"signal {signal.Signals(number).name}" if number in list(signal.Signals) else f"exit code {code}"
+        return Failure(f"the task's child process exited unexpectedly, with {cause}")
+
+    async def _send(self, message: object) -> None:
+        data, self._unsent, self.is_ready = self._unsent + encode(message), b"", False
+        await asyncio.get_running_loop().sock_sendall(self._socket, data)
+
+    async def _receive(self) -> Any:
+        (length,) = LENGTH.unpack(await self._read(LENGTH.size))
+        data = await self._read(length)
+        await asyncio.sleep(0)  # a flood of progress reports must not starve the loop
+        return pickle.loads(data)
+
+    async def _read(self, length: int) -> bytearray:
+        data = bytearray()
+        while len(data) < length:
+            part = await asyncio.get_running_loop().sock_recv(self._socket, min(length - len(data), 1 << 20))
+            if not part:
+                raise EOFError
+            data += part
+        return data
 
 
-def _serve(connection: Connection) -> None:
-    """The child's main loop, which runs until the worker closes the pipe."""
-    while True:
-        try:
-            (module, name), id_, number, results, token, args, kwargs = connection.recv()
-        except EOFError:
-            return
-        try:
-            function = _find(module, name)
-            attempt = Attempt(id_, number, lambda text: connection.send((_PROGRESS, text)), results, token)
-            running.set(attempt)
-            result = function(*args, **kwargs)
-            if asyncio.iscoroutine(result):
-                result = asyncio.run(result)
-            request = attempt.request()
-            encoded_txn = None if request is None else request.SerializeToString()
-            tasks = [task.SerializeToString() for task in attempt.tasks]
-            connection.send((_DONE, (encode_result(name, result), encoded_txn, tasks)))
-        except Exception:  # any exception fails the attempt and is reported
-            connection.send((_FAILED, traceback.format_exc()))
+@final
+class Children:
+    """Starts child processes on demand, reuses them, and replaces those that have died or reached a limit."""
 
+    def __init__(self, app: App, max_tasks: int, max_memory: int, initializer: Callable[[], object] | None) -> None:
+        self._app = app
+        self._max_tasks = max_tasks
+        self._max_memory = max_memory
+        self._initializer = pickle.dumps(initializer)
+        self._idle: list[Child] = []
+        self._ending: set[asyncio.Task[None]] = set()
 
-def _find(module: str, name: str) -> Callable[..., Any]:
-    found: Any = importlib.import_module(module)
-    for part in name.split("."):
-        found = getattr(found, part)
-    return found.function if isinstance(found, TaskFunction) else found
+    async def take(self, function: TaskFunction[..., Any]) -> Child | Failure:
+        """Return a child that has loaded the function, or the reason why a new child could not load it."""
+        while True:
+            is_new = not self._idle
+            child = Child(self._setup()) if is_new else self._idle.pop()
+            try:
+                failure = await child.load(function)
+            except BaseException:
+                self._end(child)
+                raise
+            if failure is None:
+                return child
+            self._end(child)
+            if is_new:
+                return failure
+
+    def give_back(self, child: Child) -> None:
+        is_spent = 0 < self._max_tasks <= child.attempts or 0 < self._max_memory <= child.memory
+        if child.is_ready and not is_spent:
+            self._idle.append(child)
+        else:
+            self._end(child)
+
+    async def close(self) -> None:
+        while self._idle:
+            self._end(self._idle.pop())
+        await asyncio.gather(*self._ending)
+
+    def _end(self, child: Child) -> None:
+        if not child.is_ready:
+            child.kill()  # before the attempt's failure is reported, so that the next attempt does not overlap it
+        ending = asyncio.create_task(child.end())
+        self._ending.add(ending)
+        ending.add_done_callback(self._ending.discard)
+
+    def _setup(self) -> Setup:
+        preparation = multiprocessing.spawn.get_preparation_data("task")
+        preparation["authkey"] = bytes(preparation["authkey"])
+        return Setup(preparation, self._initializer, self._app.hooks.modules, self._app.endpoints)

@@ -1,49 +1,39 @@
 """The worker, which runs assigned tasks and completes each one atomically with its writes.
 
-A worker is identified by a lease. If the lease is lost, its tasks have been reassigned, so the worker cancels them and
-starts again with a new lease.
+A worker is identified by a lease, which it keeps through any outage. Only when the cluster says that the lease is gone
+have its tasks been reassigned. The worker then stops them and starts again with a new lease.
 """
 
 import asyncio
-import inspect
-import json
-import traceback
-from collections.abc import Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
-from contextvars import copy_context
-from itertools import count
+import time
+from collections.abc import Callable, Sequence
 from typing import Any, Final, final
 
 import structlog
 
-from kvstore.client.errors import (
-    ClientError,
-    NotFound,
-    PermissionDenied,
-    PreconditionFailed,
-    SessionExpired,
-    Unavailable,
-)
+from kvstore.client.errors import NotFound, Overloaded, SessionExpired, Unavailable
 from kvstore.client.session import Session
-from kvstore.client.tasks import WorkStream
-from kvstore.common.reserved import QUALIFIED_ID
-from kvstore.common.task_ids import asked_id
-from kvstore.pb.tasks_pb2 import Task, TaskAttempt, TaskWorkResponse
-from kvstore.tasks.app import App, group_task_id
-from kvstore.tasks.change import Attempt, running
-from kvstore.tasks.child import Child, ChildFailed
-from kvstore.tasks.function import TaskFunction, arguments, encode_result
+from kvstore.client.work import WorkStream
+from kvstore.pb.tasks_pb2 import TaskWorkResponse
+from kvstore.tasks.app import App
+from kvstore.tasks.child import Children
+from kvstore.tasks.hooks import around, around_async
+from kvstore.tasks.job import GIVEN_BACK, STOPPED, Job
+from kvstore.tasks.keeper import Keeper
+from kvstore.tasks.outcome import Outcome
+from kvstore.tasks.reporter import Reporter, put_back
+from kvstore.tasks.runner import CANCEL_SECONDS, Runner
+from kvstore.tasks.task_log import TaskLog
 
 log = structlog.get_logger(__name__)
 
 CONCURRENCY: Final = 8
 TTL_SECONDS: Final = 10  # until the tasks of an unreachable worker are reassigned
 GRACE_SECONDS: Final = 30.0  # for running tasks to finish after `stop`
-HEARTBEAT_SECONDS: Final = 1.0
+GIVE_BACK_SECONDS: Final = CANCEL_SECONDS + 2  # after the grace period, for the other tasks to be put back
+HEARTBEAT_SECONDS: Final = 0.5
 RETRY_SECONDS: Final = 1.0
-ERROR_LENGTH_MAX: Final = 4000
-RESULTS_MAX: Final = 1000  # group results per request
+ABANDONED_MAX: Final = 100  # functions that could not be stopped; with so many, the worker takes no tasks
 
 
 @final
@@ -55,6 +45,10 @@ class Worker:
     ttl: the seconds after which the tasks of an unreachable worker are reassigned.
     grace: the seconds that running tasks have to finish after `stop`.
     prefetch: the number of extra tasks to hold, so that the next one can start while a completion is being committed.
+    max_tasks_per_child, max_memory_per_child: replace a child process after it has run this many attempts, or when it
+        has this many resident bytes after an attempt. 0 means no limit.
+    child_initializer: a picklable function that each child process calls before it imports the app.
+    task_logger: the structlog logger for the start and the success of each attempt.
     """
 
     def __init__(
@@ -66,21 +60,25 @@ class Worker:
         ttl: int = TTL_SECONDS,
         grace: float = GRACE_SECONDS,
         prefetch: int = 0,
+        max_tasks_per_child: int = 0,
+        max_memory_per_child: int = 0,
+        child_initializer: Callable[[], object] | None = None,
+        task_logger: Any = None,
     ) -> None:
         self._app = app
         self._queues = list(queues) or sorted({one.queue for one in app.functions.values()}) or ["default"]
         self._concurrency = concurrency
         self._prefetch = prefetch
-        self._slots = asyncio.Semaphore(concurrency)
         self._ttl = ttl
         self._grace = grace
-        self._threads = ThreadPoolExecutor(concurrency, thread_name_prefix="task")
-        self._in_threads: set[Future[Any]] = set()
-        self._idle_children: list[Child] = []  # reused for isolated tasks
         self._stopping = asyncio.Event()
-        self._running: dict[int, asyncio.Task[None]] = {}  # by token
-        self._calls: dict[int, asyncio.Task[bytes]] = {}  # by token: functions that have not returned
-        self._progress: dict[int, str] = {}  # by token: progress not yet reported
+        self._jobs: dict[int, Job] = {}  # by token
+        self._tasks: set[asyncio.Task[None]] = set()  # one for each job
+        task_log = TaskLog(task_logger)
+        children = Children(app, max_tasks_per_child, max_memory_per_child, child_initializer)
+        self._keeper = Keeper(app, self._queues)
+        self._runner = Runner(app, concurrency, children, self._keeper, task_log)
+        self._reporter = Reporter(app, task_log)
 
     @property
     def is_stopping(self) -> bool:
@@ -90,9 +88,14 @@ class Worker:
     @property
     def has_running_threads(self) -> bool:
         """Whether task functions are still running in threads. Python waits for them before it exits."""
-        return bool(self._in_threads)
+        return bool(self._runner.in_threads)
 
     has_given_up = has_running_threads  # the former name
+
+    @property
+    def abandoned(self) -> int:
+        """The number of threads and coroutines that are still running although their attempt is over."""
+        return len(self._runner.abandoned)
 
     def stop(self) -> None:
         """Stop taking tasks. `run` returns when the running tasks have finished or the grace period is over."""
@@ -100,181 +103,121 @@ class Worker:
 
     async def run(self) -> None:
         """Run tasks until `stop` is called. Raises `ClientError` if the cluster rejects the worker."""
-        log.info("worker started", queues=self._queues, concurrency=self._concurrency)
-        try:
-            while not self._stopping.is_set():
+        with around(self._app.hooks.process), self._runner.interrupting():
+            async with around_async(self._app.hooks.worker):
+                log.info("worker started", queues=self._queues, concurrency=self._concurrency)
                 try:
-                    async with Session(self._app.client, self._ttl) as session:
-                        await self._serve(session)
-                except (SessionExpired, NotFound):
-                    log.warning("worker lease expired; its tasks were reassigned")
-                except Unavailable as error:
-                    log.warning("cluster is unreachable; retrying", reason=error.message)
-                    await asyncio.sleep(RETRY_SECONDS)
-        finally:
-            for child in self._idle_children:
-                child.kill()
-            self._threads.shutdown(wait=False, cancel_futures=True)
+                    while not self.is_stopping:
+                        await self._run_session()
+                finally:
+                    self._keeper.close()
+                    await self._runner.close()
+
+    async def _run_session(self) -> None:
+        try:
+            async with Session(self._app.client, self._ttl, outlasts_outages=True) as session:
+                await self._serve(session)
+        except (SessionExpired, NotFound):
+            log.warning("worker lease expired; its tasks were reassigned")
+        except (Unavailable, Overloaded) as error:
+            log.warning("cluster is unreachable; retrying", reason=error.message)
+            await asyncio.sleep(RETRY_SECONDS)
 
     async def _serve(self, session: Session) -> None:
-        """Run tasks under the session's lease, until it is lost or the worker stops."""
-        stream = self._app.client.tasks.work(session.lease, self._queues, self._concurrency + self._prefetch)
-        reading = asyncio.create_task(self._read(session, stream))
-        beating = asyncio.create_task(self._send_heartbeats(stream))
-        stopping = asyncio.create_task(self._stopping.wait())
-        lost = asyncio.create_task(session.lost())
+        """Run tasks under the session's lease, until it is lost or the worker has stopped."""
+        self._keeper.lease = session.lease
+        stream = self._app.client.tasks.work(session.lease, self._queues, self._capacity(), reports_starts=True)
+        duties = [self._send_heartbeats(stream), self._read(session, stream), self._drain(stream), _expire(session)]
+        tasks = [asyncio.create_task(duty) for duty in duties]
         try:
-            await asyncio.wait([reading, stopping, lost], return_when=asyncio.FIRST_COMPLETED)
-            if reading.done():
-                reading.result()
-            if lost.done():
-                raise SessionExpired("the worker's lease has expired")
-            stream.set_capacity(0)
-            if self._running:
-                log.info("waiting for running tasks to finish", tasks=len(self._running))
-                await asyncio.wait([*self._running.values()], timeout=self._grace)
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            done.pop().result()
         finally:
-            await _cancel([reading, beating, stopping, lost, *self._running.values(), *self._calls.values()])
+            self._keeper.lease = 0
+            for job in self._jobs.values():
+                job.stopped = None  # tells `_execute` that this cancellation is not to be reported
+            await _cancel([*tasks, *self._tasks])
+            self._jobs.clear()
+
+    def _capacity(self) -> int:
+        return 0 if self.is_stopping or self.abandoned >= ABANDONED_MAX else self._concurrency + self._prefetch
+
+    async def _send_heartbeats(self, stream: WorkStream) -> None:
+        capacity = self._capacity()
+        while True:
+            self._keeper.pulse(self._runner.loop_deadline)
+            if self._jobs:
+                progress = {}
+                for token, job in self._jobs.items():
+                    progress[token], job.progress = job.progress, ""
+                stream.beat(progress)
+            if capacity != self._capacity() and not self.is_stopping:
+                stream.set_capacity(capacity := self._capacity())
+                if not capacity:
+                    log.error("too many task functions hang; taking no tasks until some return", count=self.abandoned)
+            await asyncio.sleep(HEARTBEAT_SECONDS)
+
+    async def _drain(self, stream: WorkStream) -> None:
+        """Wait for `stop`, let the running attempts finish, and put the others back."""
+        await self._stopping.wait()
+        stream.set_capacity(0)
+        for job in self._jobs.values():
+            if not job.started_at:
+                job.stop(GIVEN_BACK)
+        if self._tasks:
+            log.info("waiting for running tasks to finish", tasks=len(self._tasks))
+            await asyncio.wait(self._tasks, timeout=self._grace)
+        for job in self._jobs.values():
+            job.stop(GIVEN_BACK)
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=GIVE_BACK_SECONDS)
 
     async def _read(self, session: Session, stream: WorkStream) -> None:
         async for message in stream:
-            self._dispatch(session, message)
+            self._dispatch(session, stream, message)
 
-    def _dispatch(self, session: Session, message: TaskWorkResponse) -> None:
-        for attempt in message.attempts:
-            if attempt.token not in self._running:  # assignments are resent after a reconnect
-                task = asyncio.create_task(self._run(session, attempt, *self._start_call(attempt)))
-                self._running[attempt.token] = task
-                task.add_done_callback(lambda _, token=attempt.token: self._finished(token))  # type: ignore[misc]
+    def _dispatch(self, session: Session, stream: WorkStream, message: TaskWorkResponse) -> None:
+        for assigned in message.attempts:
+            if assigned.token not in self._jobs:  # assignments are resent after a reconnect
+                job = self._jobs[assigned.token] = Job(assigned, stopped=GIVEN_BACK if self.is_stopping else None)
+                task = asyncio.create_task(self._handle(session, stream, job))
+                self._tasks.add(task)
+                task.add_done_callback(self._tasks.discard)
         for token in message.cancelled:
-            if token in self._calls:  # an attempt that is already completing is not cancelled
-                self._calls[token].cancel()
+            if held := self._jobs.get(token):
+                is_late = time.monotonic() > held.deadline - HEARTBEAT_SECONDS  # the cluster's clock starts earlier
+                held.stop(held.timeout_failure() if is_late else STOPPED)
 
-    def _finished(self, token: int) -> None:
-        del self._running[token]
-        self._progress.pop(token, None)
-
-    async def _send_heartbeats(self, stream: WorkStream) -> None:
-        while True:
-            await asyncio.sleep(HEARTBEAT_SECONDS)
-            if self._running:
-                progress, self._progress = self._progress, {}
-                stream.beat({token: progress.get(token, "") for token in self._running})
-
-    # One attempt
-
-    def _start_call(self, assigned: TaskAttempt) -> "tuple[Attempt, asyncio.Task[bytes]]":
-        """Start the function in its own asyncio task, so that cancelling it does not cancel the outcome's report."""
-        task, token = assigned.task, assigned.token
-        attempt = Attempt(task.id, assigned.number, lambda text: self._progress.__setitem__(token, text), token=token)
-        call = self._calls[token] = asyncio.create_task(self._call_when_free(task, attempt))
-        call.add_done_callback(lambda _: self._calls.pop(token))
-        return attempt, call
-
-    async def _run(
-        self, session: Session, assigned: TaskAttempt, attempt: Attempt, call: "asyncio.Task[bytes]"
-    ) -> None:
-        task, token, tasks = assigned.task, assigned.token, self._app.client.tasks
-        error, is_released = "", False
+    async def _handle(self, session: Session, stream: WorkStream, job: Job) -> None:
         try:
-            result = await call
+            outcome = job.stopped or await self._execute(session, stream, job)
+            await self._reporter.report(session, job, outcome)
+        finally:
+            del self._jobs[job.assigned.token]
+
+    async def _execute(self, session: Session, stream: WorkStream, job: Job) -> Outcome:
+        name, functions = job.assigned.task.name, self._app.functions
+        if name not in functions:
+            known = ", ".join(sorted(functions))
+            return put_back(job, f"this worker has no task named {name!r}; registered tasks: {known}")
+        task = job.runs_in = asyncio.current_task()
+        assert task is not None
+        try:
+            return await self._runner.run(job, functions[name], session, stream)
         except asyncio.CancelledError:
-            attempt.is_cancelled = True
-            error, is_released = "the attempt was stopped", self._stopping.is_set()
-        except ChildFailed as failure:
-            error = str(failure)
-        except Exception:  # any exception fails the attempt and is reported
-            error = traceback.format_exc()
-        if not error:
-            request = attempt.request()
-            try:
-                outcome = await session.retry(lambda: tasks.complete(task.id, token, result, request, attempt.tasks))
-                if outcome.completed:
-                    return
-                error = "a condition of the task's transaction was false"
-            except (PreconditionFailed, SessionExpired):
-                return  # the task was already reassigned
-            except ClientError as refused:
-                error = f"the cluster rejected the task's completion: {refused.message}"
-        log.info("task attempt failed", task=task.id, name=task.name, attempt=assigned.number, error=error[-200:])
-        while not session.is_lost:
-            try:
-                await session.retry(
-                    lambda: tasks.fail(
-                        task.id, token, error[-ERROR_LENGTH_MAX:], is_released=is_released, is_leaving=is_released
-                    )
-                )
-                return
-            except (PreconditionFailed, SessionExpired):
-                return
-            except ClientError as refused:  # for example, while the cluster has an alarm
-                log.warning("could not report task failure", task=task.id, reason=refused.message)
-                await asyncio.sleep(RETRY_SECONDS)
+            if job.stopped is None:
+                raise
+            return job.stopped
+        except Exception as error:  # for example, the system has no thread or process to spare
+            return put_back(job, f"the worker could not run the attempt: {error!r}")
+        finally:
+            job.runs_in = None
+            task.uncancel()
 
-    async def _results(self, task: Task) -> list[Any]:
-        """Return the results of the other tasks in the task's group."""
-        tasks, group = self._app.client.tasks, asked_id(task.id)
-        found: dict[str, bytes] = {}
-        for prefix in (f"{group}/", QUALIFIED_ID):  # the second prefix covers ids that were taken in other queues
-            after = prefix if len(found) < task.waits_for else ""
-            while after:
-                page, after = await tasks.find(prefix=prefix, after=after, limit=RESULTS_MAX)
-                ours = [one for one in page if one.then == task.id and asked_id(one.id).startswith(f"{group}/")]
-                found |= {asked_id(one.id): one.result for one in ours}
-        if len(found) < task.waits_for:
-            # A list omits tasks that the user may not read. NotFound means that the group's tasks have custom ids.
-            missing = next(id_ for number in count() if (id_ := group_task_id(group, number)) not in found)
-            with suppress(NotFound):
-                with suppress(PermissionDenied):
-                    await tasks.get(missing)
-                raise PermissionError(f"the group's result {missing} is in a queue that this worker may not read")
-        return [json.loads(found[id_]) if found[id_] else None for id_ in sorted(found)]
 
-    async def _call_when_free(self, task: Task, attempt: Attempt) -> bytes:
-        is_prefetched = self._slots.locked()
-        async with self._slots:
-            if is_prefetched and self.is_stopping:
-                raise asyncio.CancelledError  # release the task to other workers
-            return await self._call(task, attempt)
-
-    async def _call(self, task: Task, attempt: Attempt) -> bytes:
-        name = task.name
-        function = self._app.functions.get(name)
-        if function is None:
-            raise LookupError(
-                f"this worker has no task named {name!r}; registered tasks: {', '.join(sorted(self._app.functions))}"
-            )
-        args, kwargs = arguments(task.payload)
-        if task.waits_for:
-            attempt.results = await self._results(task)
-        if function.isolated:
-            return await self._call_child(function, attempt, args, kwargs)
-        running.set(attempt)
-        if inspect.iscoroutinefunction(function.function):
-            result = await function.function(*args, **kwargs)
-        else:
-            context = copy_context()
-            future = self._threads.submit(context.run, function.function, *args, **kwargs)
-            self._in_threads.add(future)
-            future.add_done_callback(self._in_threads.discard)
-            result = await asyncio.wrap_future(future)
-        return encode_result(name, result)
-
-    async def _call_child(self, function: TaskFunction[..., Any], attempt: Attempt, args: Any, kwargs: Any) -> bytes:
-        child = self._idle_children.pop() if self._idle_children else Child()
-        try:
-            result = await child.run(function, attempt, args, kwargs)
-        except ChildFailed:
-            self._idle_children.append(child)
-            raise
-        except EOFError:
-            child.kill()
-            raise ChildFailed("the task's child process exited unexpectedly") from None
-        except BaseException:
-            child.kill()
-            raise
-        self._idle_children.append(child)
-        return result
+async def _expire(session: Session) -> None:
+    await session.lost()
+    raise SessionExpired("the worker's lease has expired")
 
 
 async def _cancel(tasks: "list[asyncio.Task[Any]]") -> None:

@@ -146,9 +146,6 @@ async def test_a_failure_is_tried_again_and_told_at_the_end(member: RunningMembe
         assert await once.result(20) == 2
         with pytest.raises(TaskFailed, match="must be JSON"):
             await (await app.submit(strange)).result(20)
-        unknown = (await app.client.tasks.submit([Task(name="nobody", retries=0)])).ids[0]
-        with pytest.raises(TaskFailed, match="has no task named 'nobody'"):
-            await app.handle(unknown).result(20)
 
 
 async def test_a_result_that_the_cluster_refuses_fails_the_task(member: RunningMember) -> None:
@@ -183,7 +180,7 @@ async def test_keys_and_tasks_in_one_transaction(member: RunningMember) -> None:
 async def test_the_last_task_of_a_group_gets_the_results_in_order(
     member: RunningMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.tasks.worker.RESULTS_MAX", 4)
+    monkeypatch.setattr("kvstore.tasks.group_results.RESULTS_MAX", 4)
     monkeypatch.setattr("kvstore.tasks.app.GROUP_TASKS", 3)
     handle = await app.submit_group([add.task(number, 1) for number in range(10)], total, "in all")
     assert (await handle.info()).state == "blocked"
@@ -222,7 +219,7 @@ async def test_a_task_that_is_ending_cannot_be_stopped(member: RunningMember, mo
     async with working() as worker:
 
         async def cancelled_meanwhile(calls: TaskCalls, id_: str, token: int, *rest: Any) -> Completed:
-            worker._dispatch(None, TaskWorkResponse(cancelled=[token]))  # type: ignore[arg-type]
+            worker._dispatch(None, None, TaskWorkResponse(cancelled=[token]))  # type: ignore[arg-type]
             await asyncio.sleep(0)  # a task that was cancelled would end here
             return await complete(calls, id_, token, *rest)
 

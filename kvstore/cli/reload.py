@@ -1,0 +1,72 @@
+"""`kvstore worker --reload`: restart the process when the source code changes.
+
+It polls, because file system events do not cross into containers or network mounts reliably.
+"""
+
+import os
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, NoReturn, TypeVar, final
+
+import structlog
+
+log = structlog.get_logger(__name__)
+
+T = TypeVar("T")
+
+POLL_SECONDS: Final = 0.5
+IGNORED: Final = ("__pycache__", "node_modules", "site-packages")  # directories, besides hidden ones
+_DIRECTORY: Final = os.getcwd()  # a task may change the current directory
+
+
+@final
+class Sources:
+    """The Python files under the directory in which the worker was started."""
+
+    def __init__(self) -> None:
+        self._stamps = _stamps()
+
+    def restart_on_error(self, load: Callable[[], T]) -> T:
+        """Return the result of `load`. If it raises, print the error and restart after the next change."""
+        try:
+            return load()
+        except Exception:
+            traceback.print_exc()
+        log.error("cannot load the app; waiting for a change")
+        self._wait_for_change()
+        restart()
+
+    def on_change(self, callback: Callable[[], object]) -> None:
+        """Call `callback` once, in another thread, when a file has changed."""
+
+        def watch() -> None:
+            self._wait_for_change()
+            callback()
+
+        threading.Thread(target=watch, name="reload", daemon=True).start()
+
+    def _wait_for_change(self) -> None:
+        while not (changed := _stamps() ^ self._stamps):
+            time.sleep(POLL_SECONDS)
+        log.info("source code changed; restarting", file=min(changed)[0])
+
+
+def restart() -> NoReturn:
+    """Replace this process with a new run of the same command."""
+    sys.stdout.flush()
+    os.chdir(_DIRECTORY)
+    os.execv(sys.executable, [sys.executable, "-P", "-m", "kvstore", *sys.argv[1:]])
+
+
+def _stamps() -> set[tuple[str, int]]:
+    found = set()
+    for directory, below, files in os.walk(_DIRECTORY):
+        below[:] = [name for name in below if not name.startswith(".") and name not in IGNORED]
+        for path in [os.path.join(directory, name) for name in files if name.endswith(".py")]:
+            with suppress(OSError):  # an editor is replacing the file
+                found.add((path, os.stat(path).st_mtime_ns))
+    return found

@@ -1,0 +1,54 @@
+"""The log of `kvstore worker`, which has the format of a member's log."""
+
+import json
+import logging
+import sys
+import time
+from contextlib import suppress
+from typing import Any, Final, final
+
+import structlog
+
+from kvstore.member import logs
+
+LOGGER: Final = "kvstore.tasks.worker"
+
+
+def set_up(level: str, package: str) -> object:
+    """Set up logging in a worker or a child. `package` is the app's. Returns a value for `fast_logger`."""
+    logs.set_up(level, "auto")
+    if level == "debug":  # the root logger stays at info, because libraries log secrets at this level
+        logging.getLogger(package).setLevel(logging.DEBUG)
+    return _configuration()
+
+
+def fast_logger(configuration: object) -> Any:
+    """Return a `JsonLines`, or None if its lines would differ from the log's, as when the app has set up logging."""
+    is_standard = configuration == _configuration() and not sys.stderr.isatty()
+    return JsonLines() if is_standard and logging.getLogger(LOGGER).isEnabledFor(logging.INFO) else None
+
+
+def _configuration() -> object:
+    loggers = [logging.getLogger(name) for name in ("", "kvstore", "kvstore.tasks", LOGGER)]
+    handlers = [(handler, handler.formatter, handler.level) for logger in loggers for handler in logger.handlers]
+    return handlers, list(structlog.get_config()["processors"])
+
+
+@final
+class JsonLines:
+    """Writes info lines directly. Through structlog and `logging`, two lines cost as much as a tiny task does."""
+
+    def __init__(self) -> None:
+        self._second = 0
+        self._prefix = ""  # of the lines in that second
+
+    def info(self, message: str, **fields: object) -> None:
+        second, microseconds = divmod(time.time_ns() // 1000, 1_000_000)
+        if second != self._second:
+            self._second = second
+            self._prefix = time.strftime('{"level": "info", "ts": "%Y-%m-%dT%H:%M:%S', time.gmtime(second))
+        line = (
+            f'{self._prefix}.{microseconds:06}Z", "logger": "{LOGGER}", "msg": "{message}", {json.dumps(fields)[1:]}\n'
+        )
+        with suppress(OSError, ValueError):  # a closed log must not fail tasks
+            sys.stderr.write(line)

@@ -1,0 +1,84 @@
+"""The life of a `kvstore worker` process: its event loop, its signals and its exit."""
+
+import asyncio
+import os
+import sys
+import traceback
+from collections.abc import Coroutine
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+from kvstore.cli.process import end
+from kvstore.cli.reload import Sources, restart
+from kvstore.client.errors import ClientError
+from kvstore.common.event_loop import loop_factory
+from kvstore.tasks import App, Worker
+from kvstore.tasks.signals import on_stop_signals
+
+T = TypeVar("T")
+
+EXIT_SECONDS: Final = 5.0  # for what tasks have left on the loop or in its threads to finish
+
+
+def run(app: App, worker: Worker, sources: Sources | None) -> int:
+    """Run the worker until a signal stops it, and return the exit code. With `sources`, restart when they change."""
+    loop = (loop_factory() or asyncio.new_event_loop)()
+    is_signalled = False
+
+    def stop() -> None:
+        nonlocal is_signalled
+        if is_signalled:
+            os._exit(1)
+        is_signalled = True
+        with suppress(RuntimeError):  # the loop is closed
+            loop.call_soon_threadsafe(worker.stop)
+
+    async def work() -> None:
+        async with app:
+            await worker.run()
+
+    on_stop_signals(stop)
+    if sources is not None:
+        sources.on_change(lambda: loop.call_soon_threadsafe(worker.stop))
+    code = _exit_code(_run_until_done(loop, work()))
+    if sources is not None and not (is_signalled or code):
+        restart()
+    if worker.has_running_threads or worker.abandoned or not _run_until_done(loop, _clean_up()).result():
+        end(code)  # Python would wait for ever for a function that hangs
+    loop.close()
+    return code
+
+
+def _exit_code(working: "asyncio.Task[None]") -> int:
+    error = working.exception()
+    if isinstance(error, ClientError):
+        print(f"kvstore: the cluster rejected this worker: {error.message}", file=sys.stderr)
+    elif error is not None:
+        traceback.print_exception(error)
+    return 1 if error else 0
+
+
+def _run_until_done(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
+    task = loop.create_task(work)
+    task.add_done_callback(lambda _: loop.stop())
+    while not task.done():
+        # asyncio leaves its loop if `sys.exit` is called in a callback or an asyncio task that a function has created.
+        with suppress(SystemExit, KeyboardInterrupt):
+            loop.run_forever()
+    return task
+
+
+async def _clean_up() -> bool:
+    """Do what `asyncio.run` does at its end, but with a time limit. Return whether everything has finished."""
+    loop = asyncio.get_running_loop()
+    left = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in left:
+        task.cancel()
+
+    async def finish() -> None:
+        await asyncio.gather(*left, return_exceptions=True)
+        await loop.shutdown_asyncgens()
+        await loop.shutdown_default_executor()
+
+    done, _ = await asyncio.wait([loop.create_task(finish())], timeout=EXIT_SECONDS)
+    return bool(done)

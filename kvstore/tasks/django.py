@@ -1,0 +1,52 @@
+"""Does for a task what Django does for a request, so that no task inherits a broken or expired database connection."""
+
+import importlib
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+
+def uses_django() -> bool:
+    """Whether the program has loaded Django's database layer. This module never loads it."""
+    return "django.db" in sys.modules and bool(importlib.import_module("django.conf").settings.configured)
+
+
+@contextmanager
+def fresh_connections() -> Iterator[None]:
+    """Replace this thread's broken connections before the block, and close those past CONN_MAX_AGE after it."""
+    _close_broken()
+    try:
+        yield
+    finally:
+        if uses_django():  # the task may have been the first to import it
+            database: Any = sys.modules["django.db"]
+            with suppress(Exception):  # the next task finds a connection that could not be closed
+                database.reset_queries()
+                database.close_old_connections()
+
+
+def check_async_connections() -> None:
+    """Close the broken connections of the thread in which the asynchronous ORM runs its queries, ahead of new ones.
+
+    Concurrent tasks share that thread, so a connection that still works is left open.
+    """
+    if uses_django():
+        importlib.import_module("asgiref.sync").SyncToAsync.single_thread_executor.submit(_close_broken)
+
+
+def _close_broken() -> None:
+    if not uses_django():
+        return
+    for connection in sys.modules["django.db"].connections.all():
+        if connection.connection is not None and not _works(connection):
+            with suppress(Exception):
+                connection.close()
+
+
+def _works(connection: Any) -> bool:
+    try:
+        connection.cursor().close()  # SQLite's `is_usable` is always true
+        return bool(connection.is_usable())
+    except Exception:
+        return False

@@ -1,0 +1,38 @@
+"""An attempt that a worker holds, from its assignment until the cluster knows its outcome."""
+
+import asyncio
+import math
+from dataclasses import dataclass
+from typing import Final
+
+from kvstore.pb.tasks_pb2 import TaskAttempt
+from kvstore.tasks.outcome import Failure
+
+STOPPED: Final = Failure("the attempt was stopped")
+GIVEN_BACK: Final = Failure("the worker is stopping", is_released=True)
+
+
+@dataclass(slots=True, eq=False)
+class Job:
+    assigned: TaskAttempt
+    started_at: float = 0.0  # the monotonic time at which the function was called, or 0 before that
+    deadline: float = math.inf  # the monotonic time at which its `run_timeout` ends
+    progress: str = ""  # not yet reported
+    stopped: Failure | None = None  # the outcome, if the worker has stopped the attempt
+    runs_in: "asyncio.Task[None] | None" = None  # None once there is an outcome, whose report must not be cancelled
+
+    def stop(self, outcome: Failure) -> None:
+        """Stop the attempt, unless it has an outcome already."""
+        if self.stopped is None:
+            self.stopped = outcome
+            if self.runs_in is not None:
+                self.runs_in.cancel()
+
+    def time_out(self) -> None:
+        self.stop(self.timeout_failure())
+
+    def timeout_failure(self) -> Failure:
+        return Failure(f"the attempt took longer than {self.assigned.task.run_timeout_ms / 1000:g} s")
+
+    def set_progress(self, text: str) -> None:
+        self.progress = text

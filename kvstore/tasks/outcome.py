@@ -1,0 +1,70 @@
+"""How an attempt ended, and the text of its error."""
+
+import traceback
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final, TypeAlias
+
+from kvstore.pb.rpc_pb2 import TxnRequest
+from kvstore.pb.tasks_pb2 import Task
+from kvstore.tasks.errors import NonRetryable, Retry
+
+ERROR_LENGTH_MAX: Final = 4000  # characters that the cluster stores
+MESSAGE_LENGTH_MAX: Final = 2000  # of each exception's message within them
+LOGGED_LENGTH_MAX: Final = 100_000
+
+
+@dataclass(slots=True)
+class Success:
+    """The function returned. This is what its completion commits."""
+
+    result: bytes
+    txn: TxnRequest | None
+    tasks: Sequence[Task]
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """The attempt ended without a result. The flags and the delay are those of `client.tasks.fail`."""
+
+    error: str
+    traceback: str = ""  # the long form of `error`, for the log
+    is_final: bool = False
+    is_released: bool = False
+    delay: float | None = None
+    is_requested: bool = False  # the task raised `Retry`
+
+    @staticmethod
+    def of(error: BaseException) -> "Failure":
+        """Describe any exception, whatever its class and text."""
+        parts = _format(error)
+        short = "".join([_shorten(part, MESSAGE_LENGTH_MAX) for part in parts])
+        long = "".join([_shorten(part, LOGGED_LENGTH_MAX // 2) for part in parts])
+        after = getattr(error, "after", None) if isinstance(error, Retry) else None
+        return Failure(
+            _shorten(short, ERROR_LENGTH_MAX, head=ERROR_LENGTH_MAX // 5),
+            _shorten(long, LOGGED_LENGTH_MAX),
+            is_final=isinstance(error, NonRetryable),
+            delay=after if isinstance(after, int | float) else None,
+            is_requested=isinstance(error, Retry),
+        )
+
+
+Outcome: TypeAlias = Success | Failure
+
+
+def _format(error: BaseException) -> list[str]:
+    """Return the parts of the traceback as valid Unicode without NUL characters."""
+    try:
+        parts = traceback.format_exception(error)
+    except BaseException:  # formatting runs the exception's own code
+        parts = [*traceback.format_tb(error.__traceback__), f"{type(error).__name__}: <cannot be formatted>\n"]
+    return [part.encode(errors="backslashreplace").decode().replace("\0", "\\x00") for part in parts]
+
+
+def _shorten(text: str, length: int, head: int = 0) -> str:
+    """Cut out the middle of a long text, after `head` characters or else after half of `length`."""
+    if len(text) <= length:
+        return text
+    start = text[: head or length // 2] + " [...] "
+    return start + text[len(start) - length :]

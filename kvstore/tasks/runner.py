@@ -1,0 +1,175 @@
+"""Runs a worker's attempts in a limited number of slots: on its event loop, in threads or in child processes."""
+
+import asyncio
+import inspect
+import math
+import signal
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from contextvars import Context, copy_context
+from typing import Any, Final, final
+
+from kvstore.client.errors import ClientError
+from kvstore.client.session import Session
+from kvstore.client.work import WorkStream, must_confirm
+from kvstore.tasks.app import App
+from kvstore.tasks.call import Call
+from kvstore.tasks.change import Attempt, running
+from kvstore.tasks.child import Child, Children
+from kvstore.tasks.function import TaskFunction
+from kvstore.tasks.group_results import group_results
+from kvstore.tasks.job import STOPPED, Job
+from kvstore.tasks.keeper import Keeper
+from kvstore.tasks.keeper_main import INTERRUPT_SIGNAL
+from kvstore.tasks.outcome import Failure, Outcome, Success
+from kvstore.tasks.task_log import TaskLog
+
+CANCEL_SECONDS: Final = 3.0  # for a cancelled coroutine to return, before it is abandoned
+
+
+@final
+class Runner:
+    """A function that cannot be stopped is *abandoned*: it goes on without a slot, and its outcome is discarded."""
+
+    def __init__(self, app: App, concurrency: int, children: Children, keeper: Keeper, log: TaskLog) -> None:
+        self._app = app
+        self._children = children
+        self._keeper = keeper
+        self._log = log
+        self._slots = asyncio.Semaphore(concurrency)
+        self._suspect = asyncio.Lock()  # one at a time, so that the cluster can tell which one kills the worker
+        self._idle_threads: list[ThreadPoolExecutor] = []  # each has one thread, so that a hung one can be left behind
+        self._on_loop: dict[Attempt, Job] = {}
+        self.in_threads: set[Attempt] = set()
+        self.abandoned: set[Attempt] = set()
+
+    @property
+    def loop_deadline(self) -> float:
+        """The earliest deadline of the attempts on the event loop."""
+        return min([job.deadline for job in self._on_loop.values()], default=math.inf)
+
+    async def run(self, job: Job, function: TaskFunction[..., Any], session: Session, stream: WorkStream) -> Outcome:
+        """Wait for a slot, and run the attempt. Cancelling this call stops the attempt."""
+        if not job.assigned.is_suspect:
+            async with self._slots:
+                return await self._prepare_and_run(job, function, session, stream)
+        async with self._suspect, self._slots:
+            return await self._prepare_and_run(job, function, session, stream)
+
+    async def close(self) -> None:
+        while self._idle_threads:
+            self._idle_threads.pop().shutdown(wait=False)
+        await self._children.close()
+
+    async def _prepare_and_run(
+        self, job: Job, function: TaskFunction[..., Any], session: Session, stream: WorkStream
+    ) -> Outcome:
+        assigned, task = job.assigned, job.assigned.task
+        attempt = Attempt(task.id, assigned.number, job.set_progress, token=assigned.token, app=self._app)
+        call = Call(self._app, function, attempt, task.payload, ())
+        if task.waits_for:
+            try:
+                call.results = await session.retry(lambda: group_results(self._app.client.tasks, task))
+            except (ClientError, PermissionError) as error:
+                return Failure.of(error)
+        child = await self._children.take(function) if function.isolated else None
+        if isinstance(child, Failure):
+            return child
+        try:
+            if must_confirm(assigned) and not await stream.start(assigned):
+                return Failure(STOPPED.error, is_released=True)
+            return await self._run_timed(job, call, child)
+        finally:
+            if child is not None:
+                self._children.give_back(child)
+
+    async def _run_timed(self, job: Job, call: Call, child: Child | None) -> Outcome:
+        task, timer = job.assigned.task, None
+        self._log.started(job)
+        job.started_at = time.monotonic()
+        if task.run_timeout_ms:  # the cluster enforces it too, but may be unreachable
+            job.deadline = job.started_at + task.run_timeout_ms / 1000
+            timer = asyncio.get_running_loop().call_later(task.run_timeout_ms / 1000, job.time_out)
+        if task.heartbeat_timeout_ms:
+            self._keeper.announce(math.inf, True)
+        try:
+            if child is not None:
+                return await child.run(call)
+            if inspect.iscoroutinefunction(call.function.function):
+                return await self._run_on_loop(job, call)
+            return await self._run_in_thread(call)
+        finally:
+            if timer is not None:
+                timer.cancel()
+
+    async def _run_on_loop(self, job: Job, call: Call) -> Outcome:
+        def forget(_: object) -> None:
+            del self._on_loop[call.attempt]
+            self.abandoned.discard(call.attempt)
+
+        self._keeper.announce(job.deadline, False)
+        self._on_loop[call.attempt] = job
+        calling = asyncio.create_task(call.run_async())
+        calling.add_done_callback(forget)
+        try:
+            return await asyncio.shield(calling)
+        except asyncio.CancelledError:
+            call.attempt.is_cancelled = True
+            if calling.cancel():
+                self.abandoned.add(call.attempt)
+                await asyncio.wait([calling], timeout=CANCEL_SECONDS)
+            if job.stopped and calling.done() and not calling.cancelled() and isinstance(calling.result(), Success):
+                return calling.result()
+            raise
+
+    async def _run_in_thread(self, call: Call) -> Outcome:
+        loop, attempt = asyncio.get_running_loop(), call.attempt
+        outcome: asyncio.Future[Outcome] = loop.create_future()
+        thread = self._idle_threads.pop() if self._idle_threads else ThreadPoolExecutor(1, "task")
+
+        def run(context: Context) -> None:
+            found = context.run(call.run)
+            self.in_threads.discard(attempt)
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(finish, found)
+
+        def finish(found: Outcome) -> None:
+            self.abandoned.discard(attempt)
+            if not outcome.cancelled():
+                outcome.set_result(found)
+
+        self.in_threads.add(attempt)
+        try:
+            thread.submit(run, copy_context())
+            found = await outcome
+        except BaseException:
+            attempt.is_cancelled = True
+            thread.shutdown(wait=False)
+            if attempt in self.in_threads:
+                self.abandoned.add(attempt)
+            raise
+        self._idle_threads.append(thread)
+        return found
+
+    @contextmanager
+    def interrupting(self) -> Iterator[None]:
+        """Let the keeper's signal interrupt a coroutine that blocks the loop beyond its `run_timeout`."""
+
+        def interrupt(*_: object) -> None:
+            attempt = running.get(None)
+            job = self._on_loop.get(attempt) if attempt is not None and asyncio.current_task() else None
+            if job is not None and time.monotonic() > job.deadline:
+                raise asyncio.CancelledError(f"{job.timeout_failure().error}, and blocked the event loop")
+
+        is_free = signal.getsignal(INTERRUPT_SIGNAL) == signal.SIG_DFL
+        if not is_free or threading.current_thread() is not threading.main_thread():
+            yield
+            return
+        signal.signal(INTERRUPT_SIGNAL, interrupt)
+        try:
+            yield
+        finally:
+            signal.signal(INTERRUPT_SIGNAL, signal.SIG_DFL)

@@ -1,0 +1,34 @@
+"""Handling of SIGTERM and SIGINT in a process that runs tasks."""
+
+import os
+import signal
+import threading
+from collections.abc import Callable
+from typing import Final
+
+STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+
+
+def on_stop_signals(handler: Callable[[], object]) -> None:
+    """Call `handler` on SIGTERM and SIGINT, in this process only.
+
+    A process that a task forks gets the default behaviour back, because `multiprocessing` stops its own with SIGTERM.
+    """
+    ours, forking = os.getpid(), threading.local()
+
+    def block() -> None:  # Python would discard a signal that arrives right after the fork
+        forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+
+    def unblock() -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
+
+    def reset() -> None:
+        if os.getppid() == ours:
+            signal.set_wakeup_fd(-1)
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+        unblock()
+
+    for number in STOP_SIGNALS:
+        signal.signal(number, lambda *_: handler())
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=reset)

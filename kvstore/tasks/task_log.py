@@ -1,0 +1,58 @@
+"""The log lines of an attempt."""
+
+import logging
+import time
+from typing import Any, final
+
+import structlog
+
+from kvstore.tasks.job import STOPPED, Job
+from kvstore.tasks.outcome import Failure
+
+log = structlog.get_logger("kvstore.tasks.worker")
+
+
+@final
+class TaskLog:
+    def __init__(self, routine: Any = None) -> None:
+        """routine: the structlog logger for starts and successes, which are frequent enough for its speed to matter."""
+        if routine is None and not structlog.is_configured():
+            # structlog would print every line to stdout, so leave it to the program's `logging` what is shown.
+            routine = structlog.wrap_logger(
+                logging.getLogger("kvstore.tasks.worker"),
+                [structlog.stdlib.filter_by_level, structlog.processors.KeyValueRenderer(key_order=["event"])],
+            ).bind()
+        self._routine = log.bind() if routine is None else routine
+
+    def started(self, job: Job) -> None:
+        self._routine.info("task started", **_fields(job))
+
+    def succeeded(self, job: Job) -> None:
+        self._routine.info("task succeeded", **_fields(job))
+
+    def failed(self, job: Job, failure: Failure) -> None:
+        summary = failure.error.rstrip().rpartition("\n")[2]
+        if failure.error == STOPPED.error:
+            log.warning("task stopped; it was cancelled, has timed out or was reassigned", **_fields(job))
+        elif failure.is_released:
+            log.warning("task put back", **_fields(job), reason=summary)
+        elif failure.is_requested:
+            log.warning("task asked for a retry", **_fields(job), error=summary, after=failure.delay)
+        elif failure.traceback:
+            log.error("task attempt failed", **_fields(job), error=summary, exception=failure.traceback)
+        else:
+            log.error("task attempt failed", **_fields(job), error=summary)
+
+    def conflicted(self, job: Job) -> None:
+        self._routine.info("task conflicted with another write; running it again", **_fields(job))
+
+    def not_reported(self, job: Job, reason: str) -> None:
+        log.warning("could not report task outcome; retrying", **_fields(job), reason=reason)
+
+
+def _fields(job: Job) -> dict[str, Any]:
+    task = job.assigned.task
+    fields = {"task": task.id, "name": task.name, "queue": task.queue, "attempt": job.assigned.number}
+    if job.started_at:
+        fields["seconds"] = round(time.monotonic() - job.started_at, 4)
+    return fields
