@@ -23,7 +23,7 @@ from kvstore.mvcc.store import MvccStore, ReadView
 from kvstore.pb.history_pb2 import EraseResponse, Erasure
 
 PREVIEW_VERSIONS_MAX: Final = 50_000
-PREVIEW_BYTES_MAX: Final = 128 << 20
+PREVIEW_SECONDS: Final = 1.0  # well within a client's timeout
 PREVIEW_KEYS: Final = 10
 _SHOWN_KEY_BYTES: Final = 1024
 _CHUNK: Final = 256
@@ -90,20 +90,20 @@ def _is_replaced(row: bytes, previous: bytes, revision: int) -> bool:
 async def preview(store: MvccStore, erasure: Erasure) -> EraseResponse:
     """Count what an erasure would remove, and the values that it would keep. The work is bounded."""
     found, previous, counted = EraseResponse(), b"", b""
-    versions = size = 0
+    now = asyncio.get_running_loop().time
+    versions, deadline = 0, now() + PREVIEW_SECONDS
     with store.view() as view:
         budget = view.budget()
         scan = view.scan(*schema.version_rows(*range_bounds(erasure.key, erasure.range_end)))
         for rows in iter(lambda: scan.rows(_CHUNK), []):
             for row, mark in rows:
-                if versions >= PREVIEW_VERSIONS_MAX or size >= PREVIEW_BYTES_MAX:
+                if versions >= PREVIEW_VERSIONS_MAX or (versions >= _CHUNK and now() >= deadline):
                     found.more = True
                     return found
                 prefix, revision, sub = schema.split_version(row)
                 is_put = mark != schema.TOMBSTONE
                 if is_put and _is_replaced(row, previous, erasure.revision):
                     event = view.get(schema.event_row(revision, sub))
-                    size += len(event or b"")
                     if event is not None and erased_event(event) is not None:
                         found.values += 1
                         if prefix != counted:
