@@ -2,6 +2,7 @@
 
 import inspect
 import json
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from inspect import Parameter
@@ -31,7 +32,11 @@ class Signature:
         try:
             self._called.bind(*args, **kwargs)
         except TypeError as error:
-            raise InvalidOption(f"the arguments do not fit the task {self._name}: {error}") from None
+            problem = f"the arguments do not fit the task {self._name}: {error}"
+            if self._called.parameters:
+                raise InvalidOption(problem) from None
+            # A program that only submits may declare a task as a stub without parameters.
+            warnings.warn(problem, stacklevel=3)
         if self._is_plain:
             return dump_arguments(self._name, args, kwargs)
         payload = dump_arguments(self._name, *self._convert(codec.encode, args, kwargs))

@@ -5,14 +5,14 @@ import json
 import re
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import asdict
 from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from kvstore.client.errors import DeadlineExceeded, NotFound, PreconditionFailed
+from kvstore.client.errors import NotFound, PreconditionFailed, Unavailable
 from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import base64_text, escaped, flush, present, quote, write, write_json, write_table
@@ -202,8 +202,10 @@ async def _print_result(session: Session, client: "Client", id_: str) -> None:
     print(f"waiting for task {escaped(id_)}", file=sys.stderr)  # so that the user can look it up after Ctrl-C
     task: TaskInfo | None = None
     while task is None or task.state not in ENDED:
-        with suppress(DeadlineExceeded):
+        try:
             task = await client.tasks.get(id_, wait=True, timeout=WAIT_SECONDS)
+        except Unavailable:  # the task is stored, so an outage only delays its result
+            await asyncio.sleep(POLL_SECONDS)
     if session.write_out is WriteOut.JSON:
         write_json_of(task)
     elif task.result:

@@ -45,7 +45,7 @@ _RECEIPTS: Final = b"r"
 
 
 async def submit(
-    tasks: Lifecycle, group: WriteGroup, wanted: TaskSubmitRequest, answer: bool, user: str = ""
+    tasks: Lifecycle, group: WriteGroup, wanted: TaskSubmitRequest, answer: bool, user: str
 ) -> bytes | KvError:
     isolates, now = tasks.isolates(group), group.entry_time
     if tasks.has_delivery and wanted.HasField("part"):
