@@ -20,11 +20,12 @@ from kvstore.client.auth import AuthCalls
 from kvstore.client.consumer import PREFETCH, Consumer, DeadLetter, dead_letters
 from kvstore.client.election import Election
 from kvstore.client.errors import DataLoss, Unavailable, Unimplemented
+from kvstore.client.gaps import OnGap
 from kvstore.client.history import Time
 from kvstore.client.lock import LOCK_TTL, Lock
 from kvstore.client.session import SESSION_TTL, Session
 from kvstore.client.subscription import Subscription
-from kvstore.client.subscription_options import SubscriptionOptions, subscription_request
+from kvstore.client.subscription_options import RetryOptions, SubscriptionOptions, subscription_request
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics import TopicClient
 from kvstore.client.types import (
@@ -40,7 +41,6 @@ from kvstore.client.types import (
     SnapshotPart,
     Status,
 )
-from kvstore.common.topics import topic_key
 from kvstore.pb import peer_pb2, rpc_pb2
 
 DEFRAGMENT_TIMEOUT_SECONDS: Final = 600.0
@@ -86,20 +86,30 @@ class Client(TopicClient):
         from_time: Time | None = None,
         only_new: bool = False,
         ttl: int = LOCK_TTL,
+        on_gap: OnGap | None = None,
+        **options: Unpack[RetryOptions],
     ) -> Subscription:
         """Read changes in revision order, resuming at an offset that the cluster stores. Requires kvstore.
 
         One subscriber per name is active at a time, and `async with` waits until it is this one. Iterate over the
-        subscription, and call `done` or `ack` for each change. To share messages among consumers, use `consume`.
+        subscription, and call `done`, `ack` or `failed` for each change. To share messages among consumers, use
+        `consume`.
 
-        name: the name under which the offset is stored.
-        key, range_end, prefix: the keys to read, as for `get`. An empty key selects all keys.
-        topic: a topic to read instead of keys; patterns are not supported. `Message.of` converts a change to a message.
-        from_revision, from_time, only_new: where to start if no offset is stored yet. The default is the first change.
+        name: the name of the subscription. A consumer group cannot have the same one.
         ttl: the seconds after which a standby subscriber takes over from an unreachable one.
+        on_gap: a function that is called, instead of raising `MessagesPruned`, if unread changes were pruned.
+
+        The other arguments configure a new subscription. An existing one must read the same topic or keys, and takes
+        only the options that it does not have yet.
+
+        topic: a topic name or pattern, as for `consume`. `Message.of` converts a change to a message.
+        key, range_end, prefix: the keys to read instead, as for `get`. Without a topic or keys, a new subscription
+            reads all keys.
+        from_revision, from_time, only_new: where to start if no offset is stored yet. The default is the first change.
+        retries: how many times a failed change is retried before it is dead-lettered. By default, none is skipped.
+        backoff: the seconds before the first retry, doubled for each further retry. The default is 1.
+        run_timeout: the seconds that the handler may take for a change. The default is no limit.
         """
-        if topic:
-            key, prefix = topic_key(topic), True
         return Subscription(
             self,
             self._calls,
@@ -112,6 +122,9 @@ class Client(TopicClient):
             from_time=from_time,
             only_new=only_new,
             ttl=ttl,
+            topic=topic,
+            on_gap=on_gap,
+            **options,
         )
 
     def consume(
@@ -150,21 +163,33 @@ class Client(TopicClient):
         return Consumer(self, self.tasks, request, prefetch if at_once is None else at_once, ttl, self._calls.timeout)
 
     async def set_subscription(
-        self, name: str, key: Bytes = b"", *, timeout: float | None = None, **options: Unpack[SubscriptionOptions]
+        self,
+        name: str,
+        key: Bytes = b"",
+        *,
+        ordered: bool = False,
+        timeout: float | None = None,
+        **options: Unpack[SubscriptionOptions],
     ) -> None:
-        """Create or replace a consumer group's subscription. It keeps its offset unless a start is given.
+        """Create, change or seek a subscription of either kind. Whatever is not given stays as it is.
 
-        name: the name of the consumer group.
-        key, range_end, prefix, topic: what to read, as for `consume`.
-        from_revision, from_time, only_new: the new start.
-        retries, backoff, run_timeout: as for `consume`. Omitted options are reset to their defaults.
+        name: the name of the subscription.
+        ordered: create an ordered subscription instead of a consumer group. An existing subscription keeps its kind.
+        key, range_end, prefix, topic: what to read, as for `consume`. A new subscription needs a topic or keys.
+        from_revision, from_time, only_new: seek. Each message from there on is delivered once, also to running
+            consumers. Raises `RevisionError` if the point is in the future or has been pruned.
+        retries, backoff, run_timeout: as for `consume`. A `backoff` or `run_timeout` of 0 restores its default.
         """
-        await self.tasks.set_subscription(subscription_request(name, key, keep=False, **options), timeout=timeout)
+        request = subscription_request(name, key, keep=False, **options)
+        if ordered:
+            await self._calls.repeat(lambda e: e.tasks.SetOrderedSubscription, request, timeout)
+        else:
+            await self.tasks.set_subscription(request, timeout=timeout)
 
     def dead_letters(self, name: str) -> AsyncGenerator[DeadLetter, None]:
-        """Iterate over the dead-lettered messages of a consumer group.
+        """Iterate over the dead-lettered messages of a subscription of either kind.
 
-        name: the name of the consumer group.
+        name: the name of the subscription.
         """
         return dead_letters(self, self.tasks, name)
 

@@ -7,35 +7,38 @@
 `done` commits the offset and the subscriber's writes in one transaction, so those writes are applied exactly once even
 if subscribers crash. A lock keeps one subscriber active at a time, and fences a subscriber that has lost it.
 
-    kvstore/subscriptions/NAME          the offset: revision and position of the last processed change
-    kvstore/subscriptions/NAME/...      the lock
+This module registers the subscription and takes turns with the lock. subscriber.py is what happens during a turn.
 """
 
-import asyncio
 from collections.abc import AsyncIterator, Sequence
-from contextlib import aclosing, suppress
+from contextlib import suppress
+from functools import partial
 from types import TracebackType
-from typing import Final, Self, final
+from typing import Final, Self, Unpack, final
 
 from kvstore.client import txn
 from kvstore.client.calls import Calls
-from kvstore.client.errors import ClientError, SessionExpired
-from kvstore.client.history import CaughtUp, HistoryClient, Time, follow_lists, nanoseconds
-from kvstore.client.lock import Lock
+from kvstore.client.errors import MessagesPruned, NotFound, SessionExpired, Unavailable, Unimplemented
+from kvstore.client.failures import failure_of
+from kvstore.client.gaps import OnGap, PendingGap
+from kvstore.client.history import HistoryClient, Time
+from kvstore.client.session import Session
+from kvstore.client.subscriber import UNREGISTERED, Subscriber
+from kvstore.client.subscription_options import RetryOptions, subscription_request
+from kvstore.client.subscription_turn import NO_OFFSET, Turn
 from kvstore.client.tasks import TaskCalls
-from kvstore.client.types import Bytes, Change, key_range
+from kvstore.client.types import Bytes, Change
+from kvstore.common.offsets import END_OF_REVISION, Offset
 from kvstore.common.reserved import SUBSCRIPTION_KEYS
-from kvstore.pb.history_pb2 import FollowRequest
+from kvstore.common.topics import pattern_prefix
+from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task
 
 PREFIX: Final = SUBSCRIPTION_KEYS.decode()
-RETRY_SECONDS: Final = 0.2
-_OFFSET_KEYS: Final = PREFIX.encode()  # skipped, or a subscriber to all keys would see its own commits
+NAME_BYTES_MAX: Final = 107  # of a subscription that can be registered
 
-Offset = tuple[int, int]  # a revision, and the position of a change within it
 Place = Offset  # the former name
-_NO_OFFSET: Final[Offset] = (0, 0)
 
 
 @final
@@ -43,7 +46,8 @@ class Subscription:
     """An ordered subscription, returned by `Client.subscribe`.
 
     Entering it waits until this subscriber is the active one. Iterate over it once to receive each `Change`. Iteration
-    raises `SessionExpired` if another subscriber may have taken over.
+    raises `SessionExpired` if another subscriber may have taken over, and `NotFound` if the subscription is deleted.
+    After a seek, it continues at the new offset.
     """
 
     def __init__(
@@ -60,91 +64,156 @@ class Subscription:
         from_time: Time | None,
         only_new: bool,
         ttl: int,
+        topic: str = "",
+        on_gap: OnGap | None = None,
+        **options: Unpack[RetryOptions],
     ) -> None:
-        self._client = client
+        if topic:  # a cluster that does not register the subscription does not derive its keys
+            key, range_end, prefix = pattern_prefix(topic), None, True
+        self._request = subscription_request(
+            name,
+            key,
+            keep=True,
+            range_end=range_end,
+            prefix=prefix or not key,
+            topic=topic,
+            from_revision=from_revision or None,
+            from_time=from_time,
+            only_new=only_new,
+            **options,
+        )
+        self._has_keys = bool(key or prefix)
         self._calls = calls
         self._tasks = task_calls
-        self._offset_key = PREFIX + name
-        self._lock = Lock(client, self._offset_key, ttl)
-        self._keys = (key, range_end)
-        self._prefix = prefix
-        self._start = (from_revision, from_time, only_new)
-        self._offset = _NO_OFFSET
-        self._committing = asyncio.Lock()  # each commit starts from the offset of the previous one
-        self._acked: Change | None = None  # the newest acknowledged change that is not being committed yet
-        self._flushing: asyncio.Task[None] | None = None
-        self.is_caught_up = False  # the changes that existed when iteration began have been delivered
+        self._name = name
+        self._on_gap = on_gap
+        self._session = Session(client, ttl)
+        self._is_registered = False
+        self._active: Subscriber | None = None
 
     async def __aenter__(self) -> Self:
-        await self._lock.__aenter__()
+        await self._register()
+        await self._session.__aenter__()
         try:
-            found = await self._read_offset()
-            if found is None and self._start[2]:
-                found = (self._lock.header.revision, 1 << 30)
-                await self._commit(found, (), ())
-            self._offset = found or _NO_OFFSET
+            await self._take_turn()
         except BaseException:
-            await self._lock.__aexit__(None, None, None)
+            await self._leave("")
             raise
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        try:
-            if self._flushing is not None:
-                with suppress(TimeoutError, ClientError):  # the next subscriber receives those changes again
-                    await asyncio.wait_for(self._flushing, self._calls.timeout)
-        finally:
-            await self._lock.__aexit__(kind, error, traceback)
+        """Commit pending acknowledgements. An exception counts as a failure of the change that was being handled."""
+        await self._leave(failure_of(error))
+        refused = self._subscriber.turn.error
+        if error is None and refused is not None and not isinstance(refused, SessionExpired | Unavailable):
+            raise refused
 
-    async def _read_offset(self) -> Offset | None:
-        found = (await self._client.get(self._offset_key)).value
-        if found is None:
+    async def _leave(self, failure: str) -> None:
+        try:
+            if self._active is not None:
+                await self._active.close(failure)
+        finally:
+            await self._session.__aexit__(None, None, None)
+
+    @property
+    def _subscriber(self) -> Subscriber:
+        if self._active is None:
+            raise RuntimeError("the subscription has not been entered")
+        return self._active
+
+    async def _register(self) -> None:
+        """Create the subscription unless it exists. Without keys, a new one reads all keys."""
+        if not self._has_keys:
+            with suppress(NotFound):
+                self._is_registered = await self._open(self._by_name()) is not None
+        if not self._is_registered:
+            self._is_registered = await self._open(self._request) is not None
+        if self._request.subscription.HasField("retries") and not self._is_registered:
+            raise Unimplemented(UNREGISTERED)
+
+    def _by_name(self) -> pb.TaskSetSubscriptionRequest:
+        request = pb.TaskSetSubscriptionRequest()
+        request.CopyFrom(self._request)
+        request.subscription.key = request.subscription.range_end = b""
+        return request
+
+    async def _open(self, request: pb.TaskSetSubscriptionRequest) -> pb.Subscription | None:
+        """Return the subscription as the cluster stores it, or None if it has to work without being registered."""
+        if not (self._name.isprintable() and 0 < len(self._name.encode()) <= NAME_BYTES_MAX):
             return None
-        revision, sub = found.split()
-        return int(revision), int(sub)
+        try:
+            response = await self._calls.repeat(lambda e: e.tasks.SetOrderedSubscription, request, None)
+        except Unimplemented:
+            return None
+        return response.subscription if response.HasField("subscription") else None
+
+    async def _take_turn(self) -> None:
+        """Wait for the lock, and then read the subscription, which may have changed meanwhile."""
+        turn, request, is_first = Turn(self._session, self._tasks, self._name), self._request, self._active is None
+        try:
+            await turn.begin()
+        except SessionExpired:
+            await self._stored()  # deleting a subscription also removes its standby subscribers
+            raise
+        if (source := await self._session.retry(self._stored)) is not None:
+            request = pb.TaskSetSubscriptionRequest()
+            request.CopyFrom(self._request)
+            request.subscription.CopyFrom(source)
+        elif not is_first and self._subscriber.turn.offset != NO_OFFSET and turn.offset == NO_OFFSET:
+            raise NotFound("the subscription has been deleted")
+        if turn.offset == NO_OFFSET and request.only_new:
+            await turn.advance((turn.first_revision, END_OF_REVISION))
+        self._active = Subscriber(self._calls, self._tasks, turn, request, is_first=is_first)
+        await self._active.open()
+
+    async def _stored(self) -> pb.Subscription | None:
+        """Read the registered subscription. Raises `NotFound` if it has been deleted."""
+        if not self._is_registered:
+            return None
+        try:
+            return await self._open(
+                pb.TaskSetSubscriptionRequest(subscription=pb.Subscription(name=self._name), keep=True)
+            )
+        except NotFound:
+            raise NotFound("the subscription has been deleted") from None
+
+    @property
+    def is_caught_up(self) -> bool:
+        """Whether the changes that existed when iteration began have been delivered."""
+        return self._active is not None and self._active.is_caught_up
 
     async def __aiter__(self) -> AsyncIterator[Change]:
         """Yield the changes after the offset. Raises `SessionExpired` if another subscriber may have taken over."""
-        revision, time, _ = self._start
-        if self._offset[0]:
-            revision, time = self._offset[0], None
-        first, end = key_range(*self._keys, self._prefix or not self._keys[0], False)
-        request = FollowRequest(key=first, range_end=end, from_revision=revision, from_time=nanoseconds(time))
-        lost = asyncio.ensure_future(self._lock.lost())
-        try:
-            async with aclosing(follow_lists(self._calls, request, self._calls.timeout)) as lists:
-                while not lost.done():
-                    for change in await _next_unless(lists, lost):
-                        if lost.done():
-                            break
-                        if isinstance(change, CaughtUp):
-                            self.is_caught_up = True
-                        elif (change.revision, change.sub) > self._offset and not change.event.kv.key.startswith(
-                            _OFFSET_KEYS
-                        ):
-                            yield change
-            raise SessionExpired("the subscriber's lease has expired")
-        finally:
-            lost.cancel()
+        await self._restart()
+        while True:
+            item = self._next_ready() or await self._next()
+            if isinstance(item, PendingGap):
+                await item.report()
+            else:
+                yield item
 
-    async def ack(self, change: Change) -> None:
-        """Advance the offset past a change without waiting for the cluster. Commits are batched.
+    # The steps of an iteration, which SyncSubscription takes too.
 
-        If this subscriber crashes before the commit, the next one receives the change again. If an earlier commit
-        failed, this call raises its error.
-        """
-        self._acked = change
-        if self._flushing is None or self._flushing.done():
-            before, self._flushing = self._flushing, asyncio.create_task(self._flush_acks())
-            if before is not None:
-                before.result()
+    async def _restart(self) -> None:
+        await self._subscriber.restart()
 
-    async def _flush_acks(self) -> None:
-        while self._acked is not None:
-            change, self._acked = self._acked, None
-            await self.done(change)
+    def _next_ready(self) -> Change | None:
+        return self._subscriber.next_ready()
+
+    async def _next(self) -> Change | PendingGap:
+        while (item := await self._subscriber.next()) is None:
+            self._raise_error()
+            await self._subscriber.close()
+            await self._take_turn()
+        if isinstance(item, MessagesPruned):
+            return PendingGap(item, self._on_gap, partial(self._subscriber.pass_gap, item))
+        return item
+
+    def _raise_error(self) -> None:
+        if self._subscriber.turn.error is not None:
+            raise self._subscriber.turn.error
 
     async def done(
         self,
@@ -155,73 +224,33 @@ class Subscription:
     ) -> bool:
         """Advance the offset past a change, atomically with `operations` and `tasks`.
 
-        compares: additional conditions. If one is false, nothing is committed and the result is False.
+        compares: additional conditions for the transaction.
 
-        Raises `SessionExpired` if another subscriber has taken over. Repeating the call for the latest change does
-        nothing. For an earlier change, passing operations or tasks raises `ValueError`.
+        Returns False and commits nothing if a condition is false, or if a seek or `run_timeout` has withdrawn the
+        change. Use `has` to tell these cases apart. Raises `SessionExpired` if another subscriber has taken over.
+
+        Repeating the call for the latest change does nothing. For an earlier change, passing operations or tasks raises
+        `ValueError`.
         """
-        offset = (change.revision, change.sub)
-        async with self._committing:
-            if offset < self._offset and (operations or tasks):
-                raise ValueError(f"subscription offset has already advanced past the change at revision {offset[0]}")
-            while self._offset < offset:
-                try:
-                    if not await self._commit(offset, operations, compares, tasks):
-                        return False
-                except ClientError as error:
-                    if not error.outcome_unknown:
-                        raise
-                    await asyncio.sleep(RETRY_SECONDS)
-                    await self._reload_offset()
-        return True
+        return await self._subscriber.done(change, operations, compares, tasks)
 
-    async def _commit(
-        self,
-        offset: Offset,
-        operations: Sequence[txn.Request],
-        compares: Sequence[Compare],
-        tasks: Sequence[Task] = (),
-    ) -> bool:
-        """Store the offset, or find that an earlier request did. Returns False if the caller's comparisons fail."""
-        before, key = self._offset, self._offset_key
-        # A request that got no response may still arrive, even after its retry. It must then fail this comparison.
-        unchanged = txn.version(key).equals(0) if before == _NO_OFFSET else txn.value(key).equals(_encode(before))
-        when = [txn.create_revision(self._lock.key).greater(0), unchanged, *compares]
-        then = [txn.put(key, _encode(offset)), *operations]
-        if tasks:
-            made = await self._tasks.submit(tasks, txn.txn(when, then))
-            if made.repeated:  # either this request was applied, or only its tasks existed already
-                await self._reload_offset()
-                return self._offset != before or await self._commit(offset, operations, compares)
-            succeeded = made.txn is not None and made.txn.succeeded
-        else:
-            succeeded = (await self._client.txn(when, then)).succeeded
-        if succeeded:
-            self._offset = offset
-        else:
-            await self._reload_offset()
-        return self._offset != before
+    async def ack(self, change: Change) -> None:
+        """Advance the offset past a change without waiting for the cluster. Commits are batched.
 
-    async def _reload_offset(self) -> None:
-        """Read the stored offset. Raises SessionExpired if another subscriber may have changed it."""
-        found = await self._read_offset()
-        if not (await self._client.get(self._lock.key)).kvs:
-            raise SessionExpired("the subscriber has lost the subscription's lock")
-        self._offset = found or _NO_OFFSET
+        If this subscriber crashes before the commit, the next one receives the change again. If the cluster refuses the
+        commit, the next `ack`, the next iteration or the end of the block raises the error.
+        """
+        self._raise_error()
+        await self._subscriber.ack(change)
 
+    def has(self, change: Change) -> bool:
+        """Return whether `done` can still commit the change, as far as this subscriber knows."""
+        return self._subscriber.has(change)
 
-async def _next_unless(
-    lists: AsyncIterator[list[Change | CaughtUp]], lost: asyncio.Task[None]
-) -> list[Change | CaughtUp]:
-    """Return the next batch of changes, or an empty list if the session is lost first."""
-    coming = asyncio.ensure_future(anext(lists))
-    try:
-        await asyncio.wait([coming, lost], return_when=asyncio.FIRST_COMPLETED)
-        return coming.result() if coming.done() else []
-    finally:
-        if coming.cancel():
-            await asyncio.wait([coming])  # the generator cannot be closed while it is running
+    async def failed(self, change: Change, error: str, *, final: bool = False) -> None:
+        """Report a failure. The change is delivered again after a backoff, before any later one.
 
-
-def _encode(offset: Offset) -> str:
-    return f"{offset[0]} {offset[1]}"
+        error: the reason, which is shown with the dead letter.
+        final: dead-letter the change now. Otherwise that happens only if the subscription has `retries`.
+        """
+        await self._subscriber.failed(change, error, is_final=final)

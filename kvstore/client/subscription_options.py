@@ -1,5 +1,6 @@
 """The options that both kinds of subscription share, and the request that sets them."""
 
+import secrets
 from typing import TypedDict
 
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
@@ -8,16 +9,19 @@ from kvstore.client.types import Bytes, key_range
 from kvstore.pb import tasks_pb2 as pb
 
 
-class SubscriptionOptions(TypedDict, total=False):
+class RetryOptions(TypedDict, total=False):
+    retries: int | None
+    backoff: Duration | None
+    run_timeout: Duration | None
+
+
+class SubscriptionOptions(RetryOptions, total=False):
     range_end: Bytes | None
     prefix: bool
     topic: str
     from_revision: int
     from_time: Time | None
     only_new: bool
-    retries: int | None
-    backoff: Duration | None
-    run_timeout: Duration | None
 
 
 def subscription_request(
@@ -55,4 +59,5 @@ def subscription_request(
         from_time=nanoseconds(from_time),
         only_new=only_new,
         keep=keep,
+        request_id=0 if keep else secrets.randbits(64),
     )

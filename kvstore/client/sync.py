@@ -21,6 +21,7 @@ from kvstore.client.client import Client
 from kvstore.client.consumer import Consumer
 from kvstore.client.election import Election
 from kvstore.client.errors import WatchCanceled
+from kvstore.client.gaps import PendingGap
 from kvstore.client.history import Difference, Differences, Past, PastKeys
 from kvstore.client.kv import DIAL_TIMEOUT_SECONDS, TIMEOUT_SECONDS
 from kvstore.client.lease import KeepAlive
@@ -245,9 +246,22 @@ class SyncSubscription(BlockingContext[Subscription]):
 
     done = blocking(Subscription.done)
     ack = blocking(Subscription.ack)
+    failed = blocking(Subscription.failed)
 
     def __iter__(self) -> Iterator[Change]:
-        return iterate(self._reach()[0], aiter(self._target))
+        """Nothing is read ahead here, because the subscription must know which change is being handled."""
+        thread, target = self._reach()
+        thread.run(target._restart())
+        while True:
+            item = target._next_ready() or thread.run(target._next())
+            if isinstance(item, PendingGap):
+                item.report_blocking(thread.run)
+            else:
+                yield item
+
+    def has(self, change: Change) -> bool:
+        """Return whether `done` can still commit the change, as far as this subscriber knows."""
+        return self._target.has(change)
 
     @property
     def is_caught_up(self) -> bool:

@@ -1,10 +1,11 @@
-"""Metrics of the task queues. The cost of collecting them does not depend on the number of tasks."""
+"""Metrics of task queues and subscriptions. The cost of collecting them does not depend on the number of tasks."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from prometheus_client.metrics_core import Metric
 
 from kvstore.gateway.families import counters, gauges
+from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.state.queues.assignment import Ledger
 from kvstore.state.queues.timer_rows import SECOND
 
@@ -41,3 +42,25 @@ def task_metrics(ledger: Ledger, now: int) -> Iterable[Metric]:
         ("task_attempts_failed", "Failed task attempts.", {(name,): queue.failed for name, queue in queues.items()}),
     ):
         yield counters(f"kvstore_{metric}_total", text, ("queue",), counted)
+
+
+def subscription_metrics(measured: Sequence[Subscription]) -> Iterable[Metric]:
+    """Yield the metrics of both kinds of subscription. The lag of one whose keys are unknown is left out."""
+    labels = ("subscription", "kind")
+    found = {(one.name, "ordered" if one.is_ordered else "group"): one for one in measured}
+    yield gauges(
+        "kvstore_subscription_lag",
+        "Number of messages that the subscription has not acknowledged. Counting stops at about 10,000.",
+        labels,
+        {
+            at: one.unread + one.queue.waiting + one.queue.delayed + one.queue.running
+            for at, one in found.items()
+            if one.key
+        },
+    )
+    yield gauges(
+        "kvstore_subscription_consumers",
+        "Number of the subscription's consumers, including those on standby.",
+        labels,
+        {at: one.queue.workers for at, one in found.items()},
+    )

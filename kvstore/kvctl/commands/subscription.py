@@ -1,4 +1,4 @@
-"""`kvctl subscription`: manage consumer groups and their dead letters."""
+"""`kvctl subscription`: manage subscriptions of both kinds, and their dead letters."""
 
 import os
 from dataclasses import asdict
@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from kvstore.client.errors import FutureRevision, NotFound
 from kvstore.kvctl.arguments import Prefix
 from kvstore.kvctl.changes import point, text_of, when
 from kvstore.kvctl.commands.topic import message_json, message_line
@@ -18,14 +19,14 @@ if TYPE_CHECKING:
     from kvstore.client.tasks import SubscriptionInfo
 
 
-TITLES: Final = ("NAME", "READS", "WAITING", "DELAYED", "RUNNING", "PARKED", "READERS")
+TITLES: Final = ("NAME", "READS", "WAITING", "DELAYED", "RUNNING", "PARKED", "READERS", "KIND", "ACTIVE", "GAP")
 COUNTED: Final = 10_000  # the server stops counting waiting messages here
 
 
 async def subscription_list(session: Session) -> None:
-    """List the consumer groups and their backlog.
+    """List the consumer groups and ordered subscriptions, with their backlog.
 
-    In the output, "parked" counts dead letters and "readers" counts consumers.
+    In the output, "parked" counts dead letters and "readers" counts consumers, including those on standby.
 
     Examples:
 
@@ -41,10 +42,18 @@ async def subscription_list(session: Session) -> None:
             fields = asdict(one) | {"key": base64_text(one.key), "range_end": base64_text(one.range_end)}
             write_json(present(**fields))
         else:
-            name, reads, waiting, delayed, running, parked, readers = _row(one)
-            counts = f"{waiting} waiting, {delayed} delayed, {running} running, {parked} parked, {readers} readers"
-            missed = f"; some messages were pruned before revision {one.missed_revision}" if one.missed_revision else ""
-            write(f"{name}: {counts} of {reads}{missed}")
+            write(_line(one))
+
+
+def _line(one: "SubscriptionInfo") -> str:
+    name, reads, waiting, delayed, running, parked, readers, _, active, _ = _row(one)
+    line = f"{name}: {waiting} waiting, {delayed} delayed, {running} running, {parked} parked, {readers} readers"
+    line += f" of {reads}"
+    if one.is_ordered:
+        line += f"; ordered, at revision {one.revision}" + (f", read by {active}" if active else "")
+    if one.missed_revision:
+        line += f"; some messages were pruned before revision {one.missed_revision}"
+    return line
 
 
 def _row(one: "SubscriptionInfo") -> tuple[str, ...]:
@@ -52,61 +61,101 @@ def _row(one: "SubscriptionInfo") -> tuple[str, ...]:
         escaped(one.topic) if one.topic else text_of(one.key) + (f"..{text_of(one.range_end)}" if one.range_end else "")
     )
     waiting = f"{one.waiting}{'+' * (one.waiting >= COUNTED)}"
-    return (escaped(one.name), reads, waiting, *map(str, (one.delayed, one.running, one.dead_letters, one.consumers)))
+    if one.is_ordered and not one.key:  # only older clients have opened it, or this user may not read its keys
+        reads, waiting = "unknown keys", "?"
+    return (
+        escaped(one.name),
+        reads,
+        waiting,
+        *map(str, (one.delayed, one.running, one.dead_letters, one.consumers)),
+        "ordered" if one.is_ordered else "group",
+        escaped(one.active_consumer),
+        f"before revision {one.missed_revision}" if one.missed_revision else "",
+    )
 
 
 async def subscription_set(
     session: Session,
-    name: Annotated[str, typer.Argument(help="The name of the consumer group.")],
+    name: Annotated[str, typer.Argument(help="The name of the subscription.")],
     key: Annotated[str, typer.Argument(help="Consume the changes to this key.", show_default=False)] = "",
     prefix: Prefix = False,
     topic: Annotated[str, typer.Option(help="Consume this topic, or all topics that match a pattern with *.")] = "",
     from_: Annotated[str, when("--from", "Start with the messages since this point")] = "",
     only_new: Annotated[bool, typer.Option("--only-new", help="Start with the next new message.")] = False,
-    retries: Annotated[int, typer.Option(min=0, help="Number of retries before a message is dead-lettered.")] = 3,
+    retries: Annotated[
+        int | None,
+        typer.Option(
+            min=0,
+            max=2**32 - 1,
+            help="Number of retries before a message is dead-lettered. "
+            "A new group has 3, and a new ordered subscription has no limit.",
+        ),
+    ] = None,
     backoff: Annotated[
-        float, typer.Option(min=0, help="Seconds before the first retry. The delay doubles with each retry.")
-    ] = 1,
+        float | None,
+        typer.Option(min=0, help="Seconds before the first retry, at first 1. The delay doubles with each retry."),
+    ] = None,
+    run_timeout: Annotated[
+        float | None, typer.Option(min=0, help="Seconds that a handler may take for a message. 0 means no limit.")
+    ] = None,
+    ordered: Annotated[
+        bool, typer.Option("--ordered", help="Create an ordered subscription instead of a consumer group.")
+    ] = False,
 ) -> None:
-    """Create or update a consumer group.
+    """Create, change or seek a subscription.
 
-    An existing group keeps its offset unless --from or --only-new is given. A new group starts at the first message.
+    Whatever is not given stays as it is. A new subscription needs a KEY or --topic, and starts at the first message.
+
+    --from and --only-new seek: each message from there on is delivered once, also to running consumers.
 
     Examples:
 
     kvctl subscription set mail --topic orders
 
-    kvctl subscription set mail --topic "orders*" --from "2h ago"
+    kvctl subscription set mail --from "2h ago"
+
+    kvctl subscription set balances --topic "payments.*" --ordered --retries 5
 
     kvctl subscription set search config/ --prefix --only-new
     """
     session.simple_or_json("subscription set")
-    if bool(key) == bool(topic) or (prefix and topic):
+    if (key and topic) or (prefix and not key):
         raise usage("subscription set: give either a KEY or --topic")
+    if from_ and only_new:
+        raise usage("subscription set: give either --from or --only-new")
     begin: dict[str, Any] = point("from_", from_)
     async with session.client() as client:
-        await client.set_subscription(
-            name,
-            os.fsencode(key),
-            prefix=prefix,
-            topic=topic,
-            **begin,
-            only_new=only_new,
-            retries=retries,
-            backoff=backoff,
-        )
+        try:
+            await client.set_subscription(
+                name,
+                os.fsencode(key),
+                ordered=ordered,
+                prefix=prefix,
+                topic=topic,
+                **begin,
+                only_new=only_new,
+                retries=retries,
+                backoff=backoff,
+                run_timeout=run_timeout,
+            )
+        except NotFound:
+            raise usage(f"subscription set: give either a KEY or --topic, since {name!r} has none yet") from None
+        except FutureRevision as error:
+            newest = (await client.status()).header.revision
+            hint = f"--from {from_} was read as a revision, but the newest revision is {newest}"
+            raise FutureRevision(f"{error.message}: {hint}") from None
 
 
 async def subscription_dead_letters(
     session: Session,
-    name: Annotated[str, typer.Argument(help="The name of the consumer group.")],
+    name: Annotated[str, typer.Argument(help="The name of the subscription.")],
     ids: Annotated[
         list[str] | None, typer.Argument(metavar="[ID]...", help="Select only these dead letters.", show_default=False)
     ] = None,
     retry: Annotated[bool, typer.Option("--retry", help="Redeliver the selected messages.")] = False,
     discard: Annotated[bool, typer.Option("--discard", help="Discard the selected messages.")] = False,
 ) -> None:
-    """List, retry or discard the dead letters of a consumer group.
+    """List, retry or discard the dead letters of a subscription.
 
     A message is dead-lettered when it has used up its retries. Dead letters are kept for a week.
 
@@ -136,9 +185,9 @@ async def subscription_dead_letters(
 
 
 async def subscription_delete(
-    session: Session, name: Annotated[str, typer.Argument(help="The name of the consumer group.")]
+    session: Session, name: Annotated[str, typer.Argument(help="The name of the subscription.")]
 ) -> None:
-    """Delete a consumer group and its dead letters. The messages remain in their topic."""
+    """Delete a subscription with its offset and dead letters. The messages remain in their topic."""
     session.simple_or_json("subscription delete")
     async with session.client() as client:
         await client.tasks.delete_subscription(name)

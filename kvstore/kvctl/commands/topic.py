@@ -6,7 +6,7 @@ from typing import Annotated, Any
 import typer
 
 from kvstore.client.types import Change, Message
-from kvstore.common.topics import topic_key
+from kvstore.common.topics import foreign_syntax, topic_key
 from kvstore.kvctl.arguments import value_bytes
 from kvstore.kvctl.changes import iso_time, point, text_of, when
 from kvstore.kvctl.failures import usage
@@ -89,6 +89,8 @@ async def topic_follow(
     except ValueError as error:
         raise usage(f"topic follow: {error}") from None
     async with session.client() as client:
+        if foreign_syntax(topic) and not (await client.get(key, prefix=True, limit=1, keys_only=True)).kvs:
+            raise usage(f"topic follow: there is no topic {topic!r}, and this command does not take patterns")
         begin = point("from_", from_)
         if not begin:
             begin = {"from_revision": (await client.get(key)).header.revision + 1}

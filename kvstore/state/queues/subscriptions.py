@@ -11,7 +11,7 @@ its offset.
 import re
 from typing import Final
 
-from kvstore.common.offsets import END_OF_REVISION as END_OF_REVISION
+from kvstore.common.offsets import END_OF_REVISION
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema

@@ -15,7 +15,7 @@ from kvstore.client.errors import PreconditionFailed, Unavailable
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.services.queues import dispatch, subscriptions
+from kvstore.services.queues import dispatch
 from kvstore.state.cluster import Member
 from kvstore.state.command import Op
 from tests.kvstore.services.member import RunningMember
@@ -42,7 +42,6 @@ async def test_a_queue_has_a_few_changes_and_all_are_counted(
     member: RunningMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatch, "WINDOW", 4)
-    monkeypatch.setattr(subscriptions, "WINDOW", 4)
     monkeypatch.setattr(dispatch, "FED_MAX", 2)
     async with Client(member.url) as client:
         for number in range(10):

@@ -1,0 +1,168 @@
+"""A turn: the time during which one subscriber holds the lock of an ordered subscription and may move its offset.
+
+Every commit compares the lock key, so nothing is committed after the turn. It ends with the subscriber's lease, or when
+the cluster deletes the key because the subscription was changed. In that case the subscriber takes another turn.
+"""
+
+import asyncio
+import os
+import socket
+from collections.abc import Sequence
+from functools import partial
+from typing import Final, final
+
+from kvstore.client import txn
+from kvstore.client.errors import ClientError, NoSpace, Overloaded, PreconditionFailed, SessionExpired, Unavailable
+from kvstore.client.lock_queue import Claim, wait_deleted
+from kvstore.client.session import Session
+from kvstore.client.tasks import TaskCalls
+from kvstore.common.offsets import Offset, decode_offset, encode_offset, offset_key
+from kvstore.pb.rpc_pb2 import Compare
+from kvstore.pb.tasks_pb2 import Task
+
+RETRY_SECONDS: Final = 0.2
+NO_OFFSET: Final[Offset] = (0, 0)
+
+
+@final
+class Turn:
+    def __init__(self, session: Session, tasks: TaskCalls, name: str) -> None:
+        self.session = session
+        self.offset = NO_OFFSET  # as it is stored
+        self.first_revision = 0  # the cluster's revision when the turn began
+        self.is_over = False
+        self.error: Exception | None = None  # why the subscriber cannot go on; iteration raises it
+        self.changed = asyncio.Event()  # set when the turn ends, and by whatever else the subscriber waits for
+        self._client = session.client
+        self._tasks = tasks
+        self._key = offset_key(name)
+        self._claim = Claim(session, self._key)
+        self._stored: bytes | None = None  # the value of the offset's key
+        self._committing = asyncio.Lock()  # each commit starts from the offset of the previous one
+        self._acked: Offset | None = None  # the newest acknowledged change that is not being committed yet
+        self._flushing: asyncio.Task[None] | None = None
+
+    async def begin(self) -> None:
+        """Wait until this subscriber is the active one, and read the offset."""
+        await self._claim.win(f"{socket.gethostname()}:{os.getpid()}")
+        assert self._claim.header is not None
+        self.first_revision = self._claim.header.revision
+        await self._reload()
+
+    async def watch(self) -> None:
+        """Return when the turn is over. Run this in the background."""
+        try:
+            while revision := await self._check():
+                await self.session.run(wait_deleted(self._client, self._claim.key, revision))
+        except SessionExpired:
+            self.end(SessionExpired("the subscriber's lease has expired"))
+        except ClientError as error:
+            self.end(error)
+
+    def end(self, error: Exception | None = None) -> None:
+        self.is_over, self.error = True, self.error or error
+        self.changed.set()
+
+    async def give_up(self) -> None:
+        """Release the lock, so that a standby subscriber can take over."""
+        self.end()
+        if self._flushing is not None:
+            self._flushing.cancel()
+        await self._claim.delete()
+
+    async def _check(self) -> int:
+        """Return a revision at which the lock was still held, or end the turn and return 0. Raises SessionExpired."""
+        found = await self.session.retry(partial(self._client.get, self._claim.key))
+        if found.kvs and found.kvs[0].create_revision == self._claim.revision:
+            return found.header.revision
+        if (await self.session.retry(partial(self._client.lease_time_to_live, self.session.lease))).ttl < 0:
+            raise SessionExpired("the subscriber has lost the subscription's lock")
+        self.end()
+        return 0
+
+    async def _reload(self) -> None:
+        """Read the stored offset, unless the turn is over and someone else may have changed it."""
+        stored = (await self.session.retry(partial(self._client.get, self._key))).value
+        offset = NO_OFFSET if stored is None else decode_offset(stored)
+        if offset is None:
+            raise PreconditionFailed(f"the key {self._key.decode()} does not hold an offset; seek the subscription")
+        if await self._check():
+            self._stored, self.offset = stored, offset
+
+    @property
+    def is_held(self) -> Compare:
+        """The condition that fences a transaction."""
+        return txn.create_revision(self._claim.key).equals(self._claim.revision)
+
+    async def write(self, operation: txn.Request) -> bool:
+        """Apply an idempotent write. Returns False if the turn is over."""
+        done = await self.session.retry(partial(self._client.txn, [self.is_held], [operation]))
+        return done.succeeded or bool(await self._check())
+
+    def ack(self, offset: Offset) -> None:
+        """Advance the offset in the background. An error that retrying cannot cure ends the turn."""
+        self._acked = max(offset, self._acked or offset)
+        if self._flushing is None or self._flushing.done():
+            self._flushing = asyncio.create_task(self._flush_acks())
+
+    async def flush(self) -> None:
+        """Wait until the acknowledgements so far are committed, or have failed."""
+        if self._flushing is not None and not self._flushing.done():
+            await asyncio.wait([self._flushing])
+
+    async def _flush_acks(self) -> None:
+        while self._acked is not None and not self.is_over:
+            offset, self._acked = self._acked, None
+            try:
+                await self.advance(offset)
+            except ClientError as error:
+                if isinstance(error, NoSpace) or not isinstance(error, Unavailable | Overloaded):
+                    self.end(error)
+                    return
+                self._acked = self._acked or offset
+                await asyncio.sleep(RETRY_SECONDS)
+
+    async def advance(
+        self,
+        offset: Offset,
+        operations: Sequence[txn.Request] = (),
+        compares: Sequence[Compare] = (),
+        tasks: Sequence[Task] = (),
+    ) -> bool:
+        """Commit an offset with the writes. Returns False if a comparison fails or the turn is over."""
+        async with self._committing:
+            if offset < self.offset and (operations or tasks):
+                raise ValueError(f"subscription offset has already advanced past the change at revision {offset[0]}")
+            while self.offset < offset:
+                try:
+                    if not await self._commit(offset, operations, compares, tasks):
+                        return False
+                except ClientError as error:
+                    if not error.outcome_unknown:
+                        raise
+                    await asyncio.sleep(RETRY_SECONDS)
+                    await self._reload()
+        return True
+
+    async def _commit(
+        self, offset: Offset, operations: Sequence[txn.Request], compares: Sequence[Compare], tasks: Sequence[Task]
+    ) -> bool:
+        """Store the offset, or find that an earlier request did. Returns whether the offset has moved."""
+        before, key, value = self.offset, self._key, encode_offset(offset)
+        # A request that got no response may still arrive, even after its retry. It must then fail this comparison.
+        unchanged = txn.version(key).equals(0) if self._stored is None else txn.value(key).equals(self._stored)
+        when = [self.is_held, unchanged, *compares]
+        then = [txn.put(key, value), *operations]
+        if tasks:
+            made = await self._tasks.submit(tasks, txn.txn(when, then))
+            if made.repeated:  # either this request was applied, or only its tasks existed already
+                await self._reload()
+                return self.offset != before or await self._commit(offset, operations, compares, ())
+            succeeded = made.txn is not None and made.txn.succeeded
+        else:
+            succeeded = (await self._client.txn(when, then)).succeeded
+        if succeeded:
+            self._stored, self.offset = value, offset
+        else:
+            await self._reload()
+        return self.offset != before
