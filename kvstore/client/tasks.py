@@ -136,7 +136,7 @@ class ScheduleInfo:
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionInfo:
-    """A consumer group's subscription and backlog."""
+    """A consumer group or an ordered subscription, and its backlog."""
 
     name: str
     topic: str  # a name or pattern; empty if the group reads the keys from `key` to `range_end`
@@ -149,6 +149,11 @@ class SubscriptionInfo:
     readers: int  # the former name of `consumers`
     revision: int  # the offset: messages up to this revision are processed or in the group's queue
     missed_revision: int  # unread messages before this revision were pruned; 0 if none were
+    is_ordered: bool = False  # if only older clients have opened it, its keys are empty and `waiting` is unknown
+    active_consumer: str = ""  # the host and process id, or the lease, of an ordered subscription's active subscriber
+    retries: int | None = None  # None if it is not set, like the next two
+    backoff: float | None = None  # seconds
+    run_timeout: float | None = None  # seconds
 
     @property
     def dead_letters(self) -> int:
@@ -175,6 +180,11 @@ class SubscriptionInfo:
             readers=queue.workers,
             revision=message.place.revision,
             missed_revision=message.missed_revision,
+            is_ordered=message.is_ordered,
+            active_consumer=message.active_consumer,
+            retries=message.retries if message.HasField("retries") else None,
+            backoff=message.backoff_ms / 1000 or None,
+            run_timeout=message.run_timeout_ms / 1000 or None,
         )
 
 
@@ -409,7 +419,7 @@ class TaskCalls:
         await self._write(lambda e: e.tasks.DeleteSchedule, pb.TaskDeleteScheduleRequest(name=name), timeout)
 
     async def subscriptions(self, *, timeout: float | None = None) -> list[SubscriptionInfo]:
-        """Return all consumer groups. Ordered subscriptions (`Client.subscribe`) are not included."""
+        """Return all consumer groups and ordered subscriptions."""
         found: list[SubscriptionInfo] = []
         more = True
         while more:
@@ -427,9 +437,9 @@ class TaskCalls:
         await self._write(lambda e: e.tasks.SetSubscription, request, timeout)
 
     async def delete_subscription(self, name: str, *, timeout: float | None = None) -> None:
-        """Delete a consumer group with its backlog and dead letters. The messages stay in their topic.
+        """Delete a subscription with its backlog and dead letters. The messages stay in their topic.
 
-        Raises `NotFound` if the group does not exist.
+        Raises `NotFound` if the subscription does not exist.
         """
         await self._write(lambda e: e.tasks.DeleteSubscription, pb.TaskDeleteSubscriptionRequest(name=name), timeout)
 

@@ -29,6 +29,7 @@ from kvstore.gateway.variables import variables
 from kvstore.mvcc.range import range_
 from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.rpc.server.counts import Counts
+from kvstore.services.queues.lag import LagMeter
 from kvstore.version import ETCD_VERSION
 
 if TYPE_CHECKING:
@@ -44,6 +45,7 @@ class Pages:
         self._server = server
         self.health = Health(server)
         self.metrics = Metrics(server, self.health, counts)
+        self._lag = LagMeter(server)
         self._one_count = asyncio.Lock()
 
     async def version(self, request: Request) -> Response:
@@ -57,7 +59,8 @@ class Pages:
     async def expose(self, request: Request) -> Response:
         async with self._one_count:  # the next scrape finds the cached count
             keys = await self._count_keys()
-        return Response(self.metrics.exposition(keys), headers={"content-type": CONTENT_TYPE})
+            subscriptions = await self._lag.measure()
+        return Response(self.metrics.exposition(keys, subscriptions), headers={"content-type": CONTENT_TYPE})
 
     async def _count_keys(self) -> int:
         """Count the keys. The store counts in time slices, so that other requests can run, and caches the result."""

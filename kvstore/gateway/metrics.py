@@ -10,7 +10,7 @@ import contextlib
 import os
 import resource
 import shutil
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final, final
 
 from prometheus_client import CollectorRegistry, ProcessCollector
@@ -32,9 +32,10 @@ from kvstore.gateway.families import (
     with_short_counters,
 )
 from kvstore.gateway.rpc_metrics import rpc_metrics
-from kvstore.gateway.task_metrics import task_metrics
+from kvstore.gateway.task_metrics import subscription_metrics, task_metrics
 from kvstore.mvcc.history.records import first_known
 from kvstore.mvcc.history.retention import history_bytes
+from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.rpc.server.counts import Counts
 from kvstore.server.maintenance.alarms import name_of
 from kvstore.version import ETCD_VERSION
@@ -64,13 +65,14 @@ class Metrics(Collector):
         self._counts = counts or Counts()
         self._scrapes = 0
         self._keys = 0
+        self._subscriptions: Sequence[Subscription] = ()
         self._registry = CollectorRegistry()
         self._registry.register(self)
         ProcessCollector(registry=self._registry)
 
-    def exposition(self, keys: int) -> bytes:
-        """Return the body of /metrics. The caller supplies the number of keys, because counting them is slow."""
-        self._keys = keys
+    def exposition(self, keys: int, subscriptions: Sequence[Subscription] = ()) -> bytes:
+        """Return the body of /metrics. The caller counts the keys and measures the lags, because that is slow."""
+        self._keys, self._subscriptions = keys, subscriptions
         return with_short_counters(generate_latest(self._registry))
 
     def describe(self) -> Iterable[Metric]:
@@ -82,6 +84,7 @@ class Metrics(Collector):
         yield from self._changes()
         yield from self._leases()
         yield from task_metrics(self._server.tasks.ledger, self._server.log_time())
+        yield from subscription_metrics(self._subscriptions)
         yield from self._clocks()
         yield from self._watches()
         yield from self._durations()
