@@ -1,14 +1,25 @@
-"""Decides whether an exception that leaves a subscription's `with` block is the fault of the message being handled."""
+"""Describes a handler's failure for a dead letter."""
 
 import traceback
+from typing import Final
 
 from kvstore.client.errors import SessionExpired, Unavailable
 
+ERROR_LENGTH_MAX: Final = 4000  # characters; the cluster stores no more
+
+
+def error_text(error: object) -> str:
+    """Return text that the cluster can store. Of a long traceback the end is kept, since it names the exception."""
+    text = "".join(traceback.format_exception(error)) if isinstance(error, BaseException) else str(error)
+    text = text.encode(errors="backslashreplace").decode()
+    return text[-ERROR_LENGTH_MAX:] if isinstance(error, BaseException) else text[:ERROR_LENGTH_MAX]
+
 
 def failure_of(error: BaseException | None) -> str:
-    """Return the text to report for the message, or an empty string if the message is not to blame."""
+    """Describe the exception that ended a consumer's block, or return "" if the message is not to blame for it."""
     if isinstance(error, SystemExit):
-        is_to_blame = bool(error.code)
-    else:
-        is_to_blame = isinstance(error, Exception) and not isinstance(error, Unavailable | SessionExpired)
-    return "".join(traceback.format_exception(error)) if is_to_blame else ""
+        is_signal = isinstance(error.code, int) and error.code > 128  # what a handler of SIGTERM usually exits with
+        return error_text(error) if error.code and not is_signal else ""
+    if isinstance(error, Exception) and not isinstance(error, Unavailable | SessionExpired):
+        return error_text(error)
+    return ""

@@ -277,7 +277,9 @@ class SyncConsumer(BlockingContext[Consumer]):
     failed = blocking(Consumer.failed)
 
     def __iter__(self) -> Iterator[Message]:
-        return iterate(self._reach()[0], aiter(self._target))
+        thread, consumer = self._reach()
+        while True:  # without reading ahead, because a message starts when it is taken
+            yield consumer._poll() or thread.run(consumer._next())
 
     def has(self, message: Message) -> bool:
         """Return whether the message is still assigned to this consumer, as far as the consumer knows."""

@@ -1,20 +1,37 @@
 """Publishing to topics and appending to event streams. Both are stored as ordinary keys (kvstore/common/topics.py)."""
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from kvstore.client import txn
-from kvstore.client.errors import NotFound, PreconditionFailed
+from kvstore.client.errors import InvalidRequest, NotFound, PermissionDenied, PreconditionFailed
 from kvstore.client.history import HistoryClient
 from kvstore.client.types import Bytes, TxnResult, to_bytes
 from kvstore.common import topics
-from kvstore.common.reserved import TOPIC_KEYS
+from kvstore.common.reserved import STREAM_KEYS, TOPIC_KEYS
+from kvstore.errors import TOO_MANY_OPS
 from kvstore.pb.rpc_pb2 import Compare, PutRequest
 
 ID_SECONDS: Final = 600  # the minimum time for which a message id is deduplicated
 _EVENT_DIGITS: Final = 16
+_EVENTS_MAX: Final = 10**12  # so event keys begin with four zeros, which few other keys under a stream's prefix do
+_PAGE: Final = 1000
+
+
+class VersionConflict(PreconditionFailed):
+    """A stream or a topic's key does not have the `expected` version, but the `actual` one. Nothing was written."""
+
+    def __init__(self, what: str, expected: int, actual: int) -> None:
+        super().__init__(f"{what} is at version {actual}, not at the expected version {expected}")
+        self.expected = expected
+        self.actual = actual
+        self.args = (what, expected, actual)  # for pickle
+
+    def __str__(self) -> str:
+        return self.message
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +64,7 @@ class TopicClient(HistoryClient):
         key: the ordering key. Messages with the same key are delivered in the order in which they were published.
         headers: string metadata that is delivered with the message.
         id: an idempotency key. Further messages with this id are dropped for at least ten minutes.
-        expected: the number of messages that the key must already have. Raises `PreconditionFailed` otherwise.
+        expected: the number of messages that the key must already have. Raises `VersionConflict` otherwise.
 
         After an error with `outcome_unknown`, the message may have been published. With an `id`, it is safe to retry.
         """
@@ -57,13 +74,14 @@ class TopicClient(HistoryClient):
             return Published(result.header.revision, repeated=False)
         when = [] if expected is None else [txn.version(put.key).equals(expected)]
         if not id:
-            done = await self.txn(when, [put], timeout=timeout)
+            done = await self.txn(when, [put], [txn.get(put.key, keys_only=True)], timeout=timeout)
         else:
             done = await self._publish_once(topics.id_key(topic, id), when, put, timeout)
             if not done.succeeded and (known := done.responses[0].kvs):  # type: ignore[union-attr]
                 return Published(known[0].create_revision, repeated=True)
         if not done.succeeded:
-            raise PreconditionFailed(f"the key does not have the expected number of messages ({expected})")
+            found = done.responses[-1].kvs  # type: ignore[union-attr]
+            raise VersionConflict("the message's key", expected or 0, found[0].version if found else 0)
         return Published(done.header.revision, repeated=False)
 
     async def _publish_once(
@@ -72,9 +90,8 @@ class TopicClient(HistoryClient):
         """Publish unless the id's marker key exists. The transaction is idempotent, so it is retried."""
         while True:
             lease = await self._id_lease()
-            request = txn.txn(
-                [txn.version(marker).equals(0), *when], [put, txn.put(marker, lease=lease)], [txn.get(marker)]
-            )
+            reads = [txn.get(marker), *[txn.get(put.key, keys_only=True) for _ in when]]
+            request = txn.txn([txn.version(marker).equals(0), *when], [put, txn.put(marker, lease=lease)], reads)
             try:
                 return TxnResult.of(await self._calls.repeat(lambda e: e.kv.Txn, request, timeout))
             except NotFound:  # the lease expired while this process was suspended
@@ -103,28 +120,57 @@ class TopicClient(HistoryClient):
     ) -> int:
         """Append events to a stream atomically, and return the number of the last event.
 
-        stream: the key prefix. Events are stored as "STREAM/0000000000000001" and so on, until they are deleted. Keep
-            no other keys under this prefix.
+        stream: the key prefix. Events are stored as "STREAM/0000000000000001" and so on, until they are deleted. Other
+            keys under the prefix are ignored.
         events: the events, in order.
-        expected: the number of the stream's current last event. Raises `PreconditionFailed` if it is another.
+        expected: the stream's version, which is the number of the last event that was appended, even if that event has
+            been deleted. Raises `VersionConflict` if the version is another.
 
         After an error with `outcome_unknown`, the events may have been appended. With `expected`, a retry cannot append
         them twice.
         """
-        while True:
-            last = await self._last_event(stream) if expected is None else expected
+        append = partial(self._append, stream, events, expected, timeout)
+        try:
+            return await append(STREAM_KEYS + to_bytes(stream))
+        except (PermissionDenied, InvalidRequest) as error:
+            if isinstance(error, InvalidRequest) and error.message != TOO_MANY_OPS.message:
+                raise
+        return await append(None)  # the version key is beyond the user's permissions or the transaction's limit
+
+    async def _append(
+        self,
+        stream: str,
+        events: Sequence[Bytes],
+        expected: int | None,
+        timeout: float | None,
+        version_key: bytes | None,
+    ) -> int:
+        """version_key: remembers the version, so that deleting the last events does not lower it."""
+        while True:  # it is repeated only if another append has succeeded
+            stored = [] if version_key is None else (await self.get(version_key, timeout=timeout)).kvs
+            last = await self._last_event(stream, timeout)
+            if stored and stored[0].value.isdigit():
+                last = max(last, int(stored[0].value))
+            if expected is not None and expected != last:
+                raise VersionConflict(f"stream {stream}", expected, last)
+            if not events:
+                return last
             when = [txn.version(_event_key(stream, last + 1)).equals(0)]
-            if last:
-                when.append(txn.version(_event_key(stream, last)).greater(0))
             puts = [txn.put(_event_key(stream, last + 1 + at), event) for at, event in enumerate(events)]
+            if version_key is not None:
+                when.append(txn.mod_revision(version_key).equals(stored[0].mod_revision if stored else 0))
+                puts.append(txn.put(version_key, str(last + len(events))))
             if (await self.txn(when, puts, timeout=timeout)).succeeded:
                 return last + len(events)
-            if expected is not None:
-                raise PreconditionFailed(f"the last event of stream {stream} is not the expected event {expected}")
 
-    async def _last_event(self, stream: str) -> int:
-        found = await self.get(f"{stream}/", prefix=True, order="descend", limit=1, keys_only=True)
-        return int(found.kvs[0].key.rpartition(b"/")[2]) if found.kvs else 0
+    async def _last_event(self, stream: str, timeout: float | None) -> int:
+        first, end, limit = _event_key(stream, 0), _event_key(stream, _EVENTS_MAX), 1
+        while kvs := (await self.get(first, end, order="descend", limit=limit, keys_only=True, timeout=timeout)).kvs:
+            for kv in kvs:
+                if len(kv.key) == len(first) and kv.key[-_EVENT_DIGITS:].isdigit():
+                    return int(kv.key[-_EVENT_DIGITS:])
+            end, limit = kvs[-1].key, _PAGE
+        return 0
 
 
 def _event_key(stream: str, number: int) -> bytes:

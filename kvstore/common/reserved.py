@@ -5,6 +5,7 @@ from typing import Final
 # Key prefixes
 TOPIC_KEYS: Final = b"kvstore/topics/"  # + topic: its messages (topics.py)
 SUBSCRIPTION_KEYS: Final = b"kvstore/subscriptions/"  # + subscription: its offset, and the key for its permissions
+STREAM_KEYS: Final = b"kvstore/streams/"  # + event stream: the number of the last event that was appended
 QUEUE_KEYS: Final = b"kvstore/tasks/"  # + queue: the key whose permissions apply to the queue
 
 # Queue names

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.client import Client, txn
 from kvstore.client.consumer import Consumer
-from kvstore.client.errors import InvalidRequest, PermissionDenied, PreconditionFailed
+from kvstore.client.errors import InvalidRequest, Overloaded, PermissionDenied, PreconditionFailed
 from kvstore.client.types import Message
 from kvstore.embedded import Member
 from kvstore.mvcc.slices import Budget
@@ -214,7 +214,7 @@ async def test_acknowledgements_arrive_after_a_refusal_and_before_the_reader_lea
 ) -> None:
     async def refuse_once(_: object) -> None:
         monkeypatch.undo()
-        raise InvalidRequest("not now")
+        raise Overloaded("not now")
 
     for number in range(30):
         await client.publish("orders", str(number))

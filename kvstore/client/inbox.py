@@ -1,0 +1,200 @@
+"""The messages that are assigned to one consumer of a group, from their arrival until they are settled.
+
+A background task reads the worker's stream into a buffer. A message starts only when the consumer's loop asks for it,
+so a prefetched message has no clock running, and a failure can be blamed on the one message that the loop was handling.
+"""
+
+import asyncio
+from collections import deque
+from contextlib import AsyncExitStack, suppress
+from math import inf
+from typing import Final, final
+
+from kvstore.client.errors import NotFound, PreconditionFailed, SessionExpired, Unavailable
+from kvstore.client.failures import error_text
+from kvstore.client.kv import KvClient
+from kvstore.client.session import Session
+from kvstore.client.tasks import TaskCalls
+from kvstore.client.types import Change, Message
+from kvstore.client.work import WorkStream, must_confirm
+from kvstore.pb.tasks_pb2 import TaskAttempt, TaskWorkResponse
+
+RETRY_SECONDS: Final = 0.2
+PRUNED: Final = "the message was pruned from the history"
+
+
+@final
+class Inbox:
+    def __init__(self, client: KvClient, tasks: TaskCalls, queue: str, prefetch: int, ttl: int) -> None:
+        self._client = client
+        self._tasks = tasks
+        self._queue = queue
+        self._prefetch = prefetch
+        self._ttl = ttl
+        self._session = Session(client, ttl, outlasts_outages=True)
+        self._stream: WorkStream | None = None
+        self._reading: asyncio.Task[None] | None = None
+        self._assigned: dict[int, str] = {}  # task ids of unsettled messages, by fencing token
+        self._buffer: deque[tuple[TaskAttempt, Message]] = deque()  # may hold messages that are no longer assigned
+        self._changed = asyncio.Event()
+        self._current = 0  # the token of the message that the loop is handling
+        self._is_stalled = False  # the handler has outlived its attempt, so the consumer takes no messages
+        self._error: Exception | None = None  # for the consumer's loop to raise
+        self.is_start_stored = False  # whether the cluster knows that the message from `next` has started
+
+    async def open(self, timeout: float) -> None:
+        """Open a session as soon as a member responds. Raises Unavailable after `timeout` seconds."""
+        loop = asyncio.get_running_loop()
+        end = loop.time() + timeout
+        while True:
+            self._session = Session(self._client, self._ttl, outlasts_outages=True)
+            try:
+                await self._session.__aenter__()
+                return
+            except Unavailable:  # if a lease was granted, it will expire
+                if loop.time() >= end:
+                    raise
+            await asyncio.sleep(RETRY_SECONDS)
+
+    async def close(self, failure: str) -> None:
+        """Release all messages. If there is a `failure`, the message that was being handled fails with it instead."""
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(lambda: self._session.__aexit__(None, None, None))
+            if self._reading is not None:
+                self._reading.cancel()
+                await asyncio.wait([self._reading])
+            assigned, self._assigned = self._assigned, {}
+            errors = {self._current: failure}
+            returns = [
+                self._tasks.fail(id_, token, errors.get(token, ""), is_released=not errors.get(token), is_leaving=True)
+                for token, id_ in assigned.items()
+            ]
+            await asyncio.gather(*returns, return_exceptions=True)  # the others are returned with the lease
+
+    # The consumer's loop
+
+    def poll(self) -> Message | None:
+        """Return the next message if it can start without waiting. The thread of a blocking loop may call this."""
+        self._current = 0
+        while not (self._is_stalled or self._error):
+            try:
+                attempt, message = self._buffer.popleft()
+            except IndexError:
+                break
+            if must_confirm(attempt):
+                self._buffer.appendleft((attempt, message))
+                break
+            if message.token in self._assigned:
+                self._current = message.token
+                return message
+        return None
+
+    async def next(self) -> Message:
+        """Wait for the next message, and start it."""
+        self._current = 0
+        while True:
+            self.check()
+            if self._reading is None or self._reading.done():
+                self._reading = asyncio.create_task(self._read_all())
+            if self._is_stalled and self._stream is not None:
+                self._is_stalled = False
+                self._stream.set_capacity(self._prefetch)
+            if not self._buffer:
+                self._changed.clear()
+                await self._changed.wait()
+                continue
+            attempt, message = self._buffer[0]  # it stays there in case this call is cancelled
+            is_started = self.has(message.token) and self._stream is not None and await self._stream.start(attempt)
+            self._buffer.popleft()
+            if is_started and self.has(message.token):
+                self._current, self.is_start_stored = message.token, must_confirm(attempt)
+                return message
+
+    def check(self) -> None:
+        """Raise the error that has occurred in the background, if there is one."""
+        error, self._error = self._error, None
+        if error is not None:
+            self._current = 0
+            raise error
+
+    def interrupt(self, error: Exception) -> None:
+        self._error = error
+        self._changed.set()
+
+    # Settling
+
+    def has(self, token: int) -> bool:
+        return token in self._assigned
+
+    def handled(self, token: int) -> None:
+        """The message's handler has succeeded, so it is not to blame for a later exception."""
+        if self._current == token:
+            self._current = 0
+
+    def forget(self, token: int) -> None:
+        self._assigned.pop(token, None)
+
+    async def fail(
+        self,
+        id_: str,
+        token: int,
+        error: str = "",
+        *,
+        is_final: bool = False,
+        is_released: bool = False,
+        delay: float | None = None,
+    ) -> None:
+        self.forget(token)
+        with suppress(PreconditionFailed, SessionExpired):  # the message was already reassigned
+            await self._session.retry(
+                lambda: self._tasks.fail(id_, token, error, is_final=is_final, is_released=is_released, delay=delay)
+            )
+
+    # The background task
+
+    async def _read_all(self) -> None:
+        try:
+            while True:
+                with suppress(SessionExpired, NotFound):
+                    await self._session.run(self._read())
+                self._assigned = {}  # the lease has expired, so these messages were reassigned
+                await self._session.__aexit__(None, None, None)
+                await self.open(inf)
+        except Exception as error:  # raised in the consumer's loop
+            self.interrupt(error)
+
+    async def _read(self) -> None:
+        capacity = 0 if self._is_stalled else self._prefetch
+        stream = self._stream = self._tasks.work(self._session.lease, [self._queue], capacity, reports_starts=True)
+        async for response in stream:
+            await self._receive(stream, response)
+            self._changed.set()
+
+    async def _receive(self, stream: WorkStream, response: TaskWorkResponse) -> None:
+        for attempt in response.attempts:
+            if attempt.token not in self._assigned:  # assignments are resent after a reconnect
+                self._assigned[attempt.token] = attempt.task.id
+                if error := self._add(attempt):
+                    await self.fail(attempt.task.id, attempt.token, error, is_final=True)
+        for token in response.cancelled:
+            if token == self._current:
+                self._is_stalled = True
+                stream.set_capacity(0)
+            if token in self._assigned:
+                await self.fail(self._assigned[token], token, "cancelled")
+        if self._is_stalled:  # other consumers should not have to wait for this handler
+            waiting = [message for _, message in list(self._buffer) if self.has(message.token)]
+            for message in waiting:
+                self.forget(message.token)
+            await asyncio.gather(*[self.fail(one.task, one.token, is_released=True) for one in waiting])
+
+    def _add(self, attempt: TaskAttempt) -> str:
+        """Buffer a message. Returns the reason if it can never be handled."""
+        if not attempt.HasField("change"):
+            return PRUNED
+        try:
+            message = Message.of(Change.of(attempt.change), attempt.number, attempt.task.id, attempt.token)
+        except Exception as error:  # no publisher's bytes may stop the consumer
+            return error_text(error)
+        self._buffer.append((attempt, message))
+        return ""

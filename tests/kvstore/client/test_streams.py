@@ -1,0 +1,69 @@
+"""`append` is a compare-and-append on a stream's true version."""
+
+import asyncio
+import pickle
+
+import pytest
+
+from kvstore.client import Client
+from kvstore.client.topics import VersionConflict
+from kvstore.embedded import Member
+from tests.kvstore.client.test_topics import client  # noqa: F401 -- a fixture
+
+
+async def conflict(call) -> tuple[int, int]:
+    with pytest.raises(VersionConflict) as raised:
+        await call
+    error = pickle.loads(pickle.dumps(raised.value))
+    assert f"at version {error.actual}," in str(error)
+    return error.expected, error.actual
+
+
+async def test_other_keys_under_the_prefix_are_ignored(client: Client) -> None:  # noqa: F811
+    await client.put("orders/7/0000000000000001", "written without a version key")
+    await client.append("orders/7/items", "a cat", "a dog")
+    await client.append("orders/7/0000000000000005", "a nested stream")
+    for name in ("snapshot", "9", "0000000000000002x", "00000000000000030", "000000000000000x", "0000"):
+        await client.put(f"orders/7/{name}", "")
+    assert await client.append("orders/7", "paid") == 2
+    assert await client.append("orders", "opened", expected=0) == 1
+
+
+@pytest.mark.parametrize("deleted", [[1], [2], [3], [1, 2, 3]])
+async def test_deleting_events_does_not_change_the_version(client: Client, deleted: list[int]) -> None:  # noqa: F811
+    await client.append("s", "a", "b", "c")
+    for number in deleted:
+        await client.delete(f"s/{number:016}")
+    for wrong in (0, 1, 2, 4):
+        assert await conflict(client.append("s", "x", expected=wrong)) == (wrong, 3)
+    assert await client.append("s", "d", expected=3) == 4
+
+
+async def test_concurrent_appends_get_distinct_numbers(client: Client) -> None:  # noqa: F811
+    assert sorted(await asyncio.gather(*[client.append("s", "x") for _ in range(10)])) == list(range(1, 11))
+
+
+async def test_as_many_events_as_a_transaction_holds(client: Client) -> None:  # noqa: F811
+    assert await client.append("s", *["x"] * 128) == 128
+    assert await client.append("s", "x", expected=128) == 129
+
+
+@pytest.mark.parametrize("id_", ["", "an id"])
+async def test_a_conflict_of_publish_names_the_version(client: Client, id_: str) -> None:  # noqa: F811
+    await client.publish("orders", "x", key="ann")
+    assert await conflict(client.publish("orders", "y", key="ann", expected=4, id=id_)) == (4, 1)
+
+
+async def test_permissions_on_the_stream_alone_suffice() -> None:
+    with Member() as member:
+        async with Client(member.address) as anybody:
+            for name in ("root", "ann"):
+                await anybody.auth.user_add(name, "secret")
+                await anybody.auth.role_add(name)
+                await anybody.auth.user_grant_role(name, name)
+            await anybody.auth.role_grant_permission("ann", "readwrite", "s/", prefix=True)
+            await anybody.auth.enable()
+        async with Client(member.address, user="ann", password="secret") as ann:
+            assert await ann.append("s", "a", "b") == 2
+            await ann.delete("s/0000000000000001")
+            assert await conflict(ann.append("s", "x", expected=0)) == (0, 2)
