@@ -1,6 +1,5 @@
 """Finds what subscriptions have not read: the messages in their queues, and the changes after their offsets."""
 
-import re
 from bisect import bisect_left
 from collections.abc import AsyncGenerator, Sequence
 from dataclasses import dataclass
@@ -66,18 +65,17 @@ async def _task_rows(
 class Search:
     """The search for the first change that one subscription wants after its offset."""
 
+    source: Subscription
     offset: Place
     start: bytes  # the event row at which the search begins
     low: bytes
     high: bytes | None
-    pattern: re.Pattern[str] | None
-    kind: "Change.Kind.ValueType"
     found: bytes = b""  # the row of that change
 
     @staticmethod
     def of(source: Subscription, offset: Place, first_revision: int) -> "Search":
         start = max(row_after(offset), schema.event_row(first_revision, 0))
-        return Search(offset, start, *range_bounds(source.key, source.range_end), pattern_of(source), source.kind)
+        return Search(source, offset, start, *range_bounds(source.key, source.range_end))
 
 
 class _Event(NamedTuple):
@@ -123,10 +121,12 @@ async def _chunk(store: MvccStore, begin: bytes, end: bytes, count: int, budget:
 def _first_wanted(search: Search, events: list[_Event]) -> bytes:
     first = bisect_left(events, (search.low,))
     end = len(events) if search.high is None else bisect_left(events, (search.high,), first)
-    found = b""
+    if first == end:
+        return b""  # as for every idle subscription, whose pattern is never compiled
+    found, pattern = b"", pattern_of(search.source)
     for key, row, kind in events[first:end]:
         is_earlier = search.start <= row and (not found or row < found)
-        if is_earlier and search.kind in (Change.ANY, kind) and is_wanted(search.pattern, key):
+        if is_earlier and search.source.kind in (Change.ANY, kind) and is_wanted(pattern, key):
             found = row
     return found
 

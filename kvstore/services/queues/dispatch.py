@@ -27,7 +27,7 @@ from kvstore.common.topics import order_of
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
-from kvstore.mvcc.history.log import events_of
+from kvstore.mvcc.history.log import StoredEvent, events_of
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import DeferredKey, DeferredKeys, Fed, Subscription, TaskCommand, TasksFeed
 from kvstore.server.background import Background
@@ -205,16 +205,21 @@ class Dispatcher:
 
     async def _find(self, bounds: Bounds, after: Place, begin: bytes, end: bytes) -> tuple[list[Fed], bytes]:
         """Return the wanted changes among the next events, and where to continue. No value is kept."""
-        pattern, kind, first = pattern_of(self._source), self._source.kind, row_after(after)
-        async with self._shared.reads, aclosing(events_of(self._server.store, *bounds, begin, end)) as lists:
+        async with self._shared.reads:
             await asyncio.sleep(0)  # or all subscriptions would read in one turn of the loop
-            async for events in lists:
-                keyed = [(row, event_key(event)) for row, event in events if row >= first and is_of_kind(kind, event)]
-                # Messages of a topic have few keys.
-                common = {key: _fed(self._queue, key) for key in {key for _, key in keyed} if is_wanted(pattern, key)}
-                if events:
-                    return [_placed(common[key], row) for row, key in keyed if key in common], events[-1][0] + b"\0"
+            if after.revision:  # retention may have moved the offset, and pruned the revisions before it
+                begin = max(begin, row_after(after))
+            async with aclosing(events_of(self._server.store, *bounds, begin, end)) as lists:
+                async for events in lists:
+                    return self._wanted(events), events[-1][0] + b"\0"
         return [], end
+
+    def _wanted(self, events: list[StoredEvent]) -> list[Fed]:
+        pattern, kind = pattern_of(self._source), self._source.kind
+        keyed = [(row, event_key(event)) for row, event in events if is_of_kind(kind, event)]
+        # Messages of a topic have few keys.
+        common = {key: _fed(self._queue, key) for key in {key for _, key in keyed} if is_wanted(pattern, key)}
+        return [_placed(common[key], row) for row, key in keyed if key in common]
 
     async def _propose(
         self, place: Place, changes: Sequence[Fed] = (), deferred: Sequence[DeferredKey] | None = None
