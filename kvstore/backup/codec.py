@@ -2,7 +2,7 @@
 
     "kvstore KIND 1\\n"   the kind of file and the version of the format
     block                 the header as JSON, which is never encrypted, so that files can be listed without a key
-    blocks                the body: one Zstandard frame, inside one Cobblestone-256 message if it is encrypted
+    blocks                the body: Zstandard frames, inside one Cobblestone-256 message if it is encrypted
     empty block           the end
 
 A block is its length, its XXH3 checksum and its data. Each checksum is seeded with the one before it, so a block that
@@ -23,7 +23,10 @@ BLOCK_BYTES_MAX: Final = 4 << 20  # a header must fit into one block
 _VERSION: Final = 1
 _FIRST_LINE: Final = re.compile(rb"kvstore ([a-z]+) ([0-9]+)\n")
 _BLOCK_HEAD: Final = Struct(">IQ")
-_LEVEL: Final = -1  # has no entropy coding, and skips ahead faster the longer it finds no match in incompressible data
+_LEVEL: Final = -1  # the best Zstandard level without entropy coding, which would halve the speed
+_COPY_LEVEL: Final = -100_000  # hardly looks for matches
+_SAMPLE_BYTES: Final = 16 << 10
+_SAVING_MIN: Final = 0.15  # data whose sample shrinks by less is only copied
 
 
 class BackupError(Exception):
@@ -55,10 +58,26 @@ def encode(kind: str, header: dict[str, Any], pieces: Iterable[bytes], key: byte
 
     encoder = Encoder(kind, header, key)
     yield encoder.start
-    compressor = ZstdCompressor(level=_LEVEL).compressobj()
+    compress, copy = ZstdCompressor(level=_LEVEL).compress, ZstdCompressor(level=_COPY_LEVEL).compress
+    for piece in _joined(pieces):
+        sample = piece[len(piece) // 2 :][:_SAMPLE_BYTES] if len(piece) > 2 * _SAMPLE_BYTES else piece
+        is_compressible = len(compress(sample)) < len(sample) * (1 - _SAVING_MIN)
+        yield encoder.add(compress(piece) if is_compressible else copy(piece))
+    yield encoder.finish()
+
+
+def _joined(pieces: Iterable[bytes]) -> Iterator[memoryview]:
+    """Join small pieces, because each is compressed on its own."""
+    waiting: list[bytes] = []
+    size = 0
     for piece in pieces:
-        yield encoder.add(compressor.compress(piece))
-    yield encoder.add(compressor.flush()) + encoder.finish()
+        waiting.append(piece)
+        size += len(piece)
+        if size >= PIECE_BYTES // 4:
+            yield memoryview(b"".join(waiting))
+            waiting, size = [], 0
+    if size:
+        yield memoryview(b"".join(waiting))
 
 
 @final
