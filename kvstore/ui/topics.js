@@ -1,4 +1,4 @@
-// The Topics view: topics, consumer groups, and the dead letters of a consumer group.
+// The Topics view: topics, the subscriptions of both kinds, and the dead letters of a subscription.
 
 import { html, nothing } from "./lit-html.js";
 import { callPages, keyValue } from "./api.js";
@@ -16,10 +16,11 @@ import { perform } from "./writes.js";
 
 const POLL_MS = 3000;
 const PAGE = 25; // each dead letter needs its own history request
+const TOPICS_PAGE = 500; // each poll counts the keys of all listed topics
 const COUNTED_MAX = 10_000; // the member stops counting unread messages here
 const TOPIC_COLUMNS = { Topic: "name wide", "Message keys": "number" };
-const GROUP_COLUMNS = {
-  "Consumer group": "name",
+const SUBSCRIPTION_COLUMNS = {
+  Subscription: "name",
   Source: "",
   Waiting: "number",
   Delayed: "number",
@@ -31,9 +32,10 @@ const GROUP_COLUMNS = {
 
 export const title = "Topics";
 
-const opened = { name: "" }; // the consumer group whose dead letters are shown, as bytes
-const found = { topics: null, groups: null, deadLetters: null, more: false };
+const opened = { name: "" }; // the subscription whose dead letters are shown, as bytes
+const found = { topics: null, moreTopics: false, subscriptions: null, deadLetters: null, more: false };
 let limit = PAGE;
+let topicLimit = TOPICS_PAGE;
 
 export async function open(query, signal) {
   opened.name = query.name ?? "";
@@ -45,13 +47,17 @@ export async function open(query, signal) {
 }
 
 async function read(signal) {
-  const rows = [];
-  await readLevel({ folder: TOPIC_KEYS, at: null, signal }, (row) => rows.push(row));
-  const topics = rows.filter(({ path }) => topicOf(path) !== null);
+  const topics = [];
+  let from = TOPIC_KEYS;
+  while (from !== null && topics.length < topicLimit) {
+    from = await readLevel({ folder: TOPIC_KEYS, from, at: null, signal }, (row) => {
+      if (topicOf(row.path) !== null) topics.push(row);
+    });
+  }
   await countFolders(topics, null, signal);
-  found.topics = topics;
+  Object.assign(found, { topics, moreTopics: from !== null });
   update();
-  found.groups = await callPages("subscriptions", "subscriptions", signal);
+  found.subscriptions = await callPages("subscriptions", "subscriptions", signal);
 }
 
 async function readDeadLetters(signal) {
@@ -73,7 +79,7 @@ async function withMessage({ task, error, attempt: attempts = 0 }, signal) {
 
 export function view() {
   if (opened.name) return deadLetters();
-  const { topics, groups } = found;
+  const { topics, moreTopics, subscriptions } = found;
   if (topics === null) return loading();
   return html`
     <h1>Topics</h1>
@@ -82,9 +88,15 @@ export function view() {
         ? table(TOPIC_COLUMNS, topics.map(topicCells))
         : empty(html`No topics. Publishing a message creates its topic: <code>kvctl topic publish</code>.`)
     }
-    <h1 class="section">Consumer groups</h1>
-    ${!groups ? loading() : groups.length ? table(GROUP_COLUMNS, groups.map(groupCells)) : empty("No consumer groups.")}
+    ${moreTopics ? showMore(() => ((topicLimit += TOPICS_PAGE), read())) : nothing}
+    <h1 class="section">Subscriptions</h1>
+    ${subscriptions ? subscriptionTable(subscriptions) : loading()}
   `;
+}
+
+function subscriptionTable(subscriptions) {
+  if (!subscriptions.length) return empty("No subscriptions.");
+  return table(SUBSCRIPTION_COLUMNS, subscriptions.map(subscriptionCells));
 }
 
 function topicCells({ path, count: keys }) {
@@ -94,20 +106,24 @@ function topicCells({ path, count: keys }) {
   ];
 }
 
-function groupCells({ name, pattern, key, range_end: end, queue = {}, unread = 0, missed_revision: missed }) {
+function subscriptionCells(subscription) {
+  const { name, pattern, key, range_end: end, queue = {}, unread = 0, missed_revision: missed } = subscription;
+  const { is_ordered: isOrdered, active_consumer: active } = subscription;
   const { paused, waiting = 0, delayed = 0, running = 0, dead = 0, workers = 0 } = queue;
   const lag = Number(waiting) + Number(unread);
   const link = (number, state) => countLink(number, address("tasks", { queue: utf8(GROUP_QUEUE + name), state }));
+  // An ordered subscription's unread messages are not tasks. Its keys are unknown if only older clients have opened it.
+  const backlog = isOrdered ? (key ? count(lag) : "?") : link(lag, "WAITING");
   return [
-    html`${shownText(name)} ${paused ? badge("paused", "warn") : nothing}
+    html`${shownText(name)} ${isOrdered ? badge("ordered") : nothing} ${paused ? badge("paused", "warn") : nothing}
     ${missed ? html`<small class="warning">missed pruned messages before revision ${count(missed)}</small>` : nothing}`,
-    pattern ? shownText(pattern) : source(fromBase64(key), fromBase64(end)),
-    [link(lag, "WAITING"), lag >= COUNTED_MAX ? "+" : ""],
+    pattern ? shownText(pattern) : key ? source(fromBase64(key), fromBase64(end)) : "unknown keys",
+    [backlog, lag >= COUNTED_MAX ? "+" : ""],
     link(delayed, "DELAYED"),
     link(running, "RUNNING"),
     countLink(dead, address("topics", { name: utf8(name) }), "bad"),
-    count(workers),
-    pauseButton(GROUP_QUEUE + name, paused, read),
+    html`${count(workers)} ${active ? html`<small title="The active subscriber">${shownText(active)}</small>` : nothing}`,
+    isOrdered && !paused ? nothing : pauseButton(GROUP_QUEUE + name, paused, read),
   ];
 }
 
@@ -121,7 +137,7 @@ function deadLetters() {
   if (found.deadLetters === null) return loading();
   return html`
     <div class="bar">
-      <h1>Dead letters of consumer group <bdi>${shown(opened.name)}</bdi></h1>
+      <h1>Dead letters of subscription <bdi>${shown(opened.name)}</bdi></h1>
       <a class="button" href=${address("topics")}>Back</a>
     </div>
     ${found.deadLetters.length || found.more ? found.deadLetters.map(deadLetter) : empty("No dead letters.")}

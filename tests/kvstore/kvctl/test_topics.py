@@ -45,3 +45,21 @@ async def test_what_cannot_be_read_is_seen_and_read_again(member: RunningMember)
     assert (await kvctl(member, "subscription", "delete", "mail")).code == 0
     assert (await kvctl(member, "subscription", "list")).out == b""
     assert "a topic name must have" in (await kvctl(member, "topic", "publish", "a b", "x")).error
+
+
+async def test_an_ordered_subscription_is_managed_with_the_same_commands(member: RunningMember) -> None:
+    async with Client(member.url) as client:
+        for value in ("1", "2", "3"):
+            await client.publish("pay", value)
+        await client.put("kvstore/subscriptions/old", "2 0")
+        (await kvctl(member, "subscription", "set", "sums", "--topic=pay", "--ordered", "--retries=5")).ok()
+        (await kvctl(member, "subscription", "set", "sums", "--from=3")).ok()
+        assert [one.retries for one in await client.tasks.subscriptions()] == [None, 5]
+    table = (await kvctl(member, "subscription", "list", "-w", "table")).out.decode()
+    rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines() if "|" in line]
+    assert rows[0][-3:] == ["KIND", "ACTIVE", "GAP"]
+    assert [[*row[:3], row[7]] for row in rows[1:]] == [
+        ["old", "unknown keys", "?", "ordered"],
+        ["sums", "pay", "2", "ordered"],
+    ]
+    assert "the newest revision is" in (await kvctl(member, "subscription", "set", "sums", "--from=20261218")).error

@@ -523,6 +523,16 @@ def test_consumer_groups_stay_out_of_the_task_list(browser: Browser, client: Syn
     assert [name.partition("/")[0] for name in column(browser, "Message")] == ["busy"] * 50
 
 
+def test_ordered_subscriptions_and_many_topics_are_listed(browser: Browser, client: SyncClient) -> None:
+    client.txn(then=[txn.message(f"t{number:03}", "") for number in range(120)])
+    with client.subscribe("sums", topic="t11?"):
+        browser.click("header a", "Topics")
+        browser.wait_text("t119", "tbody")
+        browser.wait_text(f":{os.getpid()}", "main")
+        rows = browser.run("[...document.querySelectorAll('tbody tr')].map(one => one.innerText)")
+    assert [row.split()[:4] for row in rows if "sums" in row] == [["sums", "ordered", "t11?", "10"]]
+
+
 def test_metrics(browser: Browser) -> None:
     go(browser, "#/rates")  # the view's former URL
     browser.wait_text("% of a core")

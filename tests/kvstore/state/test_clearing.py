@@ -1,0 +1,61 @@
+"""A seek removes a group's unfinished messages in bounded steps, and a restarted member continues them."""
+
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from kvstore.errors import KvError
+from kvstore.mvcc import schema
+from kvstore.pb.command_pb2 import FeatureLevel
+from kvstore.pb.tasks_pb2 import Subscription, Task, TaskCancelRequest, TaskSetSubscriptionRequest, TasksFeed, TaskState
+from kvstore.state.applier import Result
+from kvstore.state.queues import clearing
+from kvstore.state.queues.reads import list_tasks
+from tests.kvstore.state.test_tasks import MAIL, Cluster
+
+STEP = 7
+
+
+@pytest.mark.parametrize("seed", range(6))
+async def test_only_dead_letters_survive_a_seek(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    monkeypatch.setattr(clearing, "STEP_MAX", STEP)
+    random, cluster = Random(seed), Cluster(tmp_path / "s")
+    ledger = cluster.state.applier.tasks.ledger
+
+    async def feed(revisions: range) -> Result:
+        source = ledger.sources[MAIL]
+        changes = [{"place": {"revision": one}, "order": b"k" * random.randrange(12)} for one in revisions]
+        return await cluster.ask(feed=TasksFeed(queue=MAIL, id=source.id, after=source.place, changes=changes))
+
+    def unfinished() -> list[str]:
+        found = list_tasks(cluster.state.store, "", 1000)
+        ended = (TaskState.FAILED, TaskState.CANCELLED, TaskState.DONE)
+        return [one.task.id for one in found if one.task.queue == MAIL and one.state not in ended]
+
+    await cluster.state.apply(FeatureLevel(level=schema.LEVEL_DELIVERY))
+    group = Subscription(name="mail", key=b"k", backoff_ms=random.choice([1000, 100_000]))
+    await cluster.ask(set_subscription=TaskSetSubscriptionRequest(subscription=group))
+    await cluster.submit(*[Task(id=f"mail/{number}", queue="q", delay_ms=10**6) for number in range(10)])
+    await cluster.work(9, queues=(MAIL,))
+    await feed(range(70, 130))
+    await cluster.fail(cluster.assigned[0], is_final=True)
+    for delivery in cluster.assigned[1:6]:
+        await cluster.fail(delivery)
+    await cluster.ask(cancel=TaskCancelRequest(id=unfinished()[-1]))
+    left, assigned = len(unfinished()), len(cluster.assigned)
+
+    await cluster.ask(set_subscription=TaskSetSubscriptionRequest(subscription={"name": "mail"}, from_revision=0))
+    while ledger.queues[MAIL].row.clearing:
+        assert left - STEP <= (left := len(unfinished()))
+        assert isinstance(await feed(range(2, 3)), KvError)
+        ledger.load()
+        await cluster.wait(0.2)
+    assert (unfinished(), len(cluster.assigned)) == ([], assigned)
+    assert isinstance(await cluster.complete(cluster.assigned[-1]), KvError)
+    row = ledger.queues[MAIL].row
+    assert (row.waiting, row.behind, row.delayed, row.dead, ledger.queues["q"].row.delayed) == (0, 0, 0, 1, 10)
+    assert not cluster.state.store.scan(b"ql", b"qm").rest(), "no ordering key waits for a removed message"
+    await feed(range(70, 72))
+    assert cluster.assigned[assigned].item.endswith("/70.0")
+    cluster.state.close()
