@@ -57,7 +57,7 @@ class DeadLetter:
     key: bytes  # the full key of the change
     attempts: int
     error: str  # the error of the last attempt
-    message: Message | None  # None if the message was pruned or its key is longer than 1,024 bytes
+    message: Message | None  # None if the message was pruned or erased, or its key is longer than 1,024 bytes
 
 
 async def dead_letters(client: TopicClient, tasks: TaskCalls, name: str) -> AsyncGenerator[DeadLetter, None]:
@@ -69,7 +69,7 @@ async def dead_letters(client: TopicClient, tasks: TaskCalls, name: str) -> Asyn
             found = None
             with suppress(RevisionError):
                 async for change in client.history(one.payload, from_revision=int(revision), to_revision=int(revision)):
-                    found = Message.of(change) if change.sub == int(sub) else found
+                    found = Message.of(change) if change.sub == int(sub) and not change.event.kv.erased else found
             yield DeadLetter(one.id, one.payload, one.attempt, one.error, found)
         if not after:
             return

@@ -20,7 +20,7 @@ from kvstore.client.work import WorkStream, must_confirm
 from kvstore.pb.tasks_pb2 import TaskAttempt, TaskWorkResponse
 
 RETRY_SECONDS: Final = 0.2
-PRUNED: Final = "the message was pruned from the history"
+PRUNED: Final = "the message was pruned from the history, or erased"
 
 
 @final

@@ -81,7 +81,7 @@ class ChangeReader:
     def _is_wanted(self, change: Change) -> bool:
         """The keys of subscriptions are left out, or a subscriber to all keys would see its own commits."""
         kv = change.event.kv
-        if (kv.mod_revision, change.sub) <= self._last or kv.key.startswith(SUBSCRIPTION_KEYS):
+        if (kv.mod_revision, change.sub) <= self._last or kv.erased or kv.key.startswith(SUBSCRIPTION_KEYS):
             return False
         if self._pattern is None:
             return True

@@ -23,7 +23,7 @@ from kvstore.pb.tasks_pb2 import Task, TaskAttempt
 log = structlog.get_logger(__name__)
 
 REFUSED_SECONDS: Final = 5.0
-PRUNED: Final = "the message was pruned from the history"
+PRUNED: Final = "the message was pruned from the history, or erased"
 
 
 @final

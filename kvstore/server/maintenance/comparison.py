@@ -11,6 +11,7 @@ import asyncio
 from collections import Counter
 from contextlib import aclosing
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, final
 from zlib import crc32
 
@@ -85,8 +86,10 @@ class Comparison:
     async def _part(self, key: bytes, revision: int) -> Found:
         store = self._replica.store
         found = Found(revision or store.current_revision, store.compact_revision)
-        at = {"revision": found.revision, "compact_revision": found.compact_revision, "erasures": store.erasures}
-        wanted = HashRangesRequest(**at, key=key)
+        request = partial(
+            HashRangesRequest, revision=found.revision, compact_revision=found.compact_revision, erasures=store.erasures
+        )
+        wanted = request(key=key)
         own = await self._own(wanted)
         found.next_key = own.ranges[-1].end
         wanted.ends.extend([one.end for one in own.ranges])
@@ -96,7 +99,7 @@ class Comparison:
         for position, end in enumerate(wanted.ends):
             wrong = self._judge({member: answer.ranges[position] for member, answer in answers.items()})
             if any(len(found.wrong.get(member, [])) < WRONG_MAX for member in wrong):
-                await self._name(HashRangesRequest(**at, key=key, ends=[end], by_key=True), found)
+                await self._name(request(key=key, ends=[end], by_key=True), found)
             key = end
         return found
 
