@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from kvstore.client.consumer import DeadLetter
     from kvstore.client.election import Election
     from kvstore.client.erasure import EraseResult, Erasure, ErasureProgress, Erasures
-    from kvstore.client.errors import ClientError
+    from kvstore.client.errors import ClientError, MessagesPruned
     from kvstore.client.history import CaughtUp, Difference, Differences, HistoryBudget, HistoryRetention, PastKeys
     from kvstore.client.lease import KeepAlive
     from kvstore.client.lock import Lock
@@ -86,6 +86,7 @@ __all__ = [
     "Member",
     "MemberList",
     "Message",
+    "MessagesPruned",
     "PastKeys",
     "Peer",
     "PeerLink",
@@ -120,6 +121,7 @@ _MODULES = {
     "HistoryRetention": "history",
     "KeepAlive": "lease",
     "Lock": "lock",
+    "MessagesPruned": "errors",
     "PastKeys": "history",
     "Session": "session",
     "SyncClient": "sync",

@@ -135,6 +135,7 @@ class Client(TopicClient):
         prefetch: int = PREFETCH,
         ttl: int = LOCK_TTL,
         at_once: int | None = None,
+        on_gap: OnGap | None = None,
         **options: Unpack[SubscriptionOptions],
     ) -> Consumer:
         """Join a consumer group, in which each message is assigned to one consumer at a time. Requires kvstore.
@@ -147,6 +148,7 @@ class Client(TopicClient):
         prefetch: the maximum number of unacknowledged messages that this consumer holds.
         at_once: the former name of `prefetch`.
         ttl: the seconds after which the messages of an unreachable consumer are reassigned.
+        on_gap: a function that is called, instead of raising `MessagesPruned`, if unread messages were pruned.
 
         The other arguments configure a new subscription. An existing one must read the same topic or keys.
 
@@ -160,7 +162,8 @@ class Client(TopicClient):
             that it spends prefetched. The default is no limit.
         """
         request = subscription_request(name, key, keep=True, **options)
-        return Consumer(self, self.tasks, request, prefetch if at_once is None else at_once, ttl, self._calls.timeout)
+        prefetch = prefetch if at_once is None else at_once
+        return Consumer(self, self.tasks, request, prefetch, ttl, self._calls.timeout, on_gap)
 
     async def set_subscription(
         self,

@@ -29,6 +29,7 @@ from kvstore.client.errors import (
     Unavailable,
 )
 from kvstore.client.failures import error_text, failure_of
+from kvstore.client.gaps import OnGap, PendingGap
 from kvstore.client.inbox import Inbox
 from kvstore.client.subscription_options import SubscriptionOptions as SubscriptionOptions
 from kvstore.client.subscription_options import subscription_request as subscription_request
@@ -95,11 +96,12 @@ class Consumer:
         prefetch: int,
         ttl: int,
         timeout: float,
+        on_gap: OnGap | None = None,
     ) -> None:
         self._tasks = task_calls
         self._request = request
         self._timeout = timeout  # seconds to wait when entering and exiting
-        self._inbox = Inbox(client, task_calls, QUEUE + request.subscription.name, prefetch, ttl)
+        self._inbox = Inbox(client, task_calls, QUEUE + request.subscription.name, prefetch, ttl, on_gap)
         self._acked: list[tuple[str, int]] = []  # id and token of acknowledgements not yet sent
         self._flushing: asyncio.Task[None] | None = None
 
@@ -122,12 +124,16 @@ class Consumer:
 
     async def __aiter__(self) -> AsyncIterator[Message]:
         while True:
-            yield self._poll() or await self._next()
+            item = self._poll() or await self._next()
+            if isinstance(item, PendingGap):
+                await item.report()
+            else:
+                yield item
 
     def _poll(self) -> Message | None:
         return self._inbox.poll()
 
-    async def _next(self) -> Message:
+    async def _next(self) -> Message | PendingGap:
         message = await self._inbox.next()
         # If this message kills the process, the ones before it must not be blamed.
         if self._flushing is not None and self._inbox.is_start_stored:

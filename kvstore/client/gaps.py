@@ -15,6 +15,7 @@ from kvstore.client.errors import MessagesPruned, NotFound, RevisionError, Unimp
 from kvstore.client.history import CaughtUp, follow_lists
 from kvstore.client.types import Change
 from kvstore.common.offsets import END_OF_REVISION, Offset
+from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.pb.history_pb2 import FollowRequest, Place
 from kvstore.pb.tasks_pb2 import TaskAttempt, TaskSkipPrunedRequest, TaskSkipPrunedResponse
 
@@ -45,11 +46,11 @@ class PendingGap:
             raise self.error
 
 
-def gap_in(name: str, attempt: TaskAttempt) -> MessagesPruned | None:
+def gap_in(attempt: TaskAttempt) -> MessagesPruned | None:
     """Return the gap that a task in a consumer group's queue reports, or None if the task is a message."""
     match attempt.task.name.split():
         case ["gap", first, last]:
-            return MessagesPruned(name, int(first), int(last))
+            return MessagesPruned(attempt.task.queue.removeprefix(SUBSCRIPTION_QUEUE), int(first), int(last))
     return None
 
 

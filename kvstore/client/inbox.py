@@ -7,11 +7,13 @@ so a prefetched message has no clock running, and a failure can be blamed on the
 import asyncio
 from collections import deque
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from math import inf
 from typing import Final, final
 
 from kvstore.client.errors import NotFound, PreconditionFailed, SessionExpired, Unavailable
 from kvstore.client.failures import error_text
+from kvstore.client.gaps import OnGap, PendingGap, gap_in
 from kvstore.client.kv import KvClient
 from kvstore.client.session import Session
 from kvstore.client.tasks import TaskCalls
@@ -25,17 +27,20 @@ PRUNED: Final = "the message was pruned from the history, or erased"
 
 @final
 class Inbox:
-    def __init__(self, client: KvClient, tasks: TaskCalls, queue: str, prefetch: int, ttl: int) -> None:
+    def __init__(
+        self, client: KvClient, tasks: TaskCalls, queue: str, prefetch: int, ttl: int, on_gap: OnGap | None
+    ) -> None:
         self._client = client
         self._tasks = tasks
         self._queue = queue
         self._prefetch = prefetch
         self._ttl = ttl
+        self._on_gap = on_gap
         self._session = Session(client, ttl, outlasts_outages=True)
         self._stream: WorkStream | None = None
         self._reading: asyncio.Task[None] | None = None
         self._assigned: dict[int, str] = {}  # task ids of unsettled messages, by fencing token
-        self._buffer: deque[tuple[TaskAttempt, Message]] = deque()  # may hold messages that are no longer assigned
+        self._buffer: deque[tuple[TaskAttempt, Message | PendingGap]] = deque()  # some may no longer be assigned
         self._changed = asyncio.Event()
         self._current = 0  # the token of the message that the loop is handling
         self._is_stalled = False  # the handler has outlived its attempt, so the consumer takes no messages
@@ -81,7 +86,7 @@ class Inbox:
                 attempt, message = self._buffer.popleft()
             except IndexError:
                 break
-            if must_confirm(attempt):
+            if isinstance(message, PendingGap) or must_confirm(attempt):
                 self._buffer.appendleft((attempt, message))
                 break
             if message.token in self._assigned:
@@ -89,8 +94,8 @@ class Inbox:
                 return message
         return None
 
-    async def next(self) -> Message:
-        """Wait for the next message, and start it."""
+    async def next(self) -> Message | PendingGap:
+        """Wait for the next message, and start it. A gap comes in the same way, but no failure is blamed on it."""
         self._current = 0
         while True:
             self.check()
@@ -104,10 +109,11 @@ class Inbox:
                 await self._changed.wait()
                 continue
             attempt, message = self._buffer[0]  # it stays there in case this call is cancelled
-            is_started = self.has(message.token) and self._stream is not None and await self._stream.start(attempt)
+            is_started = self.has(attempt.token) and self._stream is not None and await self._stream.start(attempt)
             self._buffer.popleft()
-            if is_started and self.has(message.token):
-                self._current, self.is_start_stored = message.token, must_confirm(attempt)
+            if is_started and self.has(attempt.token):
+                if isinstance(message, Message):
+                    self._current, self.is_start_stored = message.token, must_confirm(attempt)
                 return message
 
     def check(self) -> None:
@@ -150,6 +156,11 @@ class Inbox:
                 lambda: self._tasks.fail(id_, token, error, is_final=is_final, is_released=is_released, delay=delay)
             )
 
+    async def _pass_gap(self, attempt: TaskAttempt) -> None:
+        with suppress(SessionExpired):  # then another consumer is told as well
+            await self._session.retry(lambda: self._tasks.complete_many([(attempt.task.id, attempt.token)]))
+        self.forget(attempt.token)
+
     # The background task
 
     async def _read_all(self) -> None:
@@ -183,15 +194,19 @@ class Inbox:
             if token in self._assigned:
                 await self.fail(self._assigned[token], token, "cancelled")
         if self._is_stalled:  # other consumers should not have to wait for this handler
-            waiting = [message for _, message in list(self._buffer) if self.has(message.token)]
-            for message in waiting:
-                self.forget(message.token)
-            await asyncio.gather(*[self.fail(one.task, one.token, is_released=True) for one in waiting])
+            waiting = [attempt for attempt, _ in list(self._buffer) if self.has(attempt.token)]
+            for attempt in waiting:
+                self.forget(attempt.token)
+            await asyncio.gather(*[self.fail(one.task.id, one.token, is_released=True) for one in waiting])
 
     def _add(self, attempt: TaskAttempt) -> str:
         """Buffer a message. Returns the reason if it can never be handled."""
         if not attempt.HasField("change"):
-            return PRUNED
+            gap = gap_in(attempt)
+            if gap is None:
+                return PRUNED
+            self._buffer.append((attempt, PendingGap(gap, self._on_gap, partial(self._pass_gap, attempt))))
+            return ""
         try:
             message = Message.of(Change.of(attempt.change), attempt.number, attempt.task.id, attempt.token)
         except Exception as error:  # no publisher's bytes may stop the consumer

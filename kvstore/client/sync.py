@@ -279,7 +279,11 @@ class SyncConsumer(BlockingContext[Consumer]):
     def __iter__(self) -> Iterator[Message]:
         thread, consumer = self._reach()
         while True:  # without reading ahead, because a message starts when it is taken
-            yield consumer._poll() or thread.run(consumer._next())
+            item = consumer._poll() or thread.run(consumer._next())
+            if isinstance(item, PendingGap):
+                item.report_blocking(thread.run)
+            else:
+                yield item
 
     def has(self, message: Message) -> bool:
         """Return whether the message is still assigned to this consumer, as far as the consumer knows."""
