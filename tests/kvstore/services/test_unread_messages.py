@@ -1,0 +1,267 @@
+"""Pruning keeps what subscriptions have not read, up to a limit, and reports a gap exactly when one has missed some."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from structlog.testing import capture_logs
+
+from kvstore.client import Client, Message, MessagesPruned, SyncClient
+from kvstore.client.errors import RevisionError
+from kvstore.mvcc import schema
+from kvstore.mvcc.live import MARK_BYTES
+from kvstore.pb.command_pb2 import HistoryCommand
+from kvstore.server.queues import retention
+from kvstore.services.queues import dispatch
+from kvstore.state.command import Op
+from tests.kvstore.services.member import RunningMember
+from tests.support.waiting import until
+
+QUEUE = "kvstore/subscription/mail"
+both_kinds = pytest.mark.parametrize("kind", ["consume", "subscribe"])
+
+
+@pytest.fixture
+async def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RunningMember]:
+    for name, value in {"WINDOW": 4, "FED_MAX": 2, "POLL_SECONDS": 0.005, "RETRY_SECONDS": 0.005}.items():
+        monkeypatch.setattr(dispatch, name, value)
+    monkeypatch.setattr(retention, "ITEMS_MAX", 3)
+    async with RunningMember(tmp_path / "state") as member:
+        await member.server.features.require_level("this test", schema.LEVEL_DELIVERY)
+        yield member
+
+
+@pytest.fixture
+async def client(member: RunningMember) -> AsyncIterator[Client]:
+    async with Client(member.url) as client:
+        await client.set_history_retention(0)
+        yield client
+
+
+async def publish(client: Client, numbers: range, key: str = "ann") -> None:
+    for number in numbers:
+        await client.publish("orders", str(number), key=key)
+
+
+async def read(client: Client, kind: str, count: int, **options: Any) -> list[int]:
+    """Open the subscription `mail`, and process this many messages."""
+    found: list[int] = []
+    async with getattr(client, kind)("mail", **{"topic": "orders"} | options) as messages:
+        reader = aiter(messages)
+        for _ in range(count):
+            one = await anext(reader)
+            found.append(int(one.value if isinstance(one, Message) else one.event.kv.value))
+            await messages.done(one)
+    return found
+
+
+async def prune(member: RunningMember, client: Client, *, unchecked: bool = False) -> int:
+    """Change another key, compact, and prune. `unchecked` prunes as earlier versions did. Returns the revision."""
+    revision = (await client.put("other", "x")).header.revision
+    await client.compact(revision)
+    if unchecked:
+        await member.server.propose_one(Op.HISTORY, HistoryCommand(forget=revision).SerializeToString())
+    else:
+        await member.server.history.prune()
+    await until(lambda: not member.server.compactor.running)
+    await member.server.compactor.run()
+    return revision
+
+
+def gaps(member: RunningMember) -> int:
+    return member.server.tasks.ledger.sources[QUEUE].gaps
+
+
+@both_kinds
+@pytest.mark.parametrize("unchecked", [False, True])
+@pytest.mark.parametrize("topic", ["orders", "*ers"])
+async def test_a_subscription_that_missed_nothing_holds_nothing_and_continues(
+    member: RunningMember, client: Client, kind: str, topic: str, unchecked: bool
+) -> None:
+    await publish(client, range(3))
+    assert await read(client, kind, 3, topic=topic) == [0, 1, 2]
+    for _ in range(2):
+        await client.publish("clicks", "1")
+        assert await prune(member, client, unchecked=unchecked) == member.server.store.first_revision
+    await client.set_subscription("mail", topic=topic, retries=5)  # this restarts a group's dispatcher
+    await publish(client, range(3, 4))
+    assert await read(client, kind, 1, topic=topic) == [3]
+    assert [one.missed_revision for one in await client.tasks.subscriptions()] == [0]
+
+
+@both_kinds
+async def test_unread_messages_are_kept_until_they_are_read(member: RunningMember, client: Client, kind: str) -> None:
+    await read(client, kind, 0)
+    await client.put("before", "x")
+    first = member.server.store.current_revision + 1
+    await publish(client, range(10))
+    await prune(member, client)
+    assert member.server.store.first_revision == first
+    assert await read(client, kind, 10) == list(range(10))
+    assert await prune(member, client) == member.server.store.first_revision
+    assert gaps(member) == 0
+
+
+@pytest.mark.parametrize("final", [False, True])
+async def test_retries_and_dead_letters_are_kept(member: RunningMember, client: Client, final: bool) -> None:
+    await publish(client, range(1))
+    async with client.consume("mail", topic="orders", backoff=3600) as messages:
+        message = await anext(aiter(messages))
+        await messages.failed(message, "down", final=final)
+    await prune(member, client)
+    assert member.server.store.first_revision == message.change.revision
+    await client.tasks.cancel(message.task)
+    assert await prune(member, client) == member.server.store.first_revision
+
+
+async def test_an_age_by_prefix_waits_only_for_subscriptions_to_its_keys(member: RunningMember, client: Client) -> None:
+    hour = timedelta(hours=1)
+    await client.set_history_retention(prefixes={"kvstore/topics/orders/": hour, "other": hour})
+    await read(client, "subscribe", 0)
+    await publish(client, range(3))
+    await client.put("other", "old")
+    member.server.clock += 2 * 3600
+    await prune(member, client)
+    horizon = member.server.store.horizon
+    assert horizon.at(b"kvstore/topics/orders/ann") < horizon.at(b"other")
+    assert await read(client, "subscribe", 3) == [0, 1, 2]
+
+
+@both_kinds
+async def test_beyond_the_limit_there_is_one_gap_and_the_next_start_continues(
+    member: RunningMember, client: Client, kind: str
+) -> None:
+    assert (await client.set_unread_retention(0)).unread_size == 0
+    await read(client, kind, 0)
+    first = member.server.store.current_revision + 1
+    with capture_logs() as logged:
+        for numbers in (range(10), range(10, 20)):
+            await publish(client, numbers)
+            last = await prune(member, client) - 1
+    await publish(client, range(20, 22))
+    assert [line["subscription"] for line in logged if "missed changes" in line["event"]] == ["mail", "mail"]
+    with pytest.raises(RevisionError, match=f"'mail' has missed messages in revisions {first} to {last}") as caught:
+        await read(client, kind, 1)
+    assert isinstance(caught.value, MessagesPruned)
+    assert await read(client, kind, 2) == [20, 21]
+    await prune(member, client)
+    assert gaps(member) == 2
+    assert [one async for one in client.dead_letters("mail")] == []
+
+
+@both_kinds
+async def test_the_limit_keeps_the_newest_unread_messages(member: RunningMember, client: Client, kind: str) -> None:
+    await client.set_unread_retention(5 * MARK_BYTES)
+    await read(client, kind, 0)
+    for number in range(10):
+        await publish(client, range(number, number + 1))
+        await client.put("other", b"x" * MARK_BYTES)
+    await prune(member, client)
+    assert 3 * MARK_BYTES < member.server.history.held_bytes <= 5 * MARK_BYTES
+    told: list[MessagesPruned] = []
+    found = await read(client, kind, 3, on_gap=told.append)
+    assert len(told) == 1
+    assert 4 < found[0] < 8
+    assert found == list(range(found[0], found[0] + 3))
+
+
+@both_kinds
+async def test_a_gap_is_reported_again_if_its_callback_raises(member: RunningMember, client: Client, kind: str) -> None:
+    async def refuse(_: MessagesPruned) -> None:
+        raise OSError("could not resync")
+
+    await client.set_unread_retention(0)
+    await read(client, kind, 0)
+    await publish(client, range(2))
+    await prune(member, client)
+    for _ in range(5):  # more often than a message is retried
+        with pytest.raises(OSError, match="resync"):
+            await read(client, kind, 1, on_gap=refuse)
+    with pytest.raises(MessagesPruned):
+        await read(client, kind, 1)
+
+
+@both_kinds
+async def test_a_blocking_callback_can_use_its_client(member: RunningMember, client: Client, kind: str) -> None:
+    def program() -> None:
+        with SyncClient(member.url) as sync:
+            on_gap: Callable[[MessagesPruned], object] = lambda _: sync.publish("orders", "7")  # noqa: E731
+            with getattr(sync, kind)("mail", topic="orders", on_gap=on_gap) as messages:
+                messages.done(next(iter(messages)))
+
+    await client.set_unread_retention(0)
+    await read(client, kind, 0)
+    await publish(client, range(2))
+    await prune(member, client)
+    await asyncio.to_thread(program)
+    await publish(client, range(8, 9))
+    assert await read(client, kind, 1) == [8]
+
+
+async def test_a_deferred_key_is_kept_and_then_has_a_gap(member: RunningMember, client: Client) -> None:
+    await publish(client, range(12))
+    await publish(client, range(100, 101), key="bob")
+    async with client.consume("mail", topic="orders", backoff=3600) as messages:
+        reader = aiter(messages)
+        await messages.failed(await anext(reader), "down")
+        await messages.done(await anext(reader))
+    await prune(member, client)
+    assert member.server.store.first_revision == 2
+    await client.set_unread_retention(0)
+    await prune(member, client)
+    await publish(client, range(12, 14))
+    told: list[MessagesPruned] = []
+    assert await read(client, "consume", 2, on_gap=told.append) == [12, 13]
+    assert [gap.first_revision for gap in told] == [2]
+
+
+@pytest.mark.parametrize(("stored", "has_missed"), [("4 0", False), ("3 0", True)])
+async def test_an_offset_of_an_earlier_version_that_is_already_pruned(
+    member: RunningMember, client: Client, stored: str, has_missed: bool
+) -> None:
+    await publish(client, range(3))
+    await client.put("kvstore/subscriptions/mail", stored)
+    await prune(member, client, unchecked=True)
+    assert await prune(member, client) == member.server.store.first_revision
+    await publish(client, range(3, 4))
+    told: list[MessagesPruned] = []
+    assert await read(client, "subscribe", 1, on_gap=told.append) == [3]
+    assert len(told) == gaps(member) == has_missed
+
+
+async def test_a_message_at_the_horizon_shows_that_its_predecessors_are_missed(
+    member: RunningMember, client: Client
+) -> None:
+    await client.put("kvstore/subscriptions/mail", "1 0")
+    await publish(client, range(3))
+    await client.compact(5)
+    await member.server.propose_one(Op.HISTORY, HistoryCommand(forget=5).SerializeToString())
+    await until(lambda: not member.server.compactor.running)
+    await member.server.compactor.run()
+    told: list[MessagesPruned] = []
+    assert await read(client, "subscribe", 1, on_gap=told.append) == [2]
+    assert len(told) == 1
+
+
+async def test_an_offset_whose_keys_are_unknown_holds_everything(member: RunningMember, client: Client) -> None:
+    await publish(client, range(3))
+    await client.put("kvstore/subscriptions/mail", "2 0")
+    await prune(member, client)
+    assert await read(client, "subscribe", 2) == [1, 2]
+
+
+async def test_idle_subscriptions_are_written_once_for_many_prunings(member: RunningMember, client: Client) -> None:
+    for number in range(7):
+        await client.set_subscription(f"s{number}", topic=f"t{number}")
+    revisions = [(await client.put("other", "x")).header.revision for _ in range(4)]
+    entries = []
+    for revision in revisions[1:]:
+        await client.compact(revision)
+        before = member.server.entries
+        await member.server.history.prune()
+        entries.append(member.server.entries - before)
+        assert member.server.store.first_revision == revision
+    assert entries == [4, 1, 1], "three batches of checks, and then only the pruning"
