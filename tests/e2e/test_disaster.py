@@ -1,0 +1,267 @@
+"""Loses whole clusters of real members, and gets them back.
+
+In the trial, clients write keys, tasks and messages while leaders are killed and the store is compacted. Submitting or
+completing a task, and consuming a message, also writes a marker key. So the history says what the tasks and offsets
+must be at any moment, and the clients' own records say what the history must be.
+"""
+
+import asyncio
+import itertools
+import os
+import random
+import re
+import shutil
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from kvstore.backup.bucket import Bucket
+from kvstore.client import Client, SyncClient, txn
+from kvstore.client.errors import ClientError
+from kvstore.client.types import Change
+from kvstore.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
+from kvstore.pb.tasks_pb2 import Task
+from kvstore.server.recovery.timeline import Timeline, last_restorable, timeline_names
+from tests.kvstore.server.recovery.support import restore, running
+from tests.support.cluster import Cluster
+from tests.support.s3 import can_serve_s3, s3_server
+from tests.support.waiting import until, wait_for
+
+URL = "s3://backups/prod"
+LOST_SECONDS_MAX = 10
+FLAGS = ["--snapshot-count=200", "--log-segment-bytes=16384", "--snapshot-catchup-entries=0"]
+
+
+@pytest.fixture
+def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    if not can_serve_s3():
+        pytest.skip("needs an rclone that can serve S3")
+    (tmp_path / "s3/backups").mkdir(parents=True)
+    for name in [name for name in os.environ if name.startswith("AWS_")]:
+        monkeypatch.delenv(name)
+    with s3_server(tmp_path / "s3") as environment:
+        for name, value in environment.items():
+            monkeypatch.setenv(name, value)
+        yield
+
+
+def restorable(location: str | Path) -> int:
+    """The last entry that the newest timeline can restore."""
+    root = Bucket(location)
+    timelines = [Timeline.of(root, name) for name in timeline_names(root)[-1:]]
+    return max([last_restorable(base, one.parts(base.last)) for one in timelines for base in one.bases()], default=0)
+
+
+def marker(key: str) -> TxnRequest:
+    return TxnRequest(success=[RequestOp(request_put=PutRequest(key=key.encode()))])
+
+
+class Load:
+    def __init__(self, client: Client) -> None:
+        self.client = client
+        self.acknowledged: dict[int, tuple[bytes, bytes, float]] = {}  # by revision: key, value and when
+        self._numbers = itertools.count()
+        work = (self._write, self._write, self._submit, self._work, self._publish, self._subscribe, self._consume)
+        self._tasks = [asyncio.create_task(self._repeat(one)) for one in work]
+
+    async def stop(self) -> None:
+        for task in self._tasks:
+            assert not task.done(), task.exception()
+            task.cancel()
+        await asyncio.wait(self._tasks)
+
+    async def _repeat(self, work: Callable[[], Awaitable[None]]) -> None:
+        while True:
+            with suppress(ClientError):
+                await work()
+            await asyncio.sleep(0.02)
+
+    async def _write(self) -> None:
+        number = next(self._numbers)
+        key, value = b"keys/%d" % (number % 50), b"%d" % number * (2000 if number % 31 == 0 else 1)
+        revision = (await self.client.put(key, value)).header.revision
+        self.acknowledged[revision] = (key, value, time.monotonic())
+        if number % 7 == 0:
+            await self.client.delete(key)
+        if number % 100 == 0:
+            await self.client.compact(revision)
+
+    async def _submit(self) -> None:
+        id_ = str(next(self._numbers))
+        await self.client.tasks.submit([Task(id=id_, queue=f"q{int(id_) % 2}", name="n")], marker(f"submitted/{id_}"))
+
+    async def _work(self) -> None:
+        async with self.client.session(ttl=5) as session:
+            async for response in self.client.tasks.work(session.lease, ["q0"], 4):
+                for attempt in response.attempts:
+                    id_ = attempt.task.id
+                    await self.client.tasks.complete(id_, attempt.token, txn=marker(f"completed/{id_}"))
+
+    async def _publish(self) -> None:
+        await self.client.publish("topic", str(next(self._numbers)), key="same")
+
+    async def _subscribe(self) -> None:
+        async with self.client.subscribe("ordered", topic="topic", ttl=2) as changes:
+            async for change in changes:
+                await changes.done(change, [txn.put(f"ordered/{change.revision}", "")])
+                await asyncio.sleep(0.05)  # slower than the publisher, so that messages are unread
+
+    async def _consume(self) -> None:
+        async with self.client.consume("group", topic="topic", ttl=2) as messages:
+            async for message in messages:
+                await messages.done(message, [txn.put(f"group/{message.change.revision}", "")])
+                await asyncio.sleep(0.05)
+
+
+async def lose_everything(
+    cluster: Cluster, kills: int, writes: int, is_timed: bool
+) -> tuple[Load, list[Change], float]:
+    """Returns the load, the history up to shortly before the end, and when all members were killed."""
+    await until(lambda: asyncio.to_thread(restorable, URL), "the first base backup")
+    async with Client(cluster.endpoints, timeout=5) as client:
+        load = Load(client)
+        for round_ in range(kills + 1):
+            if round_:
+                leader = await asyncio.to_thread(cluster.kill_leader)
+                await asyncio.to_thread(cluster.wait_leader)
+                leader.start()
+                await asyncio.to_thread(leader.wait_ready)
+            wanted = len(load.acknowledged) + writes
+            await until(lambda: len(load.acknowledged) >= wanted, "more writes", 120)  # noqa: B023
+        history = [change async for change in client.history(timeout=60)]
+        if is_timed:
+            await asyncio.sleep(LOST_SECONDS_MAX)
+        else:
+            await until(lambda: asyncio.to_thread(lambda: restorable(URL) >= history[-1].index), "it is shipped")
+        killed_at = time.monotonic()
+        for member in cluster.members:
+            member.kill()
+            shutil.rmtree(member.data_dir)
+        await load.stop()
+    return load, history, killed_at
+
+
+def marked(history: list[Change], prefix: str) -> set[str]:
+    keys = [change.event.kv.key.decode(errors="replace") for change in history]
+    return {key.removeprefix(prefix) for key in keys if key.startswith(prefix)}
+
+
+def check_state(client: SyncClient, history: list[Change]) -> None:
+    """The keys, tasks and offsets are those that the history implies."""
+    keys = {}
+    for change in history:
+        keys[change.event.kv.key] = change.event.kv
+    live = [kv for _, kv in sorted(keys.items()) if kv.version]
+    assert list(client.get("", prefix=True, revision=history[-1].revision).kvs) == live
+    tasks = [task for queue in ("q0", "q1") for task in all_tasks(client, queue)]
+    assert {task.id for task in tasks} == marked(history, "submitted/")
+    assert {task.id for task in tasks if task.state == "done"} == marked(history, "completed/")
+
+    published = [change.revision for change in history if change.event.kv.key.startswith(b"kvstore/topics/")]
+    published.append(client.publish("topic", "the end", key="same").revision)
+    read = marked(history, "ordered/")
+    unread = [revision for revision in published if str(revision) not in read]
+    with client.subscribe("ordered", topic="topic") as changes:
+        assert [change.revision for change in itertools.islice(changes, len(unread))] == unread
+    consumed = marked(history, "group/")
+    with client.consume("group", topic="topic") as messages:
+        for revision, message in zip([one for one in published if str(one) not in consumed], messages, strict=False):
+            assert message.change.revision == revision
+            messages.done(message)
+
+
+def all_tasks(client: SyncClient, queue: str) -> Iterator:
+    after = ""
+    while True:
+        tasks, after = client.tasks.find(queue, after=after)
+        yield from tasks
+        if not after:
+            return
+
+
+def restored_revision(said: str) -> int:
+    found = re.search(r"at revision (\d+)", said)
+    assert found, said
+    return int(found[1])
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.usefixtures("s3")
+@pytest.mark.parametrize(
+    ("kills", "writes", "times", "is_timed"),
+    [(1, 40, 1, False), pytest.param(6, 400, 10, True, marks=pytest.mark.long)],
+)
+def test_all_disks_are_lost(
+    make_cluster: Callable[..., Cluster], tmp_path: Path, kills: int, writes: int, times: int, is_timed: bool
+) -> None:
+    cluster = make_cluster(3, flags=[f"--backup-url={URL}", *FLAGS])
+    cluster.start()
+    load, history, killed_at = asyncio.run(lose_everything(cluster, kills, writes, is_timed))
+
+    for member in cluster.members:  # with the old token, so the members have their old ids
+        options = [f"--name={member.name}", f"--data-dir={member.data_dir}"]
+        options += [f"--initial-cluster={cluster.initial_cluster}", f"--initial-advertise-peer-urls={member.peer_url}"]
+        last = restored_revision(restore(tmp_path, URL, *options).said)
+    cluster.start()
+    lost = [killed_at - when for revision, (_, _, when) in load.acknowledged.items() if revision > last]
+    print(f"{last} revisions are restored; the oldest lost write was made {max(lost, default=0):.1f} s before the end")
+    assert not is_timed or max(lost, default=0) <= LOST_SECONDS_MAX
+    with SyncClient(cluster.endpoints, timeout=30) as client:
+        found = list(client.history(to_revision=last))
+        assert found[: len(history)] == history
+        written = {change.revision: (change.event.kv.key, change.event.kv.value) for change in found}
+        assert all(written[revision] == ack[:2] for revision, ack in load.acknowledged.items() if revision <= last)
+        check_state(client, found)
+    cluster.stop()
+
+    rng = random.Random(len(history))
+    for _ in range(times):
+        moment = rng.randrange(history[20].time_ns, history[-1].time_ns) // 1000
+        past = [change for change in history if change.time_ns <= moment * 1000]
+        done = restore(tmp_path, URL, f"--at={datetime.fromtimestamp(moment / 1e6, UTC).isoformat()}")
+        assert restored_revision(done.said) == past[-1].revision
+        with running(done.data_dir) as client:
+            assert list(client.history(to_revision=past[-1].revision)) == past
+            check_state(client, past)
+
+
+def test_a_follower_ships_if_the_leader_does_not(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
+    (folder := tmp_path / "shared").mkdir()
+    cluster = make_cluster(2, flags=["--election-timeout=5000"])
+    follower, leader = cluster.members
+    follower.arguments += [f"--backup-url={folder.as_uri()}", "--election-timeout=50000"]
+    follower.arguments.append("--initial-election-tick-advance=false")
+    cluster.start()
+    assert cluster.wait_leader() is leader
+    cluster.kv().Put(PutRequest(key=b"k"), timeout=30)
+    wait_for(lambda: restorable(folder), "the follower has stepped in")
+    assert "the leader does not ship the log" in follower.log()
+    assert restore(tmp_path, folder).keys() == ["k"]
+
+
+def test_a_forced_cluster_at_new_addresses(make_cluster: Callable[..., Cluster]) -> None:
+    old = make_cluster(3)
+    old.start()
+    survivor, ids = old.members[0], {member.member_id for member in old.members}
+    header = old.kv(survivor).Put(PutRequest(key=b"k", value=b"v"), timeout=30).header
+    for member in old.members:
+        member.kill()
+    new = make_cluster(1, flags=["--force-new-cluster"])
+    new.move_data(new.members[0], survivor.data_dir)
+    new.start()
+    new.members[0].stop()
+    new.members[0].arguments.remove("--force-new-cluster")
+    new.start()
+    added = new.add_member()
+    added.start()
+    added.wait_ready()
+    with SyncClient(added.client_url, timeout=30) as client:
+        found = client.get("k")
+        assert (found.kvs[0].value, found.header.cluster_id) == (b"v", header.cluster_id)
+        members = client.member_list().members
+    assert {member.id for member in members} & ids == {header.member_id}
+    assert {url for member in members for url in member.peer_urls} == {member.peer_url for member in new.members}
