@@ -147,6 +147,10 @@ bench-backlog: $(DEV_READY) ## what a million waiting tasks cost puts and claims
 bench-keeping: $(DEV_READY) ## what a long history and 10,000 idle subscriptions cost puts (ARGS="--quick")
 	$(BIN)/python -m bench.keeping $(ARGS)
 
+.PHONY: bench-shipping
+bench-shipping: $(DEV_READY) ## what shipping the log costs put-50 (ARGS="--every-member")
+	$(BIN)/python -m bench.shipping $(ARGS)
+
 .PHONY: bench-relays
 bench-relays: $(DEV_READY) ## what --relays takes off the leader, by the CPU time of each process
 	$(BIN)/python -m bench.relays

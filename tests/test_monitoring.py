@@ -48,6 +48,7 @@ WRONG = {
     "KvstoreBackupFailed": {"tasks.*dead": "1"},
     "KvstoreSubscriptionGap": {"subscription_gaps": "0+1"},
     "KvstoreSubscriptionHoldsHistory": {"history_unread_bytes": "1500000000"},
+    "KvstoreLogShippingLags": {"shipping_lag.*m1": "600"},
     "KvstoreClockSkew": {"clock_skew.*m1": "-5"},
     "KvstoreTimeAhead": {"time_ahead": "86400"},
     "KvstoreFilesRunOut": {"open_fds": "1000000"},

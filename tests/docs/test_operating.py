@@ -43,7 +43,10 @@ def test_the_pages_build_and_repair_a_cluster(tmp_path: Path) -> None:
         change_members(site)
         lose_the_majority(site)
         repair(site)
-    assert site.pasted == {block for block in page_blocks() if not block.startswith("security#")} - NOT_RUN
+    assert (
+        site.pasted
+        == {block for block in page_blocks() if not block.startswith(("security#", "disaster-recovery#"))} - NOT_RUN
+    )
 
 
 def deploy(site: Machines) -> None:

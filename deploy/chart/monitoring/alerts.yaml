@@ -154,6 +154,15 @@ groups:
           action: "Find it with `kvctl subscription list`, then start its consumers, delete it, or raise `kvctl history retention --unread-size`."
           runbook: docs/operations/monitoring.md#subscriptions-that-fall-behind
 
+      - alert: KvstoreLogShippingLags
+        expr: kvstore_log_shipping_lag_seconds{job=~"kvstore.*"} > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The log that {{ $labels.instance }} of {{ $labels.job }} ships lacks the writes of the last {{ $value | humanizeDuration }}, so a restore would lose them"
+          action: "Find the cause in the members' logs under `could not ship the log`. Check the backup store, its credentials and its free space."
+          runbook: docs/operations/disaster-recovery.md#ship-the-log
+
       - alert: KvstoreClockSkew
         expr: abs(kvstore_clock_skew_seconds{job=~"kvstore.*"}) > 1
         for: 10m
