@@ -4,29 +4,38 @@ Every call is idempotent and is retried until its deadline: the cluster deduplic
 token.
 """
 
-import asyncio
 import secrets
 import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, final
+from typing import Any, final
 
 from kvstore.client.calls import Calls
+from kvstore.client.completions import CompletionBatcher
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.endpoints import EndpointPool
-from kvstore.client.errors import PreconditionFailed, Unavailable, Unimplemented, from_status
+from kvstore.client.errors import PreconditionFailed, Unimplemented
 from kvstore.client.task_groups import PART_TASKS, submit_in_parts
 from kvstore.client.types import TxnResult
 from kvstore.client.work import WorkStream
-from kvstore.errors import APPLIED, Code
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.pb.tasks_pb2 import Task, TaskState
 
-COMPLETIONS_MAX: Final = 100  # in one request
-COMPLETION_BYTES_MAX: Final = 8 << 10  # a larger completion is sent in its own request
+__all__ = [
+    "Completed",
+    "QueueInfo",
+    "ScheduleInfo",
+    "Submitted",
+    "SubscriptionInfo",
+    "TaskCalls",
+    "TaskInfo",
+    "WorkStream",
+    "new_id",
+    "state_name",
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,7 +218,7 @@ class TaskCalls:
         self._read = calls.read
         self._write = calls.repeat
         self._pool = pool
-        self._completions = _CompletionBatcher(calls)
+        self._completions = CompletionBatcher(calls)
 
     async def submit(
         self, tasks: Sequence[Task], txn: TxnRequest | None = None, *, timeout: float | None = None
@@ -450,73 +459,3 @@ class TaskCalls:
             losing the worker does not count against its tasks, unless one of them is to blame.
         """
         return WorkStream(self._pool, worker, queues, capacity, reports_starts=reports_starts)
-
-
-@final
-class _CompletionBatcher:
-    """Sends the completions of one event loop iteration in a single request."""
-
-    def __init__(self, calls: Calls) -> None:
-        self._write = calls.repeat
-        self._waiting: list[_Completion] = []
-        self._sending: set[asyncio.Task[None]] = set()  # the loop keeps only weak references to tasks
-
-    async def complete(self, request: pb.TaskCompleteRequest, timeout: float | None) -> pb.TaskCompleteResponse:
-        if timeout is not None or request.ByteSize() > COMPLETION_BYTES_MAX:
-            return await self._write(lambda e: e.tasks.Complete, request, timeout)
-        loop = asyncio.get_running_loop()
-        if not self._waiting:
-            loop.call_soon(self._flush)
-        one = _Completion(request, loop.create_future())
-        self._waiting.append(one)
-        return await one.future
-
-    def _flush(self) -> None:
-        waiting, self._waiting = self._waiting, []
-        for at in range(0, len(waiting), COMPLETIONS_MAX):
-            task = asyncio.create_task(self._send_batch(waiting[at : at + COMPLETIONS_MAX]))
-            self._sending.add(task)
-            task.add_done_callback(self._sending.discard)
-
-    async def _send_batch(self, batch: "list[_Completion]") -> None:
-        if len(batch) == 1:
-            await self._send_one(batch[0])
-            return
-        request = pb.TaskCompleteManyRequest(attempts=[one.request for one in batch])
-        try:
-            response = await self._write(lambda e: e.tasks.CompleteMany, request, None)
-        except Unavailable as error:
-            for one in batch:
-                one.fail(type(error)(error.message, error.code, outcome_unknown=error.outcome_unknown))
-        except Exception:  # one request is malformed, or the member predates CompleteMany
-            await asyncio.gather(*[self._send_one(one) for one in batch])
-        else:
-            refused = []
-            for one, found in zip(batch, response.attempts, strict=True):
-                if found.error.startswith(APPLIED):  # resending would run its transaction again
-                    one.fail(from_status(Code(found.code), found.error, mutation=True))
-                elif found.code:
-                    refused.append(one)  # a retry or a new login may fix it
-                else:
-                    one.succeed(found.response)
-            await asyncio.gather(*[self._send_one(one) for one in refused])
-
-    async def _send_one(self, one: "_Completion") -> None:
-        try:
-            one.succeed(await self._write(lambda e: e.tasks.Complete, one.request, None))
-        except Exception as error:  # re-raised in the caller
-            one.fail(error)
-
-
-@dataclass(frozen=True, slots=True)
-class _Completion:
-    request: pb.TaskCompleteRequest
-    future: "asyncio.Future[pb.TaskCompleteResponse]"
-
-    def succeed(self, response: pb.TaskCompleteResponse) -> None:
-        if not self.future.done():  # the caller is still waiting
-            self.future.set_result(response)
-
-    def fail(self, error: Exception) -> None:
-        if not self.future.done():
-            self.future.set_exception(error)

@@ -4,17 +4,15 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, Unpack
+from typing import Any, Final, ParamSpec, Unpack
 
 from kvstore.client import txn
 from kvstore.client.blocking import loop_thread
 from kvstore.client.types import Bytes, to_bytes
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, TxnRequest
 from kvstore.pb.tasks_pb2 import Task
+from kvstore.tasks.connections import Connected
 from kvstore.tasks.function import BY_KEYWORD, TaskFunction, given_function
-
-if TYPE_CHECKING:
-    from kvstore.tasks.app import App
 
 P = ParamSpec("P")
 
@@ -83,7 +81,7 @@ class Attempt(Change):
         results: Sequence[Any] = (),
         token: int = 0,
         *,
-        app: "App | None" = None,
+        app: Connected | None = None,
     ) -> None:
         super().__init__()
         self.results = results  # in the final task of a group, the results of the other tasks

@@ -4,9 +4,18 @@ import asyncio
 import os
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, final
+from typing import Any, Protocol, final
 
 from kvstore.client.client import Client
+
+
+class Connected(Protocol):
+    """What handles and attempts need from their `App`."""
+
+    @property
+    def client(self) -> Client: ...
+
+    def decode_result(self, name: str, data: bytes) -> Any: ...
 
 
 @final

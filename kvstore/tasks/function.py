@@ -1,11 +1,10 @@
 """Task functions, and the tasks that call them."""
 
 import inspect
-import json
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from functools import cache, update_wrapper
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, Unpack
+from typing import Any, Final, Generic, ParamSpec, TypeVar, Unpack
 
 from kvstore.client.durations import InvalidOption
 from kvstore.client.tasks import new_id
@@ -13,9 +12,6 @@ from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.options import TaskOptions as TaskOptions  # noqa: PLC0414 -- programs import it from here
 from kvstore.tasks.options import task_template
 from kvstore.tasks.signature import Signature, dump_arguments
-
-if TYPE_CHECKING:
-    from kvstore.tasks.app import App
 
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
@@ -34,7 +30,7 @@ class TaskFunction(Generic[P, R]):
         options: TaskOptions,
         isolated: bool = False,
         in_process: bool = False,
-        app: "App | None" = None,
+        app: Any = None,
     ) -> None:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise InvalidOption(f"the task {name} is a generator, so calling it would not run it")
@@ -42,7 +38,7 @@ class TaskFunction(Generic[P, R]):
         self.function = function
         self.name = name
         self.isolated = isolated or in_process
-        self.app = app  # the app that registered the function
+        self.app = app  # the `App` that registered the function, or None
         self._options = options
         self._template = task_template(name, options)
         # Annotations may name classes that are defined after the function, so they are evaluated on first use.
@@ -96,15 +92,6 @@ def make_task(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options
     task = task_template(name, options)
     task.id, task.payload = task.id or new_id(), dump_arguments(name, args, kwargs)
     return task
-
-
-def arguments(payload: bytes) -> tuple[list[Any], dict[str, Any]]:
-    args, kwargs = json.loads(payload or b"[[], {}]")
-    return args, kwargs
-
-
-def encode_result(name: str, result: object) -> bytes:
-    return Signature(name, lambda: None).encode_result(result)
 
 
 def given(name: str, value: Any, kwargs: Any) -> Any:

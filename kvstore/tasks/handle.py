@@ -4,7 +4,7 @@ import asyncio
 import json
 from collections.abc import Callable
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, final
+from typing import Any, Final, Generic, TypeVar, cast, final
 
 import structlog
 
@@ -13,10 +13,8 @@ from kvstore.client.durations import Duration, duration_ms
 from kvstore.client.errors import ClientError, NotFound, Unavailable
 from kvstore.client.tasks import TaskInfo
 from kvstore.errors import Code
+from kvstore.tasks.connections import Connected
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
-
-if TYPE_CHECKING:
-    from kvstore.tasks.app import App
 
 R = TypeVar("R")
 
@@ -33,7 +31,7 @@ _TRANSIENT: Final = (Code.RESOURCE_EXHAUSTED, Code.CANCELLED)
 class Handle(Generic[R]):
     """A reference to a submitted task. One that an `App` returned works on any event loop."""
 
-    def __init__(self, client: "Client | App", id_: str, decode: Callable[[bytes], Any] | None = None) -> None:
+    def __init__(self, client: Client | Connected, id_: str, decode: Callable[[bytes], Any] | None = None) -> None:
         self._source = client
         self._decode = decode
         self.id = id_

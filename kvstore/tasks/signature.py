@@ -5,11 +5,16 @@ import json
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from inspect import Parameter
-from typing import Any, final
+from typing import Any, Final, final
 
 from kvstore.client.durations import InvalidOption
 from kvstore.tasks import codec
+
+SHAPES_MAX: Final = 64  # remembered combinations of a number of arguments and keywords
+
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
 
 
 @final
@@ -20,17 +25,19 @@ class Signature:
         self._name = name
         # A decorator may supply arguments itself, so only the outermost function says which calls are possible.
         self._called = _signature(function, follow_wrapped=False)
+        self._check_call = lru_cache(SHAPES_MAX)(self._bind)  # binding takes longer than encoding a small call
         self._declared = _signature(function, follow_wrapped=True)
         inner = inspect.unwrap(function)
         namespace = getattr(getattr(inner, "func", inner), "__globals__", {})  # `func` is that of a partial
         self._hints = {one.name: _hint(one.annotation, namespace) for one in self._declared.parameters.values()}
         self._is_plain = all(map(codec.is_plain, self._hints.values()))
         self._result = _hint(self._declared.return_annotation, namespace)
+        self._is_result_plain = codec.is_plain(self._result)
 
     def encode_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
         """Return the payload of a call. Raises `InvalidOption` if a worker could not make that call."""
         try:
-            self._called.bind(*args, **kwargs)
+            self._check_call(len(args), *kwargs)
         except TypeError as error:
             problem = f"the arguments do not fit the task {self._name}: {error}"
             if self._called.parameters:
@@ -43,6 +50,9 @@ class Signature:
         self.decode_arguments(payload)
         return payload
 
+    def _bind(self, positional: int, *keywords: str) -> None:
+        self._called.bind(*range(positional), **dict.fromkeys(keywords))
+
     def decode_arguments(self, payload: bytes) -> tuple[list[Any], dict[str, Any]]:
         args, kwargs = json.loads(payload or b"[[], {}]")
         return (args, kwargs) if self._is_plain else self._convert(codec.decode, args, kwargs)
@@ -52,9 +62,10 @@ class Signature:
         if result is None:
             return b""
         what = f"the result of the task {self._name}"
+        if self._is_result_plain:
+            return _dump(what, result)
         data = _dump(what, _converted(codec.encode, what, result, self._result))
-        if not codec.is_plain(self._result):
-            self.decode_result(data)
+        self.decode_result(data)
         return data
 
     def decode_result(self, data: bytes) -> Any:
@@ -92,7 +103,7 @@ def dump_arguments(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) ->
 
 def _dump(what: str, data: object) -> bytes:
     try:
-        return json.dumps(data, separators=(",", ":")).encode()
+        return _ENCODER.encode(data).encode()
     except (TypeError, ValueError) as error:
         raise InvalidOption(
             f"{what} must be JSON-serializable, or of a supported type that the function's annotation names: {error}"

@@ -13,7 +13,7 @@ from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import GroupPart, Task, TaskCancelRequest, TaskCommand, TaskSubmitRequest, TaskSubmitResponse
 from kvstore.services.queues.checks import check_early, check_submit
 from kvstore.state.queues.reads import list_tasks
-from kvstore.state.queues.staging import IDLE_SECONDS, PART_LOST
+from kvstore.state.queues.staging import IDLE_SECONDS, PART_LOST, submit_part
 from kvstore.state.queues.submission import GROUP_TAKEN
 from tests.kvstore.state.test_tasks import Cluster, group, put
 
@@ -47,8 +47,8 @@ def rows(cluster: Cluster) -> set[bytes]:
     return {row[1:2] for row, _ in cluster.state.store.scan(schema.TASK, schema.after(schema.TASK)).rest()}
 
 
-async def send(cluster: Cluster, offset: int, wanted: list[Task] = GROUP, token: str = "t") -> TaskSubmitResponse:
-    request = TaskSubmitRequest(tasks=wanted[offset : offset + 2], part=GroupPart(group=token, offset=offset))
+async def send(cluster: Cluster, offset: int) -> TaskSubmitResponse:
+    request = TaskSubmitRequest(tasks=GROUP[offset : offset + 2], part=GroupPart(group="t", offset=offset))
     check_submit(128, request)
     result = await cluster.ask(submit=request)
     if isinstance(result, KvError):
@@ -121,6 +121,13 @@ async def test_the_parts_of_an_abandoned_group_count_for_the_quota_until_they_ar
         with pytest.raises(KvError, match=PART_LOST.message):
             await send(cluster, 4)
     assert (rows(cluster), cluster.state.store.task_bytes) == ({b"n"}, 0)
+
+
+async def test_a_user_cannot_add_to_the_staged_group_of_another(cluster: Cluster) -> None:
+    await send(cluster, 0)
+    rest = TaskSubmitRequest(tasks=GROUP[2:], part=GroupPart(group="t", offset=2))
+    assert submit_part(cluster.state.applier.tasks.lifecycle, rest, "eve", True, 0) is None
+    assert stored(cluster) == ""
 
 
 async def test_a_group_whose_id_is_known_adds_nothing(cluster: Cluster) -> None:

@@ -1,0 +1,83 @@
+"""Batches the completions of attempts, so that a busy worker needs few requests."""
+
+import asyncio
+from dataclasses import dataclass
+from typing import Final, final
+
+from kvstore.client.calls import Calls
+from kvstore.client.errors import Unavailable, from_status
+from kvstore.errors import APPLIED, Code
+from kvstore.pb import tasks_pb2 as pb
+
+COMPLETIONS_MAX: Final = 100  # in one request
+COMPLETION_BYTES_MAX: Final = 8 << 10  # a larger completion is sent in its own request
+
+
+@final
+class CompletionBatcher:
+    """Sends the completions of one event loop iteration in a single request."""
+
+    def __init__(self, calls: Calls) -> None:
+        self._write = calls.repeat
+        self._waiting: list[_Completion] = []
+        self._sending: set[asyncio.Task[None]] = set()  # the loop keeps only weak references to tasks
+
+    async def complete(self, request: pb.TaskCompleteRequest, timeout: float | None) -> pb.TaskCompleteResponse:
+        if timeout is not None or request.ByteSize() > COMPLETION_BYTES_MAX:
+            return await self._write(lambda e: e.tasks.Complete, request, timeout)
+        loop = asyncio.get_running_loop()
+        if not self._waiting:
+            loop.call_soon(self._flush)
+        one = _Completion(request, loop.create_future())
+        self._waiting.append(one)
+        return await one.future
+
+    def _flush(self) -> None:
+        waiting, self._waiting = self._waiting, []
+        for at in range(0, len(waiting), COMPLETIONS_MAX):
+            task = asyncio.create_task(self._send_batch(waiting[at : at + COMPLETIONS_MAX]))
+            self._sending.add(task)
+            task.add_done_callback(self._sending.discard)
+
+    async def _send_batch(self, batch: "list[_Completion]") -> None:
+        if len(batch) == 1:
+            await self._send_one(batch[0])
+            return
+        request = pb.TaskCompleteManyRequest(attempts=[one.request for one in batch])
+        try:
+            response = await self._write(lambda e: e.tasks.CompleteMany, request, None)
+        except Unavailable as error:
+            for one in batch:
+                one.fail(type(error)(error.message, error.code, outcome_unknown=error.outcome_unknown))
+        except Exception:  # one request is malformed, or the member predates CompleteMany
+            await asyncio.gather(*[self._send_one(one) for one in batch])
+        else:
+            refused = []
+            for one, found in zip(batch, response.attempts, strict=True):
+                if found.error.startswith(APPLIED):  # resending would run its transaction again
+                    one.fail(from_status(Code(found.code), found.error, mutation=True))
+                elif found.code:
+                    refused.append(one)  # a retry or a new login may fix it
+                else:
+                    one.succeed(found.response)
+            await asyncio.gather(*[self._send_one(one) for one in refused])
+
+    async def _send_one(self, one: "_Completion") -> None:
+        try:
+            one.succeed(await self._write(lambda e: e.tasks.Complete, one.request, None))
+        except Exception as error:  # re-raised in the caller
+            one.fail(error)
+
+
+@dataclass(frozen=True, slots=True)
+class _Completion:
+    request: pb.TaskCompleteRequest
+    future: "asyncio.Future[pb.TaskCompleteResponse]"
+
+    def succeed(self, response: pb.TaskCompleteResponse) -> None:
+        if not self.future.done():  # the caller is still waiting
+            self.future.set_result(response)
+
+    def fail(self, error: Exception) -> None:
+        if not self.future.done():
+            self.future.set_exception(error)
