@@ -1,7 +1,7 @@
 """Programs written for earlier versions keep working: every name in public_names.txt still exists."""
 
 import inspect
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import pytest
 
@@ -28,8 +28,9 @@ def takes(now: str, before: str) -> bool:
     by_name = {one.name: one.name for one in parameters if one.kind is one.KEYWORD_ONLY}
     every = dict.fromkeys(by_position) | by_name
     try:
-        _signature(now).bind(**{one.name: 0 for one in parameters if one.name in every and one.default is one.empty})
-        _signature(now).bind(**every)
+        # These are real calls: Python 3.11's `bind` wrongly rejects a keyword named like a positional-only parameter.
+        _function(now)(**{one.name: 0 for one in parameters if one.name in every and one.default is one.empty})
+        _function(now)(**every)
         given = _signature(now).bind(*by_position, **by_name).arguments
     except TypeError:
         return False
@@ -37,8 +38,12 @@ def takes(now: str, before: str) -> bool:
 
 
 def _signature(parameters: str) -> inspect.Signature:
+    return inspect.signature(_function(parameters))
+
+
+def _function(parameters: str) -> Callable[..., int]:
     """Parse the text that follows the opening parenthesis in a recorded line."""
-    return inspect.signature(eval(f"lambda {parameters.removesuffix(')')}: 0"))
+    return eval(f"lambda {parameters.removesuffix(')')}: 0")
 
 
 @pytest.mark.parametrize("is_served", [False, True], ids=["in the code", "over HTTP"])
