@@ -132,7 +132,7 @@ class Decoder:
     def __init__(self, file: IO[bytes], name: str, kind: str, key: bytes | None = None) -> None:
         """Read the header. `name` is the file's name in error messages."""
         self.name = name
-        self._file = file
+        self.file = file
         self._key = key
         first_line = file.readline(64)
         found = _FIRST_LINE.fullmatch(first_line)
@@ -166,7 +166,7 @@ class Decoder:
         """Yield the body as it is stored. This checks all checksums, and needs no key."""
         while data := self.next_block():
             yield data
-        if self._file.read(1):
+        if self.file.read(1):
             raise self.corrupt(f"it goes on after its end at byte {self.offset}")
 
     @property
@@ -199,7 +199,7 @@ class Decoder:
         return data
 
     def _read(self, size: int) -> bytes:
-        data = self._file.read(size)
+        data = self.file.read(size)
         self.offset += len(data)
         if len(data) < size:
             raise BackupError(f"{self.name} is truncated after {self.offset} bytes; copy it again, or use another file")
@@ -211,22 +211,22 @@ class Recoder:
     """Checks an unencrypted file that arrives in the parts that `encode` yields, and encrypts it if there is a key."""
 
     def __init__(self, first_part: bytes, name: str, kind: str, key: bytes | None) -> None:
-        self._part = io.BytesIO(first_part)
-        self._decoder = Decoder(self._part, name, kind)
-        self._encoder = Encoder(kind, self._decoder.header, key)
+        self._decoder = Decoder(io.BytesIO(first_part), name, kind)
         self.header = self._decoder.header
-        self.start = self._encoder.start
+        self._encoder = None if key is None else Encoder(kind, self.header, key)
+        self.start = first_part if self._encoder is None else self._encoder.start
         self.is_complete = False
 
     def add(self, part: bytes) -> Iterator[bytes]:
         """Yield what the new file has for the next part. Raises BackupError."""
-        self._part.seek(0)
-        self._part.truncate(self._part.write(part))
-        self._part.seek(0)
-        while self._part.tell() < len(part):
+        file = self._decoder.file = io.BytesIO(part)
+        while file.tell() < len(part):
             data = self._decoder.next_block()
             self.is_complete = not data
-            yield self._encoder.add(data) if data else self._encoder.finish()
+            if self._encoder is not None:
+                yield self._encoder.add(data) if data else self._encoder.finish()
+        if self._encoder is None:
+            yield part
 
 
 @final

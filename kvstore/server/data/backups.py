@@ -10,6 +10,7 @@ import shutil
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final, final
 
@@ -115,9 +116,15 @@ class Backups:
         """Yield an unencrypted backup in parts, with the bytes of the store that remain after each. Raises KvError."""
         try:
             async with self.checkpoint() as checkpoint:
-                parts = checkpoint.encoded(None)
-                while (part := await in_thread(lambda: next(parts, None))) is not None:
-                    yield part, checkpoint.remaining
+                read = partial(asyncio.get_running_loop().run_in_executor, None, next, checkpoint.encoded(None), None)
+                reading = read()
+                try:
+                    while (part := await reading) is not None:
+                        remaining = checkpoint.remaining
+                        reading = read()  # the next part is made while this one is sent
+                        yield part, remaining
+                finally:
+                    reading.cancel()  # its thread only reads, so it may outlive the checkpoint
         except BackupError as error:
             raise KvError(Code.ABORTED, f"kvstore: {error}") from error
 

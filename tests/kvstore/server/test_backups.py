@@ -133,7 +133,7 @@ async def test_a_stalled_reader_does_not_hold_the_disk(
         assert checkpoints(member) == []
         assert [remaining async for _, remaining in stream()][-1] == 0
         with pytest.raises(KvError, match=f"abandoned.*{cause}"):
-            await anext(first)
+            _ = [part async for part in first]
 
 
 async def test_the_last_member_can_be_backed_up_and_says_so(
