@@ -118,6 +118,8 @@ async def test_a_stalled_reader_does_not_hold_the_disk(
     member: LiveMember, monkeypatch: pytest.MonkeyPatch, cause: str
 ) -> None:
     monkeypatch.setattr(backups, "CHECK_SECONDS", 0.01)
+    async with Client(member.url) as client:
+        await client.put("more than the part that is read ahead", os.urandom(1_400_000))
     stream = member.server.backups.stream
     async with aclosing(stream()) as first, aclosing(stream()) as second:
         await anext(first), await anext(second)
