@@ -1798,6 +1798,7 @@ class TasksDue(_message.Message):
     TOKENS_FIELD_NUMBER: _builtins.int
     QUEUES_FIELD_NUMBER: _builtins.int
     NEXT_FIELD_NUMBER: _builtins.int
+    EARLY_FIELD_NUMBER: _builtins.int
     IS_FULL_FIELD_NUMBER: _builtins.int
     is_full: _builtins.bool
     """the NOSPACE alarm is active, so schedules skip their runs"""
@@ -1817,6 +1818,10 @@ class TasksDue(_message.Message):
     def next(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """by schedule: its time after the one that is due; apply knows no calendar"""
 
+    @_builtins.property
+    def early(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """timers of finished tasks, to fire before their time because the quota is nearly reached"""
+
     def __init__(
         self,
         *,
@@ -1824,11 +1829,12 @@ class TasksDue(_message.Message):
         tokens: _abc.Iterable[_builtins.int] | None = ...,
         queues: _abc.Iterable[_builtins.str] | None = ...,
         next: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        early: _abc.Iterable[_builtins.bytes] | None = ...,
         is_full: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_full", b"is_full", "next", b"next", "queues", b"queues", "timers", b"timers", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["early", b"early", "is_full", b"is_full", "next", b"next", "queues", b"queues", "timers", b"timers", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

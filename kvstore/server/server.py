@@ -49,6 +49,7 @@ from kvstore.server.maintenance.defragment import Defragmenter
 from kvstore.server.maintenance.erasure import Eraser
 from kvstore.server.maintenance.history_retention import HistoryPruner
 from kvstore.server.maintenance.quota import Quota
+from kvstore.server.maintenance.reclaim import Reclaimer
 from kvstore.server.members.admission import Admission
 from kvstore.server.members.autopilot_loop import AutopilotLoop
 from kvstore.server.members.clocks import Clocks
@@ -352,6 +353,7 @@ class KvServer:
         self._spawn(self.history.run())
         self._spawn(self.eraser.run_rows(self.hub))
         self._spawn(self.eraser.run_files(self.compactor, self.shipper))
+        self._spawn(Reclaimer(self, self.quota).run())
         compacts = auto_compaction.policy(self.config, self.now())
         if compacts is not None:
             self._spawn(auto_compaction.run(self, compacts))

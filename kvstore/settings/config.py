@@ -113,6 +113,7 @@ class ServerConfig:
     watch_progress_notify_interval: float = PROGRESS_SECONDS
     auto_compaction_mode: str = "periodic"
     auto_compaction_retention: float = 0.0  # seconds (periodic) or revisions; 0: off
+    auto_compaction_at_quota: bool = True
     lease_checkpoint: bool = False
     backup_dir: Path | None = None
     backup_url: str = ""
@@ -420,6 +421,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         lease_checkpoint=values.boolean("experimental-enable-lease-checkpoint"),
         auto_compaction_mode=values.text("auto-compaction-mode"),
         auto_compaction_retention=_retention(values),
+        auto_compaction_at_quota=values.boolean("auto-compaction-at-quota"),
         watch_progress_notify_interval=max(values.seconds("watch-progress-notify-interval") or PROGRESS_SECONDS, 0.1),
         measure_calls=values.text("metrics") == "extensive",
         tracing=_tracing(values, name),

@@ -430,6 +430,14 @@ _SERVED: Final = [
         LIMITS,
     ),
     Setting(
+        "auto-compaction-at-quota",
+        "bool",
+        "true",
+        "When the store reaches 80 % of its quota, compact it, and delete successful tasks early if that is not enough. "
+        "Off by default in `kvstore-etcd`.",
+        LIMITS,
+    ),
+    Setting(
         "watch-progress-notify-interval",
         "duration",
         "10m",

@@ -4,7 +4,8 @@
     revision   every five minutes compacts to the newest revision minus the number to keep
 
 Both policies are told the time and the revision. All members take samples, so that a new leader has them too. Only the
-leader proposes, and what it proposes is an ordinary compaction. It is off by default.
+leader proposes, and what it proposes is an ordinary compaction. It is off by default; reclaim.py compacts when
+the quota requires it.
 """
 
 import asyncio

@@ -1,15 +1,17 @@
 """This member's space quota. When its store is full, it raises the NOSPACE alarm, which all members obey.
 
-What counts is the size of the tasks, and that of the keys as mvcc/live.py defines it.
+What counts is the size of the tasks, and that of the keys as mvcc/live.py defines it. Old revisions that this member is
+about to compact by itself (reclaim.py) do not count.
 
-The quota is a setting and may differ between members, so apply does not use it. Apply
-refuses writes because of the alarm, which goes through the log (state/alarms.py). Requests are also refused here,
-before they are proposed, so that they fail early and the alarm is already active when the first client sees the error.
+The quota is a setting and may differ between members, so apply does not use it. Apply refuses writes because of the
+alarm, which goes through the log (state/alarms.py). Requests are also refused here, before they are proposed, so that
+they fail early and the alarm is already active when the first client sees the error.
 
 Services read one attribute for each list of calls: `tight` is true when a single request could exceed the quota. Only
 then do they compute the cost of each request.
 """
 
+import asyncio
 from collections.abc import Callable
 from typing import Final, TypeVar, final
 
@@ -21,6 +23,8 @@ from kvstore.server.replica import Replica
 from kvstore.state.quota import PUT_OVERHEAD
 
 DEFAULT_BYTES: Final = 2 << 30
+HIGH_SHARE: Final = 0.8  # of the quota, from which space is reclaimed
+SLACK_PARTS: Final = 16  # less than this part of the quota is not worth reclaiming
 Message = TypeVar("Message")
 Calls = list[tuple[Call, Message]]
 
@@ -31,19 +35,34 @@ class Quota:
         self._replica = replica
         self._alarms = alarms
         self.flag = replica.config.quota_backend_bytes or DEFAULT_BYTES  # negative: no quota
-        self._used = self._stored_bytes()
+        self.slack = self.flag // SLACK_PARTS
+        self._reclaims = replica.config.auto_compaction_at_quota and self.flag > 0
+        self.high = asyncio.Event()  # set by each batch after which there is space to reclaim
+        self._used = self._counted_bytes()
         self._margin = replica.config.max_request_bytes + PUT_OVERHEAD
         self.tight = self._is_tight()
 
-    def _stored_bytes(self) -> int:
+    @property
+    def stored_bytes(self) -> int:
         return self._replica.store.live.total + self._replica.store.task_bytes
+
+    @property
+    def is_high(self) -> bool:
+        return self._reclaims and self.stored_bytes >= HIGH_SHARE * self.flag
+
+    def _counted_bytes(self) -> int:
+        store = self._replica.store
+        keys = min(store.live.total, store.live.keys + self.slack) if self._reclaims else store.live.total
+        return keys + store.task_bytes
 
     def _is_tight(self) -> bool:
         return 0 < self.flag <= self._used + self._margin
 
     def applied(self) -> None:
         """A batch has become visible."""
-        before, self._used = self._used, self._stored_bytes()
+        before, self._used = self._used, self._counted_bytes()
+        if self.is_high:
+            self.high.set()
         self.tight = self._is_tight()
         # Needed although `admit` exists: clients may write through a member with a larger quota. Only growth raises the
         # alarm, so after an operator has disarmed it, it comes again with the next write and not at once.

@@ -18,7 +18,8 @@ from kvstore.state.queues.clearing import continue_clearing
 from kvstore.state.queues.ids import id_in_queue
 from kvstore.state.queues.lifecycle import Lifecycle
 from kvstore.state.queues.permissions import is_job_queue
-from kvstore.state.queues.reads import ENDS, read_end, read_task
+from kvstore.state.queues.reads import DEAD, ENDS, read_end, read_options, read_task
+from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.timer_rows import (
     CLEAR,
     DELETE,
@@ -78,6 +79,11 @@ def fire(tasks: Lifecycle, found: TasksDue, now: int) -> None:
             _scheduled(tasks, timer, id_, found.next[id_], found.is_full, now)
         elif kind in _BY_NAME:
             _BY_NAME[kind](tasks, id_, now)
+    for timer in found.early if tasks.has_delivery else ():
+        value = tasks.rows.get(timer)
+        if tasks.rows.large_bytes < enough and value is not None and may_expire_early(tasks.rows, value):
+            tasks.rows.drop(timer)
+            _delete_finished(tasks, value[1:].decode(), timer, now)
     for token in found.tokens:
         delivery = tasks.ledger.held.get(token)
         if delivery is not None and 0 < delivery.at <= now:
@@ -86,6 +92,16 @@ def fire(tasks: Lifecycle, found: TasksDue, now: int) -> None:
             tasks.attempt_failed(tasks.ledger.settle(token), f"the attempt took longer than {limit:g} s", now)
     for queue in found.queues:
         tasks.ledger.touch(queue)
+
+
+def may_expire_early(rows: TaskRows, timer_value: bytes) -> bool:
+    """Whether the timer deletes a task that has succeeded and has the default retention."""
+    if not timer_value.startswith(DELETE):
+        return False
+    id_ = timer_value[1:].decode()
+    if rows.get(ENDS + id_.encode()) is None or rows.get(DEAD + id_.encode()) is not None:
+        return False
+    return not read_options(rows, id_).keep_ms
 
 
 def _scheduled(tasks: Lifecycle, timer: bytes, name: str, next_ms: int, is_full: bool, now: int) -> None:

@@ -72,6 +72,7 @@ class FakeServer:
             data_dir=path,
             enable_grpc_reflection=False,
             quota_backend_bytes=quota_backend_bytes,
+            auto_compaction_at_quota=False,
             max_request_bytes=1536 * 1024,
         )
         self.store = MvccStore.open(path)
