@@ -9,7 +9,8 @@ from random import Random
 import pytest
 
 from kvstore.errors import KvError
-from kvstore.pb.command_pb2 import LeaseRevoke
+from kvstore.mvcc import schema
+from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
 from kvstore.pb.tasks_pb2 import FAILED, RUNNING, WAITING, Task
 from kvstore.services.queues.checks import fill_in
 from kvstore.state.queues.reads import list_tasks
@@ -53,12 +54,18 @@ def steps(cluster: Cluster, rng):  # noqa: F811
         yield lambda: cluster.complete(held, tasks=some_tasks(rng)[1:], result=b"r" * rng.choice([0, 9000]))
         yield lambda: cluster.fail(held, is_final=rng.random() < 0.5, is_released=rng.random() < 0.2)
         yield lambda: cluster.state.apply(ack(held))
+        yield lambda: cluster.fail(held, is_released=rng.random() < 0.5, delay_ms=rng.choice([0, 1500]))
+        yield lambda: cluster.ask(work={"starting": [held.number], "is_beat": True})
+    timers = [row[1:] for row, _ in cluster.state.store.scan(b"qt", b"qu").rows(5)]
+    yield lambda: cluster.ask(due={"early": timers})
+    yield lambda: cluster.ask(work={"worker": WORKER, "queues": ["q", MAIL], "capacity": 3, "reports_starts": True})
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("WILD", "4"))))
 async def test_the_counts_stay_right(cluster: Cluster, seed):  # noqa: F811
     rng = Random(seed)
     await feed_of_two(cluster)
+    await cluster.state.apply(FeatureLevel(level=seed % 2 * schema.LEVEL_NEWEST))
     for _ in range(2000):
         await rng.choice(list(steps(cluster, rng)))()
         states = [one.state for one in list_tasks(cluster.state.store, "", 10)]

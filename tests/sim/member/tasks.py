@@ -201,11 +201,15 @@ class Crew:
                     "/kvstore.v1.Tasks/Work", {}, lambda messages: running.extend(self._take(lease, messages))
                 )
                 hello = pb.TaskWorkRequest(worker=lease, queues=_QUEUES, capacity=rng.between(1, 3))
+                hello.reports_starts = lease % 2 == 1
                 stream.write(hello.SerializeToString())
                 until = world.loop.now + int(rng.between(1, 4) * SECOND)
                 while world.loop.now < until and not stream.ended.done() and not self._is_over:
                     if await keep_alive(world, log, rng.choice(world.members)) == 0:
                         break
+                    if hello.reports_starts and not stream.ended.done():
+                        tokens = [token for token, holder in self._holders.items() if holder == lease]
+                        stream.write(pb.TaskWorkRequest(starting=tokens[-3:], is_beat=True).SerializeToString())
                     await asyncio.sleep(TTL / 5)
                 stream.cancel()
                 if log.alive and log.alive[-1][2] == 0:
