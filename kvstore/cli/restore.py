@@ -69,10 +69,6 @@ def restore(
         int | None,
         typer.Option(min=1, metavar="N", help="Leave out log entry N and all later ones."),
     ] = None,
-    keep_uncommitted: Annotated[
-        bool,
-        typer.Option("--keep-uncommitted", help="Also restore the entries that a member did not know to be committed."),
-    ] = False,
     key_file: Annotated[
         Path | None,
         typer.Option(metavar="FILE", envvar="KVSTORE_BACKUP_KEY_FILE", help="The key of an encrypted source."),
@@ -116,14 +112,13 @@ def restore(
         for option, is_given, kinds in (
             ("--at", at is not None and at.strip().lower() != "latest", ["shipped log"]),
             ("--before-index", before_index is not None, ["shipped log", "data directory"]),
-            ("--keep-uncommitted", keep_uncommitted, ["data directory"]),
         ):
             if is_given and kind not in kinds:
                 _fail(f"{option} needs a {' or a '.join(kinds)}, but {path} is a {kind}", _USAGE_ERROR)
         if kind == "snapshot":
             made, notes = _from_snapshot(config, path, skip_hash_check, bump_revision), list[str]()
         else:
-            made, notes = _from_store(config, path, kind, target, key_file, keep_uncommitted, bump_revision)
+            made, notes = _from_store(config, path, kind, target, key_file, bump_revision)
     except OSError as error:
         _fail(f"{path}: {error.strerror or error}", _FAILED)
     except (BackupError, RestoreError) as error:
@@ -149,8 +144,9 @@ def _kind_of(path: str) -> _Kind:
     """Raises BackupError."""
     from kvstore.server.recovery.point_in_time import has_log
     from kvstore.server.recovery.rescue import is_data_directory
+    from kvstore.server.recovery.timeline import bucket_at
 
-    folder = bucket.Bucket(path).folder
+    folder = bucket_at(path).folder
     if folder is not None and folder.is_dir():
         if is_data_directory(folder):
             return "data directory"
@@ -184,13 +180,7 @@ def _from_snapshot(config: ServerConfig, path: str, skip_hash_check: bool, bump:
 
 
 def _from_store(
-    config: ServerConfig,
-    path: str,
-    kind: _Kind,
-    target: "Target",
-    key_file: Path | None,
-    keep_uncommitted: bool,
-    bump: int,
+    config: ServerConfig, path: str, kind: _Kind, target: "Target", key_file: Path | None, bump: int
 ) -> "tuple[Restored, list[str]]":
     from kvstore.server.recovery.new_cluster import Meter, backup_source, restore_from
     from kvstore.server.recovery.point_in_time import log_source
@@ -201,7 +191,7 @@ def _from_store(
     with Progress("restore", None, in_bytes=True) as progress:
         meter = Meter(progress.begin, progress.advance)
         if kind == "data directory":
-            source = directory_source(Path(path), meter, target.before_index, keep_uncommitted=keep_uncommitted)
+            source = directory_source(Path(path.removeprefix("file://")), meter, target.before_index)
         elif kind == "shipped log":
             source = log_source(path, target, read_key(key_file), meter)
         else:

@@ -17,6 +17,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
+import grpc
 import pytest
 
 from kvstore.backup.bucket import Bucket
@@ -229,6 +230,7 @@ def test_all_disks_are_lost(
             check_state(client, past)
 
 
+@pytest.mark.long
 def test_a_follower_ships_if_the_leader_does_not(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
     (folder := tmp_path / "shared").mkdir()
     cluster = make_cluster(2, flags=["--election-timeout=5000"])
@@ -243,21 +245,28 @@ def test_a_follower_ships_if_the_leader_does_not(make_cluster: Callable[..., Clu
     assert restore(tmp_path, folder).keys() == ["k"]
 
 
-def test_a_forced_cluster_at_new_addresses(make_cluster: Callable[..., Cluster]) -> None:
+def test_a_forced_cluster_at_new_addresses(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
     old = make_cluster(3)
     old.start()
-    survivor, ids = old.members[0], {member.member_id for member in old.members}
+    survivor, ids = old.wait_leader(), {member.member_id for member in old.members}
     header = old.kv(survivor).Put(PutRequest(key=b"k", value=b"v"), timeout=30).header
-    for member in old.members:
+    followers = [member for member in old.members if member is not survivor]
+    for member in followers:
         member.kill()
+    assert ["k"] in [restore(tmp_path, member.data_dir).keys() for member in followers], "a majority has the write"
+    with pytest.raises(grpc.RpcError):
+        old.kv(survivor).Put(PutRequest(key=b"k", value=b"never acknowledged"), timeout=0.5)
+    wait_for(lambda: "lost leadership" in survivor.log(), "the leader steps down")
+    survivor.kill()
     new = make_cluster(1, flags=["--force-new-cluster"])
+    new.members[0].name = survivor.name
+    new.initial_cluster = f"{survivor.name}={new.members[0].peer_url}"
     new.move_data(new.members[0], survivor.data_dir)
     new.start()
     new.members[0].stop()
     new.members[0].arguments.remove("--force-new-cluster")
     new.start()
-    added = new.add_member()
-    added.start()
+    added = new.join_member(new.members[0], "--name=added")
     added.wait_ready()
     with SyncClient(added.client_url, timeout=30) as client:
         found = client.get("k")

@@ -1,7 +1,7 @@
 """--force-new-cluster: makes a stopped member the only one of its cluster, within its own data directory.
 
-As in etcd, the ids of the cluster and the member stay, all other members are removed, and entries that are not known
-to be committed are dropped. Unlike in etcd, the member also takes the peer URLs of its settings.
+As in etcd, the ids of the cluster and the member stay, and all other members are removed. Unlike in etcd, the member
+takes the peer URLs of its settings, and keeps the last entries if they may have been acknowledged (rescue.py).
 
 The new state is built beside the old one and installed as a snapshot is: one rename of CURRENT switches to it, and
 opening the directory then resets the log. So a crash leaves either the old cluster or the new one.
@@ -73,18 +73,15 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
         tail = read_tail(path, store)
         if tail.problems and folders.installed_index != store.applied_index:
             raise RestoreError(f"its log is damaged: {tail.problems[0]}")
-        await replay(store, [tail.committed])
-        before, own = ClusterTable(store).members(), _own_member(config, identity, store)
-        if before == [own] and store.applied_index >= log_index:
-            return
-        dropped = max(log_index - store.applied_index, 0)
         # No entry has this position, which makes the next start reset the log.
         index, term = max(log_index, store.applied_index) + 1, max(log_term, store.applied_term) + 1
-        folder = folders.state(index)
-        shutil.rmtree(folder, ignore_errors=True)
-        await store.flush()
-        store.engine.checkpoint(folder)
-    async with opened(folder) as store:
+        shutil.rmtree(folders.state(index), ignore_errors=True)
+        store.engine.checkpoint(folders.state(index))
+    async with opened(folders.state(index)) as store:
+        await replay(store, [tail.entries])
+        before, own = ClusterTable(store).members(), _own_member(config, identity, store)
+        if before == [own] and not (tail.entries or tail.abandoned):
+            return  # nothing would change; the next start removes the copy
         drop_unfinished(store)
         group = WriteGroup(store, emit_events=False)
         replace_members(group, identity.cluster_id, [own], is_same_cluster=True)
@@ -96,7 +93,7 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
         "forced a new cluster of this member alone; remove --force-new-cluster before you add members",
         removed=[member.name or f"{member.id:x}" for member in before if member.id != own.id],
         peer_urls=list(own.peer_urls),
-        uncommitted=dropped,
+        dropped_entries=tail.abandoned,
     )
 
 

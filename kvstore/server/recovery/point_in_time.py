@@ -29,6 +29,7 @@ from kvstore.server.recovery.timeline import (
     Contents,
     Part,
     Timeline,
+    bucket_at,
     chain_after,
     fingerprint,
     started_at,
@@ -59,7 +60,7 @@ class Target:
 
 def has_log(location: str) -> bool:
     """Whether a folder or URL is a backup folder with a shipped log, or one timeline of it. Raises BackupError."""
-    root = Bucket(location)
+    root = bucket_at(location)
     return bool(timeline_names(root) or Timeline(root).bases())
 
 
@@ -67,7 +68,7 @@ def log_source(location: str, target: Target, key: bytes | None, meter: Meter) -
     """The source for a folder or URL that `has_log`."""
 
     async def rebuild(folder: Path) -> list[str]:
-        timeline, others = _choose_timeline(Bucket(location), target)
+        timeline, others = _choose_timeline(bucket_at(location), target)
         notes = [f"other timelines, which --from also accepts: {', '.join(others)}"] if others else []
         try:
             return await _Rebuilding(timeline, target, key, meter).run(folder) + notes

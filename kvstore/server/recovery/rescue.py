@@ -1,13 +1,18 @@
 """Takes the state of a stopped member from its data directory, which is only read.
 
-The store is copied and checked. Then the committed entries that it lacks are replayed, as far as the log is intact.
+The store is copied and checked. Then the entries that it lacks are replayed, as far as the log is intact.
+
+The commit index in a log is always late: a follower learns it after the client has its response, and every member saves
+it only with the next entry. So the last entries are replayed even if they are not marked as committed, just as this
+member would commit them if it won an election. The exception is a leader that has stepped down for lack of a quorum.
+It has saved its final commit index, and is known not to have acknowledged anything after it.
 """
 
 import fcntl
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import count, takewhile
 from pathlib import Path
 from typing import Final
@@ -17,7 +22,7 @@ from kvstore.common.times import shown_ns
 from kvstore.debug.directory import NotThere, state_directory
 from kvstore.mvcc.history.records import last_time
 from kvstore.mvcc.store import MvccStore, StoreCorrupt
-from kvstore.server.data.directory import LOCK_FILE, LOG_DIRECTORY, MEMBER_FILE
+from kvstore.server.data.directory import LOCK_FILE, LOG_DIRECTORY, MEMBER_FILE, BootstrapError, read_identity
 from kvstore.server.data.folders import CURRENT_FILE
 from kvstore.server.data.repair import is_marked_corrupt
 from kvstore.server.data.restore import RestoreError
@@ -25,10 +30,9 @@ from kvstore.server.members.peers import configuration_of
 from kvstore.server.recovery.new_cluster import Meter, Source
 from kvstore.server.recovery.replay import opened, replay
 from kvstore.state.cluster import ClusterTable
-from raft.core.membership import decode_configuration
-from raft.storage.dump import read_log
+from raft.storage.dump import LogImage, read_log
 from raft.storage.record import HEAD_SIZE, RecordType, decode_origin
-from raft.types import INDEX_MAX, Entry, EntryKind
+from raft.types import INDEX_MAX, Entry
 
 _CHUNK: Final = 4096
 
@@ -37,8 +41,9 @@ _CHUNK: Final = 4096
 class LogTail:
     """What a log has after the last entry of its store. The entries are consecutive."""
 
-    committed: list[Entry] = field(default_factory=list)
-    uncommitted: list[Entry] = field(default_factory=list)  # this member never learned whether they were committed
+    entries: list[Entry] = field(default_factory=list)  # all that may have been acknowledged
+    commit: int = 0  # the last index that is known to be committed
+    abandoned: int = 0  # how many more entries this member wrote as the leader and failed to commit
     problems: list[str] = field(default_factory=list)
 
 
@@ -46,7 +51,7 @@ def is_data_directory(path: Path) -> bool:
     return (path / MEMBER_FILE).is_file() or (path / CURRENT_FILE).is_file()
 
 
-def directory_source(path: Path, meter: Meter, before: int = INDEX_MAX, *, keep_uncommitted: bool = False) -> Source:
+def directory_source(path: Path, meter: Meter, before: int = INDEX_MAX) -> Source:
     """The source for a data directory. Entry `before` and all later ones are left out."""
 
     async def rescue(folder: Path) -> list[str]:
@@ -55,7 +60,7 @@ def directory_source(path: Path, meter: Meter, before: int = INDEX_MAX, *, keep_
             try:
                 async with opened(folder) as store:
                     _check_store(path, store, before)
-                    return await _catch_up(path, store, before, keep_uncommitted)
+                    return await _catch_up(path, store, before)
             except StoreCorrupt as error:
                 cause = str(error).partition("(")[2].rpartition(")")[0].replace(f"{folder}/", "")
                 raise RestoreError(
@@ -111,23 +116,24 @@ def _check_store(path: Path, store: MvccStore, before: int) -> None:
         pass
 
 
-async def _catch_up(path: Path, store: MvccStore, before: int, keep_uncommitted: bool) -> list[str]:
+async def _catch_up(path: Path, store: MvccStore, before: int) -> list[str]:
     stored = store.applied_index
     tail = read_tail(path, store)
-    wanted = tail.committed + (tail.uncommitted if keep_uncommitted else [])
-    replayed = await replay(store, [[entry for entry in wanted if entry.index < before]])
+    replayed = await replay(store, [[entry for entry in tail.entries if entry.index < before]])
+    last = store.applied_index
     notes = [
         f"kept the store up to entry {stored} and {replayed} entries from the log; "
-        f"the last is entry {store.applied_index}, written {shown_ns(last_time(store))}",
+        f"the last is entry {last}, written {shown_ns(last_time(store))}",
         *[f"the log is damaged, so later writes may be missing: {problem}" for problem in tail.problems],
     ]
-    left = [entry.index for entry in (*tail.committed, *tail.uncommitted) if entry.index > store.applied_index]
-    if left and left[0] >= before:
-        notes.append(f"left out entries {left[0]} to {left[-1]}, as --before-index says; their writes are lost")
-    elif left:
+    if replayed < len(tail.entries):
+        notes.append(f"left out entries {before} to {tail.entries[-1].index}, as --before-index says")
+    elif tail.abandoned:
+        notes.append(f"left out entries {last + 1} to {last + tail.abandoned}, which this leader could not commit")
+    if last > tail.commit and len(configuration_of(store)[0].members()) > 1:
         notes.append(
-            f"left out entries {left[0]} to {left[-1]}, which this member did not know to be committed; "
-            "clients may have had a response to some of them, and --keep-uncommitted restores them too"
+            f"the entries from {tail.commit + 1} on are not marked as committed, but were kept because they may have "
+            f"been acknowledged; --before-index {tail.commit + 1} leaves them out"
         )
     if len(configuration_of(store)[0].members()) > 1:
         notes.append("writes that only other members had received are missing; use the member with the highest entry")
@@ -139,18 +145,30 @@ async def _catch_up(path: Path, store: MvccStore, before: int, keep_uncommitted:
 def read_tail(path: Path, store: MvccStore) -> LogTail:
     """Read what the log in a data directory has after the store's last entry. Nothing is repaired or written."""
     try:
-        tail = _read_tail(path / LOG_DIRECTORY, store.applied_index, store.applied_term)
+        image = read_log(path / LOG_DIRECTORY)
+        committed, pending = _sort_entries(image, store.applied_index)
     except OSError as error:
-        return LogTail(problems=[f"{error.filename}: {error.strerror}"])
-    changes = [entry for entry in tail.committed + tail.uncommitted if entry.kind is EntryKind.CONFIGURATION]
-    configuration = decode_configuration(changes[-1].data)[0] if changes else configuration_of(store)[0]
-    if len(configuration.members()) == 1:  # it would commit all of them at its next start
-        tail.committed, tail.uncommitted = tail.committed + tail.uncommitted, []
+        return LogTail(commit=store.applied_index, problems=[f"{error.filename}: {error.strerror}"])
+    entries = _run(committed, store.applied_index + 1)
+    tail = LogTail(entries, store.applied_index + len(entries), problems=image.problems)
+    # After a snapshot, the log may still hold entries of an older term that the cluster has replaced.
+    term = entries[-1].term if entries else store.applied_term
+    rest = list(takewhile(lambda entry: entry.term >= term, _run(pending, tail.commit + 1)))
+    if _ends_with_step_down(path, image) and all(entry.term == image.hard_state.term for entry in rest):
+        tail.abandoned = len(rest)
+    else:
+        entries += rest
+    if not image.segments:
+        tail.problems.append(f"{image.path} has no readable segment")
+    elif image.last_index < store.applied_index:
+        tail.problems.append(f"it ends at entry {image.last_index}, before the store does")
+    elif image.last_index > tail.commit + len(rest):
+        tail.problems.append(f"entries {tail.commit + len(rest) + 1} to {image.last_index} cannot be used")
     return tail
 
 
-def _read_tail(folder: Path, applied: int, term: int) -> LogTail:
-    image = read_log(folder)
+def _sort_entries(image: LogImage, after: int) -> tuple[dict[int, Entry], dict[int, Entry]]:
+    """Return the entries after the given one by index: those that are marked as committed, and the others."""
     committed: dict[int, Entry] = {}
     pending: dict[int, Entry] = {}
     commit = 0
@@ -164,22 +182,24 @@ def _read_tail(folder: Path, applied: int, term: int) -> LogTail:
             commit = record.index
         elif record.type is RecordType.TRUNCATE:
             pending = {index: entry for index, entry in pending.items() if index <= record.index}
-        elif record.type is RecordType.ENTRY and record.index > applied:
+        elif record.type is RecordType.ENTRY and record.index > after:
             pending[record.index] = Entry(record.index, record.term, record.body, record.kind)
         for index in list(takewhile(commit.__ge__, pending)):
             committed[index] = pending.pop(index)
-    tail = LogTail(_run(committed, applied + 1), problems=image.problems)
-    last = applied + len(tail.committed)
-    # After a snapshot, the log may still hold entries of another history. These have an older term.
-    term = tail.committed[-1].term if tail.committed else term
-    tail.uncommitted = list(takewhile(lambda entry: entry.term >= term, _run(pending, last + 1)))
-    if not image.segments:
-        tail.problems.append(f"{folder} has no readable segment")
-    elif image.last_index < applied:
-        tail.problems.append(f"it ends at entry {image.last_index}, before the store does")
-    elif image.last_index > last + len(tail.uncommitted):
-        tail.problems.append(f"entries {last + len(tail.uncommitted) + 1} to {image.last_index} cannot be used")
-    return tail
+    return committed, pending
+
+
+def _ends_with_step_down(path: Path, image: LogImage) -> bool:
+    """Whether the member voted for itself, and has saved a commit index after its last entry."""
+    try:
+        identity = read_identity(path)
+    except BootstrapError:
+        return False
+    if identity is None or image.problems or image.hard_state.vote != identity.member_id:
+        return False
+    records = replace(image, segments=image.segments[-1:]).records()
+    kinds = [record.type for record in records if record.type is not RecordType.COMPACT]
+    return kinds[-1] is RecordType.STATE
 
 
 def _run(entries: dict[int, Entry], first: int) -> list[Entry]:

@@ -25,7 +25,7 @@ from kvstore.pb.command_pb2 import TimelineChange
 from kvstore.server.background import Background
 from kvstore.server.data.backups import Backups
 from kvstore.server.members.peers import Peers
-from kvstore.server.recovery.timeline import Timeline, new_name
+from kvstore.server.recovery.timeline import Timeline, bucket_at, new_name
 from kvstore.server.recovery.writer import PART_TIMEOUT, Diverged, TimelineWriter, in_daemon_thread
 from kvstore.server.replica import Replica
 from kvstore.state.command import Op
@@ -58,7 +58,7 @@ class LogShipper:
         config = replica.config
         location = config.backup_url or config.backup_dir
         self.failures = 0
-        self._root = Bucket(location) if location and config.backup_log_retention else None
+        self._root = bucket_at(location) if location and config.backup_log_retention else None
         self._replica = replica
         self._storage = storage
         self._backups = backups
@@ -92,13 +92,13 @@ class LogShipper:
 
     async def _supervise(self, root: Bucket) -> None:
         """Begin a new session whenever this member's role or the timeline changes."""
-        current = None
+        current, is_shared = None, bool(self._replica.config.backup_url)
         while True:
             self._mark()
             replica = self._replica
-            name, term = replica.cluster.timeline(), 0 if root.folder else replica.node.term
+            name, term = replica.cluster.timeline(), replica.node.term if is_shared else 0
             has_stepped_in = term == self._stepped_in[0] and replica.now() < self._stepped_in[1]
-            ships = root.folder is not None or replica.leads or has_stepped_in
+            ships = not is_shared or replica.leads or has_stepped_in
             if self._published.is_set() and current != (name, term, ships):
                 await self._session.stop()
                 if current is not None and name != current[0]:

@@ -15,8 +15,10 @@ import re
 import secrets
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from struct import Struct
 from typing import Final, NamedTuple, Self, final
+from urllib.parse import unquote, urlsplit
 
 from kvstore.backup import codec
 from kvstore.backup.bucket import TIMEOUT, Bucket
@@ -77,6 +79,12 @@ def new_name(cluster_id: int, time_ns: int) -> str:
 def started_at(name: str) -> int:
     """Return when the timeline of this name began, in nanoseconds."""
     return int(datetime.strptime(name.partition("Z")[0] + "Z+0000", _STARTED + "%z").timestamp() * 1e9)
+
+
+def bucket_at(location: str | Path) -> Bucket:
+    """Treat a file:// URL as a folder, whose subfolders are created and whose files are synced to disk."""
+    is_file_url = isinstance(location, str) and location.startswith("file://")
+    return Bucket(Path(unquote(urlsplit(str(location)).path)) if is_file_url else location)
 
 
 def timeline_names(root: Bucket) -> list[str]:

@@ -15,6 +15,7 @@ from kvstore.mvcc.encoding import delete_event
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.pb.tasks_pb2 import Task
+from kvstore.server.data.directory import read_identity
 from kvstore.server.data.folders import StateFolders
 from kvstore.server.data.restore import RestoreError
 from kvstore.server.recovery.new_cluster import Meter, restore_from
@@ -80,13 +81,19 @@ def test_the_log_completes_the_store_and_the_source_is_unchanged(source: Path, t
     assert files_of(source) == before
 
 
-def test_uncommitted_entries_are_left_out_unless_they_are_wanted(source: Path, tmp_path: Path) -> None:
+def test_the_last_entries_are_kept_unless_their_leader_gave_up(source: Path, tmp_path: Path) -> None:
     first = append(source, put("sure", 1), put("unsure", 2), committed=1)
     done = restore(tmp_path, source)
-    assert done.keys() == [*first_keys(20), "sure"]
-    assert f"left out entries {first + 1} to {first + 1}, which this member did not know to be committed" in done.said
+    assert done.keys() == [*first_keys(20), "sure", "unsure"]
+    assert f"the entries from {first + 1} on are not marked as committed" in done.said
     assert "writes that only other members had received are missing" in done.said
-    assert restore(tmp_path, source, "--keep-uncommitted").keys() == [*first_keys(20), "sure", "unsure"]
+    for vote, kept in ((8, ["sure", "unsure"]), (read_identity(source).member_id, ["sure"])):
+        storage = SegmentedStorage(source / "log")
+        storage.save(HardState(storage.load().hard_state.term, vote, first), [], True)
+        storage.close()
+        done = restore(tmp_path, source)
+        assert done.keys() == [*first_keys(20), *kept]
+    assert f"left out entries {first + 1} to {first + 1}, which this leader could not commit" in done.said
 
 
 def test_an_entry_that_stops_members(source: Path, tmp_path: Path) -> None:
@@ -217,7 +224,7 @@ def test_a_bumped_revision_keeps_history_tasks_and_unread_messages(tmp_path: Pat
 
 
 def test_force_new_cluster_survives_a_crash_at_its_switch(source: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    append(source, put("sure", 1), put("unsure", 2), committed=1)
+    append(source, put("x", 1), put("y", 2), committed=1)
     swing = StateFolders.swing
 
     def crash(folders: StateFolders, index: int) -> None:
@@ -233,4 +240,4 @@ def test_force_new_cluster_survives_a_crash_at_its_switch(source: Path, monkeypa
     for settings in ({"force_new_cluster": "true"}, {}):
         with running(source, **settings) as client:
             client.put("flushed", "again")
-            assert [kv.key.decode() for kv in client.get("", prefix=True).kvs] == [*first_keys(20), "sure"]
+            assert [kv.key.decode() for kv in client.get("", prefix=True).kvs] == [*first_keys(20), "x", "y"]
