@@ -446,8 +446,11 @@ class Node:
     def _notify(self, raw: RawNode) -> None:
         seen = (raw.role, raw.term, raw.leader_id)
         if seen != self._seen:
-            self._seen = seen
             status = raw.status()
+            if self._seen == (Role.LEADER, raw.term, self._config.core.node_id):
+                # It has lost its quorum. Whoever rescues this log can now tell which entries it never committed.
+                self._storage.save(HardState(raw.term, self._config.core.node_id, status.commit), [], False)
+            self._seen = seen
             for listener in list(self.on_change):
                 listener(status)
         self._changes.notify(raw, self._applier.index)
