@@ -160,7 +160,8 @@ class HistoryService(HistoryServicer):
         check(store.auth.refuse_read(identify(server, context), b"\0", b"\0"))
         if not 0 < request.from_revision <= request.to_revision:
             raise _bad(f"there are no revisions from {request.from_revision} to {request.to_revision}")
-        await server.linearizable()  # the other members may have applied more revisions, or an erasure
+        if server.leader_id or request.to_revision > store.current_revision:
+            await server.linearizable()  # the other members may have applied more revisions, or an erasure
         if request.to_revision > store.current_revision:
             raise FUTURE_REVISION.fresh()
         with self._searches:

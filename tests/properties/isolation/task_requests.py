@@ -267,6 +267,21 @@ def change_subscription(world: World, user: User) -> Request:
     return Request("Tasks/SetSubscription", message, allowed and user.may_read(key, end))
 
 
+def use_foreign_subscription(world: World, user: User) -> Request:
+    """Make a request of an ordered subscriber, for a subscription that the user has no permission on."""
+    foreign = [queue for queue in CONSUMED if not user.may_write_queue(queue) and not user.may_read_queue(queue)]
+    if not foreign:
+        return change_subscription(world, user)
+    name = world.rng.choice(foreign).removeprefix(SUBSCRIPTION_QUEUES)
+    source, place = pb.Subscription(name=name, pattern="news"), {"revision": 2}
+    messages = {
+        "Tasks/SetOrderedSubscription": pb.TaskSetSubscriptionRequest(subscription=source),
+        "Tasks/SkipPruned": pb.TaskSkipPrunedRequest(name=name, after=place),
+        "Tasks/AddDeadLetter": pb.TaskAddDeadLetterRequest(name=name, id=1, place=place, key=b"a", attempts=1),
+    }
+    return Request(*world.rng.choice(list(messages.items())), False)
+
+
 def send_beats(world: World) -> str:
     """Send a heartbeat with a progress text on some Work stream, perhaps for the attempt of another stream."""
     streams = list(world.workers().values())
@@ -295,5 +310,6 @@ WEIGHTS: Final = {
     list_tasks: 4,
     list_others: 2,
     change_schedule: 1.5,
+    use_foreign_subscription: 1,
     change_subscription: 3,
 }

@@ -103,9 +103,15 @@ class Writes:
             return True
         if old.state != pb.RUNNING:
             return may_manage or (is_subscription(old.task.queue) and state == pb.CANCELLED)
+        if may_manage and state in (pb.CANCELLED, None) and self._was_set(before, old.task.queue):
+            return True  # moving or deleting a subscription ends its running attempts
         has_lost_worker = old.worker not in world.state.leases or old.worker not in world.workers()
         is_given_back = state not in (pb.DONE, None) and (has_lost_worker or world.may_control_worker(user, old.worker))
         return is_given_back or user.may_work_on(old.task.queue, before.subscriptions)
+
+    def _was_set(self, before: State, queue: str) -> bool:
+        old, new = before.subscriptions.get(queue), self._world.state.subscriptions.get(queue)
+        return old is not None and (new is None or new.id != old.id)
 
     def _check_schedules(self, before: State, user: User | None) -> None:
         after = self._world.state
