@@ -3,7 +3,7 @@
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Annotated, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Annotated, Final, TypeAlias, TypeVar
 
 import typer
 
@@ -22,13 +22,26 @@ Cluster: TypeAlias = Annotated[
 ]
 
 
+UNPUBLISHED: Final = "it has not published a client URL, so it has never started or never reached a quorum"
+
+
 async def targets(session: Session, cluster: bool) -> tuple[str, ...]:
+    """Return the endpoints to query. Members without a client URL cannot be queried, and are named on stderr."""
+    urls, unpublished = await all_targets(session, cluster)
+    for member in unpublished:
+        print(f"Skipping {member}: {UNPUBLISHED}", file=sys.stderr)
+    return urls
+
+
+async def all_targets(session: Session, cluster: bool) -> tuple[tuple[str, ...], list[str]]:
+    """Return the endpoints to query, and a description of each member that has no client URL."""
     if not cluster:
-        return session.settings.endpoints
+        return session.settings.endpoints, []
     async with session.client() as client:
         # Not linearizable, so that it works without a leader.
-        found = await client.member_list(linearizable=False)
-    return tuple(url for member in found.members for url in member.client_urls)
+        members = (await client.member_list(linearizable=False)).members
+    unpublished = [f"member {one.id:x} ({' '.join(one.peer_urls)})" for one in members if not one.client_urls]
+    return tuple(url for member in members for url in member.client_urls), unpublished
 
 
 async def query_each(

@@ -7,6 +7,7 @@ The order of precedence is:
 Settings that conflict, or that require another setting that is missing, are rejected.
 """
 
+import json
 import os
 import re
 from collections.abc import Mapping
@@ -79,7 +80,7 @@ class ServerConfig:
     advertise_client_urls: tuple[str, ...] = (LOCAL_CLIENT,)
     initial_advertise_peer_urls: tuple[str, ...] = (LOCAL_PEER,)
     initial_cluster: tuple[tuple[str, tuple[str, ...]], ...] = (("default", (LOCAL_PEER,)),)
-    initial_cluster_given: bool = False  # given by the user, so an existing data directory must agree with it
+    initial_cluster_given: bool = False  # given by the user, so it is compared with an existing data directory
     initial_cluster_state: str = "new"
     force_new_cluster: bool = False
     join: tuple[str, ...] = ()  # peer URLs of members; initial_advertise_peer_urls may be empty with it
@@ -91,6 +92,7 @@ class ServerConfig:
     max_learners: int = 1
     vote_after: float = 0.0  # seconds that this member must keep up as a learner before promotion; 0: never
     learner_forwards: bool = False  # while this member is a learner, it serves clients as a follower does
+    demoted_forwards: bool = True  # the same for a learner that has been a voter
     autopilot: bool = True
     voters_max: int = 7
     replace_after: float = 300.0  # seconds that a voter must be unreachable before it is replaced; 0: never
@@ -375,7 +377,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         peer_tls=peer_tls,
         advertise_client_urls=values.urls("advertise-client-urls"),
         initial_advertise_peer_urls=peer_urls,
-        initial_cluster=_initial_cluster(values, name, peer_urls),
+        initial_cluster=_initial_cluster(values, name, peer_urls, data_dir),
         initial_cluster_given=values.given("initial-cluster") or values.given("initial-cluster-token"),
         initial_cluster_state=values.text("initial-cluster-state"),
         force_new_cluster=values.boolean("force-new-cluster"),
@@ -388,6 +390,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         max_learners=values.integer("experimental-max-learners", 1, 100),
         vote_after=values.seconds("vote-after") if joins or values.given("vote-after") else 0.0,
         learner_forwards=values.boolean("learner-forwards") if joins or values.given("learner-forwards") else False,
+        demoted_forwards=values.boolean("learner-forwards"),
         autopilot=values.boolean("autopilot"),
         voters_max=values.integer("voters-max", 1, 100),
         replace_after=values.seconds("replace-after"),
@@ -464,7 +467,17 @@ def _bootstrap_expect(values: Values, joined: tuple[str, ...], discovery: Discov
     return count
 
 
-def _initial_cluster(values: Values, name: str, peer_urls: tuple[str, ...]) -> tuple[tuple[str, tuple[str, ...]], ...]:
+def _has_data(data_dir: Path) -> bool:
+    """Whether a member has been bootstrapped in this directory (server/data/directory.py)."""
+    try:
+        return json.loads((data_dir / "member.json").read_bytes())["bootstrapped"] is True
+    except (OSError, ValueError, KeyError, TypeError):
+        return False
+
+
+def _initial_cluster(
+    values: Values, name: str, peer_urls: tuple[str, ...], data_dir: Path
+) -> tuple[tuple[str, tuple[str, ...]], ...]:
     """Return the members of a new cluster, sorted by name, after etcd's checks of this member's own entry."""
     text = values.text("initial-cluster")
     if not text:
@@ -479,6 +492,8 @@ def _initial_cluster(values: Values, name: str, peer_urls: tuple[str, ...]) -> t
     every_url = [url for urls in members.values() for url in urls]
     if len(set(every_url)) != len(every_url):
         raise values.error("initial-cluster", "the list contains the same URL twice")
+    if _has_data(data_dir):
+        members[name] = list(peer_urls)  # as in etcd, the list may be outdated once the member has data
     if name not in members:
         raise values.error(
             "initial-cluster",

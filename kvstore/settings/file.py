@@ -35,7 +35,8 @@ def read_file(path: Path, notes: list[str]) -> dict[str, tuple[str, str]]:
 def read_lines(path: Path, option: str) -> dict[str, object]:
     """Return the top-level mapping of a YAML file. `option` names the file in errors. Raises SettingsError."""
     try:
-        document = yaml.safe_load(path.read_bytes())
+        with path.open("rb") as file:  # errors in a stream do not quote the line, which may hold a secret
+            document = yaml.safe_load(file)
     except OSError as error:
         raise SettingsError(f"{option}: {path} cannot be read: {error.strerror}") from None
     except (yaml.YAMLError, ValueError) as error:  # ValueError: an impossible date

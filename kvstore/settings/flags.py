@@ -234,7 +234,8 @@ _SERVED: Final = [
         "bool",
         "true",
         "While this member is a learner, forward writes and other requests that it cannot serve to the leader. "
-        "Without --join, this applies only if the flag is set; otherwise the learner rejects them, as in etcd.",
+        "A learner that was started without --join and has never been a voter does so only if the flag is set; "
+        "otherwise it rejects them, as in etcd.",
         CLUSTERING,
     ),
     Setting(

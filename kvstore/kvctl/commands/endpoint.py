@@ -9,7 +9,7 @@ import typer
 
 from kvstore.client.errors import ClientError, PermissionDenied
 from kvstore.client.types import HashKv, Status
-from kvstore.kvctl.endpoints import Cluster, query_each, raise_failures, targets
+from kvstore.kvctl.endpoints import UNPUBLISHED, Cluster, all_targets, query_each, raise_failures, targets
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import duration, present, quote, size, write, write_json, write_table
 from kvstore.kvctl.printers import header_fields, header_json
@@ -119,7 +119,7 @@ async def endpoint_health(session: Session, cluster: Cluster = False) -> None:
 
     kvctl endpoint health --cluster
     """
-    urls = await targets(session, cluster)
+    urls, unpublished = await all_targets(session, cluster)
 
     async def probe(_: "Client", url: str) -> Health:
         began = time.monotonic()
@@ -135,9 +135,9 @@ async def endpoint_health(session: Session, cluster: Cluster = False) -> None:
                 error = await session.reason(failure, url)
         return Health(duration(time.monotonic() - began), error)
 
-    responses = [
-        (url, response) for url, response in await query_each(session, urls, probe) if isinstance(response, Health)
-    ]
+    probed = await query_each(session, urls, probe) if urls else []
+    responses = [(url, response) for url, response in probed if isinstance(response, Health)]
+    responses += [(member, Health(duration(0), UNPUBLISHED)) for member in unpublished]
     if session.write_out is WriteOut.JSON:
         write_json(
             [

@@ -20,6 +20,7 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from kvstore.common.histogram import HASHES_BY_REVISION
+from kvstore.common.room import require_disk
 from kvstore.errors import CORRUPT, MALFORMED, KvError
 from kvstore.mvcc.hash import corrupt_key, hash_kv
 from kvstore.mvcc.history.erasing import comparable_view
@@ -135,9 +136,12 @@ class Corruption:
             await self._calls.ask(member, REPAIR, request, RESPONSE_SECONDS)
 
     async def _answer_repair(self, request: bytes) -> bytes:
-        """Raises KvError, and goes on serving then, when nobody can tell who is right."""
+        """Raises KvError, and keeps serving, if the correct state is unknown or a copy of it does not fit."""
         wanted = RepairRequest.FromString(request)
         if not self.damaged.is_set():
+            # The copy arrives while the old state still exists, and this member does not serve until it is complete.
+            engine = self._replica.store.engine
+            require_disk("repair this member", engine.path, engine.size_bytes())
             await repair.agreeing(self._calls.ask, self._peers.table(), self._replica.member_id)
             repair.mark(self._replica.config.data_dir, wanted.reason, self._peers.table())
             self.damaged.set()
