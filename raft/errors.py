@@ -12,6 +12,7 @@
         +-- Corrupt          the data is corrupt in a way that no crash can explain
         +-- UnknownFormat    the data was written by a later version
         +-- InUse            another process has the directory open
+    +-- LostEntries          the log lacks entries that this node has acknowledged: it must not take part any more
     +-- MalformedMessage     a peer sent what no correct peer sends: its stream is closed
     +-- PeerRefused          a peer refuses to talk to us (wrong cluster, lost disk)
 
@@ -64,6 +65,10 @@ class UnknownFormat(StorageError):
 
 
 class InUse(StorageError):
+    pass
+
+
+class LostEntries(RaftError):
     pass
 
 

@@ -15,8 +15,8 @@ Snapshots are sent and received by separate tasks (sending.py, receiving.py). On
 loop: once all committed entries are applied, the core is given the snapshot, the state machine installs it, and the log
 is reset to start after it.
 
-A node stops when `stop()` is called, or when saving or applying fails. After a failure it sends and applies nothing
-more, `wait_failed()` returns, and all waiting callers get Stopped.
+A node stops when `stop()` is called, when saving or applying fails, or when it learns that its disk has lost entries.
+After a failure it sends and applies nothing more, `wait_failed()` returns, and all waiting callers get Stopped.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ from raft.compaction import Compactions
 from raft.config import NodeConfig
 from raft.core.ports import Tracer
 from raft.core.raw_node import RawNode, Status
-from raft.errors import Stopped, TooManyProposals
+from raft.errors import LostEntries, Stopped, TooManyProposals
 from raft.failpoints import fail_async
 from raft.messages import Forward, Message, ReadIndex
 from raft.proposal_routing import ProposalRouter
@@ -368,16 +368,7 @@ class Node:
         if due >= self._config.core.election_ticks:
             ticker.replay_stall(raw)
         if self._inbox:
-            inbox, self._inbox, self._inbox_bytes = self._inbox, [], 0
-            for message in inbox:
-                if isinstance(message, (Forward, ReadIndex)):
-                    self._thrifty.asked(message.sender, ticker.count)
-                if isinstance(message, Forward):
-                    if raw.role is Role.LEADER:
-                        self._proposals.receive(message.sender, message.data)
-                        self._commit_notifier.forwarded(message.sender, ticker.count)
-                else:
-                    raw.step(message)
+            self._feed_messages(raw)
         if due > 0:
             ticker.tick(raw, due)
         if raw.leader_id in self._unreachable:
@@ -392,6 +383,22 @@ class Node:
             context = raw.read_index()
             if context is not None:
                 self._reads.began(context, ticker.count)
+
+    def _feed_messages(self, raw: RawNode) -> None:
+        """Raises LostEntries, before any response to these messages can leave."""
+        ticks = self._ticker.count
+        inbox, self._inbox, self._inbox_bytes = self._inbox, [], 0
+        for message in inbox:
+            if isinstance(message, (Forward, ReadIndex)):
+                self._thrifty.asked(message.sender, ticks)
+            if isinstance(message, Forward):
+                if raw.role is Role.LEADER:
+                    self._proposals.receive(message.sender, message.data)
+                    self._commit_notifier.forwarded(message.sender, ticks)
+            else:
+                raw.step(message)
+        if raw.raft.lost_index:
+            raise LostEntries(f"the leader counts on entry {raw.raft.lost_index}, the log ends at {raw.last_index}")
 
     def _feed_snapshot(self, raw: RawNode) -> bool:
         """Pass a received snapshot to the core once all committed entries are applied. Return whether it did."""

@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any, Final, final
 
 import structlog
 
+from kvstore.common.descriptors import Callers
+
 if TYPE_CHECKING:
     from kvstore.gateway.http1 import Handovers
     from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
@@ -48,16 +50,18 @@ class HttpPorts:
         urls, tls = list(self._config.listen_metrics_urls), self._tls
         if tls is not None and tls.client_auth:
             tls = replace(tls, of_its_address=True)  # as in etcd, this is not checked on the client port
-        return await self._listen(urls, (await self.handovers()).metrics, tls) if urls else []
+        return await self._listen(urls, (await self.handovers()).metrics, tls, Callers.METRICS) if urls else []
 
     async def start_clients(self) -> list[str]:
         urls = list(self._config.listen_client_http_urls)
-        return await self._listen(urls, (await self.handovers()).clients, self._tls) if urls else []
+        return await self._listen(urls, (await self.handovers()).clients, self._tls, Callers.CLIENTS) if urls else []
 
-    async def _listen(self, urls: list[str], handover: "Http1Handover", tls: "ServerTls | None") -> list[str]:
+    async def _listen(
+        self, urls: list[str], handover: "Http1Handover", tls: "ServerTls | None", callers: Callers
+    ) -> list[str]:
         from kvstore.rpc.server.http1 import Http1Listener
 
-        listener = Http1Listener(handover, tls)
+        listener = Http1Listener(handover, tls, callers)
         self._listeners.append(listener)
         return await listener.start(urls)
 

@@ -6,6 +6,7 @@ import resource
 import sys
 from typing import TYPE_CHECKING, Any, Final
 
+from kvstore.common.redaction import redact_arguments
 from kvstore.version import VERSION
 
 if TYPE_CHECKING:
@@ -17,7 +18,7 @@ CONTENT_TYPE: Final = "application/json; charset=utf-8"
 def variables(server: "KvServer") -> str:
     """Return the body, with one variable per line. `kvstore` replaces Go's `memstats`."""
     found = {
-        "cmdline": sys.orig_argv,
+        "cmdline": redact_arguments(sys.orig_argv),
         "file_descriptor_limit": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
         "kvstore": {
             "version": VERSION,

@@ -8,14 +8,10 @@ there is a quorum.
 
 The exit code is 0 after SIGTERM or SIGINT, and 1 after a fatal error. The first signal transfers leadership, lets calls
 in flight finish and makes the state durable. A second signal exits immediately.
-
-After a disk error or an error in apply, the stored state is unknown, so no further response may be sent. The process
-logs one line and calls os._exit, which skips all handlers that could still send something.
 """
 
 import asyncio
 import contextlib
-import errno
 import gc
 import os
 import signal
@@ -24,9 +20,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
+from kvstore.common import descriptors
 from kvstore.common.event_loop import loop_factory
 from kvstore.common.failpoints import FailpointError, arm_all
 from kvstore.member import logs
+from kvstore.member.exits import FAILED, NeedsRepair, die
+from kvstore.member.exits import explain as explain  # noqa: PLC0414 -- programs import it from here
 from kvstore.member.tls import channel_tls, make_certificates, server_tls, tls_problem
 from kvstore.settings.config import ServerConfig
 
@@ -46,13 +45,12 @@ if TYPE_CHECKING:
 
 STOP_GRACE_SECONDS: Final = 2.0  # for calls under way; watches are ended at once
 STREAMS_MAX: Final = 2**31 - 1  # the most that HTTP/2 can express; etcd's default is higher and means "no limit"
-FAILED: Final = 1
-DISK_ERRORS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS)
 
 
 def run(config: ServerConfig) -> int:
     """Serve until the process is told to stop. Returns the exit code."""
     os.umask(0o077)
+    descriptors.raise_limit()
     logs.set_up(config.log_level, config.log_format)
     import structlog
 
@@ -77,7 +75,7 @@ def run(config: ServerConfig) -> int:
             runner.run(_serve(config))
             return 0
     except BootstrapError as error:
-        log.error(str(error))
+        log.error(explain(error))
     except OSError as error:
         log.error(error.strerror or str(error))
     except Exception:  # nothing above would log it
@@ -132,8 +130,8 @@ async def _run(
     lag = LoopLag() if wants_lag() or config.admin_socket is not None else None
     front = await _check_front(config)
 
-    others: list[Member] = []  # who can help if the store turns out to be damaged
-    store_options = _store_options(config, others, die)
+    members: list[Member] = []  # who can help if the store turns out to be corrupt
+    store_options = _store_options(config, members, die)
     peers: dict[str, Any] = {
         "channel_factory": partial(make_peer_channel, front=front, tls=channel_tls(config.peer_tls)),
         "server_factory": partial(make_peer_server, front=front, tls=server_tls(config.peer_tls)),
@@ -141,12 +139,13 @@ async def _run(
     member = await _unless_stopped(open_member(config, store_options=store_options, **peers), stopping)
     if member is None:
         return False
-    others += member.cluster.members()
+    members += member.cluster.members()
     identity = member.identity
     log.info("starting", **_who(identity), applied=member.store.applied_index, rpc=front)
     own = PeerIdentity(identity.cluster_id, identity.member_id, identity.instance)
     transport = GrpcTransport(own, list(config.listen_peer_urls), **peers)
     server = KvServer(config, member, transport, tracer=_raft_tracer(config))
+    _track_members(server, members)
     rpc, http = _make_ports(config, server, front)
     tracing = _open_tracing(config, server, rpc)
     services = register(rpc, server)
@@ -175,8 +174,17 @@ async def _run(
     return server.corruption.damaged.is_set() and not stopping.is_set()
 
 
+def _track_members(server: "KvServer", members: "list[Member]") -> None:
+    """Keep the list up to date. The store's threads read it, so they need not touch the server."""
+
+    def update(_: object) -> None:
+        members[:] = server.peers.rows()
+
+    server.node.on_configuration.append(update)
+
+
 def _store_options(
-    config: ServerConfig, others: "list[Member]", die: Callable[[BaseException], NoReturn]
+    config: ServerConfig, members: "list[Member]", die: Callable[[BaseException], NoReturn]
 ) -> "StoreOptions":
     from kvstore.common.memory_budget import ResponseBudget
     from kvstore.mvcc.engine import Engine
@@ -184,10 +192,15 @@ def _store_options(
     from kvstore.server.data.repair import mark
 
     def unreadable(error: StoreError) -> None:
-        if config.repair_from_peers and isinstance(error, StoreCorrupt):
-            if not others:
-                return  # it is being opened, and open_member repairs it
-            mark(config.data_dir, str(error), others)  # for the next start
+        if not isinstance(error, StoreCorrupt):
+            die(error)
+        if not members and config.repair_from_peers:
+            return  # the store is being opened, and open_member repairs it
+        if len(members) > 1:
+            with contextlib.suppress(OSError):  # the corruption is the error to report
+                mark(config.data_dir, str(error), members, is_decided=config.repair_from_peers)
+                if config.repair_from_peers:
+                    die(NeedsRepair(str(error)))
         die(error)
 
     responses = ResponseBudget(config.max_response_memory_bytes)
@@ -247,6 +260,7 @@ def _make_ports(config: ServerConfig, server: "KvServer", front: str) -> "tuple[
         max_concurrent_streams=min(config.max_concurrent_streams, STREAMS_MAX),
         tls=tls,
         relays=config.relays,
+        addresses=len(config.listen_client_urls),
         measure_calls=config.measure_calls,
         responses=server.store.responses,
         uploads=server.store.responses.for_uploads(),
@@ -408,24 +422,3 @@ def _signalled(stopping: asyncio.Event) -> None:
         logs.flush()
         os._exit(FAILED)
     stopping.set()
-
-
-def die(error: BaseException) -> NoReturn:
-    """Log the reason and end the process before it can send anything else."""
-    import structlog
-
-    structlog.get_logger("kvstore").critical(
-        "member is exiting after a fatal error", reason=explain(error), error=type(error).__name__
-    )
-    logs.flush()
-    os._exit(FAILED)
-
-
-def explain(error: BaseException) -> str:
-    """One line for the operator that says what to do next. Errors about damage already say it themselves."""
-    from raft.errors import StorageError
-
-    text = "; ".join([" ".join(str(error).split()) or repr(error), *getattr(error, "__notes__", ())])
-    if type(error) is StorageError or (isinstance(error, OSError) and error.errno in DISK_ERRORS):
-        return f"the disk failed: {text}; free space or replace it, then start this member again"
-    return text

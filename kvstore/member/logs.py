@@ -10,6 +10,8 @@ from typing import Any, Final
 
 import structlog
 
+from kvstore.common.redaction import redact_urls
+
 LEVELS: Final = {
     "debug": logging.DEBUG,
     "info": logging.INFO,
@@ -50,6 +52,7 @@ def set_up(level: str, style: str) -> None:
             _first_keys_first,
             structlog.processors.JSONRenderer(sort_keys=False),
         ]
+    render.append(lambda _logger, _method, line: redact_urls(line))
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(structlog.stdlib.ProcessorFormatter(foreign_pre_chain=shared, processors=render))
     root = logging.getLogger()

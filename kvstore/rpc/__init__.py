@@ -104,9 +104,10 @@ def make_channel(target: str, options: ChannelOptions | None = None, front: str 
 def make_peer_server(arguments: list[tuple[str, Any]], front: str | None = None, tls: ServerTls | None = None) -> Any:
     """Create an unstarted server for the peer transport, with the interface and arguments of `grpc.aio.server`."""
     if _is_native(front):
+        from kvstore.common.descriptors import Callers
         from kvstore.rpc.server.listener import Server
 
-        return Server(ServerOptions.of_grpc(arguments, tls))
+        return Server(ServerOptions.of_grpc(arguments, tls), Callers.PEERS)
     from kvstore.rpc.server import grpcio
 
     return grpcio.peer_server(arguments, tls)

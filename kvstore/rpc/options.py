@@ -49,6 +49,7 @@ class ServerOptions:
     handshake_timeout_ms: int = 10_000  # from accept to the HTTP/2 preface; bounds idle half-open sockets
     pending_calls_max: int = 20_000  # calls in progress on the whole server; more fail with UNAVAILABLE
     connections_max: int = 20_000  # on the whole server; further connections are closed immediately
+    addresses: int = 1  # how many the server will listen on; grpcio limits the connections of each one separately
     stream_window_bytes: int = 1024 * 1024  # the flow-control window of one stream
     connection_window_bytes: int = 16 * 1024 * 1024  # the flow-control window of one connection
     stream_unread_bytes_max: int = 64 * 1024 * 1024  # received but not yet read by a handler; more fails the call

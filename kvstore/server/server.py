@@ -39,6 +39,7 @@ from kvstore.server.auth import Auth
 from kvstore.server.data.backups import Backups
 from kvstore.server.data.catching_up import CatchUp
 from kvstore.server.data.directory import OpenMember
+from kvstore.server.data.rollback import RollbackGuard
 from kvstore.server.data.sharing import StateSource
 from kvstore.server.data.snapshots import Snapshots
 from kvstore.server.leases import Leases
@@ -75,7 +76,7 @@ from kvstore.state.cluster import OTHER_INSTANCE
 from kvstore.state.command import Op
 from raft.config import Config
 from raft.core.ports import Tracer
-from raft.errors import PeerRefused, Stopped
+from raft.errors import LostEntries, PeerRefused, Stopped
 from raft.node import Node, NodeConfig, Status
 from raft.runtime import Runtime
 from raft.transport.grpc import GrpcTransport
@@ -110,6 +111,7 @@ class KvServer:
 
     on_results: Callable[[], None] = staticmethod(lambda: None)  # called when clients have been answered
     _leader_since = 0.0  # when the current leader became known, in the seconds of `now`
+    _beat: asyncio.TimerHandle | None = None
 
     def __init__(
         self,
@@ -184,7 +186,6 @@ class KvServer:
         self._role = Role.FOLLOWER
         self._term = member.loaded.hard_state.term
         self._leader_id = NO_NODE
-        self._beat: asyncio.TimerHandle | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
 
@@ -203,6 +204,9 @@ class KvServer:
         )
         if bootstraps_with_features and not self.store.seen:
             batcher.first_request = self.features.first_request
+        self._rollback = RollbackGuard(self, self.peers, self.identity)
+        if self.identity.boot > 1:
+            batcher.may_begin = self._rollback.may_propose
         return batcher
 
     def _make_machine(self) -> Machine:
@@ -414,13 +418,15 @@ class KvServer:
                 self.fail(error)
 
     async def _watch_node(self) -> None:
-        self.fail(await self.node.wait_failed())
+        error = await self.node.wait_failed()
+        self.fail(self._rollback.stay_out(error) if isinstance(error, LostEntries) else error)
 
     def _on_beat(self) -> None:
         now = self.now()
         self._batcher.expire(now)
         self.reads.expire(now)
         self.peers.tick(now)
+        self._rollback.check(self._batcher.sequence)
         self._beat = asyncio.get_running_loop().call_later(SLOT_SECONDS, self._on_beat)
 
     async def _publish(self) -> None:

@@ -50,6 +50,7 @@ class Raft:
         "lease_ticks",
         "leaving",
         "log",
+        "lost_index",
         "messages",
         "messages_after_save",
         "next_context",
@@ -106,6 +107,7 @@ class Raft:
         self.saved_state = state  # what is on our disk
         self.role = Role.FOLLOWER
         self.leader_id: NodeId = NO_NODE  # of this term, if we know it
+        self.lost_index: Index = 0  # a leader has our acknowledgement of this entry, but our log ends before it
         self.replicated_index: Index = 0  # every member has the log up to here on its disk; only grows in a term
 
         self.clock = 0  # ticks since the start, including those of a stall

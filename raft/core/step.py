@@ -166,8 +166,10 @@ def _fault(r: Raft, m: Message) -> str:  # noqa: PLR0911
     if isinstance(m, (AppendEntriesResponse, HeartbeatResponse)):
         return _fault_in_answer(r, m)
     if isinstance(m, Heartbeat):
-        # A heartbeat only commits what we have acknowledged, so we must have it.
+        # A heartbeat only commits what we have acknowledged, so we must have it. Otherwise the disk has lost entries,
+        # and the driver stops the node.
         if m.term >= r.term and not 0 <= m.commit <= r.log.last_index:
+            r.lost_index = max(r.lost_index, m.commit)
             return f"commit={m.commit} beyond our last {r.log.last_index}"
         return ""
     return _fault_in_rare(r, m)

@@ -21,7 +21,8 @@ _GAP_MAX: Final = 4096  # dead bytes between two entries that are read along, to
 def corrupt_log(path: Path, offset: int, what: str) -> Corrupt:
     return Corrupt(
         f"{path}: {what} at byte {offset}. The Raft log is corrupt: acknowledged entries cannot be read, so this "
-        "member must not rejoin. To repair it, remove it from the cluster and add it again with an empty directory"
+        "member must not rejoin. If the other members have a quorum, remove it from the cluster and add it again with "
+        "an empty directory. Otherwise keep this directory, which may hold the only copy of the data"
     )
 
 

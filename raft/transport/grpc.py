@@ -36,6 +36,7 @@ from raft.runtime import Runtime
 from raft.snapshot import SnapshotFailed, SnapshotHeader, SnapshotReader, SnapshotReceiver
 from raft.transport import grpc_snapshots
 from raft.transport.base import Pace, Receive, Transport, by_peer
+from raft.transport.clones import PROCESS_KEY, CloneDetector
 from raft.transport.identity import METADATA_KEYS, CheckPeer, PeerIdentity, check_hello, identify, metadata_of
 from raft.types import NodeId
 
@@ -154,6 +155,7 @@ class GrpcTransport(Transport):
         self.runtime = Runtime() if runtime is None else runtime
         self.queue_bytes_max = queue_bytes_max
         self.services = list(services or [])
+        self.clones = CloneDetector()
         self._listen_urls = listen_urls
         self._server_factory = server_factory
         self._server: Any = None
@@ -256,6 +258,8 @@ class GrpcTransport(Transport):
     async def _serve(self, frames: AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
         """Serve one stream of a peer. This is a generator: what it yields is sent."""
         peer = await self._identify(context)
+        process = dict(context.invocation_metadata() or ()).get(PROCESS_KEY, "")
+        self.clones.stream_opened(peer.node_id, str(process), context.peer())
         own = self.identity
         yield encode_hello(own.cluster_id, own.node_id, own.instance)
         stream = object()
@@ -422,7 +426,7 @@ class _Link:
     async def _converse(self, url: str) -> None:
         """Connect, and send until the stream closes. Raises the error that closed it."""
         own = self._transport.identity
-        metadata = metadata_of(own, self._node_id)
+        metadata = [*metadata_of(own, self._node_id), (PROCESS_KEY, self._transport.clones.own_process)]
         channel = self._transport.channel_factory(url, CHANNEL_OPTIONS)
         ended: asyncio.Task[object] | None = None
         try:

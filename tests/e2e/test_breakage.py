@@ -95,9 +95,11 @@ def test_a_member_of_another_cluster_is_refused_by_its_peers(make_cluster: MakeC
 
 
 def test_the_directory_of_another_cluster(make_cluster: MakeCluster) -> None:
-    member = stopped_with_data(make_cluster(1))
-    member.arguments.append("--initial-cluster-token=other")
-    assert_start_refused(member, "belongs to cluster", "give another --data-dir")
+    member = stopped_with_data(make_cluster(1), 1)
+    with make_cluster(1) as other:
+        member.arguments.append(f"--initial-cluster=m1={member.peer_url},m2={other.members[0].peer_url}")
+        member.arguments.append("--initial-cluster-token=other")
+        assert_start_refused(member, "belongs to cluster", "correct --data-dir", "Keep this directory")
 
 
 def test_the_directory_of_another_member(make_cluster: MakeCluster) -> None:

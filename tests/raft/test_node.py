@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable
 import pytest
 
 from raft.config import Config
-from raft.errors import ConfigError, NotLeader, RaftError, Stopped, TooManyProposals
+from raft.errors import ConfigError, LostEntries, NotLeader, RaftError, Stopped, TooManyProposals
 from raft.messages import AppendEntries, Forward, Heartbeat, ReadIndex, TimeoutNow
 from raft.node import Node, NodeConfig, ProposalQueue, ProposalSource, Status
 from raft.storage.memory import MemoryStorage
@@ -552,3 +552,14 @@ async def test_one_frame_per_follower_carries_a_batch() -> None:
 def test_wrong_settings_are_config_errors(wrong: dict[str, object]) -> None:
     with pytest.raises(ConfigError):
         NodeConfig(core=Config(node_id=1), **wrong)  # type: ignore[arg-type]
+
+
+async def test_a_follower_whose_disk_has_lost_acknowledged_entries_stops(cluster: Cluster) -> None:
+    leader = await cluster.settled()
+    node_id = cluster.followers()[0].node.status().node_id
+    await until(lambda: leader.node.status().progress[node_id].match_index == leader.node.last_index)
+    await cluster.stop(node_id)
+    cluster.storages[node_id] = MemoryStorage(Configuration(tuple(cluster.ids)))
+    follower = await cluster.start(node_id)
+    assert isinstance(await asyncio.wait_for(follower.node.wait_failed(), 30), LostEntries)
+    assert follower.node.status().last_index == 0

@@ -15,12 +15,13 @@ import asyncio
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
-from typing import Any, final
+from typing import Any, Final, final
 
 import grpc
 import grpc.aio
 import structlog
 
+from kvstore.common.descriptors import Callers, lend_to_grpcio
 from kvstore.common.memory_budget import SMALL_BYTES, Backlog, ResponseBudget
 from kvstore.common.urls import is_secure
 from kvstore.errors import RESPONSE_DROPPED, STOPPED, STREAM_DROPPED, Code, KvError
@@ -45,10 +46,11 @@ from kvstore.rpc.tls import ServerTls
 log = structlog.get_logger(__name__)
 
 EOF: Any = grpc.aio.EOF  # type: ignore[attr-defined]  # missing in the stubs
+CONNECTIONS_MAX: Final = "grpc.max_allowed_incoming_connections"  # for each address that the server listens on
 
 
 def peer_server(arguments: list[tuple[str, Any]], tls: ServerTls | None = None) -> grpc.aio.Server:
-    server = grpc.aio.server(options=arguments)
+    server = grpc.aio.server(options=[*arguments, (CONNECTIONS_MAX, lend_to_grpcio(Callers.PEERS))])
     if tls is not None:
         # The peer transport knows only an address, so TLS is decided here.
         server.add_insecure_port = partial(_add_secure_port, server, tls)  # type: ignore[method-assign]
@@ -60,8 +62,10 @@ def _add_secure_port(server: grpc.aio.Server, tls: ServerTls, address: str) -> i
 
 
 def server_arguments(options: ServerOptions) -> list[tuple[str, int]]:
+    connections = min(options.connections_max, lend_to_grpcio(Callers.CLIENTS) // options.addresses)
     return [
         *grpc_arguments(options),
+        (CONNECTIONS_MAX, max(connections, 1)),
         ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
         ("grpc.max_metadata_size", options.metadata_bytes_max),
         ("grpc.absolute_max_metadata_size", 2 * options.metadata_bytes_max),

@@ -25,10 +25,12 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.protocols.websockets.wsproto_impl import WSProtocol
 from uvicorn.server import ServerState
 
+from kvstore.common.descriptors import Callers
 from kvstore.common.memory_budget import Backlog, ResponseBudget
 from kvstore.common.urls import is_secure
 from kvstore.rpc.address import host_port
 from kvstore.rpc.certificate_policy import Admission
+from kvstore.rpc.server.accepting import Listener
 from kvstore.rpc.server.sockets import bound_url, can_listen, listen, port_of, remove_file, serve
 from kvstore.rpc.server.tcp_liveness import TcpLiveness
 from kvstore.rpc.tls import RELOAD_SECONDS, LiveTls, ServerTls
@@ -309,10 +311,13 @@ class _WebSocket(WSProtocol):
 class Http1Listener:
     """Listens on ports that serve only HTTP/1.1. Listeners may share a handover, which its creator must stop."""
 
-    def __init__(self, handover: Http1Handover, tls: ServerTls | None = None) -> None:
+    def __init__(
+        self, handover: Http1Handover, tls: ServerTls | None = None, callers: Callers = Callers.CLIENTS
+    ) -> None:
         self._handover = handover
+        self._callers = callers
         self._tls = tls
-        self._servers: list[asyncio.Server] = []
+        self._servers: list[Listener] = []
         self._reloading: asyncio.Task[None] | None = None
 
     async def start(self, urls: list[str]) -> list[str]:
@@ -330,6 +335,7 @@ class Http1Listener:
                 server = await serve(
                     listening,
                     partial(self._handover.protocol, live.admission if live is not None and is_secure(url) else None),
+                    self._callers,
                     ssl=live.context if live is not None and is_secure(url) else None,
                     ssl_handshake_timeout=self._handover.limits.handshake_seconds if is_secure(url) else None,
                 )
@@ -344,9 +350,9 @@ class Http1Listener:
         if self._reloading is not None:
             self._reloading.cancel()
         for server in self._servers:
-            for listening in server.sockets:
-                remove_file(listening)
+            remove_file(server.socket)
             server.close()
+        self._servers.clear()
 
     def _live(self) -> LiveTls:
         if self._tls is None:

@@ -12,8 +12,10 @@ from typing import Any, Final, NoReturn, final
 
 import grpc
 
+from kvstore.common.descriptors import Callers
 from kvstore.errors import STOPPED
 from kvstore.rpc.options import ServerOptions
+from kvstore.rpc.server.accepting import Listener
 from kvstore.rpc.server.acceptor import Acceptor
 from kvstore.rpc.server.handlers import HandlerMethod
 from kvstore.rpc.server.relay.pool import Port, Relays
@@ -35,16 +37,17 @@ class _Details(grpc.HandlerCallDetails):
 
 @final
 class Server:
-    def __init__(self, options: ServerOptions) -> None:
+    def __init__(self, options: ServerOptions, callers: Callers = Callers.CLIENTS) -> None:
         """Call this on the loop that will run the server."""
         self.shared = Shared(options, self._method)
         self._options = options
+        self._callers = callers
         self._loop = self.shared.loop
         self._methods: dict[bytes, Method] = {}  # by path, as registered
         self._resolved: dict[bytes, Method] = {}  # by path, found by asking the generic handlers
         self._generic: list[Any] = []
         self._sockets: list[tuple[socket.socket, ServerTls | None]] = []
-        self._listeners: list[asyncio.Server] = []
+        self._listeners: list[Listener] = []
         self._relays: Relays | None = None  # if set, the relays accept the connections
         self._tls: dict[ServerTls, LiveTls] = {}
         self._tls_timer: asyncio.TimerHandle | None = None
@@ -86,7 +89,7 @@ class Server:
         else:
             for listening, tls, protocol in ports:
                 secure = {} if tls is None else {"ssl": self._live(tls).context, "ssl_handshake_timeout": seconds}
-                self._listeners.append(await serve(listening, protocol, backlog=BACKLOG, **secure))
+                self._listeners.append(await serve(listening, protocol, self._callers, BACKLOG, **secure))
             self._sockets.clear()
         self._poll_timer = self._loop.call_later(POLL_SECONDS, self._poll)
         if self._tls:
@@ -145,9 +148,9 @@ class Server:
         if self._relays is not None:
             self._relays.stop_listening()
         for listener in self._listeners:
-            for served in listener.sockets:
-                remove_file(served)
+            remove_file(listener.socket)
             listener.close()
+        self._listeners.clear()
         for listening, _ in self._sockets:
             remove_file(listening)
             listening.close()

@@ -7,8 +7,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
+from kvstore.common.descriptors import Callers
 from kvstore.common.urls import unix_path
 from kvstore.rpc.address import UNIX, host_port, is_unix, split
+from kvstore.rpc.server.accepting import Listener
 
 NOT_HERE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)  # this machine does not have the address
 
@@ -102,13 +104,15 @@ def port_of(listening: socket.socket) -> int:
 
 
 async def serve(
-    listening: socket.socket, protocol: Callable[[], asyncio.BaseProtocol], **options: Any
-) -> asyncio.Server:
-    """Start accepting connections. `options` are passed to `loop.create_server`."""
-    loop = asyncio.get_running_loop()
-    create: Any = loop.create_unix_server if listening.family == socket.AF_UNIX else loop.create_server
-    server: asyncio.Server = await create(protocol, sock=listening, **options)
-    return server
+    listening: socket.socket,
+    protocol: Callable[[], asyncio.BaseProtocol],
+    callers: Callers = Callers.CLIENTS,
+    backlog: int = 100,
+    **tls: Any,
+) -> Listener:
+    """Start accepting connections. `tls` is passed to `loop.connect_accepted_socket`."""
+    listening.listen(backlog)
+    return Listener(listening, protocol, callers, **tls)
 
 
 def _bound(family: int, kind: int, protocol: int, address: tuple[str | int, ...]) -> socket.socket:

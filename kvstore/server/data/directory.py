@@ -4,6 +4,7 @@
     DATA/member.json   the member's identity: format, cluster, member, name, instance, boot
     DATA/log/          the Raft log, term and vote (raft/storage)
     DATA/CURRENT       which state-INDEX/ is the store (kvstore/mvcc; folders.py)
+    DATA/lost-entries  the member has lost acknowledged entries and must not start again (rollback.py)
     DATA/bootstrap-with-features
                        empty; this release bootstrapped or restored the directory, so the cluster's first entry may set
                        the feature level (members/features.py)
@@ -36,24 +37,27 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+import structlog
+
 from kvstore.common.failpoints import fail
 from kvstore.common.histogram import FSYNCS, WRITES
 from kvstore.mvcc.store import MvccStore, StoreCorrupt, StoreError, StoreOptions
 from kvstore.rpc import make_peer_channel, make_peer_server
-from kvstore.server.data.folders import CURRENT_FILE, OLD_STATE, FolderError, StateFolders
-from kvstore.server.data.repair import Repair, is_marked_corrupt, mark
+from kvstore.server.data.folders import CURRENT_FILE, OLD_STATE, RECOVERY, FolderError, StateFolders
+from kvstore.server.data.repair import Repair, decide, is_marked_corrupt, mark
 from kvstore.server.fsync import sync_directory
 from kvstore.server.members.auto_join import ServerFactory, check_cluster, join
 from kvstore.server.members.bootstrap import agree_on_members
 from kvstore.server.members.leader_calls import ChannelFactory
 from kvstore.server.members.peers import ReportedMembers, configuration_of
 from kvstore.server.members.srv_records import discovered
-from kvstore.server.members.static_join import Joining, JoinRefused, ask_to_join, hear
+from kvstore.server.members.static_join import Joining, JoinRefused, ask_to_join, hear, other_peer_urls
 from kvstore.settings.config import ServerConfig
+from kvstore.settings.flags import LOCAL_PEER
 from kvstore.state.cluster import ClusterTable, Member, cluster_id, member_id
 from kvstore.state.versions import long, parse_minor, read_versions
 from kvstore.version import ETCD_VERSION
-from raft.errors import RaftError
+from raft.errors import RaftError, StorageError
 from raft.snapshot import repair_log
 from raft.storage.base import Loaded
 from raft.storage.file_system import OsFileSystem
@@ -61,10 +65,13 @@ from raft.storage.segmented import SegmentedStorage
 from raft.transport.identity import PeerIdentity
 from raft.types import Configuration, HardState, SnapshotMeta
 
+log = structlog.get_logger(__name__)
+
 FORMAT: Final = 1  # of member.json and of the directory's layout
 MEMBER_FILE: Final = "member.json"
 LOCK_FILE: Final = "LOCK"
 LOG_DIRECTORY: Final = "log"
+LOST_ENTRIES_FILE: Final = "lost-entries"
 FEATURES_FILE: Final = "bootstrap-with-features"  # a file, because older releases reject unknown fields in member.json
 
 
@@ -131,8 +138,8 @@ async def open_member(
         joining, with_features = None, False
         if found is None or not found.bootstrapped:
             config, joining, with_features = await _find_cluster(config, channel_factory, server_factory)
-        elif config.join:
-            await check_cluster(config, found.cluster_id, channel_factory)
+        else:
+            await _check_restart(config, found, channel_factory)
         members = first_members(config) if joining is None else joining.first
         identity = _identify(path, config, members, found, joining, new_instance)
         if with_features:
@@ -143,6 +150,7 @@ async def open_member(
         has_history = joining is None or joining.has_history
         open_ = partial(_open, path, identity, members, has_history, lock, open_log, options)
         member = await _open_healthy(config, identity, options, open_, channel_factory)
+        _check_address(config, member)
         return await _with_reported_members(config, member, joining, channel_factory)
     except BaseException as error:
         os.close(lock)
@@ -184,12 +192,14 @@ async def _open_healthy(
     """Open the directory, with another member's state if its own is damaged."""
     own = PeerIdentity(identity.cluster_id, identity.member_id, identity.instance)
     repair = Repair(config=config, identity=own, options=options, channel_factory=channel_factory)
+    if config.repair_from_peers:
+        decide(config.data_dir)
     if is_marked_corrupt(config.data_dir):
         await repair.run()
     try:
         return await open_()
     except StoreCorrupt as error:
-        if not config.repair_from_peers:
+        if not config.repair_from_peers or not other_peer_urls(config):
             raise
         mark(config.data_dir, str(error), [])
     await repair.run()
@@ -202,6 +212,11 @@ def first_members(config: ServerConfig) -> list[Member]:
     return [Member(id=member_id(list(urls), token), name=name, peer_urls=urls) for name, urls in config.initial_cluster]
 
 
+def is_log_failure(error: BaseException) -> bool:
+    """Whether the disk has failed under the Raft log. Subclasses of StorageError are about the log's content."""
+    return type(error) is StorageError
+
+
 def _guided(path: Path, problem: str) -> str:
     return f"data directory {path} cannot be used: {problem}"
 
@@ -209,7 +224,7 @@ def _guided(path: Path, problem: str) -> str:
 def _unusable(path: Path, error: OSError) -> str:
     return (
         f"data directory {path} cannot be used: {error.strerror or error}; "
-        "check its owner, mode and free space, or give another --data-dir"
+        "check its path, owner, mode and free space; give another --data-dir only to a member that has no data yet"
     )
 
 
@@ -226,7 +241,7 @@ def take_lock(path: Path) -> int:
         os.close(lock)
         raise BootstrapError(
             f"data directory {path} is in use by another process{f' (pid {owner})' if owner else ''}; "
-            "stop that process first, or give another --data-dir"
+            "stop that process first, or if this is another member, give it a --data-dir of its own"
         ) from None
     os.ftruncate(lock, 0)
     os.pwrite(lock, f"{os.getpid()}\n".encode(), 0)
@@ -260,8 +275,6 @@ def _identify(
         )
     elif not found.bootstrapped:
         found = replace(found, cluster_id=cluster, member_id=own, name=config.name)
-    else:
-        _check_same(path, config, found, own, cluster)
     fail("startBeforeIdentity")
     identity = replace(found, boot=found.boot + 1, joined=found.joined or joining is not None)
     write_identity(path, identity)
@@ -284,31 +297,46 @@ def _check_empty(path: Path) -> None:
     for name in (LOG_DIRECTORY, OLD_STATE, CURRENT_FILE):
         if (path / name).exists():
             raise BootstrapError(
-                f"data directory {path} has {name} but no {MEMBER_FILE}; restore that file, or move the directory away"
+                f"data directory {path} has {name} but no {MEMBER_FILE}; restore that file. {RECOVERY}"
             )
     if (path / "member" / "wal").exists():
-        raise BootstrapError(f"data directory {path} belongs to etcd; give another --data-dir")
+        raise BootstrapError(
+            f"data directory {path} belongs to etcd, whose files kvstore cannot use; to keep its data, save a snapshot "
+            "with etcd and pass it to `kvstore restore --from FILE` (docs/guides/migrate-from-etcd.md)"
+        )
 
 
-def _check_same(path: Path, config: ServerConfig, found: Identity, own: int, cluster: int) -> None:
+async def _check_restart(config: ServerConfig, found: Identity, channel_factory: ChannelFactory) -> None:
+    """Check that a member may start on the data that it has. As in etcd, --initial-* has no effect on it."""
+    path = config.data_dir
     if found.name != config.name:
         raise BootstrapError(
             f"data directory {path} belongs to member {found.name!r}, not to --name={config.name}; "
             f"give this member's own --data-dir, or --name={found.name}"
         )
-    if found.joined or config.initial_cluster_state == "existing" or not config.initial_cluster_given:
-        return  # the id of a member that was added later does not follow from the settings
-    if found.member_id == own:
-        return  # some tools change --initial-cluster when members come and go; as in etcd, the data directory counts
-    if found.cluster_id != cluster:
-        raise BootstrapError(
-            f"data directory {path} belongs to cluster {found.cluster_id:x}, but --initial-cluster and "
-            f"--initial-cluster-token make cluster {cluster:x}; correct them, or give another --data-dir"
-        )
-    if found.member_id != own:
-        raise BootstrapError(
-            f"data directory {path} belongs to member {found.member_id:x}, but --initial-cluster makes this one "
-            f"{own:x}; correct it, or give another --data-dir"
+    with suppress(FileNotFoundError):
+        raise BootstrapError(_guided(path, (path / LOST_ENTRIES_FILE).read_text(encoding="utf-8").strip()))
+    if config.join:
+        await check_cluster(config, found.cluster_id, channel_factory)
+    elif config.initial_cluster_given and not found.joined and config.initial_cluster_state != "existing":
+        own = next(member.id for member in first_members(config) if member.name == config.name)
+        if own != found.member_id:
+            await check_cluster(config, found.cluster_id, channel_factory)
+            log.warning(
+                "ignoring --initial-cluster and --initial-cluster-token, because this member already has data",
+                cluster=f"{found.cluster_id:x}",
+            )
+
+
+def _check_address(config: ServerConfig, member: OpenMember) -> None:
+    """Warn if the others would look for this member at another address than its settings name."""
+    row, urls = member.cluster.member(member.identity.member_id), config.initial_advertise_peer_urls
+    if row is not None and urls not in ((), (LOCAL_PEER,)) and sorted(row.peer_urls) != sorted(urls):
+        log.warning(
+            "this member's data has other peer URLs for it than --initial-advertise-peer-urls",
+            peer_urls=list(row.peer_urls),
+            what_to_do=f"unless that is done already: kvctl member update {row.id:x} --peer-urls={','.join(urls)}; "
+            "if most members have moved, see docs/operations/membership.md#change-a-members-address",
         )
 
 
@@ -329,7 +357,7 @@ def read_identity(path: Path) -> Identity | None:
         return Identity(**fields)
     except (ValueError, KeyError, TypeError) as error:
         raise BootstrapError(
-            f"{path / MEMBER_FILE} is corrupt ({error}); restore it from a copy, or move the directory away"
+            f"{path / MEMBER_FILE} is corrupt ({error}); restore it from a copy. {RECOVERY}"
         ) from error
 
 
@@ -416,7 +444,7 @@ def _check_whole(
     folders: StateFolders, storage: SegmentedStorage, loaded: Loaded, store: MvccStore, cluster: ClusterTable
 ) -> None:
     """Check that the log goes on where the store ends, and does not end before it."""
-    what_to_do = "this member has lost data and must not start again on this directory: move it away"
+    what_to_do = f"this member has lost data and must not start again on this directory. {RECOVERY}"
     if not loaded.configuration.voters:
         raise BootstrapError(f"the log in {folders.path / LOG_DIRECTORY} is gone; {what_to_do}")
     if not cluster.cluster_id:

@@ -39,6 +39,11 @@ FORMAT: Final = 1
 CURRENT_FILE: Final = "CURRENT"
 OLD_STATE: Final = "state"  # in directories of older versions, which have no CURRENT
 FIRST_STATE: Final = "state-0"
+# The advice for a directory that cannot be used as it is. It may hold the only copy of the data.
+RECOVERY: Final = (
+    "Do not delete the directory. If the other members have a quorum, replace this member "
+    "(docs/operations/membership.md#a-member-lost-its-disk); otherwise see docs/operations/disaster-recovery.md"
+)
 
 _STATE: Final = re.compile(r"state-(0|[1-9][0-9]{0,18})")
 _PART: Final = re.compile(r"state-([1-9][0-9]{0,18})\.part")
@@ -90,8 +95,7 @@ class StateFolders:
             )
         if number != str(FORMAT) or not _STATE.fullmatch(name):
             raise FolderError(
-                f"{self.path / CURRENT_FILE} is corrupt ({text[:80]!r}); restore it from a copy, "
-                "or move the directory away"
+                f"{self.path / CURRENT_FILE} is corrupt ({text[:80]!r}); restore it from a copy. {RECOVERY}"
             )
         return name
 
@@ -99,8 +103,7 @@ class StateFolders:
         found = sorted(path.name for path in self.path.iterdir() if _STATE.fullmatch(path.name))
         if found:
             raise FolderError(
-                f"{self.path} has {', '.join(found)} but no {CURRENT_FILE}; restore that file, "
-                "or move the directory away"
+                f"{self.path} has {', '.join(found)} but no {CURRENT_FILE}; restore that file. {RECOVERY}"
             )
 
     def _write(self, name: str) -> None:

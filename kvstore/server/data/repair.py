@@ -1,6 +1,7 @@
 """Repair: a member with a corrupt state copies the state of a healthy member before it serves again.
 
     DATA/damaged    the state must not be used, and why; written when other members or RocksDB detect corruption
+    DATA/suspect    the same, but written without --repair-from-peers; a start with that flag renames it to `damaged`
     DATA/repaired   the state was replaced, and is compared with the peers once more before the member serves
 
 The log, term and vote are kept, because a member that lost them could elect a leader without acknowledged writes. The
@@ -14,6 +15,7 @@ unknown, and nothing is replaced.
 import asyncio
 import json
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -39,6 +41,7 @@ from raft.transport.identity import PeerIdentity
 log = structlog.get_logger(__name__)
 
 DAMAGED: Final = "damaged"
+SUSPECT: Final = "suspect"
 REPAIRED: Final = "repaired"
 HASH_SECONDS: Final = 600.0  # for a member to read all of its data
 RETRY_SECONDS: Final = 2.0
@@ -50,14 +53,23 @@ NO_MAJORITY: Final = KvError(
 )
 
 
-def mark(path: Path, reason: str, members: list[Member]) -> None:
-    """The state in this data directory must not be used any more. members: who may be asked for theirs."""
+def mark(path: Path, reason: str, members: list[Member], *, is_decided: bool = True) -> None:
+    """Record that the state in this data directory is corrupt, and which members may be asked for theirs.
+
+    Unless the repair `is_decided`, it waits for a start with --repair-from-peers.
+    """
     urls = [url for member in members for url in member.peer_urls]
     new = path / (DAMAGED + ".new")
     new.write_text(json.dumps({"reason": reason, "peer_urls": urls}) + "\n", encoding="utf-8")
     sync_file(new)
-    new.replace(path / DAMAGED)
+    new.replace(path / (DAMAGED if is_decided else SUSPECT))
     sync_directory(path)
+
+
+def decide(path: Path) -> None:
+    """Have the corruption repaired that an earlier process has found, if there is any."""
+    with suppress(FileNotFoundError):
+        (path / SUSPECT).replace(path / DAMAGED)
 
 
 def is_marked_corrupt(path: Path) -> bool:
@@ -125,6 +137,7 @@ class Repair:
             if await self._try(marked["peer_urls"]):
                 break
             await asyncio.sleep(RETRY_SECONDS)
+        (path / SUSPECT).unlink(missing_ok=True)
         (path / DAMAGED).replace(path / REPAIRED)
         await in_thread(lambda: sync_directory(path))
 

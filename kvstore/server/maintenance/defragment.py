@@ -11,7 +11,10 @@ from typing import Final, final
 import structlog
 
 from kvstore.common.histogram import DEFRAGMENTS
+from kvstore.common.room import require_disk, require_memory
 from kvstore.errors import TOO_MANY_REQUESTS
+from kvstore.mvcc.engine import BUFFER_BYTES
+from kvstore.mvcc.history.retention import history_bytes
 from kvstore.server.replica import Replica
 
 log = structlog.get_logger(__name__)
@@ -33,7 +36,7 @@ class Defragmenter:
         return self._one.locked()
 
     async def run(self) -> None:
-        """Raises KvError; StoreError when the disk fails."""
+        """Raises KvError, also if there is too little disk space or memory; StoreError when the disk fails."""
         if self._waiting >= WAITING_MAX:
             raise TOO_MANY_REQUESTS.fresh()
         self._waiting += 1
@@ -48,6 +51,10 @@ class Defragmenter:
         replica = self._replica
         engine, begun = replica.store.engine, replica.now()
         before = engine.size_bytes()
+        # The merged files exist beside the old ones for a while. They hold what is still in use, small values twice.
+        needed = min(before, 2 * replica.store.size_bytes() + history_bytes(replica.store))
+        require_disk("defragment", engine.path, needed)
+        require_memory("defragment", BUFFER_BYTES)  # the flush starts a new memtable
         log.info("defragmenting", bytes=before)
         told = begun
         async with engine.merging():

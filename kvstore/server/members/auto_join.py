@@ -23,7 +23,7 @@ from kvstore.pb.peer_pb2 import Founder, JoinRequest, JoinResponse, MemberView
 from kvstore.rpc import peer_calls
 from kvstore.server.members.leader_calls import JOIN, MEMBERS, SERVICE, ChannelFactory, ask_members, ask_peer
 from kvstore.server.members.peers import ReportedMembers
-from kvstore.server.members.static_join import Joining, JoinRefused
+from kvstore.server.members.static_join import Joining, JoinRefused, other_peer_urls
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster import Member
 from raft.transport.grpc import SERVER_OPTIONS, address_of
@@ -61,15 +61,17 @@ async def join(config: ServerConfig, channel_factory: ChannelFactory, server_fac
 
 
 async def check_cluster(config: ServerConfig, cluster_id: int, channel_factory: ChannelFactory) -> None:
-    """At a restart --join is not needed. But if it leads to another cluster, somebody has the wrong data directory.
+    """Refuse a restart if the members that the settings name belong to another cluster than the data directory.
 
-    Raises JoinRefused.
+    A restart does not need them, so nothing is refused if none responds. Raises JoinRefused.
     """
-    found = [view.cluster_id for view in (await look(config.join, channel_factory)).values() if view.cluster_id]
+    flag, urls = ("--join", config.join) if config.join else ("--initial-cluster", tuple(other_peer_urls(config)))
+    found = [view.cluster_id for view in (await look(urls, channel_factory)).values() if view.cluster_id]
     if found and cluster_id not in found:
         raise JoinRefused(
-            f"data directory {config.data_dir} belongs to cluster {cluster_id:x}, but --join={','.join(config.join)} "
-            f"leads to cluster {found[0]:x}; to join that cluster use an empty --data-dir, otherwise remove --join"
+            f"data directory {config.data_dir} belongs to cluster {cluster_id:x}, but {flag}={','.join(urls)} "
+            f"leads to cluster {found[0]:x}; correct --data-dir or remove {flag}. Keep this directory: a member "
+            "that joins the other cluster does not bring its data along"
         )
 
 

@@ -43,6 +43,7 @@ from raft.types import Configuration, Index, NodeId
 log = structlog.get_logger(__name__)
 
 REMOVED_FILE: Final = "removed"  # in the data directory of a removed member
+VOTED_FILE: Final = "was-voter"  # in the data directory of a member that was added later and has been a voter
 REMOVED_GRACE_SECONDS: Final = 1.0  # before a removed member ends, so that it can answer the call and others take over
 LEAVING_ELECTIONS: Final = 2  # for how many election timeouts we still talk to a removed member
 NEVER: Final = 2**64
@@ -128,6 +129,8 @@ class Peers:
         self._transport = transport
         self._reported = reported
         self._is_removed = False
+        is_initial = any(one.id == replica.member_id for one in replica.cluster.first())
+        self._was_voter = is_initial or (replica.config.data_dir / VOTED_FILE).exists()
         self.traffic = PeerTraffic(transport)
         self._pending: list[tuple[Index, Member]] = []  # each until that index has been applied
         self._to_ask: set[NodeId] = set()
@@ -161,6 +164,12 @@ class Peers:
     def own(self) -> Member | None:
         """This member's row. None before it has applied its own addition, and after its removal."""
         return self._table.get(self._replica.member_id)
+
+    @property
+    def forwards_as_learner(self) -> bool:
+        """Whether this member serves clients while it is a learner. A former voter does, as clients still call it."""
+        config = self._replica.config
+        return config.learner_forwards or (config.demoted_forwards and self._was_voter)
 
     def voters(self) -> list[Member]:
         return [member for member in self._table.values() if not member.is_learner]
@@ -221,6 +230,7 @@ class Peers:
         cluster, applied = self._replica.cluster, self._replica.store.applied_index
         configuration, _ = configuration_of(self._replica.store)
         before, self._table = self._table, {one.id: _with_vote(one, configuration) for one in cluster.members()}
+        self._note_own_vote()
         self._removed = set(cluster.removed())
         self._members = dict(self._table)
         if self._reported is not None and self._reported.index <= applied:
@@ -239,6 +249,12 @@ class Peers:
         self._let_leave([member for member in before.values() if member.id in self._removed])
         peers = [*self._members.values(), *(member for member, _ in self._leaving.values())]
         self._transport.set_peers({one.id: list(one.peer_urls) for one in peers if one.id != self._replica.member_id})
+
+    def _note_own_vote(self) -> None:
+        if not self._was_voter and self.own is not None and not self.own.is_learner:
+            self._was_voter = True
+            with suppress(OSError):  # this runs during apply, which must not fail
+                (self._replica.config.data_dir / VOTED_FILE).touch()
 
     def _let_leave(self, removed: list[Member]) -> None:
         """Keep the streams to removed members a little longer: the leader tells them (raft/core/membership.py)."""
@@ -392,7 +408,7 @@ class Peers:
             has_history_state=self._replica.store.get(schema.HISTORY) is not None,
             zone=self._replica.config.zone,
             vote_after_ms=round(self._replica.config.vote_after * 1000),
-            learner_forwards=self._replica.config.learner_forwards,
+            learner_forwards=self.forwards_as_learner,
         )
 
     def _judge(self) -> None:
@@ -402,7 +418,7 @@ class Peers:
             text = str(next(iter(self._refusals.values())))
             if _OF_ANOTHER_CLUSTER in text:
                 text += (
-                    f". To join their cluster, add this member (kvctl member add) and {EMPTY_START}; or correct "
-                    "--initial-cluster, --initial-cluster-token or --data-dir"
+                    ". Correct --initial-cluster, --initial-cluster-token or --data-dir. To join their cluster without "
+                    f"this member's data, keep its directory, add it (kvctl member add) and {EMPTY_START}"
                 )
             self._replica.fail(PeerRefused(text))

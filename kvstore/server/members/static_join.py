@@ -48,7 +48,7 @@ class Joining:
 
 async def ask_to_join(config: ServerConfig, channel_factory: ChannelFactory) -> Joining:
     """Raises JoinRefused."""
-    urls = _others(config)
+    urls = other_peer_urls(config)
     if not urls:
         raise JoinRefused(
             "--initial-cluster-state=existing needs an --initial-cluster that lists this member and the existing ones"
@@ -74,13 +74,16 @@ async def hear(
     more: other URLs to ask.
     """
     urls = list(
-        dict.fromkeys([*_others(config), *[url for url in more if url not in config.initial_advertise_peer_urls]])
+        dict.fromkeys(
+            [*other_peer_urls(config), *[url for url in more if url not in config.initial_advertise_peer_urls]]
+        )
     )
     answers = [answer for answer in await _ask(urls, channel_factory) if answer.cluster_id == cluster_id]
     return ReportedMembers(max(answers, key=_index)) if answers else None
 
 
-def _others(config: ServerConfig) -> list[str]:
+def other_peer_urls(config: ServerConfig) -> list[str]:
+    """Return the peer URLs of the other members that --initial-cluster or --join names."""
     own = config.initial_advertise_peer_urls
     return [
         url for urls in (*[urls for _, urls in config.initial_cluster], config.join) for url in urls if url not in own

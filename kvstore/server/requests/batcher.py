@@ -151,6 +151,13 @@ class Batcher(ProposalSource):
         # Set in a new cluster until its first request has been applied (members/features.py). It returns an encoded
         # FeatureLevel to put in front of the leader's entry, b"" for none, or None if the entry has to wait.
         self.first_request: Callable[[], bytes | None] | None = None
+        # Set after a restart. Nothing is handed out until it has returned True once (data/rollback.py).
+        self.may_begin: Callable[[], bool] | None = None
+
+    @property
+    def sequence(self) -> int:
+        """The sequence number of the newest request."""
+        return self._sequence
 
     @property
     def waiting(self) -> int:
@@ -216,6 +223,10 @@ class Batcher(ProposalSource):
     # Called by the node
 
     def take(self, bytes_max: int, leading: bool) -> list[bytes]:
+        if self.may_begin is not None:
+            if not self.may_begin():
+                return []
+            self.may_begin = None
         taken = self._take(bytes_max, leading)
         # A request lies deeper in a batch than it came, and protobuf reads only 100 levels. An entry that cannot be
         # read would stop every member, also after a restart. Forwarded requests have been read in a batch already.
@@ -328,6 +339,8 @@ class Batcher(ProposalSource):
 
     def results(self, results: list[tuple[int, Result]]) -> None:
         """The results of our own requests, by sequence. Those already answered with an error are skipped."""
+        if self.may_begin is not None:
+            return  # they belong to an earlier process that had the same boot number
         arrival: _Arrival | None = None
         together = 0  # requests of one list are measured together; they are mostly neighbours
         for sequence, result in results:

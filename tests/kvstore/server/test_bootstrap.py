@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from structlog.testing import capture_logs
 
 from kvstore.server.data.directory import BootstrapError, OpenMember, open_member
 from kvstore.settings.config import ServerConfig
@@ -76,19 +77,28 @@ async def test_one_process_at_a_time(config: ServerConfig) -> None:
     close(await open_member(config))
 
 
-@pytest.mark.parametrize(
-    ("change", "text"),
-    [
-        ({"name": "b"}, "belongs to member 'a', not to --name=b"),
-        ({"initial_cluster_token": "other"}, "belongs to cluster"),
-        ({"initial_cluster": (("a", ("http://127.0.0.1:9",)), *CLUSTER[1:])}, "belongs to cluster"),
-    ],
-)
-async def test_settings_of_somebody_else_are_refused(config: ServerConfig, change: dict[str, Any], text: str) -> None:
+async def test_the_directory_of_another_member_is_refused(config: ServerConfig) -> None:
     close(await open_member(config))
-    with pytest.raises(BootstrapError, match=text):
-        await open_member(replace(config, **change))
+    with pytest.raises(BootstrapError, match="belongs to member 'a', not to --name=b"):
+        await open_member(replace(config, name="b"))
     close(await open_member(config))  # and nothing was changed
+
+
+@pytest.mark.parametrize(
+    "change", [{"initial_cluster_token": "other"}, {"initial_cluster": (("a", ("http://127.0.0.1:9",)), *CLUSTER[1:])}]
+)
+async def test_initial_settings_do_not_change_a_member_that_has_data(
+    config: ServerConfig, change: dict[str, Any]
+) -> None:
+    first = await open_member(config)
+    members = first.cluster.members()
+    close(first)
+    with capture_logs() as logs:
+        member = await open_member(replace(config, **change))
+    assert member.identity == replace(first.identity, boot=2)
+    assert member.cluster.members() == members
+    assert any(line["event"].startswith("ignoring --initial-cluster") for line in logs)
+    close(member)
 
 
 async def test_a_list_of_members_that_has_changed_since_is_no_obstacle(config: ServerConfig) -> None:

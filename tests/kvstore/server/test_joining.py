@@ -284,7 +284,8 @@ async def test_a_spare_takes_the_vote_of_a_silent_voter(tmp_path: Path, monkeypa
         await has(lost, b"two of three")
         assert lost.server.is_learner
         await until(lambda: leader.server.peers.connected_since(lost.id) is not None, "it is back")
-        assert (await refused(lost.kv.Put(pb.PutRequest(key=b"k")))).message.endswith("not supported for learner")
+        await lost.server.published.wait()
+        await lost.kv.Put(pb.PutRequest(key=b"its clients still have its address"))
         # By hand it gets a vote again.
         await caught_up(live, lost)
         await leader.cluster.MemberPromote(pb.MemberPromoteRequest(ID=lost.id))

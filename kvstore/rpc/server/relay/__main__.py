@@ -12,8 +12,10 @@ import sys
 from functools import partial
 from typing import Final, cast, final
 
+from kvstore.common.descriptors import Callers
 from kvstore.common.event_loop import loop_factory
 from kvstore.rpc.certificate_policy import Admission
+from kvstore.rpc.server.accepting import Listener
 from kvstore.rpc.server.relay import link
 from kvstore.rpc.server.relay.link import DATA, Link, Note, Orders
 from kvstore.rpc.server.sockets import serve
@@ -87,7 +89,7 @@ class Member(Link):
         super().__init__()
         self.numbers = itertools.count()
         self.clients: dict[int, Client] = {}
-        self.listeners: list[asyncio.Server] = []
+        self.listeners: list[Listener] = []
         self.is_slow = False
         self.gone: asyncio.Future[None] = self.loop.create_future()
 
@@ -140,7 +142,7 @@ async def relay(orders: Orders) -> None:
         secure = {} if tls is None else {"ssl": live[tls].context, "ssl_handshake_timeout": orders.handshake_seconds}
         listening = socket.socket(fileno=descriptor)
         client = partial(Client, member, port, None if tls is None else live[tls].admission)
-        member.listeners.append(await serve(listening, client, backlog=orders.backlog, **secure))
+        member.listeners.append(await serve(listening, client, Callers.CLIENTS, orders.backlog, **secure))
     member.poll()
     while not member.gone.done():
         await asyncio.wait([member.gone], timeout=RELOAD_SECONDS)

@@ -1,0 +1,51 @@
+"""How a member's process exits after a fatal error, and what its last log line says.
+
+After a disk error or an error in apply, the stored state is unknown, so no further response may be sent. The process
+logs one line and calls os._exit or os.execv, which skip all handlers that could still send something.
+"""
+
+import errno
+import os
+import sys
+from contextlib import suppress
+from typing import Final, NoReturn
+
+from kvstore.common import descriptors
+from kvstore.member import logs
+
+FAILED: Final = 1
+DISK_ERRORS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS)
+
+
+class NeedsRepair(Exception):
+    """The store is corrupt, and the data directory is marked so that the next start repairs it."""
+
+
+def die(error: BaseException) -> NoReturn:
+    """Log the reason and end the process before it can send anything else. For a repair, run the program again."""
+    import structlog
+
+    log = structlog.get_logger("kvstore")
+    if isinstance(error, NeedsRepair):
+        log.error("member is restarting to repair its store", reason=explain(error))
+        logs.flush()
+        with suppress(OSError):
+            os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
+    log.critical("member is exiting after a fatal error", reason=explain(error), error=type(error).__name__)
+    logs.flush()
+    os._exit(FAILED)
+
+
+def explain(error: BaseException) -> str:
+    """Return one line for the operator that says what to do next. Errors about corruption already say it."""
+    from kvstore.server.data.directory import is_log_failure
+
+    text = "; ".join([" ".join(str(error).split()) or repr(error), *getattr(error, "__notes__", ())])
+    if os.strerror(errno.EMFILE) in text:  # RocksDB and the log report the cause as text only
+        return (
+            f"out of file descriptors, but the disk and the data are intact: raise the limit of {descriptors.limit()} "
+            f"open files (ulimit -n, LimitNOFILE), then start this member again. The error was: {text}"
+        )
+    if is_log_failure(error) or (isinstance(error, OSError) and error.errno in DISK_ERRORS):
+        return f"the disk failed: {text}; free space or replace it, then start this member again"
+    return text

@@ -1,0 +1,98 @@
+"""Accept connections, as long as they leave the reserved file descriptors free (common/descriptors.py).
+
+This replaces `loop.create_server`, which shows a TLS connection to its protocol only after the handshake. By then,
+clients that never begin a handshake could hold every descriptor.
+"""
+
+import asyncio
+import socket
+from collections.abc import Callable
+from typing import Any, Final, final
+
+import structlog
+
+from kvstore.common import descriptors
+from kvstore.common.descriptors import Callers
+
+log = structlog.get_logger(__name__)
+
+ACCEPTS_MAX: Final = 16  # in one iteration of the event loop
+PAUSE_SECONDS: Final = 0.1  # after the kernel has lacked descriptors or memory for a connection
+WARNING_SECONDS: Final = 60.0  # between two log lines about refused connections
+
+
+@final
+class Listener:
+    """Serves a listening socket until `close`. A refused connection is closed, so its client tries another member."""
+
+    def __init__(
+        self, listening: socket.socket, protocol: Callable[[], asyncio.BaseProtocol], callers: Callers, **tls: Any
+    ) -> None:
+        """`tls` is passed to `loop.connect_accepted_socket`."""
+        self.socket = listening
+        self._protocol = protocol
+        self._callers = callers
+        self._tls = tls
+        self._loop = asyncio.get_running_loop()
+        self._opening: set[asyncio.Task[None]] = set()
+        self._refused = 0
+        self._warn_at = 0.0
+        listening.setblocking(False)
+        self._resume()
+
+    def close(self) -> None:
+        """Stop accepting connections, and abort unfinished handshakes. Open connections are not affected."""
+        if self.socket.fileno() >= 0:
+            self._loop.remove_reader(self.socket.fileno())
+            self.socket.close()
+        for task in self._opening:
+            self._loop.call_soon(task.cancel)  # after it has started, so that a transport owns its socket
+
+    def _resume(self) -> None:
+        if self.socket.fileno() >= 0:
+            self._loop.add_reader(self.socket.fileno(), self._accept)
+
+    def _accept(self) -> None:
+        ceiling = descriptors.ceiling(self._callers)
+        for _ in range(ACCEPTS_MAX):
+            try:
+                connection, _ = self.socket.accept()
+            except (BlockingIOError, ConnectionError):
+                return
+            except OSError as error:
+                self._loop.remove_reader(self.socket.fileno())
+                self._loop.call_later(PAUSE_SECONDS, self._resume)
+                self._count_refusal(error.strerror or str(error))
+                return
+            if connection.fileno() >= ceiling:
+                connection.close()
+                self._count_refusal("the remaining file descriptors are reserved")
+            else:
+                task = self._loop.create_task(self._open(connection))
+                self._opening.add(task)
+                task.add_done_callback(self._opening.discard)
+
+    async def _open(self, connection: socket.socket) -> None:
+        try:
+            if connection.family != socket.AF_UNIX:
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        except OSError:  # the client has already gone
+            connection.close()
+            return
+        try:
+            await self._loop.connect_accepted_socket(self._protocol, connection, **self._tls)
+        except (OSError, RuntimeError) as error:  # the transport has closed the socket
+            log.debug("a connection failed during its handshake", reason=str(error))
+
+    def _count_refusal(self, reason: str) -> None:
+        self._refused += 1
+        if self._loop.time() >= self._warn_at:
+            self._warn_at = self._loop.time() + WARNING_SECONDS
+            log.warning(
+                "refusing connections",
+                reason=reason,
+                listener=self._callers.name.lower(),
+                refused=self._refused,
+                open_files_limit=descriptors.limit(),
+                what_to_do="find the client that leaks connections, or raise the limit on open files (ulimit -n)",
+            )

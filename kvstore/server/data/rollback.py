@@ -1,0 +1,78 @@
+"""Handles a member that has forgotten part of its past: its disk ignored fsync, or it was reset to an older copy.
+
+Lost log entries. The leader counts on entries that this member has acknowledged but no longer has (raft's
+LostEntries). The member may have forgotten a vote too, so it could help to elect a leader that lacks acknowledged
+writes. It exits, and the file DATA/lost-entries keeps a restart from voting before it hears the leader again.
+
+A reused boot number. If the leader has changed meanwhile, the new one counts on nothing, and the member catches up like
+any other. But its (boot, sequence) pairs have been used before, so the cluster would drop its requests as duplicates,
+and it would mistake the results of old requests for those of new ones. A restarted member therefore proposes nothing
+until it has applied an entry of the current term. If the log then has requests from its future, it takes a higher boot
+number and exits, and the next start is an ordinary one.
+"""
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import final
+
+from kvstore.server.data.directory import LOST_ENTRIES_FILE, Identity, write_identity
+from kvstore.server.fsync import sync_directory, sync_file
+from kvstore.server.members.peers import Peers, endpoints_of
+from kvstore.server.replica import Replica
+from raft.errors import LostEntries
+
+
+class RolledBack(Exception):
+    """The member must exit. The text says why and what to do."""
+
+
+@final
+class RollbackGuard:
+    def __init__(self, replica: Replica, peers: Peers, identity: Identity) -> None:
+        self._replica = replica
+        self._peers = peers
+        self._identity = identity
+        self._has_failed = False
+
+    def may_propose(self) -> bool:
+        """Whether the first request of this process can be told apart from all requests in the log."""
+        self.check(0)
+        return self._is_current() and not self._has_failed
+
+    def check(self, sequence: int) -> None:
+        """Make the member exit if the log has a request of it that is newer than `sequence` of this boot."""
+        replica = self._replica
+        seen = replica.store.seen.get(replica.member_id, (0, 0))
+        if seen <= (self._identity.boot, sequence) or self._has_failed or not self._is_current():
+            return
+        self._has_failed = True
+        with suppress(OSError):  # then the next start finds the same
+            write_identity(replica.config.data_dir, replace(self._identity, boot=seen[0]))
+        replica.fail(
+            RolledBack(
+                "this member was reset to an older copy of its data directory or of its machine. It has caught up, "
+                "but needs a restart to serve writes: make sure that no other copy of it runs, and start it again"
+            )
+        )
+
+    def _is_current(self) -> bool:
+        replica = self._replica
+        return bool(replica.leader_id) and replica.store.applied_term == replica.node.status().term
+
+    def stay_out(self, error: LostEntries) -> RolledBack:
+        """Keep this data directory from being started again, and return the reason for the exit."""
+        replica = self._replica
+        others = [url for one in self._peers.table() if one.id != replica.member_id for url in one.client_urls]
+        reason = (
+            f"this member has lost log entries that it had acknowledged ({error}): its disk ignored fsync, or it was "
+            "reset to an older copy. It may have lost a vote too, so it must stay out. If a newer data directory of it "
+            f"exists, put that back. Otherwise, while the others have a quorum, run kvctl member remove "
+            f"{replica.member_id:x}{endpoints_of(others)}; then move its data directory away and start it with --join "
+            "(docs/operations/membership.md#a-member-lost-its-disk)"
+        )
+        file = replica.config.data_dir / LOST_ENTRIES_FILE
+        with suppress(OSError):  # the reason matters more than a second error
+            file.write_text(f"{reason}\n", encoding="utf-8")
+            sync_file(file)
+            sync_directory(file.parent)
+        return RolledBack(reason)

@@ -1,0 +1,120 @@
+"""Members that come back changed: from an older copy of their data, twice, at another address, or without a vote."""
+
+import logging
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from kvstore.pb import rpc_pb2 as pb
+from kvstore.server.data.directory import BootstrapError, open_member
+from kvstore.server.data.rollback import RolledBack
+from kvstore.settings.config import resolve
+from kvstore.settings.values import SettingsError
+from tests.kvstore.server.live import Live, LiveMember
+from tests.support.ports import free_ports
+from tests.support.waiting import until
+
+
+def free_url() -> str:
+    return f"http://127.0.0.1:{free_ports(1)[0]}"
+
+
+async def restart(member: LiveMember) -> None:
+    member.failed = None
+    await member.start()
+    await until(member.server.published.is_set, "it serves")
+
+
+async def reset_to_older_copy(member: LiveMember, copy: Path) -> None:
+    """Stop the member, with a data directory that lacks its last start and a write that it has acknowledged."""
+    await member.stop()
+    shutil.copytree(member.config.data_dir, copy)
+    await restart(member)
+    await member.kv.Put(pb.PutRequest(key=b"forgotten"))
+    await member.stop()
+    shutil.rmtree(member.config.data_dir)
+    copy.rename(member.config.data_dir)
+
+
+async def test_a_member_that_has_lost_acknowledged_entries_exits_and_stays_out(tmp_path: Path) -> None:
+    async with Live(tmp_path, 3) as live:
+        leader, member = await live.leader(), await live.follower()
+        await reset_to_older_copy(member, tmp_path / "copy")
+        await member.start()
+        await until(lambda: member.failed is not None, "it exits")
+        assert f"kvctl member remove {member.id:x} --endpoints=" in str(member.failed)
+        await member.stop()
+        with pytest.raises(BootstrapError, match="lost log entries that it had acknowledged"):
+            await open_member(member.config)
+        await leader.kv.Put(pb.PutRequest(key=b"the others go on"))
+
+
+async def test_an_older_copy_that_a_new_leader_brings_up_to_date_takes_a_new_boot_number(tmp_path: Path) -> None:
+    async with Live(tmp_path, 3) as live:
+        leader, member = await live.leader(), await live.follower()
+        await reset_to_older_copy(member, tmp_path / "copy")
+        await leader.server.move_leader(next(one.id for one in live.running if one is not leader))
+        await member.start()
+        await until(lambda: member.failed is not None, "it exits")
+        assert isinstance(member.failed, RolledBack)
+        assert "start it again" in str(member.failed)
+        assert not member.server.published.is_set()  # the result of the forgotten start is not taken for its own
+        await member.stop()
+        await restart(member)
+        await member.kv.Put(pb.PutRequest(key=b"new"))
+        assert (await member.kv.Range(pb.RangeRequest(key=b"a", range_end=b"z"))).count == 2
+
+
+async def test_a_clone_is_named_in_the_log_and_a_restart_is_not(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.ERROR, "raft.transport")
+    async with Live(tmp_path, 3) as live:
+        member = await live.follower()
+        for _ in range(2):
+            await member.stop()
+            shutil.copytree(member.config.data_dir, tmp_path / "clone", dirs_exist_ok=True)
+            await restart(member)
+        assert "runs twice" not in caplog.text
+        elsewhere = {"listen_peer_urls": (free_url(),), "listen_client_urls": (free_url(),)}
+        clone = live.members["clone"] = LiveMember(replace(member.config, data_dir=tmp_path / "clone", **elsewhere))  # type: ignore[arg-type]
+        await clone.start()
+        await until(lambda: f"member {member.id:x} runs twice" in caplog.text, "the clone is named")
+        await clone.stop()
+        assert member.failed is None
+
+
+async def test_a_member_that_was_moved_while_it_was_down_starts_at_its_new_address(tmp_path: Path) -> None:
+    async with Live(tmp_path, 3) as live:
+        leader, member, url = await live.leader(), await live.follower(), free_url()
+        await member.stop()
+        await leader.cluster.MemberUpdate(pb.MemberUpdateRequest(ID=member.id, peerURLs=[url]))
+        member.config = live.config(member.config.name, url, listen_client_urls=(member.url,))
+        await restart(member)
+        await member.kv.Put(pb.PutRequest(key=b"moved"))
+
+
+async def test_an_outdated_member_list_is_an_error_only_without_data(tmp_path: Path) -> None:
+    flags = {"name": "m1", "data-dir": str(tmp_path / "m1"), "initial-cluster": f"m1={free_url()}"}
+    flags["initial-advertise-peer-urls"] = free_url()
+    with pytest.raises(SettingsError, match="both must be the same"):
+        resolve(flags, {})
+    async with Live(tmp_path, 1):
+        assert resolve(flags, {}).name == "m1"
+
+
+async def test_a_learner_forwards_only_once_it_has_been_a_voter(tmp_path: Path) -> None:
+    async with Live(tmp_path, 1) as live:
+        leader = await live.leader()
+        added = await live.add("m2", learner=True)
+        assert not added.server.peers.forwards_as_learner
+        await until(lambda: added.server.store.applied_index == leader.server.store.applied_index, "it has caught up")
+        await leader.cluster.MemberPromote(pb.MemberPromoteRequest(ID=added.id))
+        await until(lambda: added.server.peers.forwards_as_learner, "it knows that it votes")
+        assert (added.config.data_dir / "was-voter").exists()
+        await added.stop()
+        added.config = replace(added.config, demoted_forwards=False)
+        await restart(added)
+        assert not added.server.peers.forwards_as_learner

@@ -1,0 +1,62 @@
+"""Maintenance is refused beforehand, with the amount that it needs, if it would take the last disk space or memory."""
+
+import errno
+import os
+from pathlib import Path
+
+import pytest
+
+from kvstore.common import room
+from kvstore.common.memory_budget import available_bytes
+from kvstore.errors import Code, KvError
+from kvstore.member.exits import explain
+from kvstore.pb import rpc_pb2 as pb
+from raft.errors import StorageError
+from tests.kvstore.server.live import Live
+
+MIB = 1 << 20
+
+
+def test_a_refusal_states_the_amounts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    room.require_disk("copy", tmp_path / "not" / "yet", 1, reserve=0)
+    monkeypatch.setattr(room, "free_disk_bytes", lambda _: 100 * MIB)
+    room.require_disk("copy", tmp_path, 36 * MIB)
+    with pytest.raises(KvError, match=r"space to copy: it needs 101 MiB, .* 100 MiB are free at .*; free up 1 MiB"):
+        room.require_disk("copy", tmp_path, 36 * MIB + 1)
+    with pytest.raises(KvError, match="not enough memory to copy") as error:
+        room.require_memory("copy", 1 << 60)
+    assert error.value.code is Code.RESOURCE_EXHAUSTED
+
+
+def test_the_page_cache_of_a_cgroup_counts_as_free(tmp_path: Path) -> None:
+    files = {
+        "proc/self/cgroup": "0::/pod",
+        "proc/meminfo": "MemTotal: 900000 kB\nMemAvailable:   800000 kB",
+        "sys/fs/cgroup/pod/memory.max": str(200 * MIB),
+        "sys/fs/cgroup/pod/memory.stat": f"anon {150 * MIB}\nfile {50 * MIB}",
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert available_bytes(tmp_path) == 50 * MIB
+
+
+async def test_a_member_with_a_nearly_full_disk_refuses_maintenance_and_serves(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Live(tmp_path, 1) as live:
+        [member] = live.running
+        await member.kv.Put(pb.PutRequest(key=b"key", value=os.urandom(MIB)))
+        await member.server.store.flush()
+        monkeypatch.setattr(room, "free_disk_bytes", lambda _: room.DISK_RESERVE_BYTES + MIB // 2)
+        with pytest.raises(KvError, match="not enough disk space to defragment"):
+            await member.server.defragmenter.run()
+        with pytest.raises(KvError, match="not enough disk space to repair this member"):
+            await member.server.corruption.repair(member.id, "a test")
+        await member.kv.Put(pb.PutRequest(key=b"it serves"))
+
+
+def test_a_lack_of_descriptors_is_not_called_a_disk_failure() -> None:
+    line = explain(StorageError(f"/data/log: append failed: {OSError(errno.EMFILE, os.strerror(errno.EMFILE))}"))
+    assert line.startswith("out of file descriptors")
+    assert "the disk failed" not in line
