@@ -43,6 +43,7 @@ from rocksdict import (
 )
 from rocksdict import WriteOptions as RocksWriteOptions
 
+from kvstore.common.descriptors import store_files_max
 from kvstore.common.failpoints import fail, fail_async
 from kvstore.common.histogram import COMMITS
 from kvstore.mvcc import schema
@@ -98,7 +99,8 @@ class StoreCorrupt(StoreError):
 def corrupt_store(path: Path | str, what: object) -> StoreCorrupt:
     return StoreCorrupt(
         f"the store in {path} is corrupt ({what}). Start this member with --repair-from-peers: it copies the state of "
-        "another member and keeps its log. If it is the only member, move its data directory away and restore a backup"
+        "another member and keeps its log. If it is the only member, move its data directory away, keep it, and "
+        "restore a backup (docs/operations/disaster-recovery.md)"
     )
 
 
@@ -144,7 +146,7 @@ def _options() -> Options:
     # A flush at full speed would fill the disk's queue, in which the Raft log's fsyncs then wait (disk_threads.py).
     options.set_auto_tuned_ratelimiter(_WRITE_RATE_MAX, 5000, 10)
     options.set_keep_log_file_num(4)
-    options.set_max_open_files(512)
+    options.set_max_open_files(store_files_max())
     options.set_max_file_opening_threads(1)  # opening reads 16 files at most; 16 threads for that take longer to start
     return options
 

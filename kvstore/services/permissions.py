@@ -53,10 +53,10 @@ def may_read_range(table: AuthTable, who: Identity, request: Any) -> KvError | N
 def is_only_learner(server: KvServer) -> bool:
     """Whether this member only answers what a learner of etcd does.
 
-    A learner with --learner-forwards serves clients as a follower does: it asks the leader, and answers when it has
-    applied the same. So it has to have caught up once.
+    A former voter, or a learner with --learner-forwards, serves clients as a follower does: it asks the leader, and
+    responds when it has applied the same. So it has to have caught up once.
     """
-    return server.is_learner and not (server.config.learner_forwards and server.published.is_set())
+    return server.is_learner and not (server.peers.forwards_as_learner and server.published.is_set())
 
 
 async def check_root(server: KvServer, context: Any) -> None:

@@ -18,6 +18,7 @@ from kvstore.mvcc.store import MvccStore, StoreError
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.server.data.directory import (
     LOG_DIRECTORY,
+    LOST_ENTRIES_FILE,
     BootstrapError,
     Identity,
     read_identity,
@@ -52,6 +53,8 @@ async def force_new_cluster(config: ServerConfig) -> None:
             raise BootstrapError(f"data directory {path} belongs to member {identity.name!r}, not to {config.name!r}")
         if is_marked_corrupt(path):
             raise RestoreError("this member was found to be corrupt")
+        if (path / LOST_ENTRIES_FILE).exists():
+            raise RestoreError("this member has lost acknowledged writes, so prefer another survivor")
         await _force(config, identity)
     except (RestoreError, RaftError, StoreError, FolderError, OSError) as error:
         raise BootstrapError(
