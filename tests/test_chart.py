@@ -2,7 +2,9 @@
 
 import json
 import re
+import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,10 +14,10 @@ from zipfile import ZipFile
 import pytest
 import yaml
 
-from tests.support.cluster import Member, clean_environment
+from tests.support.cluster import Cluster, Member, clean_environment
 from tests.support.ports import free_ports
 from tests.support.programs import kvctl
-from tools.manifests import HEAD, MANIFESTS, head
+from tools.manifests import CHART, HEAD, MANIFESTS, head
 
 SCHEMAS = Path(__file__).parent.parent / "build/schemas"
 NAMESPACE = "default"
@@ -130,3 +132,41 @@ def test_pods_make_a_cluster_that_grows_and_is_saved(pods: Pods, tmp_path: Path)
     assert len(found) == KEPT
     assert found[0] == "kvstore-2020-01-02T03-00-00Z.db"
     assert (folder / found[-1]).stat().st_size > 0
+
+
+def hook_command(template: str, tmp_path: Path, *values: str) -> list[str]:
+    """Render a hook for a release that has three pods, since there is no Kubernetes to look them up in."""
+    if shutil.which("helm") is None:
+        pytest.skip("helm is not installed")
+    chart = shutil.copytree(CHART, tmp_path / "chart")
+    file = chart / "templates" / template
+    file.write_text(re.sub(r'lookup "apps/v1".*Release.Name', 'dict "spec" (dict "replicas" 3)', file.read_text()))
+    helm = ["helm", "template", "kvstore", str(chart), f"--show-only=templates/{template}", *values]
+    rendered = subprocess.run(helm, check=True, capture_output=True, text=True).stdout
+    found = container(yaml.safe_load(rendered)["spec"])
+    return [*found["command"], *found["args"]]
+
+
+def test_the_scale_down_hook_fails_if_kvctl_does(tmp_path: Path) -> None:
+    command = hook_command("fewer.yaml", tmp_path, "--set=replicas=1")
+    members = "a, started, kvstore-0, x\nb, started, kvstore-1, x\nc, unstarted, , http://kvstore-2.kvstore-peers:2380"
+    (tmp_path / "kvctl").write_text(
+        f'#!/bin/sh\n[ $2 = $FAILS ] && exit 1\n[ $2 = list ] && echo "{members}" || echo $3'
+    )
+    (tmp_path / "kvctl").chmod(0o755)
+    for fails, expected in {"nothing": (0, "c\nb\n"), "list": (1, ""), "remove": (1, "")}.items():
+        environment = {"PATH": f"{tmp_path}:/usr/bin:/bin", "FAILS": fails}
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+        assert (done.returncode, done.stdout) == expected
+
+
+def test_an_upgrade_stops_if_it_would_restart_a_member_above_one_that_is_down(tmp_path: Path) -> None:
+    _, flag, script, *pods = hook_command("ready.yaml", tmp_path)
+    assert pods == [f"kvstore-{number}.kvstore-peers.default.svc:2381" for number in range(3)]
+    with Cluster(1, tmp_path / "cluster") as cluster:
+        up, down = cluster.members[0].target, f"127.0.0.1:{free_ports(1)[0]}"
+        for addresses, code in [((up, up, up), 0), ((down, up, up), 1), ((up, up, down), 0), ((down, down, down), 0)]:
+            done = subprocess.run(
+                [sys.executable, flag, script, *addresses], capture_output=True, text=True, check=False
+            )
+            assert (done.returncode, down in done.stderr) == (code, bool(code)), done.stderr

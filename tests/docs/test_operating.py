@@ -43,6 +43,7 @@ def test_the_pages_build_and_repair_a_cluster(tmp_path: Path) -> None:
         change_members(site)
         lose_the_majority(site)
         repair(site)
+        move(site)
     assert (
         site.pasted
         == {block for block in page_blocks() if not block.startswith(("security#", "disaster-recovery#"))} - NOT_RUN
@@ -60,6 +61,7 @@ def monitor(site: Machines) -> None:
     site.paste("m1", "monitoring#cluster-status", "true")
     site.paste("m1", "monitoring#health-checks", r"\Aok\n")
     site.paste("m1", "troubleshooting#the-disk-is-full", r"\A(\w+_bytes \S+\n){4}\Z")
+    site.paste("m1", "troubleshooting#too-many-open-files", r"\A(process_\w+_fds \S+\n){2}\Z")
     site.paste("m1", "troubleshooting#slow-writes-and-leader-changes", "fsync_duration_seconds_count")
     site.run("m3", "systemctl stop kvstore")
     site.paste("m3", "troubleshooting#a-log-entry-stops-members", r"(?m)^\W*3\b", edits={"1234": "3"})
@@ -118,7 +120,7 @@ def change_members(site: Machines) -> None:
 
 def lose_the_majority(site: Machines) -> None:
     site.run("m1 m2 m4 m5", LOSE_DISK)
-    site.paste("m3", "troubleshooting#a-majority-is-lost", "Snapshot saved")
+    site.run("m3", f"kvctl snapshot save /{BACKUP}", "Snapshot saved")  # test_disaster_recovery.py has the other ways
     site.run("m1 m2", "rm -r /etc/kvstore /var/lib/kvstore")
     site.paste("m1 m2", "deploy#2-configure")
     site.run(ALL, "echo KVSTORE_QUOTA_BACKEND_BYTES=500000 >>/etc/kvstore/kvstore.env")  # for `repair`
@@ -136,3 +138,8 @@ def repair(site: Machines) -> None:
     site.run("m1", HEALTHY)
     site.paste("m1", "troubleshooting#wrong-clocks", "cluster time: ")
     site.paste("m1", "troubleshooting#wrong-clocks:2", "is not ahead", retry=True)
+
+
+def move(site: Machines) -> None:
+    site.paste("m1", "membership#change-a-members-address", "updated in cluster")
+    site.paste("m3", "membership#change-a-members-address:2", r"\.13:2379 is healthy")
