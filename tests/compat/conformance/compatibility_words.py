@@ -35,7 +35,7 @@ DIFFERENT_RPCS = {
 }
 
 CHECKPOINT = "Lease checkpoints also survive a restart."
-OTHER_DATA = "A member refuses another member's data directory unless the cluster state is `existing`. etcd does not."
+OTHER_DATA = "A member with data refuses to start if the listed members belong to another cluster. etcd does not."
 
 DIFFERENT_SETTINGS = {
     "LeaseCheckpoint": CHECKPOINT,
