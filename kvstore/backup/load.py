@@ -49,6 +49,7 @@ class Loaded:
     compact_revision: int
     keys: int
     leases: int
+    has_more_keys: bool = False  # than were counted
 
 
 def load(reader: BboltReader, store: MvccStore, bump: int, on_progress: OnProgress) -> Loaded:

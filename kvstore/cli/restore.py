@@ -201,8 +201,9 @@ def _from_store(
 
 def _report(config: ServerConfig, made: "Restored", notes: list[str]) -> None:
     loaded = made.loaded
+    keys = f"more than {loaded.keys}" if loaded.has_more_keys else loaded.keys
     typer.echo(
-        f"restored {loaded.keys} keys and {loaded.leases} leases at revision {loaded.revision} "
+        f"restored {keys} keys and {loaded.leases} leases at revision {loaded.revision} "
         f"(compacted: {loaded.compact_revision}) to {config.data_dir}"
     )
     typer.echo(f"member {made.member_id:x} of cluster {made.cluster_id:x}: start it with the same options")

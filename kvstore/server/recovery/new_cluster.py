@@ -31,6 +31,7 @@ from kvstore.state import alarms
 from kvstore.state.cluster import ClusterTable, cluster_id, replace_members
 
 _CHUNK: Final = 4096
+COUNTED_MAX: Final = 100_000  # keys; counting all of a large store would take longer than unpacking it
 
 # Creates a store in the given folder, and returns lines that say what it has and what may be missing.
 Source: TypeAlias = Callable[[Path], Awaitable[list[str]]]
@@ -130,10 +131,10 @@ def _bump_revision(group: WriteGroup, bump: int, index: int, term: int) -> None:
 
 def _summary(store: MvccStore) -> Loaded:
     keys, scan = 0, store.scan_latest(b"", None)
-    while not scan.done:
+    while not scan.done and keys <= COUNTED_MAX:
         keys += scan.count(_CHUNK)
     leases = len(store.cluster_rows(schema.LEASE, schema.after(schema.LEASE)))
-    return Loaded(store.current_revision, store.compact_revision, keys, leases)
+    return Loaded(store.current_revision, store.compact_revision, min(keys, COUNTED_MAX), leases, keys > COUNTED_MAX)
 
 
 def _alarm_notes(store: MvccStore) -> list[str]:
