@@ -30,6 +30,7 @@ def test_every_member_crashes_half_way_and_finishes_when_it_returns(make_cluster
             followers = [member for member in cluster.members if member is not leader]
             for member, point in zip([*followers, leader], ERASING, strict=True):
                 member.arm(point, "panic")
+        with SyncClient(leader.client_url) as client:  # a follower would exit before it responds
             client.erase_history("db/password")
         for member in cluster.members:
             assert member.wait_exit() == PANIC_EXIT
