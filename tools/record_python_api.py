@@ -40,7 +40,10 @@ SECTIONS: Final = {
     },
     "Low-level task calls": {"kvstore.client.tasks": ""},
     "Users and roles": {"kvstore.client.auth": ""},
-    "History": {"kvstore.client.history": "PastKeys Differences Past Difference CaughtUp HistoryRetention"},
+    "History": {
+        "kvstore.client.history": "PastKeys Differences Past Difference CaughtUp HistoryRetention",
+        "kvstore.client.erasure": "EraseResult Erasure Erasures ErasureProgress",
+    },
     "Results": {"kvstore.client.types": ""},
     "Errors": {"kvstore.client.errors": ""},
     "Discovery": {"kvstore.discovery": ""},
