@@ -32,6 +32,7 @@ TTL_SECONDS: Final = 10  # until the tasks of an unreachable worker are reassign
 GRACE_SECONDS: Final = 30.0  # for running tasks to finish after `stop`
 GIVE_BACK_SECONDS: Final = CANCEL_SECONDS + 2  # after the grace period, for the other tasks to be put back
 HEARTBEAT_SECONDS: Final = 0.5
+BLOCKED_WARNING_SECONDS: Final = 2.0
 RETRY_SECONDS: Final = 1.0
 ABANDONED_MAX: Final = 100  # functions that could not be stopped; with so many, the worker takes no tasks
 
@@ -155,7 +156,10 @@ class Worker:
                 stream.set_capacity(capacity := self._capacity())
                 if not capacity:
                     log.error("too many task functions hang; taking no tasks until some return", count=self.abandoned)
+            due = time.monotonic() + HEARTBEAT_SECONDS
             await asyncio.sleep(HEARTBEAT_SECONDS)
+            if (late := time.monotonic() - due) > BLOCKED_WARNING_SECONDS:
+                log.warning("worker was blocked; run CPU-bound or blocking tasks isolated", seconds=round(late, 1))
 
     async def _drain(self, stream: WorkStream) -> None:
         """Wait for `stop`, let the running attempts finish, and put the others back."""

@@ -1,0 +1,144 @@
+"""`kvstore worker` as a process: blocked, signalled, killed and reloaded."""
+
+import asyncio
+import json
+import os
+import signal
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+
+from kvstore.client import Client
+from kvstore.embedded import Member
+from kvstore.pb.tasks_pb2 import Task
+from kvstore.rpc import ChannelTls
+from kvstore.tasks import App, TaskFailed
+from tests.kvstore.tasks import unruly_app as unruly
+from tests.kvstore.tasks.workers import family, is_alive
+from tests.support.certificates import Certificates
+from tests.support.cluster import Cluster, clean_environment
+from tests.support.waiting import until
+
+ROOT = Path(__file__).parents[2]
+UNRULY = f"{unruly.__name__}:app"
+Start = Callable[..., psutil.Popen]
+# The command's TTL is ten seconds, which would make the test long.
+SHORT_LEASE = """
+import asyncio, sys
+from kvstore.tasks import Worker
+from tests.kvstore.tasks.unruly_app import app
+app.endpoints = sys.argv[1]
+asyncio.run(Worker(app, ttl=4).run())
+"""
+RELOADED = "from kvstore.tasks import App\napp = App()\napp.task(name='version')(lambda: {})\n"
+
+
+@pytest.fixture
+def start(tmp_path: Path) -> Iterator[Start]:
+    started = []
+
+    def start(*arguments: str, program: tuple[str, ...] = ("-m", "kvstore", "worker"), **variables: str) -> Any:
+        environment = {**clean_environment(), "PYTHONPATH": str(ROOT), **variables}
+        with (tmp_path / "log").open("a") as log:
+            command = [sys.executable, *program, *arguments]
+            started.append(psutil.Popen(command, cwd=tmp_path, env=environment, stderr=log, start_new_session=True))
+        return started[-1]
+
+    yield start
+    for process in started:
+        with suppress(psutil.NoSuchProcess):
+            process.kill()
+        process.wait()
+
+
+@pytest.fixture
+async def app() -> AsyncIterator[App]:
+    with Member() as member:
+        async with App(member.address) as app:
+            yield app
+
+
+async def test_the_command_outlives_its_tasks_and_stops_gracefully(app: App, start: Start, tmp_path: Path) -> None:
+    worker = start(UNRULY, f"--endpoints={app.endpoints}")
+    isolated = await app.submit(unruly.start_family, str(tmp_path / "pids"))
+    processes = await family(tmp_path / "pids")
+    for function, error in ((unruly.exit_in_subtask, "SystemExit: 3"), (unruly.block_loop, "took longer than 0.2 s")):
+        with pytest.raises(TaskFailed, match=error):
+            await (await app.submit(function)).result(60)
+    assert await (await app.submit(unruly.terminate_fork)).result(60) == -signal.SIGTERM
+    ping = await app.submit(unruly.ping)
+    assert await ping.result(60) == worker.pid
+
+    everyone = worker.children(recursive=True)
+    for process in (worker, *everyone):  # as systemd does
+        process.terminate()
+    await until(lambda: "waiting for running tasks" in (tmp_path / "log").read_text())
+    (tmp_path / "pids").unlink()
+    await isolated.result(60)
+    assert await asyncio.to_thread(worker.wait) == 0
+    assert not any(map(is_alive, everyone + processes))
+
+    lines = [json.loads(line) for line in (tmp_path / "log").read_text().splitlines()]
+    assert [line["msg"] for line in lines if line.get("task") == ping.id] == ["task started", "task succeeded"]
+    assert all(list(line)[:4] == ["level", "ts", "logger", "msg"] for line in lines)
+    assert any("time.sleep(3600)" in line.get("exception", "") for line in lines), "the log shows what blocked"
+
+
+async def test_nothing_outlives_a_killed_worker(app: App, start: Start, tmp_path: Path) -> None:
+    worker = start(UNRULY, f"--endpoints={app.endpoints}", "--log-level=WARNING")
+    await app.submit(unruly.start_family, str(tmp_path / "pids"))
+    await family(tmp_path / "pids")
+    everyone = worker.children(recursive=True)
+    os.killpg(worker.pid, signal.SIGKILL)
+    await until(lambda: not any(map(is_alive, everyone)))
+    assert not (tmp_path / "log").read_text()
+
+
+@pytest.mark.load_sensitive
+async def test_a_held_gil_costs_nothing_but_a_stopped_worker_is_lost(start: Start, tmp_path: Path) -> None:
+    certificates = Certificates(tmp_path)
+    with Cluster(1, tmp_path / "cluster", tls=certificates, flags=["--bcrypt-cost=4"]) as cluster:
+        url, pair = cluster.members[0].client_url, certificates.client
+        tls = ChannelTls(ca_file=certificates.ca, cert_file=pair.cert, key_file=pair.key)
+        async with Client(url, tls=tls) as client:
+            await client.auth.user_add("root", "root")
+            await client.auth.user_grant_role("root", "root")
+            await client.auth.enable()
+        async with App(url, tls=tls, user="root", password="root") as app:
+            worker = start(url, program=("-c", SHORT_LEASE), UNRULY_TLS=f"{tls.ca_file} {pair.cert} {pair.key}")
+            neighbour = await app.submit(unruly.wait_for_file.using(heartbeat_timeout=3), str(tmp_path / "go"))
+
+            async def is_waiting() -> bool:
+                return (await neighbour.info()).progress == "waiting"
+
+            await until(is_waiting)
+            await (await app.submit(unruly.hold_gil, 5)).result(60)
+            assert await (await app.submit(unruly.ping)).result(60) == worker.pid
+            (tmp_path / "go").touch()
+            await neighbour.result(60)
+
+            async def has_no_lease() -> bool:
+                return not (await app.client.leases()).ids
+
+            worker.suspend()
+            await until(has_no_lease)
+
+
+async def test_reload_follows_the_source_through_an_error(app: App, start: Start, tmp_path: Path) -> None:
+    async def runs(version: int) -> bool:
+        (id_,) = (await app.client.tasks.submit([Task(name="version")])).ids
+        return await app.handle(id_).result(60) == version
+
+    source = tmp_path / "reloaded.py"
+    source.write_text(RELOADED.format(1))
+    start("reloaded:app", "--reload", f"--endpoints={app.endpoints}")
+    assert await runs(1)
+    source.write_text("def broken(")
+    await until(lambda: "waiting for a change" in (tmp_path / "log").read_text())
+    source.write_text(RELOADED.format(22))
+    assert await runs(22)

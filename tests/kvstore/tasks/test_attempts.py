@@ -1,0 +1,333 @@
+"""Whatever a task does harms only its attempt, and only its own faults use up its retries."""
+
+import asyncio
+import sys
+import threading
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from structlog.testing import capture_logs
+
+from kvstore.client import txn
+from kvstore.client.tasks import TaskCalls
+from kvstore.errors import NO_LEADER
+from kvstore.pb.tasks_pb2 import Task
+from kvstore.tasks import App, Handle, NonRetryable, Retry, TaskFailed, current, task_log
+from tests.kvstore.services.member import RunningMember
+from tests.kvstore.tasks.workers import working
+from tests.support.waiting import until
+
+
+class Unprintable(Exception):
+    def __str__(self) -> str:
+        raise SystemExit
+
+
+class Unformattable(Exception):
+    @property
+    def __notes__(self) -> list[str]:  # type: ignore[override]
+        raise KeyboardInterrupt
+
+
+ERRORS: list[tuple[BaseException, str]] = [
+    (SystemExit(0), "SystemExit: 0"),
+    (KeyboardInterrupt(), "KeyboardInterrupt"),
+    (GeneratorExit(), "GeneratorExit"),
+    (StopIteration(), "StopIteration"),
+    (asyncio.CancelledError(), "CancelledError"),
+    (BaseExceptionGroup("several", [SystemExit(), ValueError("inner")]), "ValueError: inner"),
+    (Unprintable(), "Unprintable"),
+    (Unformattable(), "Unformattable"),
+    (ValueError("a\udc80\0b"), r"ValueError: a\udc80\x00b"),
+    (ValueError("first" + "x" * 10_000_000), "ValueError: first"),
+]
+
+
+@pytest.fixture
+async def member(tmp_path: Path) -> AsyncIterator[RunningMember]:
+    async with RunningMember(tmp_path / "state") as member:
+        yield member
+
+
+@pytest.fixture
+async def app(member: RunningMember) -> AsyncIterator[App]:
+    async with App(member.url) as app:
+        app.task(name="ping")(lambda: "pong")
+        yield app
+
+
+async def error_of(handle: Handle[Any]) -> str:
+    with pytest.raises(TaskFailed) as raised:
+        await handle.result(20)
+    return str(raised.value)
+
+
+async def reaches(handle: Handle[Any], state: str) -> None:
+    async def has_state() -> bool:
+        return (await handle.info()).state == state
+
+    await until(has_state, state)
+
+
+async def ping(app: App) -> None:
+    assert await (await app.submit(app.functions["ping"])).result(20) == "pong"
+
+
+async def test_any_exception_fails_only_its_attempt(app: App) -> None:
+    @app.task(retries=0)
+    def in_thread(index: int) -> None:
+        raise ERRORS[index][0]
+
+    @app.task(retries=0)
+    async def on_loop(index: int) -> None:
+        raise ERRORS[index][0]
+
+    async with working(app, concurrency=1):
+        for function in (in_thread, on_loop):
+            for index, (_, text) in enumerate(ERRORS):
+                assert text in await error_of(await app.submit(function, index))
+        await ping(app)
+
+
+async def test_a_completion_that_cannot_be_sent_fails_the_attempt(app: App) -> None:
+    @app.task(retries=0)
+    def spoil(how: str) -> object:
+        if how == "write":
+            current().put("key", b"x" * 3_000_000)
+        elif how == "condition":
+            current().when("nonsense")  # type: ignore[arg-type]
+        elif how == "task":
+            current().tasks.append("nonsense")  # type: ignore[arg-type]
+        return {"result": "x" * 1_700_000, "huge": "x" * 20_000_000}.get(how)
+
+    async with working(app):
+        for how in ("write", "result", "huge"):
+            assert "rejected the task's completion" in await error_of(await app.submit(spoil, how))
+        for how in ("condition", "task"):
+            assert "Error" in await error_of(await app.submit(spoil, how))
+
+
+async def test_a_function_that_cannot_be_stopped_loses_its_slot(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.tasks.runner.CANCEL_SECONDS", 0.01)
+    monkeypatch.setattr("kvstore.tasks.worker.HEARTBEAT_SECONDS", 0.02)
+    monkeypatch.setattr("kvstore.tasks.worker.ABANDONED_MAX", 3)
+    released = threading.Event()
+    hang = app.task(name="hang", retries=0, run_timeout=0.05)(lambda: released.wait())
+
+    @app.task(retries=0, run_timeout=0.05)
+    async def stubborn() -> None:
+        while not released.is_set():
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(0.01)
+
+    async with working(app, concurrency=1) as worker:
+        try:
+            for function in (hang, stubborn, hang):
+                await ping(app)
+                assert "took longer than 0.05 s" in await error_of(await app.submit(function))
+            assert worker.abandoned == 3
+
+            async def takes_nothing() -> bool:
+                return (await (await app.submit(app.functions["ping"])).info()).state == "waiting" and not any(
+                    queue.running for queue in await app.client.tasks.queues()
+                )
+
+            await until(takes_nothing)
+        finally:
+            released.set()
+        await ping(app)
+        await until(lambda: not worker.abandoned)
+
+
+async def test_a_task_chooses_its_retry(app: App, member: RunningMember) -> None:
+    @app.task(retries=5)
+    def choosy() -> None:
+        raise Retry("not yet", after=600) if current().number == 1 else NonRetryable("never")
+
+    async with working(app):
+        handle = await app.submit(choosy)
+        await reaches(handle, "delayed")
+        assert (await handle.info()).time_ms == pytest.approx((member.server.clock + 600) * 1000, abs=1000)
+        member.server.clock += 601
+        assert "NonRetryable: never" in await error_of(handle)
+        assert (await handle.info()).attempt == 2
+
+
+async def test_an_unknown_name_waits_for_a_worker_that_knows_it(app: App, member: RunningMember) -> None:
+    async with working(app):
+        handle = app.handle((await app.client.tasks.submit([Task(name="new", retries=0)])).ids[0])
+        await reaches(handle, "delayed")
+        assert "has no task named 'new'" in (await handle.info()).error
+        app.task(name="new")(lambda: current().number)
+        member.server.clock += 11
+        assert await handle.result(20) == 1
+
+
+async def test_a_cluster_that_ignores_delays_does_not_make_the_worker_spin(app: App, monkeypatch) -> None:
+    fail, sleep, steps = TaskCalls.fail, asyncio.sleep, []
+
+    async def fail_without_delay(*arguments: Any, delay: float | None, **options: Any) -> str:
+        steps.append("release")
+        return await fail(*arguments, **options)
+
+    async def noted_sleep(_: float) -> None:
+        steps.append("wait")
+        await sleep(0.01)
+
+    monkeypatch.setattr(TaskCalls, "fail", fail_without_delay)
+    monkeypatch.setattr("kvstore.tasks.reporter.asyncio", SimpleNamespace(sleep=noted_sleep))
+    async with working(app):
+        await app.client.tasks.submit([Task(name="new")])
+        await until(lambda: len(steps) >= 5)
+    assert steps[:5] == ["release", "wait", "release", "wait", "release"]
+
+
+async def test_conflicts_use_no_attempts(app: App, member: RunningMember) -> None:
+    runs = []
+
+    @app.task(retries=0)
+    async def increment() -> None:
+        runs.append(1)
+        found = await app.client.get("count")
+        current().when(txn.version("count").equals(found.kvs[0].version if found.kvs else 0))
+        current().put("count", str(int(found.value or 0) + 1))
+
+    async def has_ended() -> bool:
+        member.server.clock += 1
+        return all(one.state in ("done", "failed") for one in (await app.client.tasks.find())[0])
+
+    await app.client.tasks.submit([increment.task() for _ in range(12)])
+    async with working(app):
+        await until(has_ended)
+    assert (await app.client.get("count")).value == b"12"
+    assert len(runs) > 12
+
+
+async def test_an_outage_longer_than_the_lease_stops_no_task(app: App, member: RunningMember) -> None:
+    finish = asyncio.Event()
+
+    @app.task(retries=0)
+    async def patient() -> int:
+        current().progress("begun")
+        await finish.wait()
+        return current().number
+
+    async with working(app, ttl=2) as worker:
+        handle = await app.submit(patient)
+        await until(lambda: any(job.started_at for job in worker._jobs.values()))
+        member.server.leader_id, member.server.write_error = 0, NO_LEADER
+        finish.set()
+        await asyncio.sleep(2.2)  # the outage itself
+        member.server.leader_id, member.server.write_error = member.server.member_id, None
+        assert await handle.result(20) == 1
+
+
+async def test_an_attempt_that_ended_unnoticed_is_stopped(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.tasks.worker.HEARTBEAT_SECONDS", 0.02)
+    tokens = []
+
+    @app.task
+    async def endless() -> None:
+        tokens.append(current().token)
+        await asyncio.Event().wait()
+
+    async with working(app, concurrency=1):
+        handle = await app.submit(endless)
+        await until(lambda: tokens)
+        await app.client.tasks.fail(handle.id, tokens[0], is_final=True)  # this notifies nobody
+        await ping(app)
+
+
+async def test_suspects_run_one_at_a_time(app: App) -> None:
+    inside, most = set(), []
+
+    @app.task
+    async def suspect() -> None:
+        inside.add(current().id)
+        most.append(len(inside))
+        await ping(app)  # other tasks run meanwhile
+        inside.remove(current().id)
+
+    handles = [await app.submit(suspect) for _ in range(3)]
+    for _ in range(2):
+        async with app.client.session() as lost:
+            async for message in app.client.tasks.work(lost.lease, ["default"], 3, reports_starts=True):
+                if message.attempts:
+                    break
+    async with working(app):
+        for handle in handles:
+            await handle.result(20)
+    assert most == [1, 1, 1]
+
+
+async def test_hooks_nest_and_cannot_hide_a_failure(app: App) -> None:
+    steps = []
+
+    @app.around_worker
+    async def pool() -> AsyncIterator[None]:
+        steps.append("worker")
+        yield
+        steps.append("/worker")
+
+    @app.around_task
+    def swallow(function, attempt):
+        steps.append((function.name, attempt is current(), threading.current_thread().name[:4]))
+        try:
+            yield
+        except ValueError as error:
+            steps.append(str(error))
+
+    @app.around_task
+    async def translate(function, attempt):
+        try:
+            yield
+        except ValueError:
+            raise NonRetryable("translated") from None
+
+    @app.task(name="sync", retries=0)
+    def in_thread() -> None:
+        raise ValueError("seen")
+
+    @app.task(name="async")
+    async def on_loop() -> None:
+        raise ValueError
+
+    app.around_process(lambda: steps.append("process"))
+    async with working(app):
+        assert "ValueError: seen" in await error_of(await app.submit(in_thread))
+        assert "translated" in await error_of(await app.submit(on_loop))
+    assert steps == ["process", "worker", ("sync", True, "task"), "seen", ("async", True, "Main"), "/worker"]
+
+
+async def test_a_failure_is_logged_with_its_whole_traceback(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+    @app.task(retries=0)
+    def chained() -> None:
+        raise ExceptionGroup("many", [ValueError(f"number {number} " + "x" * 1000) for number in range(10)])
+
+    with capture_logs() as lines:
+        monkeypatch.setattr(task_log, "log", task_log.structlog.get_logger())
+        async with working(app):
+            assert "number 5" not in await error_of(await app.submit(chained))
+    (line,) = [line for line in lines if line["event"] == "task attempt failed"]
+    assert all(f"number {number}" in line["exception"] for number in range(10))
+
+
+async def test_django_connections_do_not_outlive_their_use(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Django is not among the test dependencies, so this stands in for the parts of it that the worker calls."""
+    steps = []
+    broken = SimpleNamespace(connection=object(), cursor=lambda: 1 / 0, close=lambda: steps.append("close broken"))
+    database = SimpleNamespace(
+        connections=SimpleNamespace(all=lambda: [broken]),
+        reset_queries=lambda: None,
+        close_old_connections=lambda: steps.append("close old"),
+    )
+    monkeypatch.setitem(sys.modules, "django.db", database)
+    monkeypatch.setitem(sys.modules, "django.conf", SimpleNamespace(settings=SimpleNamespace(configured=True)))
+    query = app.task(name="query")(lambda: steps.append("query"))
+    async with working(app):
+        await (await app.submit(query)).result(20)
+    assert steps == ["close broken", "query", "close old"]

@@ -1,0 +1,55 @@
+"""Child processes of isolated tasks."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import psutil
+import pytest
+
+from kvstore.tasks import TaskFailed
+from tests.kvstore.services.member import RunningMember
+from tests.kvstore.tasks.unruly_app import app, describe_child, exit_in_child, start_family, use_multiprocessing
+from tests.kvstore.tasks.workers import family, is_alive, working
+from tests.support.waiting import until
+
+
+@pytest.fixture(autouse=True)
+async def member(tmp_path: Path) -> AsyncIterator[RunningMember]:
+    async with RunningMember(tmp_path / "state") as member:
+        app.endpoints = member.url
+        async with app:
+            yield member
+
+
+async def child_pid(megabytes: int = 0) -> int:
+    return (await (await app.submit(describe_child, megabytes)).result(60))["pid"]
+
+
+async def test_a_child_is_reused_until_a_timeout_kills_all_that_it_started(member: RunningMember, tmp_path: Path):
+    async with working(app):
+        found = await (await app.submit(describe_child)).result(60)
+        assert (found["endpoints"], found["hook"]) == (member.url, f"process {found['pid']}")
+        assert await (await app.submit(use_multiprocessing)).result(60) == 3
+        with pytest.raises(TaskFailed, match="SystemExit: 7"):
+            await (await app.submit(exit_in_child)).result(60)
+        handle = await app.submit(start_family.using(run_timeout=600), str(tmp_path / "pids"))
+        processes = await family(tmp_path / "pids")
+        assert processes[0].pid == found["pid"]
+        member.server.clock += 601
+        with pytest.raises(TaskFailed, match="took longer"):
+            await handle.result(60)
+        await until(lambda: not any(map(is_alive, processes)))
+
+
+async def test_children_that_are_dead_or_spent_are_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("UNRULY_EXITS", str(tmp_path))
+    async with working(app, max_tasks_per_child=2, max_memory_per_child=150 << 20):
+        killed = psutil.Process(await child_pid())
+        killed.kill()
+        await until(lambda: not is_alive(killed))
+        busy = await child_pid()
+        assert await child_pid() == busy != killed.pid
+        large = await child_pid(150)
+        assert large != busy
+        await until((tmp_path / str(busy)).exists, "the end of the process hook")
+        await until((tmp_path / str(large)).exists, "the end of the process hook")
