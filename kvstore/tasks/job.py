@@ -9,6 +9,7 @@ from kvstore.pb.tasks_pb2 import TaskAttempt
 from kvstore.tasks.outcome import Failure
 
 STOPPED: Final = Failure("the attempt was stopped")
+NOT_STARTED: Final = Failure(STOPPED.error, is_released=True)
 GIVEN_BACK: Final = Failure("the worker is stopping", is_released=True)
 
 

@@ -21,7 +21,7 @@ from kvstore.tasks.change import Attempt, running
 from kvstore.tasks.child import Child, Children
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.group_results import group_results
-from kvstore.tasks.job import STOPPED, Job
+from kvstore.tasks.job import NOT_STARTED, Job
 from kvstore.tasks.keeper import Keeper
 from kvstore.tasks.keeper_main import INTERRUPT_SIGNAL
 from kvstore.tasks.outcome import Failure, Outcome, Success
@@ -80,7 +80,7 @@ class Runner:
             return child
         try:
             if must_confirm(assigned) and not await stream.start(assigned):
-                return Failure(STOPPED.error, is_released=True)
+                return NOT_STARTED
             return await self._run_timed(job, call, child)
         finally:
             if child is not None:

@@ -18,7 +18,7 @@ from kvstore.pb.tasks_pb2 import TaskWorkResponse
 from kvstore.tasks.app import App
 from kvstore.tasks.child import Children
 from kvstore.tasks.hooks import around, around_async
-from kvstore.tasks.job import GIVEN_BACK, STOPPED, Job
+from kvstore.tasks.job import GIVEN_BACK, NOT_STARTED, STOPPED, Job
 from kvstore.tasks.keeper import Keeper
 from kvstore.tasks.outcome import Outcome
 from kvstore.tasks.reporter import Reporter, put_back
@@ -190,7 +190,7 @@ class Worker:
         for token in message.cancelled:
             if held := self._jobs.get(token):
                 is_late = time.monotonic() > held.deadline - HEARTBEAT_SECONDS  # the cluster's clock starts earlier
-                held.stop(held.timeout_failure() if is_late else STOPPED)
+                held.stop(held.timeout_failure() if is_late else STOPPED if held.started_at else NOT_STARTED)
 
     async def _handle(self, session: Session, stream: WorkStream, job: Job) -> None:
         try:

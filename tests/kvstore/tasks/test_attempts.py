@@ -3,7 +3,7 @@
 import asyncio
 import sys
 import threading
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,6 +14,7 @@ from structlog.testing import capture_logs
 
 from kvstore.client import txn
 from kvstore.client.tasks import TaskCalls
+from kvstore.embedded import Member
 from kvstore.errors import NO_LEADER
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import App, Handle, NonRetryable, Retry, TaskFailed, current, task_log
@@ -93,7 +94,16 @@ async def test_any_exception_fails_only_its_attempt(app: App) -> None:
         await ping(app)
 
 
-async def test_a_completion_that_cannot_be_sent_fails_the_attempt(app: App) -> None:
+@pytest.fixture
+def whole_member() -> Iterator[Member]:
+    """Unlike `member`, it limits the size of requests."""
+    with Member() as member:
+        yield member
+
+
+async def test_a_completion_that_cannot_be_sent_fails_the_attempt(whole_member: Member) -> None:
+    app = App(whole_member.address)
+
     @app.task(retries=0)
     def spoil(how: str) -> object:
         if how == "write":
@@ -104,7 +114,7 @@ async def test_a_completion_that_cannot_be_sent_fails_the_attempt(app: App) -> N
             current().tasks.append("nonsense")  # type: ignore[arg-type]
         return {"result": "x" * 1_700_000, "huge": "x" * 20_000_000}.get(how)
 
-    async with working(app):
+    async with app, working(app):
         for how in ("write", "result", "huge"):
             assert "rejected the task's completion" in await error_of(await app.submit(spoil, how))
         for how in ("condition", "task"):
@@ -116,7 +126,7 @@ async def test_a_function_that_cannot_be_stopped_loses_its_slot(app: App, monkey
     monkeypatch.setattr("kvstore.tasks.worker.HEARTBEAT_SECONDS", 0.02)
     monkeypatch.setattr("kvstore.tasks.worker.ABANDONED_MAX", 3)
     released = threading.Event()
-    hang = app.task(name="hang", retries=0, run_timeout=0.05)(lambda: released.wait())
+    hang = app.task(name="hang", retries=0, run_timeout=0.05)(released.wait)
 
     @app.task(retries=0, run_timeout=0.05)
     async def stubborn() -> None:
@@ -240,6 +250,18 @@ async def test_an_attempt_that_ended_unnoticed_is_stopped(app: App, monkeypatch:
         await until(lambda: tokens)
         await app.client.tasks.fail(handle.id, tokens[0], is_final=True)  # this notifies nobody
         await ping(app)
+
+
+async def test_a_superseded_stream_is_not_told_that_its_attempts_are_over(app: App, member: RunningMember) -> None:
+    await app.submit(app.functions["ping"])
+    async with app.client.session() as session:
+        stream = app.client.tasks.work(session.lease, ["default"], 1, reports_starts=True)
+        stream.reconnects = False
+        async for message in stream:
+            assert not message.cancelled
+            if message.attempts:
+                member.server.tasks.ledger.workers[session.lease].row.stream ^= 1  # as if it had registered elsewhere
+                stream.beat({message.attempts[0].token: ""})
 
 
 async def test_suspects_run_one_at_a_time(app: App) -> None:
