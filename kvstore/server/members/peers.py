@@ -418,7 +418,8 @@ class Peers:
             text = str(next(iter(self._refusals.values())))
             if _OF_ANOTHER_CLUSTER in text:
                 text += (
-                    ". Correct --initial-cluster, --initial-cluster-token or --data-dir. To join their cluster without "
-                    f"this member's data, keep its directory, add it (kvctl member add) and {EMPTY_START}"
+                    ". Correct --initial-cluster, --initial-cluster-token or --data-dir. If this member has lost its "
+                    "data directory, see docs/operations/membership.md#a-member-lost-its-disk. To join their cluster "
+                    f"without this member's data, keep its directory, add it (kvctl member add) and {EMPTY_START}"
                 )
             self._replica.fail(PeerRefused(text))
