@@ -199,8 +199,10 @@ async def _open_healthy(
     try:
         return await open_()
     except StoreCorrupt as error:
-        if not config.repair_from_peers or not other_peer_urls(config):
+        if not config.repair_from_peers:
             raise
+        if not other_peer_urls(config):
+            raise StoreCorrupt(f"{error}. The repair needs other members in --join or --initial-cluster") from error
         mark(config.data_dir, str(error), [])
     await repair.run()
     return await open_()
