@@ -169,6 +169,7 @@ ENTRY_POINTS = {
     "kvstore/cli/etcd.py": "the script `kvstore-etcd`",
     "kvstore/kvctl/main.py": "the script `kvctl`",
     "kvstore/rpc/server/relay/__main__.py": "kvstore/rpc/server/relay/pool.py runs it",
+    "kvstore/tasks/stand_in.py": "kvstore/tasks/keeper_main.py imports it by name",
     "kvstore/testing/member.py": "kvstore/testing/cluster.py runs it",
     "kvstore/testing/plugin.py": "pytest finds it by its entry point",
 }

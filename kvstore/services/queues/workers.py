@@ -141,7 +141,7 @@ class WorkerStream:
             if self._is_dropped:
                 return
             held = self._held_by_token()
-            self.cancel([token for token in tokens if token not in held])
+            self._cancel_ended(tokens)
             if started := [token for token in tokens if token in held and not held[token].awaits_start]:
                 self._send(pb.TaskWorkResponse(started=started))
 
@@ -162,8 +162,13 @@ class WorkerStream:
             self._beats[beat.token] = now
             if beat.progress:
                 self._progress[beat.token] = beat.progress[:PROGRESS_LENGTH_MAX]
-        if self._is_told and not self._is_dropped:  # the worker may have been disconnected when these attempts ended
-            self.cancel([beat.token for beat in beats[:CAPACITY_MAX] if beat.token not in held])
+        self._cancel_ended([beat.token for beat in beats[:CAPACITY_MAX]])
+
+    def _cancel_ended(self, tokens: list[int]) -> None:
+        """Cancel those of the attempts that have ended, which the worker may have missed while it was disconnected."""
+        holder = self._workers.cleanup.holder(self._worker, self._number)
+        if holder is not None and self._is_told and not self._is_dropped:  # a replaced stream cannot tell
+            self.cancel([token for token in tokens if token not in holder.held])
 
     def _register(self, request: pb.TaskWorkRequest) -> None:
         try:
