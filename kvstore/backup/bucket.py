@@ -17,6 +17,7 @@ from typing import IO, TYPE_CHECKING, Final, NamedTuple, final
 
 from kvstore.backup import disk
 from kvstore.backup.codec import PIECE_BYTES, BackupError, PieceFile
+from kvstore.common.redaction import redact_urls
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, ObjectStore
@@ -28,6 +29,9 @@ _DOWNLOAD_TIMEOUT: Final = timedelta(hours=6)  # a download is a single request
 
 class BucketError(BackupError):
     """The message names the path or URL and the cause."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(redact_urls(message))
 
 
 class Stored(NamedTuple):

@@ -26,6 +26,7 @@ from kvstore.auth.table import MEMBER
 from kvstore.backup import bucket
 from kvstore.backup.archive import FILE_NAME
 from kvstore.backup.codec import BackupError
+from kvstore.common.redaction import redact_urls
 from kvstore.common.reserved import BACKUP_QUEUE, MEMBER_QUEUE
 from kvstore.errors import KvError
 from kvstore.pb import tasks_pb2 as pb
@@ -157,7 +158,7 @@ class MemberJobs:
         if url := self._server.config.backup_url:
             await asyncio.to_thread(bucket.upload, path, url)
             await asyncio.to_thread(_prune, url, keep, path)
-            made["url"] = f"{url}/{path.name}"
+            made["url"] = redact_urls(f"{url}/{path.name}")
         return made
 
     async def _write_backup(self, try_restore: bool) -> Path:
