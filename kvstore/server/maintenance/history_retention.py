@@ -40,7 +40,7 @@ class HistoryPruner:
     def __init__(self, replica: Replica, features: FeatureGate) -> None:
         self._replica = replica
         self._features = features
-        self.subscriptions = SubscriptionRetention(replica)
+        self.subscriptions = SubscriptionRetention(replica, features)
         self.held_bytes = 0  # the history that subscriptions hold back; only the leader knows it
         self._refused = ""  # why nothing could be pruned the last time
         self._holder = ""  # the subscription that was last logged as holding history back

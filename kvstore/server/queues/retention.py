@@ -9,18 +9,21 @@ is checked when it is read next, by the traces that pruning leaves (backlog.py).
 
 import asyncio
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final, final
 
 import structlog
 
 from kvstore.common.key_ranges import range_bounds
+from kvstore.common.offsets import END_OF_REVISION
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.slices import Budget
-from kvstore.pb.tasks_pb2 import CheckedSpan, Gap, Subscription, SubscriptionCheck, TaskCommand, TasksChecked
+from kvstore.pb.history_pb2 import Place
+from kvstore.pb.tasks_pb2 import CheckedSpan, Gap, Subscription, SubscriptionCheck, TaskCommand, TasksChecked, TasksFeed
+from kvstore.server.members.features import FeatureGate
 from kvstore.server.queues.backlog import Search, may_hide_unread, oldest_dead_letter, queued, search_all
 from kvstore.server.replica import Replica
 from kvstore.state.command import Op
@@ -49,16 +52,17 @@ class _Progress:
     unread: int = 0  # the first revision after the offset that may have a wanted change
     pending: int = 0  # the lowest revision that is unread, in the queue or deferred
     needed: int = 0  # the lowest revision to keep, which may also be that of a dead letter
-    bounds: tuple[bytes, bytes | None] = field(init=False)
 
-    def __post_init__(self) -> None:
-        self.bounds = self.search.low, self.search.high
+    @property
+    def bounds(self) -> tuple[bytes, bytes | None]:
+        return self.search.low, self.search.high
 
 
 @final
 class SubscriptionRetention:
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, features: FeatureGate) -> None:
         self._replica = replica
+        self._features = features
         self._behind: set[str] = set()  # the queues that wait for `catch_up`
         self._catching_up = asyncio.Lock()
         self.oldest = ""  # the subscription that held back the most history at the last pruning
@@ -88,8 +92,9 @@ class SubscriptionRetention:
         holds.sort(key=lambda hold: hold[0])
         allowed = due.held([hold[:3] for hold in holds]).raised(floor)
         self.oldest = next((name for revision, low, high, name in holds if revision < due.highest(low, high)), "")
-        if self._replica.store.feature_level >= schema.LEVEL_DELIVERY:
-            await self._record(found, due.raised(store.horizon), allowed.raised(store.horizon))
+        horizon = allowed.raised(store.horizon)
+        if await self._can_record(found, horizon):
+            await self._record(found, due.raised(horizon), horizon)
         return allowed
 
     def is_behind(self, source: Subscription) -> bool:
@@ -100,21 +105,38 @@ class SubscriptionRetention:
         return any(0 < revision < first for revision in resumed)
 
     async def catch_up(self, queue: str) -> None:
-        """Check a subscription that is behind, at LEVEL_DELIVERY. Concurrent calls share one search. Raises KvError."""
+        """Check a subscription that is behind the horizon. Concurrent calls share one search. Raises KvError."""
         self._behind.add(queue)
         async with self._catching_up:
             if queue in self._behind:
                 queues, self._behind = self._behind, set()
                 horizon = self._replica.store.horizon
-                await self._record(await self._examine(queues, horizon, 1), horizon, horizon)
+                found = await self._examine(queues, horizon, 1)
+                if await self._can_record(found, horizon):
+                    await self._record(found, horizon, horizon)
+                else:
+                    await self._move_groups(found, horizon)
         source = self._ledger.sources.get(queue)
         if source is not None and self.is_behind(source):
             raise CHANGED.fresh()
 
-    async def has_missed(self, queue: str) -> bool:
-        """Whether a subscription that is behind has missed a change. This records nothing, so it needs no level."""
-        horizon = self._replica.store.horizon
-        return any(one.unread < horizon.highest(*one.bounds) for one in await self._examine([queue], horizon, 1))
+    async def _can_record(self, found: Sequence[_Progress], horizon: Horizon) -> bool:
+        """Only a gap is a reason to raise the feature level, after which the cluster cannot be downgraded."""
+        if any(one.pending < horizon.highest(*one.bounds) for one in found):
+            await self._features.prefer_level()
+        return self._replica.store.feature_level >= schema.LEVEL_DELIVERY
+
+    async def _move_groups(self, found: Sequence[_Progress], horizon: Horizon) -> None:
+        """Below LEVEL_DELIVERY, a dispatch moves a group to the horizon, and a gap shows only in its list entry."""
+        for one in found:
+            source, first = one.source, horizon.highest(*one.bounds)
+            if one.resume < first:
+                place = Place(revision=first - 1, sub=END_OF_REVISION)
+                feed = TasksFeed(queue=SUBSCRIPTION_QUEUE + source.name, id=source.id, after=source.place, place=place)
+                if one.unread < first:
+                    feed.missed_revision = first
+                    _log_gap(one, first)
+                await self._replica.propose_one(Op.TASK, TaskCommand(feed=feed).SerializeToString())
 
     async def _examine(self, queues: Collection[str], due: Horizon, lookahead: int) -> list[_Progress]:
         store = self._replica.store
@@ -191,12 +213,7 @@ class SubscriptionRetention:
         pruned = [id_ for revision, id_ in sorted(messages, reverse=True) if revision < first]
         check.pruned.extend(pruned[:ITEMS_MAX])
         await self._propose([check])
-        log.warning(
-            "subscription missed changes that were pruned from history",
-            subscription=name,
-            first_revision=one.pending,
-            last_revision=first - 1,
-        )
+        _log_gap(one, first)
         for at in range(ITEMS_MAX, len(pruned), ITEMS_MAX):
             more = pruned[at : at + ITEMS_MAX]
             await self._propose([SubscriptionCheck(queue=check.queue, id=check.id, gaps=check.gaps + 1, pruned=more)])
@@ -204,6 +221,15 @@ class SubscriptionRetention:
     async def _propose(self, checks: list[SubscriptionCheck]) -> None:
         command = TaskCommand(checked=TasksChecked(checks=checks))
         await self._replica.propose_one(Op.TASK, command.SerializeToString())
+
+
+def _log_gap(one: _Progress, first: int) -> None:
+    log.warning(
+        "subscription missed changes that were pruned from history",
+        subscription=one.source.name,
+        first_revision=one.pending,
+        last_revision=first - 1,
+    )
 
 
 def _deferred_revisions(source: Subscription) -> list[int]:

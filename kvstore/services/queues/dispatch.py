@@ -116,11 +116,12 @@ class Dispatchers:
 
     async def _feed(self, queue: str, id_: int) -> None:
         """Dispatch while the subscription exists. After a failure, start again from the offsets in the state."""
-        wait = RETRY_SECONDS
+        wait, retention = RETRY_SECONDS, self.server.history.subscriptions
         while (source := self.server.tasks.ledger.sources.get(queue)) is not None and source.id == id_:
             before = _progress(source)
             try:
-                await self._skip_pruned(queue, source)
+                if retention.is_behind(source):
+                    await retention.catch_up(queue)
                 await Dispatcher(self, queue, source).run()
             except* KvError as errors:
                 reason = str(errors.exceptions[0])
@@ -129,21 +130,6 @@ class Dispatchers:
                 log.exception("could not dispatch the changes of a subscription", subscription=queue)
             wait = min(2 * wait, RETRY_SECONDS_MAX) if _progress(source) == before else RETRY_SECONDS
             await asyncio.sleep(wait)
-
-    async def _skip_pruned(self, queue: str, source: Subscription) -> None:
-        """Move a group whose offset is behind the horizon to the retained history. Raises KvError."""
-        store, retention = self.server.store, self.server.history.subscriptions
-        if not retention.is_behind(source):
-            return
-        if store.feature_level >= schema.LEVEL_DELIVERY:
-            await retention.catch_up(queue)
-            return
-        first = store.horizon.highest(*range_bounds(source.key, source.range_end))
-        feed = TasksFeed(queue=queue, id=source.id, after=source.place, place=_end_of(first - 1))
-        if await retention.has_missed(queue):
-            log.warning("subscription missed changes that were pruned from history", subscription=source.name)
-            feed.missed_revision = first
-        await self.server.propose_one(Op.TASK, TaskCommand(feed=feed).SerializeToString())
 
 
 @final

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Callable
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from structlog.testing import capture_logs
@@ -265,3 +266,31 @@ async def test_idle_subscriptions_are_written_once_for_many_prunings(member: Run
         entries.append(member.server.entries - before)
         assert member.server.store.first_revision == revision
     assert entries == [4, 1, 1], "three batches of checks, and then only the pruning"
+
+
+async def test_below_the_feature_level_messages_are_kept_and_only_real_gaps_are_shown(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Older members would stop at the entries that record a check."""
+    async with RunningMember(tmp_path / "state") as member, Client(member.url) as client:
+        monkeypatch.setattr(member.server.features, "prefer_level", AsyncMock())
+        await client.set_history_retention(0)
+        await publish(client, range(3))
+        await client.set_subscription("mail", topic="orders")
+        await prune(member, client)
+        assert await read(client, "consume", 3) == [0, 1, 2]
+        first = await prune(member, client)
+        await client.set_subscription("quiet", topic="other", from_revision=2)
+        await client.set_subscription("late", topic="orders", from_revision=2)
+        sources = member.server.tasks.ledger.sources
+        await until(lambda: not any(map(member.server.history.subscriptions.is_behind, sources.values())))
+        missed = {one.name: one.missed_revision for one in sources.values()}
+        assert missed == {"mail": 0, "quiet": 0, "late": first}
+        assert member.server.store.feature_level < schema.LEVEL_DELIVERY
+        assert not any(one.HasField("checked") for one in sources.values())
+
+
+async def test_the_limit_and_the_policy_are_set_independently(client: Client) -> None:
+    assert (await client.history_retention()).unread_size == 2 << 30
+    assert (await client.set_unread_retention(5)).size == 0
+    assert (await client.set_history_retention(7)).unread_size == 5
