@@ -283,7 +283,7 @@ async def test_below_the_feature_level_messages_are_kept_and_only_real_gaps_are_
         await client.set_subscription("quiet", topic="other", from_revision=2)
         await client.set_subscription("late", topic="orders", from_revision=2)
         sources = member.server.tasks.ledger.sources
-        await until(lambda: not any(map(member.server.history.subscriptions.is_behind, sources.values())))
+        await until(lambda: all(one.place.revision >= first - 1 for one in sources.values() if one.name != "mail"))
         missed = {one.name: one.missed_revision for one in sources.values()}
         assert missed == {"mail": 0, "quiet": 0, "late": first}
         assert member.server.store.feature_level < schema.LEVEL_DELIVERY
