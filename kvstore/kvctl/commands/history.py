@@ -393,6 +393,10 @@ async def history_retention(
             found = await client.set_history_retention(*limits, prefixes=prefixes)
         else:
             found = await client.history_retention()
+    _write_retention(session, found)
+
+
+def _write_retention(session: Session, found: "HistoryRetention") -> None:
     if session.write_out is WriteOut.JSON:
         write_json(
             {

@@ -216,6 +216,14 @@ async def test_the_former_name_of_retention_prints_what_it_did(kvctl: Kvctl) -> 
     assert (await kvctl("history", "retention")).out.startswith("retention: 10 GB\n")
 
 
+async def test_the_limit_for_unread_messages_leaves_the_policy_alone(kvctl: Kvctl) -> None:
+    await kvctl("history", "retention", "--size", "10GB")
+    shown = (await kvctl("history", "retention", "--unread-size", "5GB")).out
+    assert "retention: 10 GB\n" in shown
+    assert "subscriptions can keep 5.0 GB more" in shown
+    assert "--unread-size must be a size" in (await kvctl("history", "retention", "--unread-size", "much")).err
+
+
 async def test_retention(kvctl: Kvctl, member: RunningMember) -> None:
     """What it forgets is refused, and the rest can still be verified."""
     shown = (await kvctl("history", "retention")).out

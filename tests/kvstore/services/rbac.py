@@ -100,6 +100,7 @@ ANY, ROOT, OPEN = "any", "root", "open"
 ALL_KEYS = (("r", b"\0", END),)
 DIGEST = history_pb2.HistoryDigestRequest(from_revision=1, to_revision=1)
 ERASE = history_pb2.EraseRequest(key=b"never written", dry_run=True)
+UNREAD_LIMIT = history_pb2.HistoryBudgetRequest(unread_bytes=1 << 30)
 BUDGET = history_pb2.HistoryBudgetRequest(budget=history_pb2.HistoryBudget())
 
 
@@ -421,6 +422,7 @@ def admin_cases() -> list[Case]:
         Case("/kvstore.v1.History/Erase", "", ROOT, _unary(HISTORY, "Erase", ERASE)),
         Case("/kvstore.v1.History/Erasures", "", ROOT, _unary(HISTORY, "Erasures", history_pb2.ErasuresRequest())),
         Case("/kvstore.v1.History/Budget", "change", ROOT, _unary(HISTORY, "Budget", BUDGET)),
+        Case("/kvstore.v1.History/Budget", "unread", ROOT, _unary(HISTORY, "Budget", UNREAD_LIMIT)),
         Case("/kvstore.v1.Peers/SetVoters", "", ROOT, _unary(PEERS, "SetVoters", peer_pb2.SetVotersRequest())),
         Case("/kvstore.v1.Peers/Invite", "", ROOT, _unary(PEERS, "Invite", peer_pb2.InviteRequest())),
         Case("/kvstore.v1.Peers/CorrectTime", "", ROOT, _unary(PEERS, "CorrectTime", peer_pb2.CorrectTimeRequest())),

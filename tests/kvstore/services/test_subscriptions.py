@@ -11,7 +11,7 @@ import pytest
 
 from kvstore import errors
 from kvstore.client import Client, txn
-from kvstore.client.errors import PreconditionFailed, Unavailable
+from kvstore.client.errors import MessagesPruned, PreconditionFailed, Unavailable
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.pb.tasks_pb2 import Task
@@ -107,6 +107,8 @@ async def test_what_history_has_forgotten_is_missed_and_told(member: RunningMemb
         await client.compact(7)
         await member.server.propose_one(Op.HISTORY, HistoryCommand(forget=7).SerializeToString())
         await client.set_subscription("mail", topic="orders", from_revision=3)
+        with pytest.raises(MessagesPruned, match="revisions 3 to 6"):
+            await read(client, "mail", 3)
         assert sorted(await read(client, "mail", 3)) == [b"5", b"6", b"7"]
         assert [one.missed_revision for one in await client.tasks.subscriptions()] == [7]
 
