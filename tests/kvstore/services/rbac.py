@@ -568,6 +568,18 @@ def task_cases() -> list[Case]:
         case("SetSubscription", "of foreign keys", (move, point("r", b"zz")), of_keys(b"zz")),
         Case("/kvstore.v1.Tasks/DeleteSubscription", "", (move,), delete_subscription),
         case(
+            "SetOrderedSubscription",
+            "",
+            (point("w", b"kvstore/subscriptions/ordered"), point("r", b"zz")),
+            tasks.TaskSetSubscriptionRequest(subscription=tasks.Subscription(name="ordered", key=b"zz")),
+        ),
+        case(
+            "AddDeadLetter",
+            "nobody's",
+            (point("r", b"kvstore/subscriptions/nobody"), point("w", b"kvstore/subscriptions/nobody")),
+            tasks.TaskAddDeadLetterRequest(name="nobody", place={"revision": 2}),
+        ),
+        case(
             "SkipPruned",
             "nobody's",
             (point("r", b"kvstore/subscriptions/nobody"), point("w", b"kvstore/subscriptions/nobody")),
