@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ c3a0a4e32ed525c5
+# Written by `make manifests` from chart/ 230920ce214647fb
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.

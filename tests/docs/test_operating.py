@@ -128,8 +128,9 @@ def lose_the_majority(site: Machines) -> None:
 
 
 def repair(site: Machines) -> None:
-    site.run("m1", "until kvctl alarm list | grep NOSPACE; do head -c 100000 /dev/zero | kvctl put a || true; done")
-    site.paste("m1", "troubleshooting#nospace-the-quota-is-reached", r"(?s)compacted revision.*NOSPACE.*NOSPACE")
+    fill = "head -c 100000 /dev/zero | kvctl put junk/$RANDOM || true"  # old revisions would be compacted in time
+    site.run("m1", f"until kvctl alarm list | grep NOSPACE; do {fill}; done; kvctl del --prefix junk/")
+    site.paste("m1", "troubleshooting#nospace-the-quota-is-reached", r"(?s)compacted.*NOSPACE.*NOSPACE")
     site.run("m1", "kvctl put a b", "OK")
     site.paste("m1", "troubleshooting#repair-a-running-member", r"(member: m\d, hash: .*\n){3}")
     site.paste("m2", "troubleshooting#repair-a-member-that-exits", r"(member: m\d, hash: .*\n){3}")
