@@ -10,7 +10,7 @@ from kvstore.tasks.outcome import Failure
 
 STOPPED: Final = Failure("the attempt was stopped")
 NOT_STARTED: Final = Failure(STOPPED.error, is_released=True)
-GIVEN_BACK: Final = Failure("the worker is stopping", is_released=True)
+GIVEN_BACK: Final = Failure("the worker is stopping", is_released=True, is_leaving=True)
 
 
 @dataclass(slots=True, eq=False)

@@ -31,6 +31,7 @@ class Failure:
     traceback: str = ""  # the long form of `error`, for the log
     is_final: bool = False
     is_released: bool = False
+    is_leaving: bool = False
     delay: float | None = None
     is_requested: bool = False  # the task raised `Retry`
 

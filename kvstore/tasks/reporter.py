@@ -9,7 +9,7 @@ from kvstore.client.errors import ClientError, DataLoss, Overloaded, Preconditio
 from kvstore.client.session import Session
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.tasks.app import App
-from kvstore.tasks.job import GIVEN_BACK, Job
+from kvstore.tasks.job import Job
 from kvstore.tasks.outcome import ERROR_LENGTH_MAX, Failure, Outcome, Success
 from kvstore.tasks.task_log import TaskLog
 
@@ -98,7 +98,7 @@ class Reporter:
                 failure.error,
                 is_final=failure.is_final,
                 is_released=failure.is_released,
-                is_leaving=failure is GIVEN_BACK,
+                is_leaving=failure.is_leaving,
                 delay=failure.delay,
             ),
             (ClientError,),

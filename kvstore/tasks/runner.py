@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
+from dataclasses import replace
 from typing import Any, Final, final
 
 from kvstore.client.errors import ClientError
@@ -121,9 +122,10 @@ class Runner:
             if calling.cancel():
                 self.abandoned.add(call.attempt)
                 await asyncio.wait([calling], timeout=CANCEL_SECONDS)
-            if job.stopped and calling.done() and not calling.cancelled() and isinstance(calling.result(), Success):
-                return calling.result()
-            raise
+            if job.stopped is None or not calling.done() or calling.cancelled():
+                raise
+            found = calling.result()  # its traceback shows where the function was when it was stopped
+            return found if isinstance(found, Success) else replace(job.stopped, traceback=found.traceback)
 
     async def _run_in_thread(self, call: Call) -> Outcome:
         loop, attempt = asyncio.get_running_loop(), call.attempt
