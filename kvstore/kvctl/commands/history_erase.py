@@ -76,7 +76,6 @@ async def history_erase(
     _report(session, found, number)
     if result.kept:
         say(f"The current value of {_count(result.kept, 'key')} was not erased, even if it equals a past one.")
-    say("Backups and shipped logs from before now still hold the values.")
 
 
 async def history_erasures(session: Session, wait: Wait = "0s") -> None:
@@ -184,6 +183,7 @@ def _report(session: Session, found: "Erasures", number: int) -> None:
         )
     if session.write_out is WriteOut.SIMPLE:
         write(f"No file of any member holds the erased values ({_count(len(found.members), 'member')} confirmed)")
+    say("Earlier backups and the shipped log still hold them, also those in a member's --backup-dir.")
 
 
 def _erasure_json(erasure: "Erasure") -> dict[str, Any]:
