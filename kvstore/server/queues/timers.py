@@ -1,6 +1,7 @@
 """The leader's task timers. It proposes those that are due, and apply checks them again against the entry's time."""
 
 import asyncio
+import math
 from collections.abc import Callable
 from typing import Final, final
 
@@ -28,6 +29,8 @@ REFUSED_SECONDS: Final = 1.0
 TIMERS_MAX: Final = 500  # in one proposal
 CALENDAR_SECONDS: Final = 0.02  # once a look has spent this on schedules, it leaves the rest to the next one
 POSTPONED_MS: Final = 3_600_000
+PAUSE_SECONDS: Final = 2.0  # without a look as the leader; after such a pause, workers may have been unable to report
+REPORT_SECONDS: Final = 5.0  # for them to reconnect and report, before their attempts time out
 
 log = structlog.get_logger(__name__)
 
@@ -39,6 +42,8 @@ class TaskClock:
         self._knows_time = knows_time
         self._tasks = tasks
         self._proposing = False
+        self._looked_at = -math.inf  # this and the next are times of the loop
+        self._timeouts_from = 0.0
         self._has_more = False  # the last proposal has left timers that are due
 
     async def run(self) -> None:
@@ -64,7 +69,7 @@ class TaskClock:
 
     def _due(self, now: int) -> TasksDue:
         ledger, timers = self._tasks.ledger, self._timers(now)
-        due = TasksDue(tokens=ledger.overdue(now)[:TIMERS_MAX], queues=ledger.opened(now))
+        due = TasksDue(tokens=self._timed_out(now), queues=ledger.opened(now))
         deadline = self._replica.now() + CALENDAR_SECONDS
         for timer, value in timers:
             due.timers.append(timer)
@@ -77,6 +82,14 @@ class TaskClock:
             due.is_full = AlarmType.NOSPACE in raised(self._replica.store)
         self._has_more = len(timers) == TIMERS_MAX or len(due.timers) < len(timers)
         return due
+
+    def _timed_out(self, now: int) -> list[int]:
+        """Return the tokens of attempts past their run timeout, unless an outage may have held up their completions."""
+        ledger, moment = self._tasks.ledger, asyncio.get_running_loop().time()
+        if moment - self._looked_at > PAUSE_SECONDS and ledger.overdue(now + int(REPORT_SECONDS * 1000) * MILLISECOND):
+            self._timeouts_from = moment + REPORT_SECONDS
+        self._looked_at = moment
+        return ledger.overdue(now)[:TIMERS_MAX] if moment >= self._timeouts_from else []
 
     def _next_time(self, name: str, now_ms: int) -> int:
         """Return the time after the run that is due, or 0 if there is none."""
