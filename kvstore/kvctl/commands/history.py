@@ -13,6 +13,7 @@ import typer
 from kvstore.client import errors
 from kvstore.client.types import Change, KeyValue
 from kvstore.common.durations import parse_duration
+from kvstore.common.sizes import parse_bytes
 from kvstore.kvctl.arguments import Prefix
 from kvstore.kvctl.changes import (
     Key,
@@ -43,8 +44,6 @@ if TYPE_CHECKING:
 
 
 KEYS_MAX: Final = 10_000  # more than any sensible --max-txn-ops
-
-_SIZE: Final = re.compile(r"(\d+(?:\.\d+)?) ?([kmgt]?)(i?)b?", re.IGNORECASE)
 
 
 async def history(
@@ -432,10 +431,10 @@ def _write_retention(session: Session, found: "HistoryRetention") -> None:
 
 def parse_size(text: str, what: str = "--size") -> int:
     """Parse a size such as 10GB or 500MiB into bytes. Raises Failure."""
-    found = _SIZE.fullmatch(text.strip())
-    if found is None:
-        raise usage(f"{what} must be a size such as 10GB or 500MiB, not {text!r}")
-    return int(float(found[1]) * (1024 if found[3] else 1000) ** " kmgt".index(found[2].lower() or " "))
+    try:
+        return parse_bytes(text)
+    except ValueError as error:
+        raise usage(f"{what} {error}") from None
 
 
 def parse_age(text: str, what: str = "--age") -> timedelta:
