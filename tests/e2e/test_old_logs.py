@@ -23,6 +23,7 @@ from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 RELEASED = "e29df08"  # it writes store format 6
+FORMAT_7 = "84b9fa7"
 OLDER = "141811d"
 MEMORY = ["prlimit", f"--data={2 << 30}"]  # as in the Helm chart
 
@@ -145,4 +146,28 @@ def test_tasks_go_on_while_members_of_the_last_release_are_upgraded(make_cluster
             assert len(client.tasks.find("a", "done")[0]) == 10
             assert [one.id.rpartition("/")[2] for one in client.tasks.find("b")[0]] == ["new"]
             client.auth.disable()
+        assert check_all_alike(cluster) == schema.FORMAT_DELIVERY
+
+
+def test_a_cluster_of_the_previous_format_is_upgraded_with_its_tasks_and_subscriptions(make_cluster) -> None:
+    with old_cluster(make_cluster, FORMAT_7) as cluster, SyncClient(cluster.endpoints, timeout=60) as client:
+
+        def read_next(value: bytes) -> None:
+            with client.subscribe("ordered", topic="t") as changes, client.consume("group", topic="t") as messages:
+                change, message = next(iter(changes)), next(iter(messages))
+                assert (change.event.kv.value, message.value) == (value, value)
+                assert changes.done(change)
+                assert messages.done(message)
+
+        client.tasks.submit([Task(id="old", queue="q")])
+        for number in range(5):
+            client.publish("t", str(number), key="k")
+        for number, member in enumerate(cluster.members):
+            read_next(b"%d" % number)
+            assert "raised the feature level" not in "".join([one.log() for one in cluster.members])
+            upgrade(member)
+        wait_for(lambda: any("raised the feature level" in one.log() for one in cluster.members) or None, "the level")
+        read_next(b"3")
+        read_next(b"4")
+        assert client.tasks.get("old").state == "waiting"
         assert check_all_alike(cluster) == schema.FORMAT_DELIVERY
