@@ -98,7 +98,8 @@ class Subscriber:
         return self._deliver(reader.pending.popleft())
 
     def _deliver(self, change: Change) -> Change:
-        self._previous, self._delivered, self._handling = self._delivered, _offset(change), change
+        self._previous, self._handling = self._delivered, change
+        self._delivered = change.event.kv.mod_revision, change.sub
         return change
 
     async def restart(self) -> None:
@@ -209,27 +210,34 @@ class Subscriber:
             self._settle(change)
         return is_done
 
+    def try_ack(self, change: Change) -> bool:
+        """The fast path: acknowledge the change that was just delivered. Returns False in any other case."""
+        if change is not self._handling or self._timer or change is self._redelivery.change or self.turn.is_over:
+            return False
+        self._handling = None
+        self.turn.ack(self._delivered)
+        return True
+
     async def ack(self, change: Change) -> None:
         self._settle(change)
         if change is self._redelivery.change:
             await self._redelivery.done((), (), ())
-        elif self._is_current(change):
+        elif self._is_current(change) and not self.turn.is_over:
             self.turn.ack(_offset(change))
 
-    async def failed(self, change: Change, error: str, *, is_final: bool) -> None:
+    async def failed(self, change: Change, error: str, *, is_final: bool, delay: float | None = None) -> None:
         if is_final and not self._source.id:
             raise Unimplemented(UNREGISTERED)
         self._settle(change)
-        error = error.encode(errors="backslashreplace").decode()
         if change is self._redelivery.change:
-            await self._redelivery.fail(error, is_final=is_final)
+            await self._redelivery.fail(error, is_final=is_final, delay=delay)
         elif self.has(change):
             if _offset(change) == self._delivered:
                 self._go_back(change)
             else:
                 before = (change.revision, change.sub - 1) if change.sub else (change.revision - 1, END_OF_REVISION)
                 await self._read_after(before)
-            failure = await self._attempts.fail(_offset(change), error, is_final=is_final)
+            failure = await self._attempts.fail(_offset(change), error, is_final=is_final, delay=delay)
             reader = self._reader
             if failure.is_dead and reader and reader.pending and reader.pending[0] is change and not self.turn.is_over:
                 await self._prepare(reader)  # at once, since the program may be about to exit
@@ -241,6 +249,8 @@ class Subscriber:
 
     async def _read_after(self, offset: Offset) -> None:
         self._has_gone_back, self._delivered = self._has_gone_back or offset < self._delivered, offset
+        self._handling = None
+        self._stop_timer()
         reader, self._reader = self._reader, None
         self.turn.changed.set()
         if reader is not None:

@@ -18,8 +18,9 @@ from typing import Final, Self, Unpack, final
 
 from kvstore.client import txn
 from kvstore.client.calls import Calls
+from kvstore.client.durations import Duration, duration_ms
 from kvstore.client.errors import MessagesPruned, NotFound, SessionExpired, Unavailable, Unimplemented
-from kvstore.client.failures import failure_of
+from kvstore.client.failures import error_text, failure_of
 from kvstore.client.gaps import OnGap, PendingGap
 from kvstore.client.history import HistoryClient, Time
 from kvstore.client.session import Session
@@ -200,7 +201,7 @@ class Subscription:
         await self._subscriber.restart()
 
     def _next_ready(self) -> Change | None:
-        return self._subscriber.next_ready()
+        return None if self._active is None else self._active.next_ready()
 
     async def _next(self) -> Change | PendingGap:
         while (item := await self._subscriber.next()) is None:
@@ -240,17 +241,22 @@ class Subscription:
         If this subscriber crashes before the commit, the next one receives the change again. If the cluster refuses the
         commit, the next `ack`, the next iteration or the end of the block raises the error.
         """
-        self._raise_error()
-        await self._subscriber.ack(change)
+        if self._active is None or not self._active.try_ack(change):
+            self._raise_error()
+            await self._subscriber.ack(change)
 
     def has(self, change: Change) -> bool:
         """Return whether `done` can still commit the change, as far as this subscriber knows."""
         return self._subscriber.has(change)
 
-    async def failed(self, change: Change, error: str, *, final: bool = False) -> None:
+    async def failed(
+        self, change: Change, error: str | BaseException, *, final: bool = False, delay: Duration | None = None
+    ) -> None:
         """Report a failure. The change is delivered again after a backoff, before any later one.
 
-        error: the reason, which is shown with the dead letter.
+        error: the reason, as text or an exception, which is shown with the dead letter.
         final: dead-letter the change now. Otherwise that happens only if the subscription has `retries`.
+        delay: the time until the next attempt, instead of the backoff.
         """
-        await self._subscriber.failed(change, error, is_final=final)
+        wait = None if delay is None else duration_ms("delay", delay) / 1000
+        await self._subscriber.failed(change, error_text(error), is_final=final, delay=wait)

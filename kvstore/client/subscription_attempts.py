@@ -17,7 +17,6 @@ from kvstore.pb.tasks_pb2 import Subscription
 SUSPECTS_MAX: Final = 2048  # changes whose start is stored after a crash
 BACKOFF_MS: Final = 1_000
 BACKOFF_MAX_MS: Final = 600_000
-ERROR_LENGTH_MAX: Final = 4_000
 SUBSCRIBER_GONE: Final = "the subscriber is gone"
 
 
@@ -25,6 +24,7 @@ class Failure(NamedTuple):
     attempts: int
     error: str  # of the last attempt, once the change is dead
     is_dead: bool
+    delay: float | None  # seconds to wait instead of the backoff
 
 
 @final
@@ -77,21 +77,23 @@ class Attempts:
                 await self._store()
         self._forget_committed()
 
-    async def fail(self, offset: Offset, error: str, *, is_final: bool) -> Failure:
-        failure = self._count(offset, error, is_final=is_final)
+    async def fail(self, offset: Offset, error: str, *, is_final: bool, delay: float | None = None) -> Failure:
+        failure = self._count(offset, error, is_final=is_final, delay=delay)
         self._started = None
         await self._store()
         return failure
 
     def backoff(self, failure: Failure) -> float:
         """Return the seconds to wait before the next attempt."""
+        if failure.delay is not None:
+            return failure.delay
         first, longest = self._source.backoff_ms or BACKOFF_MS, self._source.backoff_max_ms or BACKOFF_MAX_MS
         return min(first << min(failure.attempts - 1, 40), longest) / 1000
 
-    def _count(self, offset: Offset, error: str, *, is_final: bool) -> Failure:
+    def _count(self, offset: Offset, error: str, *, is_final: bool, delay: float | None = None) -> Failure:
         attempts = self.failures[offset].attempts + 1 if offset in self.failures else 1
         is_dead = is_final or (self._is_stored and attempts > self._source.retries)
-        self.failures[offset] = Failure(attempts, error[-ERROR_LENGTH_MAX:] if is_dead else "", is_dead)
+        self.failures[offset] = Failure(attempts, error if is_dead else "", is_dead, delay)
         return self.failures[offset]
 
     def _forget_committed(self) -> None:

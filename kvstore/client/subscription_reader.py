@@ -67,7 +67,7 @@ class ChangeReader:
                     self._changed.set()
                 elif isinstance(items[0], CaughtUp):
                     self.backlog_end = self.backlog_end or self._last
-                elif changes := [one for one in items if isinstance(one, Change) and self._is_wanted(one)]:
+                elif changes := self._wanted(items):
                     await self._wait_for_room()
                     self._last = changes[-1].revision, changes[-1].sub
                     self.pending.extend(changes)
@@ -78,12 +78,12 @@ class ChangeReader:
             self._has_room.clear()
             await self._has_room.wait()
 
-    def _is_wanted(self, change: Change) -> bool:
+    def _wanted(self, items: list[Change | CaughtUp]) -> list[Change]:
         """The keys of subscriptions are left out, or a subscriber to all keys would see its own commits."""
-        kv = change.event.kv
-        if (kv.mod_revision, change.sub) <= self._last or kv.erased or kv.key.startswith(SUBSCRIPTION_KEYS):
-            return False
-        if self._pattern is None:
-            return True
-        message = split_key(kv.key)
-        return message is not None and self._pattern.fullmatch(message[0]) is not None
+        changes = [one for one in items if type(one) is Change and not one.event.kv.key.startswith(SUBSCRIPTION_KEYS)]
+        if changes and changes[0].revision <= self._last[0]:
+            changes = [one for one in changes if (one.revision, one.sub) > self._last]
+        if self._pattern is not None:
+            topics = [(one, split_key(one.event.kv.key)) for one in changes]
+            changes = [one for one, found in topics if found is not None and self._pattern.fullmatch(found[0])]
+        return changes

@@ -7,6 +7,7 @@ them, and they arrive between the other changes.
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final, final
 
 import structlog
@@ -75,11 +76,12 @@ class Redelivery:
         self.is_held = not outcome.completed
         return outcome.completed
 
-    async def fail(self, error: str, *, is_final: bool = False) -> None:
+    async def fail(self, error: str, *, is_final: bool = False, delay: float | None = None) -> None:
         if self.is_held:
             id_, token, self.is_held = self._attempt.task.id, self._attempt.token, False
             with suppress(PreconditionFailed):  # the attempt is over already
-                await self._turn.session.retry(lambda: self._tasks.fail(id_, token, error, is_final=is_final))
+                fail = partial(self._tasks.fail, id_, token, error, is_final=is_final, delay=delay)
+                await self._turn.session.retry(fail)
 
     async def release(self) -> None:
         """Return what is not settled to the queue, without counting an attempt."""

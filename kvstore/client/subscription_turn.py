@@ -101,7 +101,8 @@ class Turn:
 
     def ack(self, offset: Offset) -> None:
         """Advance the offset in the background. An error that retrying cannot cure ends the turn."""
-        self._acked = max(offset, self._acked or offset)
+        if self._acked is None or offset > self._acked:
+            self._acked = offset
         if self._flushing is None or self._flushing.done():
             self._flushing = asyncio.create_task(self._flush_acks())
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from kvstore.client.errors import FutureRevision, NotFound
+from kvstore.client.errors import NotFound
 from kvstore.kvctl.arguments import Prefix
 from kvstore.kvctl.changes import point, text_of, when
 from kvstore.kvctl.commands.topic import message_json, message_line
@@ -140,10 +140,6 @@ async def subscription_set(
             )
         except NotFound:
             raise usage(f"subscription set: give either a KEY or --topic, since {name!r} has none yet") from None
-        except FutureRevision as error:
-            newest = (await client.status()).header.revision
-            hint = f"--from {from_} was read as a revision, but the newest revision is {newest}"
-            raise FutureRevision(f"{error.message}: {hint}") from None
 
 
 async def subscription_dead_letters(

@@ -77,7 +77,7 @@ async def test_a_failure_of_an_earlier_change_is_not_passed_by_a_later_one(clien
     async with subscribe(client) as orders:
         changes = aiter(orders)
         first, second = await anext(changes), await anext(changes)
-        await orders.failed(first, "later")
+        await orders.failed(first, KeyError("later"), delay=0)
         assert not await orders.done(second)
         assert [await anext(changes), await anext(changes)] == [first, second]
 

@@ -62,4 +62,4 @@ async def test_an_ordered_subscription_is_managed_with_the_same_commands(member:
         ["old", "unknown keys", "?", "ordered"],
         ["sums", "pay", "2", "ordered"],
     ]
-    assert "the newest revision is" in (await kvctl(member, "subscription", "set", "sums", "--from=20261218")).error
+    assert "does not exist yet" in (await kvctl(member, "subscription", "set", "sums", "--from=20261218")).error
