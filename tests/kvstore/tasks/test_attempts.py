@@ -217,12 +217,11 @@ async def test_conflicts_use_no_attempts(app: App, member: RunningMember) -> Non
     assert len(runs) > 12
 
 
-async def test_an_outage_longer_than_the_lease_stops_no_task(app: App, member: RunningMember) -> None:
+async def test_an_outage_longer_than_the_lease_and_the_run_timeout_costs_nothing(app: App, member: RunningMember) -> None:
     finish = asyncio.Event()
 
-    @app.task(retries=0)
+    @app.task(retries=0, run_timeout=600)
     async def patient() -> int:
-        current().progress("begun")
         await finish.wait()
         return current().number
 
@@ -232,6 +231,8 @@ async def test_an_outage_longer_than_the_lease_stops_no_task(app: App, member: R
         member.server.leader_id, member.server.write_error = 0, NO_LEADER
         finish.set()
         await asyncio.sleep(2.2)  # the outage itself
+        member.server.clock += 601
+        member.server.leases.role_changed(True, member.server.raft_term)
         member.server.leader_id, member.server.write_error = member.server.member_id, None
         assert await handle.result(20) == 1
 
