@@ -217,7 +217,7 @@ async def test_conflicts_use_no_attempts(app: App, member: RunningMember) -> Non
     assert len(runs) > 12
 
 
-async def test_an_outage_longer_than_the_lease_and_the_run_timeout_costs_nothing(app: App, member: RunningMember) -> None:
+async def test_an_outage_beyond_the_lease_and_run_timeout_costs_nothing(app: App, member: RunningMember) -> None:
     finish = asyncio.Event()
 
     @app.task(retries=0, run_timeout=600)
