@@ -4,8 +4,10 @@ No row is read or written on its own. So a backup is as fast as a copy, and has 
 """
 
 import re
+import tempfile
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple, Self, final
@@ -77,6 +79,21 @@ class Archive:
         for _, pieces in self._files(on_progress):
             for _ in pieces:
                 pass
+
+    def verify_rows(self, on_progress: OnProgress = lambda _: None) -> None:
+        """Unpack into a temporary directory and read every row, which makes RocksDB check its own checksums."""
+        from kvstore.mvcc.engine import StoreError, open_read_only
+
+        with tempfile.TemporaryDirectory(prefix="kvstore-verify-") as folder:
+            self.unpack(Path(folder), on_progress)
+            try:
+                with closing(open_read_only(Path(folder))) as engine:
+                    scan = engine.scan(b"", b"\xff")
+                    while scan.rows(4096):
+                        pass
+            except StoreError as error:
+                name, cause = self.decoder.name, error.__cause__ or error
+                raise BackupError(f"the store in {name} was corrupt when it was backed up: {cause}") from error
 
     def unpack(self, folder: Path, on_progress: OnProgress = lambda _: None) -> None:
         """Create the store's directory durably. After an error it is incomplete, and the caller must remove it."""

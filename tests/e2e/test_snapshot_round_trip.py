@@ -348,10 +348,7 @@ def test_kvctl_killed_while_it_saves(small: Cluster, tmp_path: Path) -> None:
         "snapshot",
         "save",
     ]
-    stopped = (
-        "import kvstore.kvctl.commands.snapshot as s, os, signal\n"
-        "s.os.fsync = lambda _: os.kill(os.getpid(), signal.SIGKILL)\n"
-    )
+    stopped = "import os, signal\nos.fsync = lambda _: os.kill(os.getpid(), signal.SIGKILL)\n"
     file.write_bytes(b"an older one")
     killed = [*save[:2], stopped + save[2], *save[3:], str(file)]
     assert subprocess.run(killed, check=False).returncode == -signal.SIGKILL

@@ -1,8 +1,7 @@
 """`kvctl backup`: create, verify and list complete backups. `kvstore restore` is kvstore/cli/restore.py."""
 
-import tempfile
 from collections.abc import AsyncIterator, Iterator
-from contextlib import aclosing, closing, contextmanager
+from contextlib import aclosing, contextmanager
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Annotated, Any, Final, TypeAlias
 
@@ -112,28 +111,10 @@ async def backup_verify(
         with open_file(file) as source:
             archive = Archive(source, file, key)
             with Progress("verify", archive.header.store_bytes, in_bytes=True) as progress:
-                if deep:
-                    with tempfile.TemporaryDirectory(prefix="kvstore-verify-") as folder:
-                        archive.unpack(Path(folder), progress.advance)
-                        _read_rows(Path(folder), file)
-                else:
-                    archive.verify(progress.advance)
+                (archive.verify_rows if deep else archive.verify)(progress.advance)
     if key is not None and not archive.is_encrypted:
         say(f"Warning: {file} is not encrypted, so the key does not prove who wrote it.")
     _print_result(session, "Verified", Listed(file, archive.decoder.offset, archive.header, archive.is_encrypted))
-
-
-def _read_rows(folder: Path, name: str) -> None:
-    """Read every row of a store, which makes RocksDB check the checksums of its own files."""
-    from kvstore.mvcc.engine import StoreError, open_read_only
-
-    try:
-        with closing(open_read_only(folder)) as engine:
-            scan = engine.scan(b"", b"\xff")
-            while scan.rows(4096):
-                pass
-    except StoreError as error:
-        raise Failure(f"the store in {name} was corrupt when it was backed up: {error.__cause__ or error}") from None
 
 
 async def backup_list(
