@@ -110,6 +110,9 @@ class KvServer:
     """Create it on the event loop, then `start`, and `stop` at the end."""
 
     on_results: Callable[[], None] = staticmethod(lambda: None)  # called when clients have been answered
+    leader_changes = 0  # how often a new leader became known
+    _role = Role.FOLLOWER
+    _leader_id = NO_NODE
     _leader_since = 0.0  # when the current leader became known, in the seconds of `now`
     _beat: asyncio.TimerHandle | None = None
 
@@ -160,7 +163,6 @@ class KvServer:
         self.history = HistoryPruner(self, self.features)
         self.leases = Leases(self, calls)
         self.auth = Auth(self, config.auth)
-        self.leader_changes = 0  # how often a new leader became known
         self._hard_commit = member.loaded.hard_state.commit
 
         self._batcher = self._make_batcher(member.bootstraps_with_features)
@@ -183,9 +185,7 @@ class KvServer:
         )
         self._listen()
         self.reads = ReadBarrier(self.node, config.request_timeout, self._timeout_error)
-        self._role = Role.FOLLOWER
         self._term = member.loaded.hard_state.term
-        self._leader_id = NO_NODE
         self._tasks: list[asyncio.Task[None]] = []
         self._failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
 

@@ -78,6 +78,8 @@ def test_connections_that_never_begin_their_tls_handshake_count_too(make_cluster
     start_limited(member)
     with idle_connections([member.client_port], b""):
         assert open_files(member) <= LIMIT // 2 + 1
+    wait_for(lambda: open_files(member) < LIMIT // 4, "failed handshakes return their descriptors")
+    assert "Traceback" not in member.log()
 
 
 @pytest.mark.parametrize("has_exited", [True, pytest.param(False, marks=pytest.mark.long)])
