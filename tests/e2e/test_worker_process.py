@@ -129,6 +129,7 @@ async def test_a_held_gil_costs_nothing_but_a_stopped_worker_is_lost(start: Star
             await until(has_no_lease)
 
 
+@pytest.mark.long
 async def test_reload_follows_the_source_through_an_error(app: App, start: Start, tmp_path: Path) -> None:
     async def runs(version: int) -> bool:
         (id_,) = (await app.client.tasks.submit([Task(name="version")])).ids
