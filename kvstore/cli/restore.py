@@ -2,7 +2,6 @@
 
 import os
 import tempfile
-from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal, NoReturn
@@ -109,12 +108,7 @@ def restore(
     os.umask(0o077)
     try:
         kind = _kind_of(path)
-        for option, is_given, kinds in (
-            ("--at", at is not None and at.strip().lower() != "latest", ["shipped log"]),
-            ("--before-index", before_index is not None, ["shipped log", "data directory"]),
-        ):
-            if is_given and kind not in kinds:
-                _fail(f"{option} needs a {' or a '.join(kinds)}, but {path} is a {kind}", _USAGE_ERROR)
+        _check_target(path, kind, target)
         if kind == "snapshot":
             made, notes = _from_snapshot(config, path, skip_hash_check, bump_revision), list[str]()
         else:
@@ -140,6 +134,13 @@ def _target(at: str | None, before_index: int | None) -> "Target":
     return Target(revision=point) if isinstance(point, int) else Target(time=round(point.timestamp() * 1e6) * 1000)
 
 
+def _check_target(path: str, kind: _Kind, target: "Target") -> None:
+    if kind != "shipped log" and (target.time is not None or target.revision is not None):
+        _fail(f"--at needs a shipped log, but {path} is a {kind}", _USAGE_ERROR)
+    if kind in ("backup", "snapshot") and target.has_index:
+        _fail(f"--before-index needs a shipped log or a data directory, but {path} is a {kind}", _USAGE_ERROR)
+
+
 def _kind_of(path: str) -> _Kind:
     """Raises BackupError."""
     from kvstore.server.recovery.point_in_time import has_log
@@ -157,12 +158,18 @@ def _kind_of(path: str) -> _Kind:
         newest = max(folder.glob(archive.FILE_NAME.format("*", "*")), default=None)
         advice = f"; its newest backup is {newest}" if newest else ""
         raise BackupError(f"{path} is not a data directory and has no shipped log{advice}")
-    # An object store has no folders to look at, and credentials that may read a file may not be allowed to list.
+    listing_error = None
     if folder is None and not path.endswith(".db"):
-        with suppress(BackupError):
+        try:
             if has_log(path):
                 return "shipped log"
-    return "backup" if archive.is_backup(path) else "snapshot"
+            listing_error = BackupError(f"{path} has no shipped log, and is not a file")
+        except BackupError as error:  # credentials that may read a file need not be allowed to list
+            listing_error = error
+    try:
+        return "backup" if archive.is_backup(path) else "snapshot"
+    except BackupError as error:
+        raise listing_error or error from None
 
 
 def _from_snapshot(config: ServerConfig, path: str, skip_hash_check: bool, bump: int) -> "Restored":

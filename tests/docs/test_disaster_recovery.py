@@ -11,10 +11,9 @@ PAGE = "disaster-recovery#"
 SHIPPED = "ls /var/lib/kvstore/backups/log/*/base/*.db"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(560)
-@pytest.mark.parametrize("rejoins", [False, pytest.param(True, marks=pytest.mark.long)])
-def test_each_recovery_from_the_page_alone(tmp_path: Path, rejoins: bool) -> None:
+def test_each_recovery_from_the_page_alone(tmp_path: Path) -> None:
     with machines(tmp_path) as site:
         site.paste(ALL, "deploy#2-configure")
         site.paste(ALL, "deploy#3-start")
@@ -25,22 +24,21 @@ def test_each_recovery_from_the_page_alone(tmp_path: Path, rejoins: bool) -> Non
         site.run("m1 m2", "systemctl kill kvstore; rm -r /var/lib/kvstore/data")
         site.paste(ALL, f"{PAGE}force-a-new-cluster")
         site.paste("m3", f"{PAGE}force-a-new-cluster:2")
-        check(site, "red", rejoins)
+        check(site, "red")
 
         site.paste(ALL, f"{PAGE}force-a-new-cluster")
         site.paste("m3", f"{PAGE}restore-from-a-data-directory", "restored 1 keys .* revision 1000000003 ")
-        check(site, "red", rejoins)
+        check(site, "red")
 
         site.paste(ALL, f"{PAGE}restore-to-a-point-in-time")
         site.run("m3", "cd /var/lib/kvstore; rm -r data*; ls -d backups/log/* | tail -n +2 | xargs rm -r")
         site.paste("m3", f"{PAGE}restore-to-a-point-in-time:2", "revision 1000000002 ", edits={"'latest'": "2"})
-        check(site, "green", rejoins)
+        check(site, "green")
     assert {block for block in page_blocks() if block.startswith(PAGE)} <= site.pasted
 
 
-def check(site: Machines, color: str, rejoins: bool) -> None:
-    site.run("m3", "kvctl get color", color)
-    if rejoins:
-        site.paste("m1 m2", "membership#a-member-lost-its-disk:2", "is healthy")
-        site.run(ALL, "kvctl get color --consistency=s", color)
-        site.run("m3", "until [ $(kvctl member list | grep -c 'false$') = 3 ]; do sleep 1; done")
+def check(site: Machines, color: str) -> None:
+    """Add the other members, and read from all of them."""
+    site.paste("m1 m2", "membership#a-member-lost-its-disk:2", "is healthy")
+    site.run(ALL, "kvctl get color --consistency=s", color)
+    site.run("m3", "until [ $(kvctl member list | grep -c 'false$') = 3 ]; do sleep 1; done")

@@ -245,6 +245,35 @@ def test_a_follower_ships_if_the_leader_does_not(make_cluster: Callable[..., Clu
     assert restore(tmp_path, folder).keys() == ["k"]
 
 
+@pytest.mark.long
+def test_each_members_own_folder_is_complete(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
+    """Also that of a member that was down, and got a snapshot instead of the entries."""
+    cluster = make_cluster(3, flags=[*FLAGS, "--snapshot-count=10"])
+    folders = [tmp_path / member.name for member in cluster.members]
+    for member, folder in zip(cluster.members, folders, strict=True):
+        member.arguments.append(f"--backup-dir={folder}")
+    cluster.start()
+    wait_for(lambda: all(map(restorable, folders)), "each has a base backup")
+    down = cluster.kill_leader()
+    with SyncClient([member.client_url for member in cluster.running], timeout=30) as client:
+        for _ in range(2):  # the log is compacted only as far as it was shipped before
+            for number in range(50):
+                client.put(f"k{number}", "v" * 2000)
+            index = cluster.wait_leader().status().raftAppliedIndex
+            wait_for(lambda: sum(restorable(folder) >= index for folder in folders) == 2)  # noqa: B023
+    down.start()
+    wait_for(lambda: min(map(restorable, folders)) >= index, "all have shipped")
+    assert "installed a snapshot" in down.log()
+    assert [len(restore(tmp_path, folder).keys()) for folder in folders] == [50] * 3
+
+
+@pytest.mark.usefixtures("s3")
+def test_errors_of_the_object_store_are_not_hidden(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert "s3://backups has no shipped log" in restore(tmp_path, "s3://backups").refusal()
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
+    assert "SignatureDoesNotMatch" in restore(tmp_path, "s3://backups").refusal()
+
+
 def test_a_forced_cluster_at_new_addresses(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
     old = make_cluster(3)
     old.start()

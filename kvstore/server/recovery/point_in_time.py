@@ -50,6 +50,10 @@ class Target:
     revision: int | None = None
     before_index: int = INDEX_MAX
 
+    @property
+    def has_index(self) -> bool:
+        return self.before_index != INDEX_MAX
+
     def includes(self, base: Base) -> bool:
         return (
             base.last < self.before_index
@@ -109,6 +113,7 @@ class _Rebuilding:
         self._key = key
         self._meter = meter
         self._has_plain_files = False
+        self._is_cut = False  # whether only a part of the last entry was applied
         self._bases = timeline.bases()
         self._base = self._choose_base()
         self._parts = timeline.parts(self._base.last)
@@ -182,6 +187,7 @@ class _Rebuilding:
             await replay(store, self._batches(store, INDEX_MAX))
             return store.current_revision == revision
         index, position = found
+        self._is_cut = True
         batches = self._batches(store, index + 1)
         await replay(store, ([_cut(one, position) if one.index == index else one for one in b] for b in batches))
         return True
@@ -258,7 +264,7 @@ class _Rebuilding:
             notes.append(f"revision {target.revision} is in the middle of one request, which was left out")
         if self._key is not None and self._has_plain_files:
             notes.append("some files are not encrypted, so the key could not prove that they are genuine")
-        same = f"--before-index {store.applied_index + 1}" if target.revision is None else f"--at {target.revision}"
+        same = f"--at {target.revision}" if self._is_cut else f"--before-index {store.applied_index + 1}"
         return [*notes, f"to restore exactly this state on the other members: --from {self._location} {same}"]
 
 

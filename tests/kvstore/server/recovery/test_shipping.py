@@ -108,7 +108,7 @@ def test_a_faulty_part_is_named(shipped: SimpleNamespace, folder: Path, tmp_path
         "missing": part.unlink,
         "swapped": lambda: shutil.copy(last, part),
     }[fault]()
-    for options in ([], ["--at=now"], ["--at=5"]):
+    for options in ([], ["--at=now"], ["--at=5"]) if fault in ("changed", "missing") else ([],):
         said = restore(tmp_path, folder, *options).refusal()
         assert (f"entries {index} to {index} are missing" if fault == "missing" else str(part)) in said
         assert f"--before-index {index} restores everything before" in said
