@@ -4,11 +4,13 @@ from functools import partial
 from typing import final
 
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
+from kvstore.mvcc import schema
 from kvstore.pb.tasks_pb2 import TaskSkipPrunedRequest, TaskSkipPrunedResponse
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.server import KvServer
 from kvstore.services.permissions import check
+from kvstore.services.queues.checks import bad_request
 from kvstore.services.queues.tasks import TaskService
 from kvstore.state.queues.gaps import has_open_gap, resume_revision, row_after
 from kvstore.state.queues.offsets import offset_of
@@ -27,6 +29,8 @@ class GapService:
         rpc.add_calls("/kvstore.v1.Tasks/SkipPruned", answer)
 
     async def _skip_pruned(self, call: Call, request: TaskSkipPrunedRequest) -> None:
+        if not 0 <= request.after.revision < schema.NUMBER_MAX:
+            raise bad_request(f"there is no revision {request.after.revision}")
         await self._server.linearizable()
         store, ledger, queue = self._server.store, self._server.tasks.ledger, SUBSCRIPTION_QUEUE + request.name
         if store.auth.enabled:
