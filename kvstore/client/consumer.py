@@ -31,8 +31,7 @@ from kvstore.client.errors import (
 from kvstore.client.failures import error_text, failure_of
 from kvstore.client.gaps import OnGap, PendingGap
 from kvstore.client.inbox import Inbox
-from kvstore.client.subscription_options import SubscriptionOptions as SubscriptionOptions
-from kvstore.client.subscription_options import subscription_request as subscription_request
+from kvstore.client.subscription_options import SubscriptionOptions, subscription_request
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics import TopicClient
 from kvstore.client.types import Message
@@ -40,6 +39,8 @@ from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task
+
+__all__ = ["Consumer", "DeadLetter", "Parked", "SubscriptionOptions", "dead_letters", "parked", "subscription_request"]
 
 log = structlog.get_logger(__name__)
 

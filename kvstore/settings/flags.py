@@ -434,7 +434,7 @@ _SERVED: Final = [
         "auto-compaction-at-quota",
         "bool",
         "true",
-        "When the store reaches 80 % of its quota, compact it, and delete successful tasks early if that is not enough. "
+        "When the store reaches 80 % of its quota, compact it, and if necessary delete successful tasks early. "
         "Off by default in `kvstore-etcd`.",
         LIMITS,
     ),

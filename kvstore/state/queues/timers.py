@@ -3,6 +3,7 @@
 Apply has no clock. The leader finds the timers that are due and proposes them (server/queues/timers.py).
 """
 
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvstore.mvcc.transaction import WriteGroup
@@ -39,8 +40,6 @@ KEEP_LONGER_MS: Final = 3_600_000  # how long the deletion of a task is postpone
 # From LEVEL_GUARDED on. Timers beyond this limit wait until the leader proposes them again.
 DUE_BYTES_MAX: Final = 16 << 20  # of payloads and results that the timers of one request read and write
 
-_BY_NAME: Final = {STAGED: staging.timer_fired, RECEIPT: submission.delete_receipt}  # these need only the timer's name
-
 
 def change_time(tasks: Lifecycle, group: WriteGroup, command: TimeCommand) -> AppliedResult:
     if command.HasField("correct_to"):
@@ -68,22 +67,14 @@ def fire(tasks: Lifecycle, found: TasksDue, now: int) -> None:
             tasks.ledger.due(timer, id_, now)
         elif kind == DELETE:
             _delete_finished(tasks, id_, timer, now)
-        elif kind == CLEAR:
-            continue_clearing(tasks, id_, now)
         elif kind == LATE:
             _start_timed_out(tasks, id_, timer_number(timer), now)
-        elif kind == GROUP_FAILED:
-            then, _, dead = id_.partition("\0")
-            tasks.fail_group(then, dead, now)
         elif kind == schedules.TIMER:
             _scheduled(tasks, timer, id_, found.next[id_], found.is_full, now)
         elif kind in _BY_NAME:
             _BY_NAME[kind](tasks, id_, now)
-    for timer in found.early if tasks.has_delivery else ():
-        value = tasks.rows.get(timer)
-        if tasks.rows.large_bytes < enough and value is not None and may_expire_early(tasks.rows, value):
-            tasks.rows.drop(timer)
-            _delete_finished(tasks, value[1:].decode(), timer, now)
+    if tasks.has_delivery:
+        _expire_early(tasks, found.early, enough, now)
     for token in found.tokens:
         delivery = tasks.ledger.held.get(token)
         if delivery is not None and 0 < delivery.at <= now:
@@ -92,6 +83,19 @@ def fire(tasks: Lifecycle, found: TasksDue, now: int) -> None:
             tasks.attempt_failed(tasks.ledger.settle(token), f"the attempt took longer than {limit:g} s", now)
     for queue in found.queues:
         tasks.ledger.touch(queue)
+
+
+def _expire_early(tasks: Lifecycle, timers: Sequence[bytes], enough: int, now: int) -> None:
+    for timer in timers:
+        value = tasks.rows.get(timer)
+        if tasks.rows.large_bytes < enough and value is not None and may_expire_early(tasks.rows, value):
+            tasks.rows.drop(timer)
+            _delete_finished(tasks, value[1:].decode(), timer, now)
+
+
+def _group_failed(tasks: Lifecycle, ids: str, now: int) -> None:
+    then, _, dead = ids.partition("\0")
+    tasks.fail_group(then, dead, now)
 
 
 def may_expire_early(rows: TaskRows, timer_value: bytes) -> bool:
@@ -142,3 +146,12 @@ def _start_timed_out(tasks: Lifecycle, id_: str, number: int, now: int) -> None:
     if delivery is not None and not (delivery.holder or delivery.attempt) and delivery.task.late == number:
         tasks.ledger.withdraw(delivery)
         tasks.end(delivery, FAILED, now, error="no worker has taken it in time")
+
+
+# The kinds of timers that need only the timer's name and the entry's time.
+_BY_NAME: Final[dict[bytes, Callable[[Lifecycle, str, int], None]]] = {
+    CLEAR: continue_clearing,
+    GROUP_FAILED: _group_failed,
+    RECEIPT: submission.delete_receipt,
+    STAGED: staging.timer_fired,
+}

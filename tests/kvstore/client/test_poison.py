@@ -84,7 +84,8 @@ def test_a_message_that_kills_its_consumer(address: str, client: SyncClient, ret
     fill(client, name, retries=retries)
     for _ in range(crashes):
         assert not list(client.dead_letters(name))
-        crashed = subprocess.run([sys.executable, "-c", CRASHING, address, name], capture_output=True, timeout=100)
+        command = [sys.executable, "-c", CRASHING, address, name]
+        crashed = subprocess.run(command, capture_output=True, timeout=100, check=False)
         client.lease_revoke(int(crashed.stdout))  # instead of waiting for the member to notice
     drain(client, name)
     assert [one.message.value for one in client.dead_letters(name)] == [b"2"]
