@@ -18,7 +18,7 @@ from typing import Final, Self, Unpack, final
 
 from kvstore.client import txn
 from kvstore.client.calls import Calls
-from kvstore.client.durations import Duration, duration_ms
+from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import MessagesPruned, NotFound, SessionExpired, Unavailable, Unimplemented
 from kvstore.client.failures import error_text, failure_of
 from kvstore.client.gaps import OnGap, PendingGap
@@ -70,7 +70,10 @@ class Subscription:
         **options: Unpack[RetryOptions],
     ) -> None:
         if topic:  # a cluster that does not register the subscription does not derive its keys
-            key, range_end, prefix = pattern_prefix(topic), None, True
+            try:
+                key, range_end, prefix = pattern_prefix(topic), None, True
+            except ValueError as error:
+                raise InvalidOption(str(error)) from None
         self._request = subscription_request(
             name,
             key,

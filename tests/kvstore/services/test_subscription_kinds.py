@@ -129,6 +129,8 @@ async def test_what_cannot_work_is_refused(client: Client, member: RunningMember
     for pattern in ("orders.>", "orders.#", "orders.+", "+.eu", ">", "orders.{eu,us}", "^orders", "orders%"):
         with pytest.raises(InvalidRequest, match="no special meaning"):
             await reader(client, ordered, topic=pattern).__aenter__()
+    with pytest.raises(InvalidRequest, match="not a topic name"):
+        await reader(client, ordered, topic="orders/+").__aenter__()
     with pytest.raises(FutureRevision):
         await reader(client, ordered, topic="orders.eu", from_revision=8).__aenter__()
     with pytest.raises(NotFound):
