@@ -101,7 +101,7 @@ ALIASES: Final = {
 GROUPS: Final = {
     "lease": "Manage leases, which delete their keys when they expire.",
     "topic": "Publish and follow messages on topics.",
-    "subscription": "Manage consumer groups, and inspect their backlog and dead letters.",
+    "subscription": "Manage subscriptions, and inspect their backlog and dead letters.",
     "task": "Submit, inspect, cancel and retry tasks; manage queues and schedules.",
     "job": "Run a built-in job, such as a backup.",
     "member": "List, add and remove members.",
