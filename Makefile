@@ -151,6 +151,10 @@ bench-keeping: $(DEV_READY) ## what a long history and 10,000 idle subscriptions
 bench-shipping: $(DEV_READY) ## what shipping the log costs put-50 (ARGS="--every-member")
 	$(BIN)/python -m bench.shipping $(ARGS)
 
+.PHONY: bench-backup
+bench-backup: $(DEV_READY) ## backup and restore of 2 GB, beside etcd's (ETCD=PROGRAM; ARGS="--gigabytes 0.2 --values text")
+	ETCD="$(ETCD)" $(BIN)/python -m bench.backup $(ARGS)
+
 .PHONY: bench-relays
 bench-relays: $(DEV_READY) ## what --relays takes off the leader, by the CPU time of each process
 	$(BIN)/python -m bench.relays
