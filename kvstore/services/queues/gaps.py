@@ -29,7 +29,7 @@ class GapService:
         rpc.add_calls("/kvstore.v1.Tasks/SkipPruned", answer)
 
     async def _skip_pruned(self, call: Call, request: TaskSkipPrunedRequest) -> None:
-        if not 0 <= request.after.revision < schema.NUMBER_MAX:
+        if not 0 <= request.after.revision < schema.REVISION_MAX:
             raise bad_request(f"there is no revision {request.after.revision}")
         await self._server.linearizable()
         store, ledger, queue = self._server.store, self._server.tasks.ledger, SUBSCRIPTION_QUEUE + request.name
