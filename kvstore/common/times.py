@@ -1,72 +1,170 @@
 """Parses a point in the past: a revision, or a time, which is local time unless it names a zone.
 
 1234        2026-12-18 18:00        2026-12-18 18:00 UTC        yesterday 18:00        tuesday        2h ago
+
+Text that has two plausible meanings is refused. The grammar is spelled out here because `datetime.fromisoformat`
+guesses: it reads 18.30 as 18:00:00.3, and 2026-01-05-18:00 as a date with an offset.
 """
 
 import re
-from datetime import UTC, datetime, time, timedelta, timezone, tzinfo
+import zoneinfo
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from typing import Final
 
 from kvstore.common.durations import parse_duration
 
 _AGO: Final = re.compile(r"((?:\d+ ?(?:s|m|h|d|w|(?:second|minute|min|hour|day|week)s?) ?)+)ago")
 _UNIT_WORD: Final = re.compile(r"([smhdw])[a-z]*")
-_ZONE: Final = re.compile(r"(.*\d|.*day|now) ?(z|utc|[+-]\d\d:?\d\d)")
 _DAYS: Final = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
+_TIME: Final = re.compile(
+    r"""
+    (?: (?P<day> [a-z]+day | \d{4}[-/.]\d\d?[-/.]\d\d? | \d\d?[-/.]\d\d?[-/.]\d{4} | \d{8} | \d{4}-?w\d\d-?\d )
+        (?: ,?\ (?:at\ )? | [t_](?=\d) | (?=z$|utc$) | $ ) )?
+    (?: (?P<hour>\d\d?)
+        (?: (?P<mark> [:.] | -(?=\d\d-\d\d(?:\.\d+)?z) | (?<=\d\d) ) (?P<minute>\d\d)
+            (?: (?P=mark) (?P<second>\d\d) (?: [.,](?P<fraction>\d+) )? )? )?
+        (?: \ ?(?P<half>[ap]m)\b )? )?
+    \ ?(?P<zone> z | [a-z]{3,5} | [a-z]+/[a-z0-9_/+-]+ | (?:utc|gmt)?[+-][\d:]+ )?
+    """,
+    re.VERBOSE | re.ASCII,
+)
+_OFFSET: Final = re.compile(r"(?:utc|gmt)?([+-])(0?\d|1[0-4])(?::?([0-5]\d))?")
+# Hours east of UTC. Abbreviations that several zones share, such as CST and IST, are known only in those zones.
+_ZONES: Final = {
+    **{"wet": 0, "west": 1, "cet": 1, "cest": 2, "eet": 2, "eest": 3, "jst": 9, "kst": 9},
+    **{"aest": 10, "aedt": 11, "est": -5, "edt": -4, "mst": -7, "mdt": -6, "pst": -8, "pdt": -7},
+}
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_UNIX_SECONDS_MIN: Final = 1_577_836_800  # the start of 2020; a smaller number is a revision
 _AHEAD: Final = timedelta(minutes=1)  # tolerated clock skew
 
 EXAMPLES: Final = '1234 (a revision), "2026-12-18 18:00", "yesterday 18:00 UTC", "tuesday 9:30" or "2h ago"'
 
 
+class _Unclear(ValueError):
+    """The text is well formed but does not name exactly one point. The message continues a sentence about it."""
+
+
 def parse_point(text: str, now: datetime) -> int | datetime:
     """Parse a revision or a time relative to `now`, which needs a time zone.
 
-    Raises ValueError if the text is invalid or lies in the future.
+    Raises ValueError if the text is invalid, is ambiguous or lies in the future.
     """
-    words = " ".join(text.lower().split())
-    if words.isascii() and words.isdecimal():
-        return int(words)
     try:
-        found = _time(words, now)
+        found = _point(" ".join(text.lower().split()), now)
+    except _Unclear as error:
+        raise ValueError(f"{text!r} {error}") from None
     except (ValueError, OverflowError):
-        found = None
-    if found is None:
-        raise ValueError(f"{text!r} is not a revision or a time; use {EXAMPLES}")
-    if found > now + _AHEAD:
+        raise ValueError(f"{text!r} is not a revision or a time; use {EXAMPLES}") from None
+    if isinstance(found, datetime) and found > now + _AHEAD:
         raise ValueError(f"{text!r} is in the future: {shown(found)}")
     return found
 
 
-def _time(words: str, now: datetime) -> datetime | None:
+def _point(words: str, now: datetime) -> int | datetime:
+    if words.isascii() and words.isdecimal():
+        return _number(int(words), now)
+    if revision := re.fullmatch(r"rev(?:ision)? ?([0-9]+)", words):
+        return int(revision[1])
+    if unix := re.fullmatch(r"@([0-9]+)(?:\.([0-9]+))?", words):
+        return (_EPOCH + timedelta(seconds=int(unix[1]), microseconds=_microseconds(unix[2]))).astimezone()
     if words == "now":
         return now
     if ago := _AGO.fullmatch(words):
         return now - timedelta(seconds=parse_duration(_UNIT_WORD.sub(r"\1", ago[1]).replace(" ", "")))
-    zone: tzinfo | None = None
-    if found := _ZONE.fullmatch(words):
-        words, zone = found[1], _zone(found[2])
-    today = (now.astimezone(zone) if zone else now).date()
-    day, _, clock = words.partition(" ")
+    parts = _TIME.fullmatch(words)
+    if parts is None or not (parts["day"] or parts["mark"] or parts["half"]):
+        raise ValueError(words)
+    return _time(parts, now)
+
+
+def _number(number: int, now: datetime) -> int | datetime:
+    """Tell a revision from a Unix time. JSON output has times in nanoseconds, and no revision gets that large."""
+    latest = (now + timedelta(days=366)).timestamp()
+    if _UNIX_SECONDS_MIN <= number <= latest:
+        raise _Unclear(f"could be a Unix time or a revision; write @{number} or rev{number}")
+    for per_second in (10**3, 10**6, 10**9):
+        if _UNIX_SECONDS_MIN <= number // per_second <= latest:
+            return (_EPOCH + timedelta(microseconds=number * 10**6 // per_second)).astimezone()
+    return number
+
+
+def _time(parts: re.Match[str], now: datetime) -> datetime:
+    day, name = parts["day"] or "today", parts["zone"] or ""
+    zone = _zone(name)
+    here = now.astimezone(zone).replace(tzinfo=None)
+    wall = datetime.combine(_date(day, here.date()), _clock(parts))
+    if day in _DAYS and wall > here + _AHEAD:
+        wall -= timedelta(weeks=1)  # today is that weekday, but the time is still to come
+    # Around a change of the clocks, the two folds differ, and a skipped time does not survive the conversion.
+    folds = sorted({datetime.fromtimestamp(wall.replace(tzinfo=zone, fold=n).timestamp(), UTC) for n in (0, 1)})
+    readings = [moment.astimezone(zone) for moment in folds]
+    found = [moment for moment in readings if moment.replace(tzinfo=None) == wall]
+    if not parts["hour"]:
+        found = found[:1] or readings[-1:]  # the start of the day, also where the clocks change at midnight
+    if not found:
+        raise _Unclear("does not exist, because the clocks were set forward then; give the time in UTC")
+    if name and zone is None:
+        local, found = found[0], [moment for moment in found if _abbreviation(moment) == name]
+        if not found:
+            raise _Unclear(f"is ambiguous, because local time was {local:%Z} then; write {local:%Z} or an offset")
+    if len(found) > 1:
+        raise _Unclear(f"occurred twice, because the clocks were set back; add {found[0]:%z} or {found[1]:%z}")
+    return found[0]
+
+
+def _date(day: str, today: date) -> date:
     if day in _DAYS:
-        date = today - timedelta(days=(today.weekday() - _DAYS.index(day)) % 7)
-    elif day in ("today", "yesterday"):
-        date = today - timedelta(days=day == "yesterday")
-    elif ":" in day and not clock and "t" not in day:
-        date, clock = today, day
-    else:
-        moment = datetime.fromisoformat(words.upper())
-        return moment.replace(tzinfo=zone) if zone else moment.astimezone()
-    moment = datetime.combine(date, time.fromisoformat(clock.zfill(5)) if clock else time())
-    if day in _DAYS and moment > (now.astimezone(zone) if zone else now).replace(tzinfo=None) + _AHEAD:
-        moment -= timedelta(weeks=1)  # today is that weekday, but the time is still to come
-    return moment.replace(tzinfo=zone) if zone else moment.astimezone()
+        return today - timedelta(days=(today.weekday() - _DAYS.index(day)) % 7)
+    if day in ("today", "yesterday"):
+        return today - timedelta(days=day == "yesterday")
+    if "w" in day or day.isdecimal():
+        return date.fromisoformat(day.upper())
+    first, second, third = map(int, re.split(r"[-/.]", day))
+    if day[:4].isdecimal():
+        return date(first, second, third)
+    if "." in day or first > 12 or first == second:
+        return date(third, second, first)
+    if second > 12:
+        return date(third, first, second)
+    raise _Unclear(f"is ambiguous; write {date(third, first, second)} or {date(third, second, first)}")
 
 
-def _zone(text: str) -> tzinfo:
-    if text in ("z", "utc"):
+def _clock(parts: re.Match[str]) -> time:
+    hour, minute, second = (int(parts[name] or 0) for name in ("hour", "minute", "second"))
+    if parts["half"]:
+        if not 1 <= hour <= 12:
+            raise ValueError(hour)
+        hour = hour % 12 + 12 * (parts["half"] == "pm")
+    elif parts["mark"] == "." and not parts["day"] and 1 <= min(hour, minute) <= 12 and minute <= 31:
+        raise _Unclear("could be a date or a time of day; write a date as 2026-12-18 and a time as 18:00")
+    return time(hour, minute, second, _microseconds(parts["fraction"]))
+
+
+def _microseconds(fraction: str | None) -> int:
+    return int((fraction or "").ljust(6, "0")[:6])
+
+
+def _zone(name: str) -> tzinfo | None:
+    """Return the zone with this name, or None for local time, which its own abbreviations also name."""
+    if offset := _OFFSET.fullmatch(name):
+        east = timedelta(hours=int(offset[2]), minutes=int(offset[3] or 0))
+        return timezone(-east if offset[1] == "-" else east)
+    if name in ("z", "utc", "gmt"):
         return UTC
-    offset = timedelta(hours=int(text[1:3]), minutes=int(text[-2:]))
-    return timezone(-offset if text[0] == "-" else offset)
+    year = datetime.now(UTC).year
+    if not name or name in (_abbreviation(datetime(year, month, 1).astimezone()) for month in (1, 7)):
+        return None
+    if name in _ZONES:
+        return timezone(timedelta(hours=_ZONES[name]), name.upper())
+    for known in zoneinfo.available_timezones() if "/" in name else ():
+        if known.lower() == name:
+            return zoneinfo.ZoneInfo(known)
+    raise _Unclear("has an unknown or ambiguous zone; use UTC, an offset such as +01:00, or a name like Europe/Berlin")
+
+
+def _abbreviation(moment: datetime) -> str:
+    return (moment.tzname() or "").lower()
 
 
 def shown(moment: datetime) -> str:

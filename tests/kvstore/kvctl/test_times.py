@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
+from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.times import parse_point, shown, shown_ns
 
@@ -76,3 +77,68 @@ def test_the_future(text: str) -> None:
 def test_times_of_the_cluster() -> None:
     assert shown_ns(1_797_616_800_123_456_789) == "2026-12-18 19:00:00 CET"
     assert shown_ns(0) == "at an unknown time"
+
+
+@pytest.mark.parametrize(
+    ("text", "utc"),
+    [
+        ("2026-01-05 18.30", "2026-01-05 17:30"),
+        ("13.30", "2026-12-20 12:30"),
+        ("yesterday 18", "2026-12-19 17:00"),
+        ("2026-1-5 9:30", "2026-01-05 08:30"),
+        ("2026/01/05 12:30 am", "2026-01-04 23:30"),
+        ("yesterday at 6pm", "2026-12-19 17:00"),
+        ("05.01.2026, 18:30", "2026-01-05 17:30"),
+        ("12/18/2026", "2026-12-17 23:00"),
+        ("20260105T183000Z", "2026-01-05 18:30"),
+        ("2026-01-05T18-30-05Z", "2026-01-05 18:30:05"),
+        ("2026-01-05T18:30:05.123456789Z", "2026-01-05 18:30:05.123456"),
+        ("2026-01-05 18:00-05", "2026-01-05 23:00"),
+        ("2026-01-05 18:00 UTC+2", "2026-01-05 16:00"),
+        ("2026-01-05 18:00 PST", "2026-01-06 02:00"),
+        ("2026-07-05 18:00 America/New_York", "2026-07-05 22:00"),
+        ("2026-10-25 02:30 CEST", "2026-10-25 00:30"),
+        ("2026-10-25 02:30 CET", "2026-10-25 01:30"),
+        ("2026-09-06 America/Santiago", "2026-09-06 04:00"),
+        ("@1797616800", "2026-12-18 18:00"),
+        ("1797616800123", "2026-12-18 18:00:00.123"),
+        ("1797616800123456000", "2026-12-18 18:00:00.123456"),
+    ],
+)
+def test_spellings(text: str, utc: str) -> None:
+    assert parse_point(text, now()) == datetime.fromisoformat(utc + "Z")
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("01/05/2026", "write 2026-01-05 or 2026-05-01"),
+        ("12.10", "a date or a time of day"),
+        ("1797616800", "write @1797616800 or rev1797616800"),
+        ("2026-03-29 02:30", "does not exist"),
+        ("2026-10-25 02:30", r"occurred twice.*\+0200 or \+0100"),
+        ("2026-07-05 18:00 CET", "local time was CEST"),
+        ("2026-01-05 18:00 IST", "ambiguous zone"),
+        ("2026-01-05 18:00-19:00", "ambiguous zone"),
+        ("2026-01-05-18:00", "is not a revision or a time"),
+        ("2026-01-05 18.5", "is not a revision or a time"),
+        ("2026-01-05 18:30.5", "is not a revision or a time"),
+    ],
+)
+def test_unclear_times_are_refused(text: str, cause: str) -> None:
+    with pytest.raises(Failure, match=cause):
+        parse_point(text, now())
+
+
+@pytest.mark.parametrize("zone", ["Europe/Berlin", "Asia/Kolkata", "Asia/Kathmandu", "America/Sao_Paulo", "CST-8"])
+@pytest.mark.parametrize("seconds", [1_797_616_800, 1_792_888_200, 1_792_891_800])  # the last two are 02:30 in Berlin
+def test_printed_times_are_accepted(zone: str, seconds: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TZ", zone)
+    time.tzset()
+    for text in (shown_ns(seconds * 10**9), iso_time(seconds * 10**9), str(seconds * 10**9)):
+        assert parse_point(text, now()) == datetime.fromtimestamp(seconds, UTC)
+
+
+def test_large_revisions() -> None:
+    assert parse_point("1000000042", now()) == 1_000_000_042
+    assert parse_point("rev1797616800", now()) == 1_797_616_800

@@ -1,0 +1,95 @@
+"""The items that an import puts: the files of a directory, or the records of a file once all of them are checked."""
+
+import os
+import sqlite3
+import stat
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import xxhash
+
+from kvstore.kvctl.failures import LeftOut
+from kvstore.kvctl.formats import quote
+from kvstore.kvctl.importing.records import Problem, Record
+
+REQUEST_OVERHEAD_BYTES: Final = 64  # of a put request, besides key and value
+
+
+@dataclass(frozen=True, slots=True)
+class Item:
+    name: str  # for messages and the journal: a relative path, or a place such as "line 7"
+    key: bytes
+    size: int  # bytes of the value
+    stamp: int  # changes with the value: a file's modification time, or a record's hash
+    load: Callable[[], bytes]  # the value; raises OSError
+
+
+def refusal(key: bytes, size: int, request_bytes_max: int) -> str:
+    """Return why a value of this size cannot be put under this key, or "" if it can."""
+    if not key:
+        return "an empty key"
+    if len(key) + size + REQUEST_OVERHEAD_BYTES > request_bytes_max:
+        return f"{size} bytes are over the request limit of {request_bytes_max}"
+    return ""
+
+
+def scan_folder(root: Path, prefix: bytes, request_bytes_max: int, left_out: LeftOut) -> Iterator[Item]:
+    """Yield the files in path order, skipping symbolic links and what is unreadable or too large."""
+
+    def refuse(error: OSError) -> None:
+        left_out.add(os.path.relpath(error.filename or root, root), error.strerror or str(error))
+
+    for folder, folders, files in os.walk(root, onerror=refuse):
+        folders.sort()
+        for name in sorted([*files, *(f for f in folders if os.path.islink(os.path.join(folder, f)))]):
+            path = os.path.join(folder, name)
+            relative = os.path.relpath(path, root)
+            try:
+                status = os.lstat(path)
+            except OSError as error:
+                left_out.add(relative, error.strerror or str(error))
+                continue
+            key = prefix + os.fsencode(relative)
+            if not stat.S_ISREG(status.st_mode):
+                left_out.add(relative, "a symbolic link" if stat.S_ISLNK(status.st_mode) else "not a regular file")
+            elif cause := refusal(key, status.st_size, request_bytes_max):
+                left_out.add(relative, cause)
+            elif not os.access(path, os.R_OK):
+                left_out.add(relative, "Permission denied")
+            else:
+                yield Item(relative, key, status.st_size, status.st_mtime_ns, Path(path).read_bytes)
+
+
+class Staged:
+    """Records that wait in a temporary database, which finds duplicate keys without holding the keys in memory."""
+
+    def __init__(self, prefix: bytes, request_bytes_max: int) -> None:
+        self._prefix = prefix
+        self._request_bytes_max = request_bytes_max
+        self._db = sqlite3.connect("")  # a private file that disappears with the process
+        self._db.execute("CREATE TABLE records (key BLOB UNIQUE, place TEXT, value BLOB)")
+
+    def add(self, record: Record) -> Problem | None:
+        """Stage a record. If its key already has another value, the earlier record is dropped and is the problem."""
+        key = self._prefix + record.key
+        if cause := refusal(key, len(record.value), self._request_bytes_max):
+            return Problem(record.place, cause)
+        earlier = self._db.execute("SELECT place, value FROM records WHERE key = ?", (key,)).fetchone()
+        self._db.execute("REPLACE INTO records VALUES (?, ?, ?)", (key, record.place, record.value))
+        if earlier and earlier[1] != record.value:
+            return Problem(earlier[0], f"the key {quote(key)} gets another value at {record.place}")
+        return None
+
+    def __len__(self) -> int:
+        return int(self._db.execute("SELECT count(*) FROM records").fetchone()[0])
+
+    def __iter__(self) -> Iterator[Item]:
+        for key, place, value in self._db.execute("SELECT key, place, value FROM records ORDER BY rowid"):
+            stamp = xxhash.xxh3_64_intdigest(value, seed=xxhash.xxh3_64_intdigest(key))
+            yield Item(place, key, len(value), stamp, partial(bytes, value))
+
+    def close(self) -> None:
+        self._db.close()

@@ -1,0 +1,76 @@
+"""The journal that lets an interrupted import resume.
+
+It records each imported item as one JSON line and is deleted when the import completes. An incomplete line is ignored.
+An entry is valid only if the cluster is the same, the item has the same size and stamp, and the key still has that
+revision or a newer one. So a new cluster at the same addresses receives all items, and a deleted key is put again.
+"""
+
+import fcntl
+import hashlib
+import json
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Any, Final
+
+from kvstore.kvctl.failures import Failure
+
+FORMAT: Final = 1
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    size: int
+    stamp: int  # stored as "mtime_ns"
+    revision: int
+
+
+def default_path(source: Path, prefix: bytes) -> Path:
+    state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    digest = hashlib.sha256(os.fsencode(source.resolve()) + b"\0" + prefix).hexdigest()[:16]
+    return Path(state, "kvctl", f"import-{digest}.jsonl")
+
+
+class Journal:
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        path.parent.mkdir(parents=True, exist_ok=True)
+        self._file: IO[bytes] = open(path, "a+b")  # noqa: SIM115 - closed by close()
+        try:
+            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError:
+            raise Failure(
+                f"{path}: another import of the same files is running; wait for it, or use another --journal"
+            ) from None
+
+    def load(self, cluster_id: int, resume: bool) -> dict[str, Entry]:
+        """Return the entries by name. The journal is reset without `resume`, or if its cluster or format differs."""
+        self._file.seek(0)
+        lines = [record for record in map(_record, self._file) if record is not None]
+        if resume and lines and lines[0].get("format") == FORMAT and lines[0].get("cluster_id") == cluster_id:
+            # The last line may be incomplete: the next one must not continue it.
+            self._file.write(b"\n")
+            return {r["name"]: Entry(r["size"], r["mtime_ns"], r["revision"]) for r in lines[1:] if "revision" in r}
+        self._file.truncate(0)
+        self._write({"format": FORMAT, "cluster_id": cluster_id})
+        return {}
+
+    def add(self, name: str, entry: Entry) -> None:
+        self._write({"name": name, "size": entry.size, "mtime_ns": entry.stamp, "revision": entry.revision})
+
+    def _write(self, record: dict[str, str | int]) -> None:
+        self._file.write(json.dumps(record).encode() + b"\n")
+        self._file.flush()
+
+    def close(self, finished: bool) -> None:
+        if finished:
+            self.path.unlink(missing_ok=True)
+        self._file.close()
+
+
+def _record(line: bytes) -> dict[str, Any] | None:
+    try:
+        record = json.loads(line)
+    except ValueError:
+        return None
+    return record if isinstance(record, dict) else None

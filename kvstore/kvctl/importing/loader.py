@@ -1,0 +1,128 @@
+"""Puts items concurrently, retries while the cluster is unavailable, and skips what an earlier run has put."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from dataclasses import dataclass, field
+from typing import IO, TYPE_CHECKING, Final, TypeVar
+
+from kvstore.cli.progress import Progress
+from kvstore.client import errors
+from kvstore.client.types import KeyValue, prefix_end
+from kvstore.kvctl.failures import LeftOut
+from kvstore.kvctl.formats import base64_text, size
+from kvstore.kvctl.importing.items import Item
+from kvstore.kvctl.importing.journal import Entry, Journal
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+
+PAGE_KEYS: Final = 10_000
+BACKOFF_SECONDS_MAX: Final = 2.0
+
+R = TypeVar("R")
+
+
+@dataclass(slots=True)
+class Import:
+    client: "Client"
+    book: Journal
+    acked_file: IO[bytes]
+    left_out: LeftOut
+    retry_seconds: float  # how long each put is retried
+    acknowledged: int = 0
+    acknowledged_bytes: int = 0
+    resumed: int = 0  # acknowledged items that an earlier run put
+    done: dict[str, Entry] = field(default_factory=dict)  # journal entries of earlier runs
+    revisions: dict[bytes, int] = field(default_factory=dict)  # current mod revisions in the cluster
+
+    def tally(self) -> str:
+        resumed = f", {self.resumed} of them by an earlier run" if self.resumed else ""
+        return f"acknowledged {self.acknowledged} ({size(self.acknowledged_bytes)}){resumed}"
+
+    async def prepare(self, prefix: bytes, resume: bool) -> None:
+        """Load the journal, and find out which of its keys the cluster still has."""
+        first = await self._with_retries(lambda: self.client.get(prefix, prefix=True, limit=1, keys_only=True))
+        self.done = self.book.load(first.header.cluster_id, resume)
+        if self.done:
+            self.revisions = {kv.key: kv.mod_revision async for kv in self._keys(prefix)}
+
+    async def _keys(self, prefix: bytes) -> AsyncIterator[KeyValue]:
+        key, end = prefix or b"\0", prefix_end(prefix)
+        while True:
+            page = await self._with_retries(
+                lambda key=key: self.client.get(key, end, limit=PAGE_KEYS, keys_only=True)  # type: ignore[misc]
+            )
+            for kv in page.kvs:
+                yield kv
+            if not page.more:
+                return
+            key = page.kvs[-1].key + b"\0"
+
+    async def put_all(self, items: Iterator[Item], concurrency: int, progress: Progress) -> None:
+        """The workers share the iterator, so at most `concurrency` values are in memory."""
+
+        async def worker() -> None:
+            for item in items:
+                await self._import(item)
+                progress.advance()
+
+        try:
+            async with asyncio.TaskGroup() as group:
+                for _ in range(concurrency):
+                    group.create_task(worker())
+        except BaseExceptionGroup as failures:
+            raise failures.exceptions[0] from None
+
+    async def _import(self, item: Item) -> None:
+        done = self.done.get(item.name)
+        if (
+            done is not None
+            and (done.size, done.stamp) == (item.size, item.stamp)
+            and self.revisions.get(item.key, 0) >= done.revision
+        ):
+            self.resumed += 1
+            self._acknowledge(item, done.revision)
+            return
+        try:
+            value = item.load()
+            result = await self._with_retries(lambda: self.client.put(item.key, value))
+        except errors.RequestTooLarge:
+            self.left_out.add(item.name, f"{item.size} bytes are over the server's request limit")
+        except OSError as error:
+            self.left_out.add(item.name, error.strerror or str(error))
+        else:
+            revision = result.header.revision
+            self.book.add(item.name, Entry(item.size, item.stamp, revision))
+            self._acknowledge(item, revision)
+
+    async def _with_retries(self, call: Callable[[], Awaitable[R]]) -> R:
+        """Retry `call` while the cluster is unavailable or overloaded, or the outcome is unknown.
+
+        The client never retries a write with an unknown outcome. This command can, because its puts are idempotent: the
+        same item always yields the same key and value.
+        """
+        import tenacity
+
+        async for attempt in tenacity.AsyncRetrying(
+            retry=tenacity.retry_if_exception(_is_transient),
+            wait=tenacity.wait_random_exponential(multiplier=0.1, max=BACKOFF_SECONDS_MAX),
+            stop=tenacity.stop_after_delay(self.retry_seconds),
+            reraise=True,
+        ):
+            with attempt:
+                return await call()
+        raise AssertionError("tenacity ends with a result or an exception")
+
+    def _acknowledge(self, item: Item, revision: int) -> None:
+        self.acknowledged += 1
+        self.acknowledged_bytes += item.size
+        record = {"name": item.name, "key": base64_text(item.key), "revision": revision}
+        self.acked_file.write(json.dumps(record).encode() + b"\n")
+        self.acked_file.flush()
+
+
+def _is_transient(error: BaseException) -> bool:
+    if not isinstance(error, errors.ClientError) or isinstance(error, errors.NoSpace):
+        return False
+    return error.outcome_unknown or isinstance(error, errors.Unavailable | errors.Overloaded)

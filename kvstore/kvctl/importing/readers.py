@@ -1,0 +1,111 @@
+"""Detects the format of a file and picks its reader."""
+
+import json
+import re
+from itertools import islice
+from pathlib import Path
+from typing import IO, Final
+
+from kvstore.kvctl.importing.dumps import dump_format, fields_of, read_dump, read_lines
+from kvstore.kvctl.importing.env import ASSIGNMENT, read_env
+from kvstore.kvctl.importing.nested import read_nested
+from kvstore.kvctl.importing.records import Format, Reading, Records, Unreadable
+from kvstore.kvctl.importing.table import find_layout, read_table
+from kvstore.kvctl.importing.text import lines, whole
+from kvstore.kvctl.importing.trees import Node, parse_json, parse_toml, parse_yaml
+
+_SNIFF_CHARACTERS: Final = 65536  # of each line
+_SUFFIXES: Final = {
+    **{"jsonl": Format.JSONL, "ndjson": Format.JSONL, "yaml": Format.YAML, "yml": Format.YAML},
+    **{"toml": Format.TOML, "env": Format.ENV, "csv": Format.CSV, "tsv": Format.CSV},
+}
+_TOML_TABLE: Final = re.compile(r"""\[\[? *[A-Za-z_"'][^],]*\]\]? *(#.*)?$""")
+_TOML_PAIR: Final = re.compile(r"""[\w."-]+( = (["'[{]|(true|false|[0-9.]+)$)|="{3}|='{3})""")
+_YAML_START: Final = re.compile(r"---|%YAML|- |[^=]*:( |$)")
+
+
+def read(text: IO[str], source: Path, reading: Reading) -> Records:
+    """Yield the records of a file, and set `reading.format` if it was not given. Raises Unreadable."""
+    is_detected = reading.format is None
+    reading.format = reading.format or _detect(text, source, reading)
+    try:
+        match reading.format:
+            case Format.JSONL:
+                yield from read_lines(lines(text), reading)
+            case Format.CSV:
+                yield from read_table(text, reading)
+            case Format.ENV:
+                yield from read_env(whole(text), reading)
+            case Format.YAML:
+                yield from read_nested(parse_yaml(whole(text)), reading)
+            case Format.TOML:
+                yield from read_nested(parse_toml(whole(text)), reading)
+            case _:
+                documents = _json_documents(whole(text))
+                if is_detected and documents:
+                    reading.format = dump_format(documents[0]) or Format.JSON
+                yield from (read_nested if reading.format is Format.JSON else read_dump)(documents, reading)
+    except RecursionError:
+        raise Unreadable("the document is nested too deeply") from None
+
+
+def _json_documents(text: str) -> list[Node]:
+    try:
+        return parse_json(text)
+    except json.JSONDecodeError as error:
+        cause = _json_cause(error)
+        raise Unreadable(f"line {error.lineno}, column {error.colno}: not valid JSON: {cause}") from None
+
+
+def _json_cause(error: json.JSONDecodeError) -> str:
+    before, rest = error.doc[: error.pos].rstrip(), error.doc[error.pos :].strip()
+    if not rest or error.msg.startswith("Unterminated"):
+        return "the file ends in the middle of a value, so it may be truncated"
+    if rest.startswith(("//", "/*", "#")):
+        return "JSON has no comments"
+    if before.endswith(",") and rest[0] in "]}":
+        return "a comma before a closing bracket"
+    return f"{error.msg}, found {rest[0]!r}"
+
+
+def _detect(text: IO[str], source: Path, reading: Reading) -> Format:
+    """Return the format. JSON stands for all formats that are one JSON document."""
+    content = (line.strip() for line in lines(text))
+    head = [line[:_SNIFF_CHARACTERS] for line in islice((line for line in content if line and line[0] != "#"), 100)]
+    suffix = source.name.lower().rpartition(".")[2]
+    if suffix not in ("jsonl", "ndjson") and head and _is_entry(head[0]):
+        return Format.JSONL
+    if suffix in ("jsonl", "ndjson") and head[:1] == ["["]:  # an indented array
+        return Format.JSON
+    if suffix in _SUFFIXES:
+        return _SUFFIXES[suffix]
+    if source.name.startswith(".env.") and suffix != "json":
+        return Format.ENV
+    return Format.JSON if not head or suffix == "json" else _by_content(text, head, reading)
+
+
+def _by_content(text: IO[str], head: list[str], reading: Reading) -> Format:
+    first = head[0]
+    if first[0] in "{[" and not _TOML_TABLE.match(first):
+        return Format.JSON
+    if reading.key_column or (first.lower().startswith("sep=") and len(first) <= 5):
+        return Format.CSV
+    if _TOML_TABLE.match(first) or _TOML_PAIR.match(first) or ASSIGNMENT.match(first):
+        is_toml = any(map(_TOML_TABLE.match, head)) or any(map(_TOML_PAIR.match, head))
+        return Format.TOML if is_toml else Format.ENV
+    if find_layout(text, reading):
+        return Format.CSV
+    if _YAML_START.match(first):
+        return Format.YAML
+    raise Unreadable(f"line 1: the format is not recognized; pass --format with one of {', '.join(Format)}")
+
+
+def _is_entry(line: str) -> bool:
+    """Return whether a file that starts with this line is JSON Lines, whatever its name."""
+    if line.startswith(('{"key": "', '{"key":"')) and len(line) == _SNIFF_CHARACTERS:  # a long line, which was cut off
+        return True
+    try:
+        [document] = parse_json(line)
+    except (ValueError, RecursionError):
+        return False
+    return not fields_of(document).keys().isdisjoint(("key", "key_utf8")) and dump_format(document) is not None

@@ -1,0 +1,73 @@
+"""What the readers of all formats share: their options, and the records and problems that they yield."""
+
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import TypeAlias
+
+
+class Format(StrEnum):
+    JSONL = "jsonl"
+    ETCD = "etcd"
+    CONSUL = "consul"
+    JSON = "json"
+    YAML = "yaml"
+    TOML = "toml"
+    ENV = "env"
+    CSV = "csv"
+
+
+class Leased(StrEnum):
+    KEEP = "keep"
+    SKIP = "skip"
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    place: str  # such as "line 7"
+    key: bytes  # without the prefix
+    value: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """A record that cannot be stored as it was meant. The records after it can still be read."""
+
+    place: str
+    cause: str
+
+
+Records: TypeAlias = Iterator[Record | Problem]
+
+
+class Unreadable(ValueError):
+    """The source as a whole cannot be read. The message has the line, if there is one, and the cause."""
+
+
+@dataclass(slots=True)
+class Reading:
+    """The user's options for reading a source, and the warnings that were printed about it."""
+
+    format: Format | None = None
+    encoding: str = ""
+    separator: str = "/"
+    key_column: str = ""
+    value_column: str = ""
+    base64: bool | None = None
+    leased: Leased | None = None
+    allow_empty: bool = False
+    warnings: set[str] = field(default_factory=set)
+
+    def warn(self, text: str, place: str = "") -> None:
+        """Print each warning once, with the first place to which it applies."""
+        if text not in self.warnings:
+            self.warnings.add(text)
+            print(f"warning: {text}" + (f" (first at {place})" if place else ""), file=sys.stderr)
+
+
+def text_record(place: str, key: str, value: str | bytes) -> Record | Problem:
+    try:
+        return Record(place, key.encode(), value.encode() if isinstance(value, str) else value)
+    except UnicodeEncodeError:
+        return Problem(place, "an escape sequence is half of a surrogate pair, which is not text")

@@ -1,0 +1,73 @@
+"""Reads and checks a whole source before anything is written."""
+
+import sqlite3
+import sys
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from kvstore.kvctl.failures import Failure, LeftOut
+from kvstore.kvctl.importing.items import Item, Staged, scan_folder
+from kvstore.kvctl.importing.readers import read
+from kvstore.kvctl.importing.records import Format, Problem, Reading, Unreadable
+from kvstore.kvctl.importing.text import opened
+
+PROBLEMS_SHOWN: Final = 20
+
+
+@dataclass(slots=True)
+class Source:
+    path: Path  # "-" is stdin
+    prefix: bytes
+    reading: Reading
+    request_bytes_max: int
+    skip_invalid: bool | None
+    left_out: LeftOut
+
+    @contextmanager
+    def checked(self) -> Iterator[tuple[Iterator[Item], int]]:
+        """Yield the items and their number. Raises Failure if the source is refused."""
+        if str(self.path) != "-" and self.path.is_dir():
+            found = LeftOut(quiet=True)
+            count = sum(1 for _ in scan_folder(self.path, self.prefix, self.request_bytes_max, found))
+            if self.skip_invalid is False:
+                self._refuse_any(Problem(*pair) for pair in found.reasons.items())
+            yield scan_folder(self.path, self.prefix, self.request_bytes_max, self.left_out), count
+            return
+        with closing(Staged(self.prefix, self.request_bytes_max)) as staged:
+            try:
+                self._refuse_any(self._stage(staged))
+            except Unreadable as error:
+                raise self._refusal(str(error)) from None
+            except sqlite3.Error as error:
+                raise self._refusal(f"cannot keep a temporary copy: {error}; set TMPDIR to a larger disk") from None
+            # An export of no keys is an empty file, but an empty pipe usually means that its writer failed.
+            if not len(staged) and self.reading.format is not Format.JSONL and not self.reading.allow_empty:
+                raise self._refusal("there are no records; if that is expected, pass --allow-empty")
+            yield iter(staged), len(staged)
+
+    def _stage(self, staged: Staged) -> Iterator[Problem]:
+        """Stage the records, and yield the problems that are not to be skipped."""
+        with opened(self.path, self.reading) as text:
+            for record in read(text, self.path, self.reading):
+                problem = record if isinstance(record, Problem) else staged.add(record)
+                if problem is None:
+                    continue
+                if self.skip_invalid or (self.skip_invalid is None and self.reading.format is Format.JSONL):
+                    self.left_out.add(problem.place, problem.cause)
+                else:
+                    yield problem
+
+    def _refuse_any(self, problems: Iterator[Problem]) -> None:
+        count = 0
+        for count, problem in enumerate(problems, 1):
+            if count <= PROBLEMS_SHOWN:
+                print(f"invalid: {problem.place}: {problem.cause}", file=sys.stderr)
+        if count:
+            found = "1 record is" if count == 1 else f"{count} records are"
+            raise self._refusal(f"{found} invalid, see above; --skip-invalid imports the others")
+
+    def _refusal(self, cause: str) -> Failure:
+        return Failure(f"{'stdin' if str(self.path) == '-' else self.path}: {cause}; nothing was imported")

@@ -1,0 +1,113 @@
+"""Opens a file or stdin as text, in the encoding in which it was saved."""
+
+import codecs
+import io
+import re
+import shutil
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import IO, Final
+
+from kvstore.kvctl.importing.records import Reading, Unreadable
+
+CHUNK_BYTES: Final = 1 << 20
+CHARACTERS_MAX: Final = 256 << 20  # of a line or a document, which is held in memory
+
+_MARKS: Final = {
+    codecs.BOM_UTF32_LE: "utf-32",  # before UTF-16, whose mark is a prefix of this one
+    codecs.BOM_UTF32_BE: "utf-32",
+    codecs.BOM_UTF16_LE: "utf-16",
+    codecs.BOM_UTF16_BE: "utf-16",
+    codecs.BOM_UTF8: "utf-8",
+}
+_ARCHIVES: Final = (b"PK\x03\x04", b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xd0\xcf\x11\xe0")
+# Almost any bytes are valid Windows-1252, so look for what Western European text does not have: UTF-8 sequences, long
+# runs of non-ASCII bytes (other scripts), and symbols inside words (other Latin code pages).
+_NOT_WESTERN: Final = re.compile(
+    rb"[\xc2-\xdb][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\x80-\xff]{4}"
+    rb"|[A-Za-z][\x80-\x84\x86-\x89\xa1-\xac\xaf-\xb3\xb9\xbc-\xbf][a-z]"
+)
+
+
+@contextmanager
+def opened(source: Path, reading: Reading) -> Iterator[IO[str]]:
+    """Yield the text of a file, or of stdin for "-". It is seekable, decodes without errors and keeps its line ends."""
+    with ExitStack() as stack:
+        file: IO[bytes] = sys.stdin.buffer if str(source) == "-" else stack.enter_context(source.open("rb"))
+        if not file.seekable() or file.tell():
+            pipe, file = file, stack.enter_context(tempfile.TemporaryFile())
+            shutil.copyfileobj(pipe, file)
+        encoding = _encoding(file, reading)
+        file.seek(0)
+        yield io.TextIOWrapper(file, "utf-8-sig" if encoding == "utf-8" else encoding, newline="")
+
+
+def lines(text: IO[str]) -> Iterator[str]:
+    text.seek(0)
+    while line := text.readline(CHARACTERS_MAX + 1):
+        yield _bounded(line).removeprefix("\ufeff")  # files that were joined have a mark at the start of each part
+
+
+def whole(text: IO[str]) -> str:
+    text.seek(0)
+    return _bounded(text.read(CHARACTERS_MAX + 1)).removeprefix("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
+
+
+def _bounded(text: str) -> str:
+    if len(text) > CHARACTERS_MAX:
+        raise Unreadable(f"a line or document is over {CHARACTERS_MAX >> 20} MiB; split it, or use JSON Lines")
+    return text
+
+
+def _encoding(file: IO[bytes], reading: Reading) -> str:
+    file.seek(0)
+    start = file.read(4096)
+    if start.startswith(_ARCHIVES):
+        raise Unreadable("this is a compressed file or a workbook; unpack it, or save it as CSV")
+    stated = _named(reading.encoding) or next((name for mark, name in _MARKS.items() if start.startswith(mark)), "")
+    if not stated and b"\0" in start[:2]:
+        stated = "utf-16-be" if start[0] == 0 else "utf-16-le"
+    line = _undecodable_line(file, stated or "utf-8")
+    if not line:
+        return stated or "utf-8"
+    if not stated and _is_western(file):
+        reading.warn("the text is not UTF-8 and was read as Windows-1252; --encoding overrides this", f"line {line}")
+        return "cp1252"
+    raise Unreadable(
+        f"line {line}: not valid {(stated or 'utf-8').upper()}; the file is truncated or binary, or needs --encoding"
+    )
+
+
+def _named(encoding: str) -> str:
+    try:
+        "a".encode(encoding or "utf-8")  # unlike a lookup, this refuses codecs that are not for text
+    except LookupError:
+        raise Unreadable(f"--encoding {encoding} is unknown; use a name such as utf-8, cp1250 or shift_jis") from None
+    return encoding and codecs.lookup(encoding).name
+
+
+def _chunks(file: IO[bytes]) -> Iterator[bytes]:
+    file.seek(0)
+    return iter(lambda: file.read(CHUNK_BYTES), b"")
+
+
+def _undecodable_line(file: IO[bytes], encoding: str) -> int:
+    """Return the number of the first line that is not in this encoding, or 0."""
+    decoder, line = codecs.getincrementaldecoder(encoding)(), 1
+    try:
+        for chunk in _chunks(file):
+            line += decoder.decode(chunk).count("\n")
+        decoder.decode(b"", final=True)
+    except UnicodeDecodeError as error:
+        return line + error.object[: error.start].count(b"\n")
+    except UnicodeError:  # UTF-16 without a byte order mark
+        return line
+    return 0
+
+
+def _is_western(file: IO[bytes]) -> bool:
+    has_signs = any(b"\0" in chunk or _NOT_WESTERN.search(chunk) for chunk in _chunks(file))
+    return not has_signs and not _undecodable_line(file, "cp1252")

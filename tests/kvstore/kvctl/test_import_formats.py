@@ -1,0 +1,135 @@
+"""Each record of a file is stored as it was meant, or the import is refused with the line and the cause."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvstore.kvctl.failures import Failure, LeftOut
+from kvstore.kvctl.importing.records import Leased, Reading
+from kvstore.kvctl.importing.sources import Source
+from tests.kvstore.client.clusters import Cluster
+from tests.kvstore.kvctl.processes import kvctl
+
+CITY = {"app/city": "Zürich €"}
+SAMPLES = {
+    "a.jsonl": '{"key_utf8": "app/city", "value_utf8": "Zürich €"}\n',
+    "etcd.json": '{"header":{"revision":2},"kvs":[{"key":"YXBwL2NpdHk=","value":"WsO8cmljaCDigqw="}],"count":1}\n',
+    "consul.json": '[\n\t{"key": "app/city", "flags": 0, "value": "WsO8cmljaCDigqw="}\n]\n',
+    "a.json": '{\n"app": {"city": "Zürich €"}}\n',
+    "a.yaml": "# a comment\napp:\n  city: Zürich €\n",
+    "a.toml": '[app]\ncity = "Zürich €"\n',
+    ".env": '# a comment\nexport app/city="Zürich €" # another\n',
+    "a.csv": "sep=;\nSettings;\n\nKey;Value\napp/city;Zürich €\n;\n",
+    "a.tsv": "value\tnote\tkey\nZürich €\t\tapp/city\n",
+}
+LEASED = '{"kvs": [{"key": "YQ==", "value": "MQ==", "lease": 7}]}'
+BOMB = "a0: &a0 [x, x]\n" + "".join(f"a{n + 1}: &a{n + 1} [*a{n}, *a{n}]\n" for n in range(40))
+
+
+def imported(file: Path, data: str | bytes, **options: Any) -> dict[str, str]:
+    file.write_bytes(data.encode() if isinstance(data, str) else data)
+    with Source(file, b"", Reading(**options), 1000, False, LeftOut()).checked() as (items, _):
+        return {item.key.decode(): item.load().decode() for item in items}
+
+
+@pytest.mark.parametrize("name", SAMPLES)
+def test_formats_as_people_save_them(name: str, tmp_path: Path) -> None:
+    for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "cp1252"):
+        for end in ("\n", "\r\n", "\r"):
+            for file in (name, "unnamed"):
+                assert imported(tmp_path / file, SAMPLES[name].replace("\n", end).encode(encoding)) == CITY
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "expected"),
+    [
+        (
+            "a.yaml",
+            "no: no\nb: 010\nc: 1.10\nd: 2026-1-5\ne: ~",
+            {"no": "no", "b": "010", "c": "1.10", "d": "2026-1-5", "e": ""},
+        ),
+        ("a.yaml", "a: &a {x: 1, y: 2}\nb: {y: 3, <<: *a}", {"a/x": "1", "a/y": "2", "b/x": "1", "b/y": "3"}),
+        ("a.yaml", "a: [x, []]\n---\nb: !!binary eA==\n---\n", {"a/0": "x", "a/1": "[]", "b": "x"}),
+        (
+            "a.json",
+            f'{{"a": 1.10, "b": 1e400, "c": {"9" * 30}, "d": {{}}}}',
+            {"a": "1.10", "b": "1e400", "c": "9" * 30, "d": "{}"},
+        ),
+        (
+            "a.toml",
+            "a = 1.10\nb = true\nc = 2026-01-05T18:00:00Z",
+            {"a": "1.10", "b": "true", "c": "2026-01-05T18:00:00Z"},
+        ),
+        ("a.jsonl", '{"key_utf8": 7, "value_utf8": {"a": [1.0, null, "x"]}}', {"7": '{"a":[1.0,null,"x"]}'}),
+        ("a.jsonl", '[\n{"key_utf8": "a",\n"value_utf8": "1"}]', {"a": "1"}),
+        ("a.jsonl", '# a comment\n{"Key": "YWJj", "mod_revision": 2}', {"abc": ""}),
+        (
+            ".env",
+            'A=x#y # z\nB=\'1\n\\n\'\nC="\\n\\""\nD=\nE=${A}',
+            {"A": "x#y", "B": "1\n\\n", "C": '\n"', "D": "", "E": "${A}"},
+        ),
+        ("a.csv", 'key,value\na,"1,\n""2"""\nb, 007\n', {"a": '1,\n"2"', "b": " 007"}),
+    ],
+)
+def test_values_stay_as_written(name: str, text: str, expected: dict[str, str], tmp_path: Path) -> None:
+    assert imported(tmp_path / name, text) == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "data", "cause"),
+    [
+        ("a.json", '{"a": 1,\n"a": 2}', "line 1, key 'a': the key \"a\" gets another value at line 2"),
+        ("a.json", '{"a/b": 1,\n"a": {"b": 2}}', "another value at line 2"),
+        ("a.json", '{"a": {\n"": 1}}', "line 2, key 'a/': an empty key"),
+        ("a.json", '{"a": 1,\n"b": "x', "line 2, column 6: not valid JSON: the file ends"),
+        ("a.json", '{"a": "\\ud800"}', "surrogate"),
+        ("a.json", "[" * 5000, "nested too deeply"),
+        ("a.json", '{"a": 1 // one\n}', "line 1, column 9: not valid JSON: JSON has no comments"),
+        ("a.json", "", "no records"),
+        ("a.json", LEASED, "line 1, entry 1: the key has a lease"),
+        ("a.json", '{"kvs": [{"key": "YQ=="}]}', "--keys-only"),
+        ("a.json", '{"kvs": [{"key": "YQ==", "value": "MQ=="}], "more": true}', "incomplete"),
+        ("a.jsonl", '{"key": "mode", "value": "prod"}', 'line 1: "key" could be base64 or plain text'),
+        ("a.jsonl", '{"key_utf8": "mode", "value": "prod"}', '"value" could be base64'),
+        ("a.jsonl", '{"key_utf8": "a", "val": "x"}', "but 'val'"),
+        ("a.jsonl", '{"key": "YQ==", "erased": true}', "erased"),
+        ("a.yaml", "a: {x: 1}\na: {y: 1}", "line 1 has the same name"),
+        ("a.yaml", "a: 1\nb: !Ref c", "line 2: the tag !Ref"),
+        ("a.yaml", "a: &a [*a]", "contains it"),
+        pytest.param("a.yaml", BOMB, "aliases expand", id="alias bomb"),
+        ("a.toml", "a = 1\na = 2\n", "line 2"),
+        (".env", 'A=1\nB="x\n', "line 2: the quote is never closed"),
+        (".env", 'A="1\n2"\nB\n', "line 3: not of the form"),
+        (".env", "A=" + "x" * 1000, "line 1: 1000 bytes are over the request limit"),
+        (".env", "A=1\nB=Привет".encode("cp1251"), "line 2: not valid UTF-8"),
+        (".env", "A=é\n".encode() + b"B=\xe9\n", "line 2: not valid UTF-8"),
+        ("a.csv", 'key,value\na,"1\n2"\nb,1,5\n', "line 4: expected 2 cells but found 3"),
+        ("a.csv", 'key,value\na,"1\n', "line 2: a quote is misplaced, or the file is truncated"),
+        ("a.csv", "a,1\nb,2\n", "no header"),
+    ],
+)
+def test_refusals(name: str, data: str | bytes, cause: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(Failure, match="nothing was imported") as refusal:
+        imported(tmp_path / name, data)
+    assert cause in capsys.readouterr().err + str(refusal.value)
+
+
+def test_options_settle_what_is_ambiguous(tmp_path: Path) -> None:
+    file = tmp_path / "unnamed"
+    assert imported(file, '{"key": "mode", "value": "prod"}', base64=False) == {"mode": "prod"}
+    assert imported(file, "a;1,5\nb;2\n", key_column="1", value_column="2") == {"a": "1,5", "b": "2"}
+    assert imported(file, "A=Привет".encode("cp1251"), encoding="cp1251") == {"A": "Привет"}
+    assert imported(file, "a: {b: 1}", separator=".") == {"a.b": "1"}
+    assert imported(file, LEASED, leased=Leased.KEEP) == {"a": "1"}
+    assert imported(file, LEASED, leased=Leased.SKIP, allow_empty=True) == {}
+
+
+def test_nothing_is_written_by_a_dry_run_or_a_refusal(cluster: Cluster, tmp_path: Path) -> None:
+    command, state = ("import", "-", "--prefix=stdin/"), str(tmp_path)
+    preview = kvctl(cluster, *command, "--dry-run", "-wjson", stdin=b"A=1\n", XDG_STATE_HOME=state)
+    assert json.loads(preview.ok()) == {"name": "line 1", "key": "c3RkaW4vQQ==", "value": "MQ=="}
+    kvctl(cluster, *command, stdin=b"B=2\noops\n", XDG_STATE_HOME=state).failed(1, "nothing was imported")
+    kvctl(cluster, *command, "--skip-invalid", stdin=b"C=3\noops\n", XDG_STATE_HOME=state).failed(5, "skipped")
+    assert kvctl(cluster, "get", "stdin/", "--prefix").ok() == b"stdin/C\n3\n"
