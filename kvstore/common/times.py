@@ -175,3 +175,12 @@ def shown(moment: datetime) -> str:
 def shown_ns(time_ns: int) -> str:
     """Format a cluster timestamp in the local time zone."""
     return shown(datetime.fromtimestamp(time_ns // 10**9, UTC).astimezone()) if time_ns else "at an unknown time"
+
+
+def last_nanosecond(moment: datetime) -> int:
+    """Return the end of this microsecond as a cluster timestamp.
+
+    Changes are stamped in nanoseconds but printed in microseconds, and the state at a change's printed time must
+    include that change.
+    """
+    return (moment - _EPOCH) // timedelta(microseconds=1) * 1000 + 999

@@ -3,10 +3,10 @@
 from datetime import datetime
 
 from kvstore.common import times
-from kvstore.common.times import EXAMPLES, shown, shown_ns
+from kvstore.common.times import EXAMPLES, last_nanosecond, shown, shown_ns
 from kvstore.kvctl.failures import usage
 
-__all__ = ["EXAMPLES", "parse_point", "shown", "shown_ns"]
+__all__ = ["EXAMPLES", "last_nanosecond", "parse_point", "shown", "shown_ns"]
 
 
 def parse_point(text: str, now: datetime) -> int | datetime:
