@@ -1,9 +1,10 @@
 """Tasks.SkipPruned: where an ordered subscriber continues when history is pruned, and whether it has missed changes."""
 
 from functools import partial
-from typing import Final, final
+from typing import final
 
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
+from kvstore.mvcc import schema
 from kvstore.pb.tasks_pb2 import TaskSkipPrunedRequest, TaskSkipPrunedResponse
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.interface import RpcServer
@@ -15,8 +16,6 @@ from kvstore.state.queues.gaps import has_open_gap, resume_revision, row_after
 from kvstore.state.queues.offsets import offset_of
 from kvstore.state.queues.permissions import refuse_work_guarded
 from kvstore.state.queues.subscriptions import NO_SUBSCRIPTION
-
-_REVISION_END: Final = 2**63 - 1  # the revision after an offset must fit the response
 
 
 @final
