@@ -37,7 +37,7 @@ def opened(source: Path, reading: Reading) -> Iterator[IO[str]]:
     """Yield the text of a file, or of stdin for "-". It is seekable, decodes without errors and keeps its line ends."""
     with ExitStack() as stack:
         file: IO[bytes] = sys.stdin.buffer if str(source) == "-" else stack.enter_context(source.open("rb"))
-        if not file.seekable() or file.tell():
+        if str(source) == "-" or not file.seekable():
             pipe, file = file, stack.enter_context(tempfile.TemporaryFile())
             shutil.copyfileobj(pipe, file)
         encoding = _encoding(file, reading)
