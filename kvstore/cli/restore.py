@@ -11,7 +11,7 @@ import typer
 from kvstore.backup import archive, bucket
 from kvstore.backup.codec import BackupError, read_key
 from kvstore.cli.progress import Progress
-from kvstore.common.times import parse_point
+from kvstore.common.times import last_nanosecond, parse_point
 from kvstore.settings.config import ServerConfig, resolve
 from kvstore.settings.flags import SETTINGS
 from kvstore.settings.values import SettingsError
@@ -131,7 +131,7 @@ def _target(at: str | None, before_index: int | None) -> "Target":
         point = parse_point(at, datetime.now().astimezone())
     except ValueError as error:
         _fail(f"--at: {error}", _USAGE_ERROR)
-    return Target(revision=point) if isinstance(point, int) else Target(time=round(point.timestamp() * 1e6) * 1000)
+    return Target(revision=point) if isinstance(point, int) else Target(time=last_nanosecond(point))
 
 
 def _check_target(path: str, kind: _Kind, target: "Target") -> None:

@@ -14,7 +14,7 @@ from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import flush, quote, write, write_json, write_table
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
-from kvstore.kvctl.times import EXAMPLES, parse_point, shown_ns
+from kvstore.kvctl.times import EXAMPLES, last_nanosecond, parse_point, shown_ns
 
 if TYPE_CHECKING:
     from kvstore.client.history import Difference
@@ -39,12 +39,17 @@ def range_of(subcommand: str, key: str, *, prefix: bool) -> dict[str, Any]:
     return {"key": os.fsencode(key), "prefix": prefix}
 
 
-def point(name: str, text: str) -> dict[str, Any]:
-    """Parse a point in time into a client keyword argument: `from_revision` or `from_time` if `name` is "from_"."""
+def point(name: str, text: str, *, is_state: bool = False) -> dict[str, Any]:
+    """Parse a point in time into a client keyword argument: `from_revision` or `from_time` if `name` is "from_".
+
+    is_state: "from_" names a state, which includes the changes of that time, and not the start of a range of changes.
+    """
     if not text:
         return {}
     found = parse_point(text, datetime.now().astimezone())
-    return {f"{name}revision" if isinstance(found, int) else f"{name}time": found}
+    if isinstance(found, int):
+        return {f"{name}revision": found}
+    return {f"{name}time": found if name == "from_" and not is_state else last_nanosecond(found)}
 
 
 def kind(only: str) -> Literal["PUT", "DELETE"] | None:

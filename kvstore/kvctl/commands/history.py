@@ -188,7 +188,10 @@ async def history_diff(
     session.simple_or_json("history diff")
     async with session.client() as client:
         found = await client.diff(
-            **range_of("history diff", key, prefix=prefix), **point("from_", from_), **point("to_", to), limit=limit
+            **range_of("history diff", key, prefix=prefix),
+            **point("from_", from_, is_state=True),
+            **point("to_", to),
+            limit=limit,
         )
         if session.write_out is WriteOut.SIMPLE:
             say(f"--- {revision_text(found.from_revision, found.from_time_ns)}")
@@ -261,7 +264,7 @@ async def history_restore(
         raise usage("history restore prompts for confirmation; add --yes when stdin is not a terminal")
     raw = os.fsencode(prefix)
     async with session.client() as client:
-        found, wanted, leased = await _differences(client, raw, point("from_", at))
+        found, wanted, leased = await _differences(client, raw, point("from_", at, is_state=True))
         if leased:
             say(f"Keys skipped because they have or had a lease: {leased}")
         then = revision_text(found.from_revision, found.from_time_ns)
