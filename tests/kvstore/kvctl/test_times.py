@@ -6,7 +6,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from kvstore.kvctl.changes import iso_time
+from kvstore.client.history import nanoseconds
+from kvstore.kvctl.changes import iso_time, point
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.times import parse_point, shown, shown_ns
 
@@ -142,3 +143,10 @@ def test_printed_times_are_accepted(zone: str, seconds: int, monkeypatch: pytest
 def test_large_revisions() -> None:
     assert parse_point("1000000042", now()) == 1_000_000_042
     assert parse_point("rev1797616800", now()) == 1_797_616_800
+
+
+def test_the_printed_time_of_a_change_selects_it() -> None:
+    time_ns = 1_700_000_000_123_456_789
+    for text in (iso_time(time_ns), str(time_ns)):
+        assert nanoseconds(point("from_", text)["from_time"]) <= time_ns <= nanoseconds(point("to_", text)["to_time"])
+        assert time_ns <= nanoseconds(point("from_", text, is_state=True)["from_time"]) < time_ns + 1000
