@@ -167,7 +167,11 @@ class Node:
             return
         await asyncio.gather(*tasks)
         if self._unsaved is not None and self._ended is not None and self._ended.result() is None:
-            self._storage.save(self._unsaved, [], False)
+            # After a vote for itself, a last commit index marks the log of a leader that committed nothing more
+            # (`_notify`). A follower that lost this term's election cannot promise that.
+            is_own_vote = self._unsaved.vote == self._config.core.node_id
+            if self._raw.role is Role.LEADER or not is_own_vote:
+                self._storage.save(self._unsaved, [], False)
         self._storage.close()
         self._runtime.close()
 

@@ -171,7 +171,7 @@ class KvServer:
         self.snapshots = Snapshots(member.store, member.folders, self.cluster_id)
         self.state_source = StateSource(self, calls, self.snapshots, self.peers.traffic)
         self.backups = Backups(self, self.snapshots)
-        self.shipper = LogShipper(self, member.storage, self.backups, self.peers, self.published)
+        self.shipper = LogShipper(self, member.storage, self.backups, self.peers, self.features, self.published)
         self.snapshot_files = SnapshotFiles(member.store, member.cluster, member.folders.path)
         self.node = Node(
             node_config(self.member_id, config),

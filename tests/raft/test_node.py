@@ -11,7 +11,7 @@ from raft.messages import AppendEntries, Forward, Heartbeat, ReadIndex, TimeoutN
 from raft.node import Node, NodeConfig, ProposalQueue, ProposalSource, Status
 from raft.storage.memory import MemoryStorage
 from raft.transport.memory import MemoryNetwork, MemoryTransport
-from raft.types import Configuration, NodeId, Role
+from raft.types import Configuration, Entry, HardState, NodeId, Role
 from tests.raft.nodes import Cluster, Machine, RecordingTransport, turns, until
 
 
@@ -563,3 +563,18 @@ async def test_a_follower_whose_disk_has_lost_acknowledged_entries_stops(cluster
     follower = await cluster.start(node_id)
     assert isinstance(await asyncio.wait_for(follower.node.wait_failed(), 30), LostEntries)
     assert follower.node.status().last_index == 0
+
+
+@pytest.mark.parametrize(("vote", "saved_commit"), [(1, 0), (2, 1)])
+async def test_a_follower_that_lost_the_election_does_not_end_its_log_like_a_leader(
+    vote: NodeId, saved_commit: int
+) -> None:
+    """A rescue would take a last commit index after a vote for itself as final, and drop the later entries."""
+    cluster = Cluster(3, clock=True)
+    storage = cluster.storages[1] = MemoryStorage(Configuration(tuple(cluster.ids)))
+    storage.save(HardState(1, vote, 0), [Entry(1, 1, b"a"), Entry(2, 1, b"b")], True)
+    follower = await cluster.start(1)
+    follower.node._receive([Heartbeat(1, 2, 1, 1, 0, 0, False)])
+    await until(lambda: follower.machine.commands == [b"a"])
+    await cluster.stop(1)
+    assert storage.load().hard_state.commit == saved_commit

@@ -7,10 +7,11 @@ the work needs no leader, and a member that was down does it when it returns.
     1. empty the values in the rows (mvcc/history/erasing.py)  the row `m erased`
     2. delete the log's files up to its present end
     3. rewrite the store's files (mvcc/scrubbing.py)           the row `m scrubbed`
-    4. wait until older checkpoints and files are removed      the file DATA/erased
+    4. wait until older checkpoints and files are removed
+    5. replace the log that is shipped to --backup-dir         the file DATA/erased
 
 The rows describe the database, so they travel with a snapshot. The file describes this data directory, and names the
-state that it was written for. After a snapshot has replaced that state, the steps run again.
+state that it was written for. After a snapshot has replaced that state, the first four steps run again.
 """
 
 import asyncio
@@ -36,8 +37,8 @@ from kvstore.server.data.folders import StateFolders
 from kvstore.server.members.features import FeatureGate
 from kvstore.server.members.leader_calls import ERASED, LeaderCalls
 from kvstore.server.members.peers import Peers
+from kvstore.server.recovery.shipper import LogShipper
 from kvstore.server.replica import Replica
-from kvstore.server.state_machine import LogCompactor
 from kvstore.state.command import Op
 from raft.storage.base import LogStorage
 
@@ -154,8 +155,8 @@ class Eraser:
                 await asyncio.sleep(0)  # many small erasures may be waiting
             self._files_due.set()
 
-    async def run_files(self, compactor: Compactor, shipper: LogCompactor | None = None) -> None:
-        """Steps 2 to 4, for all erasures that have passed step 1. An error of the disk ends the process."""
+    async def run_files(self, compactor: Compactor, shipper: LogShipper) -> None:
+        """Steps 2 to 5, for all erasures that have passed step 1. An error of the disk ends the process."""
         store = self._store
         while True:
             await self._files_due.wait()
@@ -164,16 +165,18 @@ class Eraser:
             if self.finished >= number:
                 continue
             log.info("removing erased values from the files", erasure=number)
-            await self._purge_log(shipper or self._replica.node)
+            await self._purge_log(shipper)
             await self._scrub_store(compactor, number, state)
             await self._wait_for_old_files(state)
+            if number != self._recorded[0] and store.engine.path.name == state:
+                await self._replace_shipped_log(shipper)
             await fail_async("eraseBeforeFinish")
             if store.engine.path.name == state:
                 await self._record_finished(number, state)
                 log.info("no file holds the erased values", erasure=number)
             self._activity = ""
 
-    async def _purge_log(self, shipper: LogCompactor) -> None:
+    async def _purge_log(self, shipper: LogShipper) -> None:
         """`shipper` compacts the log only as far as it has been shipped."""
         replica, store = self._replica, self._store
         self._activity = "deleting the Raft log's files"
@@ -218,6 +221,15 @@ class Eraser:
             self._activity = f"waiting for a snapshot, backup or read that uses {min(waiting)}"
             await asyncio.sleep(POLL_SECONDS)
             waiting &= self._old_files()
+
+    async def _replace_shipped_log(self, shipper: LogShipper) -> None:
+        self._activity = "replacing the shipped log in its --backup-dir"
+        failures = shipper.failures
+        while not await shipper.drop_past():
+            if shipper.failures > failures:
+                self._problem = f"cannot replace the shipped log: {shipper.last_failure.removeprefix('etcdserver: ')}"
+            await asyncio.sleep(ROOM_POLL_SECONDS)
+        self._problem = ""
 
     def _old_files(self) -> set[str]:
         return self._other_folders() | unused_files(self._store.engine)

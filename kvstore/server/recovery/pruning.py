@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from kvstore.backup import disk
 from kvstore.server.recovery.timeline import Base, Part, Timeline, last_restorable
 
-BASES_MIN: Final = 2  # so that one corrupt base backup loses nothing; only a lack of disk space leaves fewer
+BASES_MIN: Final = 2  # so that one corrupt base backup loses nothing; a lack of disk space or an erasure leaves fewer
 DISK_SHARE: Final = 4  # a timeline takes at most a quarter of the space that would be free without it
 RESERVE_BYTES_MAX: Final = 2 << 30
 ABANDONED_SECONDS: Final = 600.0
@@ -46,18 +46,30 @@ def prune(timeline: Timeline, since: int, store_bytes: int) -> Pruned:
         first += 1
     wanted = first
     if (folder := timeline.bucket.folder) is not None:
-        _remove_abandoned(folder)
+        _remove_abandoned(folder, ABANDONED_SECONDS)
         room = shutil.disk_usage(folder).free + _size(bases, parts)
         limit = min(room // DISK_SHARE, room - reserve_bytes(folder, store_bytes) - store_bytes)
         while first + 1 < len(bases) and _size(bases[first:], _after(bases[first], parts)) > limit:
             first += 1
     oldest = bases[first]
-    for base in bases[:first]:
-        timeline.bucket.delete(base.name)
-    for part in parts:
-        if part.last <= oldest.last:
-            timeline.bucket.delete(part.name)
+    _delete_before(timeline, oldest.last, bases, parts)
     return Pruned(oldest.time, last_restorable(bases[-1], parts), first > wanted)
+
+
+def drop_before(timeline: Timeline, index: int) -> None:
+    """Delete what a restore from the base backup of entry `index` does not need. Raises BackupError, OSError."""
+    _delete_before(timeline, index, timeline.bases(), timeline.parts())
+    if timeline.bucket.folder is not None:
+        _remove_abandoned(timeline.bucket.folder, 0)
+
+
+def _delete_before(timeline: Timeline, index: int, bases: list[Base], parts: list[Part]) -> None:
+    for base in bases:
+        if base.last < index:
+            timeline.bucket.delete(base.name)
+    for part in parts:
+        if part.last <= index:
+            timeline.bucket.delete(part.name)
 
 
 def _after(base: Base, parts: list[Part]) -> list[Part]:
@@ -68,9 +80,9 @@ def _size(bases: list[Base], parts: list[Part]) -> int:
     return sum([base.size for base in bases]) + sum([max(part.size, _BLOCK_BYTES) for part in parts])
 
 
-def _remove_abandoned(folder: Path) -> None:
+def _remove_abandoned(folder: Path, seconds: float) -> None:
     """Remove the temporary files of members that were killed while they wrote them."""
     for path in folder.glob(f"*/*{disk.PART}"):
         with suppress(FileNotFoundError):
-            if path.stat().st_mtime < time.time() - ABANDONED_SECONDS:
+            if path.stat().st_mtime <= time.time() - seconds:
                 path.unlink()

@@ -22,7 +22,14 @@ from kvstore.common.times import shown_ns
 from kvstore.debug.directory import NotThere, state_directory
 from kvstore.mvcc.history.records import last_time
 from kvstore.mvcc.store import MvccStore, StoreCorrupt
-from kvstore.server.data.directory import LOCK_FILE, LOG_DIRECTORY, MEMBER_FILE, BootstrapError, read_identity
+from kvstore.server.data.directory import (
+    LOCK_FILE,
+    LOG_DIRECTORY,
+    LOST_ENTRIES_FILE,
+    MEMBER_FILE,
+    BootstrapError,
+    read_identity,
+)
 from kvstore.server.data.folders import CURRENT_FILE
 from kvstore.server.data.repair import is_marked_corrupt
 from kvstore.server.data.restore import RestoreError
@@ -139,6 +146,8 @@ async def _catch_up(path: Path, store: MvccStore, before: int) -> list[str]:
         notes.append("writes that only other members had received are missing; use the member with the highest entry")
     if is_marked_corrupt(path):
         notes.append("this member was found to be corrupt and was waiting for a repair; prefer another one")
+    if (path / LOST_ENTRIES_FILE).exists():
+        notes.append("this member had lost acknowledged writes; prefer another one")
     return notes
 
 

@@ -24,6 +24,7 @@ from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import TimelineChange
 from kvstore.server.background import Background
 from kvstore.server.data.backups import Backups
+from kvstore.server.members.features import FeatureGate
 from kvstore.server.members.peers import Peers
 from kvstore.server.recovery.timeline import Timeline, bucket_at, new_name
 from kvstore.server.recovery.writer import PART_TIMEOUT, Diverged, TimelineWriter, in_daemon_thread
@@ -45,24 +46,30 @@ STEP_IN_SECONDS: Final = 3600.0  # after which it stands by again, as it does wh
 HELD_BYTES_MAX: Final = 256 << 20  # of log that is kept only because it has not been shipped
 _MARKS_MAX: Final = 10_000
 
-NOT_UPGRADED: Final = KvError(Code.FAILED_PRECONDITION, "log shipping begins when all members run this release")
-
 
 @final
 class LogShipper:
     """Does nothing without a backup folder or URL. Call it on the event loop only."""
 
     def __init__(
-        self, replica: Replica, storage: LogStorage, backups: Backups, peers: Peers, published: asyncio.Event
+        self,
+        replica: Replica,
+        storage: LogStorage,
+        backups: Backups,
+        peers: Peers,
+        features: FeatureGate,
+        published: asyncio.Event,
     ) -> None:
         config = replica.config
         location = config.backup_url or config.backup_dir
         self.failures = 0
+        self.last_failure = ""  # its reason
         self._root = bucket_at(location) if location and config.backup_log_retention else None
         self._replica = replica
         self._storage = storage
         self._backups = backups
         self._peers = peers
+        self._features = features
         self._published = published
         self._writer: TimelineWriter | None = None
         self._supervisor = Background()
@@ -85,6 +92,15 @@ class LogShipper:
             if needed_after < index and self._storage.bytes_after(needed_after) <= HELD_BYTES_MAX:
                 index = needed_after
         await self._replica.node.compact(index)
+
+    async def drop_past(self) -> bool:
+        """Replace the log in this member's own folder by a new base backup. Returns False if that has to be retried.
+
+        The log at a URL belongs to the whole cluster, and is left alone.
+        """
+        if self._root is None or self._replica.config.backup_url:
+            return True
+        return self._writer is not None and await self._attempt(self._writer.drop_past)
 
     def start(self) -> None:
         if self._root is not None:
@@ -168,8 +184,7 @@ class LogShipper:
 
     async def _begin_timeline(self, replaces: str) -> None:
         """Propose a new name. If several members do, the first one counts, and `_supervise` sees it."""
-        if self._replica.store.feature_level < schema.LEVEL_DELIVERY:
-            raise NOT_UPGRADED.fresh()
+        await self._features.require_level("log shipping", schema.LEVEL_DELIVERY)
         publish = self._peers.publication()
         name = new_name(self._replica.cluster_id, self._replica.agreed_time())
         publish.timeline.CopyFrom(TimelineChange(name=name, replaces=replaces))
@@ -201,12 +216,12 @@ class LogShipper:
             await work()
         except Exception as error:  # top of a task
             self.failures += 1
+            known = str(error) if isinstance(error, BackupError | OSError) else repr(error)
+            self.last_failure = error.message if isinstance(error, KvError) else known
             if self._replica.now() >= self._warn_at:
                 self._warn_at = self._replica.now() + WARN_SECONDS
                 if isinstance(error, KvError) and error.code is Code.RESOURCE_EXHAUSTED:
                     self._prune_at = 0.0
-                known = str(error) if isinstance(error, BackupError | OSError) else repr(error)
-                reason = error.message if isinstance(error, KvError) else known
-                log.warning("could not ship the log", reason=reason, lag_seconds=round(self.lag_seconds))
+                log.warning("could not ship the log", reason=self.last_failure, lag_seconds=round(self.lag_seconds))
             return False
         return True

@@ -20,8 +20,8 @@ from struct import Struct
 from typing import Final, NamedTuple, Self, final
 from urllib.parse import unquote, urlsplit
 
-from kvstore.backup import codec
-from kvstore.backup.bucket import TIMEOUT, Bucket
+from kvstore.backup import archive, codec
+from kvstore.backup.bucket import TIMEOUT, Bucket, BucketError
 from kvstore.server.recovery.replay import entry_time
 from raft.types import Entry, EntryKind
 
@@ -158,6 +158,19 @@ class Timeline:
             for _ in decoder.blocks():
                 pass
         return str(decoder.header.get("last"))
+
+    def fits_key(self, file: Base | Part, key: bytes | None) -> bool:
+        """Whether a file's beginning is intact, and was written with this key or, for None, without one."""
+        try:
+            with self.bucket.open(file.name) as opened:
+                kind = KIND if isinstance(file, Part) else archive.KIND
+                decoder = codec.Decoder(opened, self.bucket.url(file.name), kind, key)
+                next(decoder.pieces(), None)
+        except BucketError:
+            raise
+        except codec.BackupError:
+            return False
+        return decoder.is_encrypted == (key is not None)
 
     def read(self, part: Part, key: bytes | None) -> Contents:
         with self.bucket.open(part.name) as file:

@@ -13,6 +13,7 @@ from kvstore.backup.bucket import Bucket, BucketError
 from kvstore.backup.codec import BackupError
 from kvstore.common.room import require_disk
 from kvstore.common.times import shown_ns
+from kvstore.errors import KvError
 from kvstore.mvcc.history.records import last_time
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.server.data.backups import Backups
@@ -43,7 +44,7 @@ class Diverged(Exception):
 
 @final
 class TimelineWriter:
-    """Call `resume` first. `ship` may run beside `renew` and `prune`. They raise BackupError, KvError and OSError."""
+    """Call `resume` first. The other methods may run side by side. They raise BackupError, KvError and OSError."""
 
     def __init__(self, replica: Replica, storage: LogStorage, backups: Backups, root: Bucket, name: str) -> None:
         self.name = name
@@ -59,6 +60,10 @@ class TimelineWriter:
         self._parts: list[Part] = []  # after that base backup
         self._data_bytes = 0  # in these parts
         self._previous = ""  # the fingerprint of entry `shipped`, if it is known
+        self._key: bytes | None = None  # of that base backup; a restore takes one key for all its files
+        self._lacks_room = False  # for a base backup
+        self._shipping = asyncio.Lock()  # held from reading entries until their part is stored
+        self._renewing = asyncio.Lock()
 
     async def resume(self) -> None:
         """Find where the timeline ends. Raises Diverged."""
@@ -75,6 +80,8 @@ class TimelineWriter:
             await self._check_last_part()
         elif not bases:
             self.shipped = self._store.applied_index
+        if bases and self.restorable:
+            await self._check_key([bases[-1], *self._parts[-1:]])
         log.info("shipping the log", to=self._bucket.location, index=self.shipped)
 
     async def _check_last_part(self) -> None:
@@ -90,6 +97,12 @@ class TimelineWriter:
         if any(fingerprint(own) != self._previous for own in self._read(part.last, part.last) or ()):
             raise Diverged
 
+    async def _check_key(self, files: list[Base | Part]) -> None:
+        key = self._key = await in_daemon_thread(self._backups.key)
+        if not await in_daemon_thread(lambda: all(self._timeline.fits_key(file, key) for file in files)):
+            log.warning("the shipped log is corrupt or has another key, so a new base backup is taken")
+            self.restorable = 0
+
     def _set_base(self, base: Base) -> None:
         self._base = base
         self._parts = [part for part in self._parts if part.last > base.last]
@@ -102,12 +115,19 @@ class TimelineWriter:
         """Ship everything that has been applied by now."""
         applied = self._store.applied_index
         while self.shipped < applied:
-            entries = await self._next_entries(applied)
-            if not entries:
-                self.shipped, self._previous = self._store.applied_index, ""
-                log.warning("entries left the log before they were shipped, so a new base backup is taken")
+            if self._lacks_room and (self._base is None or self.restorable < self.shipped):
+                self._skip()  # no base backup leads to these entries, and they would take the room that one needs
                 return
-            await self._write_part(entries)
+            async with self._shipping:
+                entries = await self._next_entries(applied)
+                if not entries:
+                    self._skip()
+                    log.warning("entries left the log before they were shipped, so a new base backup is taken")
+                    return
+                await self._write_part(entries)
+
+    def _skip(self) -> None:
+        self.shipped, self._previous = self._store.applied_index, ""
 
     async def _next_entries(self, high: int) -> list[Entry]:
         entries: list[Entry] = []
@@ -135,22 +155,21 @@ class TimelineWriter:
         size = sum([len(entry.data) for entry in entries])
         part = Part(entries[-1].index, entries[0].index, size, max(time - read_offset(self._store), 0))
         contents = Contents(self.name, self._previous, entries, False)
-        await self._put(size, lambda: self._timeline.write(part, contents, self._backups.key()))
+        await self._require_room(size)
+        key = await in_daemon_thread(self._backups.key)
+        await in_daemon_thread(lambda: self._timeline.write(part, contents, key))
         self.shipped, self._previous = part.last, fingerprint(entries[-1])
         self._parts.append(part)
         self._data_bytes += size
-        if part.first - 1 <= self.restorable < part.last:
+        if key == self._key and part.first - 1 <= self.restorable < part.last:
             self.restorable = part.last
 
-    async def _put(self, size: int, write: Callable[[], None]) -> None:
+    async def _require_room(self, size: int) -> None:
         folder, store_bytes = self._bucket.folder, self._store.engine.size_bytes()
-
-        def put() -> None:
-            if folder is not None:
-                require_disk("ship the log", folder, size, reserve=pruning.reserve_bytes(folder, store_bytes))
-            write()
-
-        await in_daemon_thread(put)
+        if folder is not None:
+            await in_daemon_thread(
+                lambda: require_disk("ship the log", folder, size, reserve=pruning.reserve_bytes(folder, store_bytes))
+            )
 
     # Base backups
 
@@ -167,12 +186,34 @@ class TimelineWriter:
 
     async def renew(self) -> None:
         """Write a new base backup."""
+        async with self._renewing:
+            await self._write_base()
+
+    async def _write_base(self) -> None:
+        try:
+            await self._require_room(self._store.engine.size_bytes())
+        except KvError:
+            self._lacks_room = True
+            raise
+        self._lacks_room = False
         key = self._backups.key()
         async with self._backups.checkpoint() as checkpoint:
             header = checkpoint.header
             base = Base(header.index, header.revision, max(last_time(self._store), 0), header.store_bytes)
-            await self._put(base.size, lambda: self._bucket.put(base.name, checkpoint.encoded(key)))
+            await in_daemon_thread(lambda: self._bucket.put(base.name, checkpoint.encoded(key)))
+        if key != self._backups.key():
+            raise BackupError("the key has changed while a base backup was written")
+        self._key = key
         self._set_base(base)
+
+    async def drop_past(self) -> None:
+        """Write a new base backup, and delete every file from before it."""
+        async with self._renewing:
+            if await in_daemon_thread(self._timeline.bases):  # otherwise nothing can be restored, so nothing is lost
+                await self._write_base()
+            async with self._shipping:
+                index = self._base.last if self._base else self.shipped
+                await in_daemon_thread(lambda: pruning.drop_before(self._timeline, index))
 
     async def prune(self) -> None:
         since = min(self._replica.agreed_time(), self._replica.log_time() - read_offset(self._store))

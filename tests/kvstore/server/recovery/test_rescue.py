@@ -241,3 +241,8 @@ def test_force_new_cluster_survives_a_crash_at_its_switch(source: Path, monkeypa
         with running(source, **settings) as client:
             client.put("flushed", "again")
             assert [kv.key.decode() for kv in client.get("", prefix=True).kvs] == [*first_keys(20), "x", "y"]
+
+
+def test_a_member_that_had_lost_entries_is_named(source: Path, tmp_path: Path) -> None:
+    (source / "lost-entries").touch()
+    assert "this member had lost acknowledged writes" in restore(tmp_path, source).said

@@ -1,6 +1,7 @@
 """Log shipping to a folder, and restores from it. tests/e2e/test_disaster.py has several members and S3."""
 
 import asyncio
+import secrets
 import shutil
 import threading
 from collections.abc import Iterator
@@ -14,10 +15,14 @@ import pytest
 from kvstore.backup.bucket import Bucket, BucketError
 from kvstore.client import Client, SyncClient
 from kvstore.embedded import Member
+from kvstore.mvcc.engine import Engine
+from kvstore.server.maintenance import erasure
+from kvstore.server.members.features import FeatureGate
 from kvstore.server.recovery import pruning, shipper, writer
 from kvstore.server.recovery.timeline import Base, Part, Timeline, last_restorable, timeline_names
 from kvstore.settings.config import resolve
 from kvstore.settings.values import SettingsError
+from tests.kvstore.server.erasing_support import files_with
 from tests.kvstore.server.recovery.support import Outcome, files_of, flip_byte, restore, running
 from tests.support.waiting import wait_for
 
@@ -288,3 +293,76 @@ def test_a_retention_needs_a_unit_and_zero_turns_shipping_off(tmp_path: Path) ->
         one.put("a", "v")
         assert metric(member, "lag_seconds") == 0
     assert not (tmp_path / "b").exists()
+
+
+@pytest.mark.parametrize("when", ["running", "stopped"])
+def test_a_new_key_gets_a_new_base_backup(tmp_path: Path, when: str) -> None:
+    folder, key = tmp_path / "backups", tmp_path / "key"
+    key.write_text("ab" * 32)
+    with running(tmp_path / "data", backup_dir=str(folder), backup_key_file=str(key)) as client:
+        put_shipped(client, folder, "a")
+        if when == "running":
+            key.write_text("cd" * 32)
+            put_shipped(client, folder, "b")
+            wait_for(lambda: len(timelines(folder)[0].bases()) == 2, "a second base backup")
+    if when == "stopped":
+        key.write_text("cd" * 32)
+        with running(tmp_path / "data", backup_dir=str(folder), backup_key_file=str(key)) as client:
+            put_shipped(client, folder, "b")
+            wait_for(lambda: len(timelines(folder)[0].bases()) == 2, "a second base backup")
+    with running(tmp_path / "data", backup_dir=str(folder), backup_key_file=str(key)) as client:
+        put_shipped(client, folder, "c")
+    assert len(timelines(folder)[0].bases()) == 2, "the same key needs none"
+    assert restore(tmp_path, folder, f"--key-file={key}").keys() == list("abc")
+
+
+def test_an_upgraded_cluster_begins_to_ship(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(FeatureGate, "first_request", lambda _: b"")  # it stays at level 0, as in an older release
+        with running(tmp_path / "data") as client:
+            client.put("a", "v")
+    with running(tmp_path / "data", backup_dir=str(tmp_path / "backups")) as client:
+        wait_shipped(client, tmp_path / "backups")
+
+
+def test_no_parts_pile_up_while_no_base_backup_fits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    folder = tmp_path / "backups"
+    monkeypatch.setattr(Engine, "size_bytes", lambda _: 1 << 60)
+    monkeypatch.setattr(pruning, "reserve_bytes", lambda *_: 0)
+    with Member(backup_dir=str(folder)) as member, SyncClient(member.address) as client:
+        wait_for(lambda: metric(member, "failures_total") > 0, "the base backup is refused")
+        client.put("a", "v")
+        failures = metric(member, "failures_total")
+        wait_for(lambda: metric(member, "failures_total") > failures + 5, "several rounds of shipping")
+        assert not list(folder.rglob("*.log"))
+        monkeypatch.undo()
+        put_shipped(client, folder, "b")
+    assert restore(tmp_path, folder).keys() == list("ab")
+
+
+def test_an_erasure_replaces_the_log_in_the_own_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(erasure, "ROOM_POLL_SECONDS", 0.01)
+    folder, secret = tmp_path / "backups", secrets.token_bytes(24)
+    with running(tmp_path / "data") as client:
+        client.put("s", secret)
+    with running(tmp_path / "data", backup_dir=str(folder)) as client:
+        wait_shipped(client, folder)
+        client.put("s", secret)
+        client.delete("s")
+        put_shipped(client, folder, "a")
+        assert {Path(name).suffix for name in files_with(folder, secret)} == {".db", ".log"}
+        with monkeypatch.context() as patch:
+            patch.setattr(pruning, "reserve_bytes", lambda *_: 1 << 60)
+            patch.setattr(erasure, "CATCH_UP_SECONDS", 0)
+            client.erase_history("s")
+            wait_for(lambda: "not enough disk space" in client.erasures().members[0].problem, "the cause is reported")
+            assert restore(tmp_path, folder).keys() == ["a"], "the old files stay until they are replaced"
+        wait_for(lambda: not client.erasures().pending(1), "the erasure")
+        assert files_with(folder, secret) == files_with(tmp_path / "data", secret) == []
+        put_shipped(client, folder, "b")
+    (tmp_path / "data" / erasure.FINISHED_FILE).write_text("1 state-of-before-a-snapshot\n")
+    bases = timelines(folder)[0].bases()
+    with running(tmp_path / "data", backup_dir=str(folder)) as client:
+        wait_for(lambda: not client.erasures().pending(1), "the other steps run again")
+    assert timelines(folder)[0].bases() == bases
+    assert restore(tmp_path, folder).keys() == list("ab")
