@@ -81,6 +81,7 @@ class ChangeReader:
     def _wanted(self, items: list[Change | CaughtUp]) -> list[Change]:
         """The keys of subscriptions are left out, or a subscriber to all keys would see its own commits."""
         changes = [one for one in items if type(one) is Change and not one.event.kv.key.startswith(SUBSCRIPTION_KEYS)]
+        changes = [one for one in changes if not one.event.kv.erased]
         if changes and changes[0].revision <= self._last[0]:
             changes = [one for one in changes if (one.revision, one.sub) > self._last]
         if self._pattern is not None:
