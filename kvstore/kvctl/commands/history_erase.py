@@ -42,7 +42,8 @@ async def history_erase(
     A key's current value is not erased, so delete or overwrite it first. The command prints what it will erase, prompts
     for confirmation, and waits until no member's files hold the values. If a member has not finished, for example
     because it is down, the exit code is 1. That member finishes by itself, which `kvctl history erasures` shows.
-    Existing backups keep the values.
+    Existing backups and the log in a --backup-url keep the values. Without that URL, the log in a member's --backup-dir
+    is replaced, so earlier points in time can no longer be restored from it.
 
     Examples:
 
@@ -130,7 +131,7 @@ def _plan_lines(plan: "EraseResult") -> list[str]:
         lines.append(f"NOT erased: the current value of {least}{_count(plan.kept, 'key')}")
         lines += _listed(plan.first_kept, plan.kept, least)
         lines.append("To erase a current value, first delete or overwrite its key.")
-    return lines
+    return [*lines, "Members that ship their log to a --backup-dir lose all earlier points in time there."]
 
 
 def _listed(keys: tuple[bytes, ...], count: int, least: str) -> list[str]:
@@ -182,8 +183,9 @@ def _report(session: Session, found: "Erasures", number: int) -> None:
             f"({'; '.join(map(_state, pending))}). To check again, run `kvctl history erasures --wait 10m`"
         )
     if session.write_out is WriteOut.SIMPLE:
-        write(f"No file of any member holds the erased values ({_count(len(found.members), 'member')} confirmed)")
-    say("Earlier backups and the shipped log still hold them, also those in a member's --backup-dir.")
+        members = _count(len(found.members), "member")
+        write(f"No file of any member holds the erased values, except for earlier backups ({members} confirmed)")
+    say("These are backup files and old timelines, also in a member's --backup-dir, and the log in a --backup-url.")
 
 
 def _erasure_json(erasure: "Erasure") -> dict[str, Any]:
