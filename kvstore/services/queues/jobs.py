@@ -9,33 +9,25 @@ member registers as a worker only while a job is waiting for it. Only root may u
 
 import asyncio
 import json
-import os
 import secrets
-import shutil
-import sys
-import tempfile
-from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from pathlib import Path
+from functools import partial
 from typing import Any, Final, final
 
 import structlog
 
 from kvstore.auth.table import MEMBER
-from kvstore.backup import bucket
-from kvstore.backup.archive import FILE_NAME
 from kvstore.backup.codec import BackupError
-from kvstore.common.redaction import redact_urls
 from kvstore.common.reserved import BACKUP_QUEUE, MEMBER_QUEUE
 from kvstore.errors import KvError
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.rpc_pb2 import HashKVRequest, HashKVResponse, LeaseGrantRequest
 from kvstore.server.background import Background
-from kvstore.server.fsync import sync_directory
 from kvstore.server.requests.proposal import Answer
 from kvstore.server.server import KvServer
+from kvstore.services.queues.backup_job import back_up
 from kvstore.state.command import Op
 from kvstore.state.queues.reads import read_raw_task
 from kvstore.state.queues.tasks import TaskEvents
@@ -45,16 +37,17 @@ log = structlog.get_logger(__name__)
 POLL_SECONDS: Final = 0.5
 IDLE_SECONDS: Final = 5.0  # until it is no worker any more
 TTL_SECONDS: Final = 10
-BACKUPS_KEPT: Final = 7
 
 
 @final
 class MemberJobs:
     def __init__(self, server: KvServer) -> None:
         self._server = server
-        self._folder = server.config.backup_dir
-        self._queues = [f"{MEMBER_QUEUE}{server.member_id:x}", *([BACKUP_QUEUE] if self._folder else [])]
-        self._functions: dict[str, Callable[..., Awaitable[Any]]] = {"hash": self._hash, "backup": self._backup}
+        self._queues = [f"{MEMBER_QUEUE}{server.member_id:x}", *([BACKUP_QUEUE] if server.config.backup_dir else [])]
+        self._functions: dict[str, Callable[..., Awaitable[Any]]] = {
+            "hash": self._hash,
+            "backup": partial(back_up, server),
+        }
         self._lease = 0
         self._handed: asyncio.Queue[pb.Delivery] = asyncio.Queue()
         self._background = Background()
@@ -144,76 +137,8 @@ class MemberJobs:
         found = HashKVResponse.FromString(answer)
         return {"hash": found.hash, "revision": found.hash_revision, "compact_revision": found.compact_revision}
 
-    async def _backup(self, keep: int = BACKUPS_KEPT, try_restore: bool = False) -> dict[str, Any]:
-        """Write a backup, and only then delete older ones.
-
-        keep: how many backups to keep, including this one; 0 keeps all.
-        try_restore: whether the backup counts only after a trial restore.
-        """
-        if type(keep) is not int or keep < 0:
-            raise ValueError(f"keep must be a number of backups, or 0 for all, not {keep!r}")
-        path = await self._write_backup(try_restore)
-        made = {"file": str(path), "bytes": path.stat().st_size}
-        await asyncio.to_thread(_prune, path.parent, keep, path)
-        if url := self._server.config.backup_url:
-            await asyncio.to_thread(bucket.upload, path, url)
-            await asyncio.to_thread(_prune, url, keep, path)
-            made["url"] = redact_urls(f"{url}/{path.name}")
-        return made
-
-    async def _write_backup(self, try_restore: bool) -> Path:
-        assert self._folder is not None, "only members with a backup directory take this job"
-        server = self._server
-        # The name is fixed, so that each job removes what a killed one has left.
-        staging = self._folder / f".unfinished-{server.member_id:x}"
-        await asyncio.to_thread(shutil.rmtree, staging, ignore_errors=True)
-        try:
-            name = (await server.backups.write(bucket.Bucket(staging), server.backups.key())).file_name
-            if try_restore:
-                await _try_restore(staging / name, server.config.backup_key_file)
-            await asyncio.to_thread((staging / name).replace, self._folder / name)
-        finally:
-            await asyncio.to_thread(shutil.rmtree, staging, ignore_errors=True)
-        await asyncio.to_thread(sync_directory, self._folder)
-        return self._folder / name
-
 
 def _error_text(error: Exception) -> str:
     if isinstance(error, KvError):
         return error.message
     return str(error) if isinstance(error, BackupError) else repr(error)
-
-
-def _prune(location: str | Path, keep: int, newest: Path) -> None:
-    if keep:
-        bucket.prune(location, FILE_NAME.format("*", "*"), keep, newest.name)
-
-
-async def _try_restore(file: Path, key_file: Path | None = None) -> None:
-    """Restore a backup and read all its rows, next to its file. Raises RuntimeError.
-
-    This runs the commands that an operator would use, so it does not slow down the member's event loop.
-    """
-    key = [f"--key-file={key_file}"] if key_file else []
-    await _run_trial(file, lambda folder: ["kvstore", "restore", f"--from={file}", f"--data-dir={folder}/data", *key])
-    await _run_trial(file, lambda _: ["kvstore.kvctl.main", "backup", "verify", "--deep", *key, "--", str(file)])
-
-
-async def _run_trial(file: Path, command: Callable[[str], list[str]]) -> None:
-    """Run a Python module. `command` gets a temporary directory, and returns the module's name and arguments."""
-    folder = tempfile.TemporaryDirectory(prefix="restore-", dir=file.parent)
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-P", "-m", *command(folder.name)),
-        stdout=DEVNULL,
-        stderr=PIPE,
-        env={**os.environ, "TMPDIR": folder.name},
-    )
-    try:
-        _, errors = await process.communicate()
-    finally:
-        with suppress(ProcessLookupError):
-            process.kill()
-        await asyncio.to_thread(folder.cleanup)
-    if process.returncode:
-        cause = errors.decode(errors="replace").strip().rpartition("\n")[2]  # earlier lines report the progress
-        raise RuntimeError(f"the backup cannot be restored: {cause}")

@@ -20,8 +20,7 @@ from kvstore.kvctl.main import build
 from kvstore.mvcc import schema
 from kvstore.mvcc.engine import Engine, open_read_only
 from kvstore.server.data import backups
-from kvstore.services.queues import jobs
-from kvstore.services.queues.jobs import MemberJobs
+from kvstore.services.queues import backup_job
 from tests.kvstore.server.live import Live, LiveMember
 from tests.support.waiting import until
 
@@ -163,15 +162,15 @@ async def test_the_job_encrypts_and_deletes_old_backups_only_after_a_success(
         return [path for path in folder.iterdir() if path.name != "log"]
 
     async with Live(tmp_path, 1, backup_dir=folder, backup_key_file=key_file) as live:
-        job = MemberJobs(live.running[0].server)
+        server = live.running[0].server
         with pytest.raises(BackupError, match="cannot read the key file"):
-            await job._backup(keep=1)
+            await backup_job.back_up(server, keep=1)
         key_file.write_text("ab" * 32)
-        monkeypatch.setattr(jobs, "_try_restore", failing_trial)
+        monkeypatch.setattr(backup_job, "_try_restore", failing_trial)
         with pytest.raises(RuntimeError):
-            await job._backup(keep=1, try_restore=True)
+            await backup_job.back_up(server, keep=1, try_restore=True)
         assert files() == [old]
-        made = Path((await job._backup(keep=1))["file"])
+        made = Path((await backup_job.back_up(server, keep=1))["file"])
     assert files() == [made]
     with made.open("rb") as file:
         archive = Archive(file, "", codec.read_key(key_file))

@@ -19,7 +19,7 @@ from kvstore.pb.command_pb2 import TimeCorrection
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskSchedule
 from kvstore.server.members import clocks
 from kvstore.server.members.leader_calls import CLOCK
-from kvstore.services.queues.jobs import MemberJobs
+from kvstore.services.queues.backup_job import back_up
 from kvstore.state.command import Op
 from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.schedules import read_schedule
@@ -186,7 +186,7 @@ async def test_a_backup_that_is_dated_in_the_future_does_not_push_out_the_new_on
     old.touch()
     future.touch()
     async with Live(tmp_path, 1, backup_dir=folder) as live:
-        made = await MemberJobs(live.members["m1"].server)._backup(keep=1)
+        made = await back_up(live.members["m1"].server, keep=1)
     assert set(folder.iterdir()) == {Path(made["file"]), future}
 
 
@@ -198,7 +198,7 @@ async def test_a_backup_has_the_correction_that_its_timers_need(tmp_path: Path) 
         async with Client(member.url) as client:
             await client.correct_time()
         offset = read_offset(member.server.store)
-        made = await MemberJobs(member.server)._backup()
+        made = await back_up(member.server)
         url = member.config.initial_advertise_peer_urls[0]
         await member.stop()
         command = [

@@ -13,7 +13,7 @@ from kvstore.errors import TIMEOUT, KvError
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.server.maintenance import task_hashes
 from kvstore.server.maintenance.task_hashes import TaskHashes
-from kvstore.services.queues import jobs
+from kvstore.services.queues import backup_job, jobs
 from tests.kvstore.server.live import Live
 from tests.kvstore.services.member import RunningMember
 
@@ -76,5 +76,5 @@ async def test_a_backup_that_cannot_be_restored_is_named(tmp_path: Path) -> None
     file = tmp_path / "backup.part"
     file.write_bytes(bytes(4096 + 32))
     with pytest.raises(RuntimeError, match=r"cannot be restored: kvstore: .*backup.part"):
-        await jobs._try_restore(file)
+        await backup_job._try_restore(file)
     assert list(tmp_path.iterdir()) == [file]
