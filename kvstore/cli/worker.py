@@ -80,11 +80,13 @@ def worker(
     standard_log = set_up_log()
     sources = Sources() if reload else None
     found = _find(app) if sources is None else sources.restart_on_error(partial(_find, app))
+    worker_log.enable()
+    found.around_worker(worker_log.enable)  # the last hook, because the others may configure logging too
     if endpoints:
         found.endpoints = endpoints
     made = Worker(
         found,
-        [name for name in queues.split(",") if name],
+        [name.strip() for name in queues.split(",") if name.strip()],
         concurrency=concurrency,
         grace=grace,
         prefetch=prefetch,

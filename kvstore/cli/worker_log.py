@@ -22,6 +22,13 @@ def set_up(level: str, package: str) -> object:
     return _configuration()
 
 
+def enable() -> None:
+    """Enable our loggers again. By default, `dictConfig` or `fileConfig` disables all that it does not name."""
+    for name, logger in logging.root.manager.loggerDict.copy().items():
+        if isinstance(logger, logging.Logger) and name.partition(".")[0] == "kvstore":
+            logger.disabled = False
+
+
 def fast_logger(configuration: object) -> Any:
     """Return a `JsonLines`, or None if its lines would differ from the log's, as when the app has set up logging."""
     is_standard = configuration == _configuration() and not sys.stderr.isatty()

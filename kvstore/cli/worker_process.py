@@ -10,6 +10,7 @@ from typing import Any, Final, TypeVar
 
 from kvstore.cli.process import end
 from kvstore.cli.reload import Sources, restart
+from kvstore.cli.worker_threads import Threads
 from kvstore.client.errors import ClientError
 from kvstore.common.event_loop import loop_factory
 from kvstore.tasks import App, Worker
@@ -23,6 +24,7 @@ EXIT_SECONDS: Final = 5.0  # for what tasks have left on the loop or in its thre
 def run(app: App, worker: Worker, sources: Sources | None) -> int:
     """Run the worker until a signal stops it, and return the exit code. With `sources`, restart when they change."""
     loop = (loop_factory() or asyncio.new_event_loop)()
+    loop.set_default_executor(Threads(loop))
     is_signalled = False
 
     def stop() -> None:
@@ -50,6 +52,9 @@ def run(app: App, worker: Worker, sources: Sources | None) -> int:
 
 
 def _exit_code(working: "asyncio.Task[None]") -> int:
+    if working.cancelled():
+        print("kvstore: a task or hook cancelled the worker's own asyncio tasks; use isolated=True", file=sys.stderr)
+        return 1
     error = working.exception()
     if isinstance(error, ClientError):
         print(f"kvstore: the cluster rejected this worker: {error.message}", file=sys.stderr)

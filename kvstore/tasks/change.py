@@ -8,15 +8,19 @@ from typing import Any, Final, ParamSpec, Unpack
 
 from kvstore.client import txn
 from kvstore.client.blocking import loop_thread
-from kvstore.client.types import Bytes, to_bytes
+from kvstore.client.client import Client
+from kvstore.client.errors import ClientError
+from kvstore.client.types import Bytes, GetResult, to_bytes
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, TxnRequest
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.tasks.connections import Connected
+from kvstore.tasks.connections import Connected, is_outage
 from kvstore.tasks.function import BY_KEYWORD, TaskFunction, given_function
 
 P = ParamSpec("P")
 
 PROGRESS_LENGTH_MAX: Final = 128  # the cluster stores no more
+OUTAGE_SECONDS: Final = 1.0  # a read that takes longer has met an outage
+RETRY_SECONDS: Final = 0.5
 
 
 class Change:
@@ -82,6 +86,7 @@ class Attempt(Change):
         token: int = 0,
         *,
         app: Connected | None = None,
+        on_outage: Callable[[], None] = lambda: None,
     ) -> None:
         super().__init__()
         self.results = results  # in the final task of a group, the results of the other tasks
@@ -91,6 +96,7 @@ class Attempt(Change):
         self.is_cancelled = False  # the attempt was stopped; threads cannot be interrupted and should poll this
         self._report_progress = tell
         self._app = app
+        self._on_outage = on_outage
         self._reads: dict[bytes, tuple[bytes | None, int]] = {}  # by key: its value and its mod revision
 
     def progress(self, text: object) -> None:
@@ -100,6 +106,8 @@ class Attempt(Change):
 
     def get(self, key: Bytes, *, check: bool = True) -> bytes | None:
         """Return the value of a key, or None if it does not exist. The attempt sees its own writes.
+
+        It waits while the cluster is unreachable.
 
         check: commit the attempt's writes and tasks only if the key has not changed since. Otherwise the task runs
             again, without using up a retry.
@@ -118,9 +126,23 @@ class Attempt(Change):
             return self._reads[wanted][0]
         if self._app is None:
             raise RuntimeError("this attempt has no app to read keys with; in a test, use InlineAttempt")
-        found = await self._app.client.get(wanted)
+        found = await self._read(self._app.client, wanted)
         read = (found.value, found.kvs[0].mod_revision if found.kvs else 0)
         return (self._reads.setdefault(wanted, read) if check else read)[0]
+
+    async def _read(self, client: Client, key: bytes) -> GetResult:
+        """Read a key, and wait out an outage, which must not use up the attempt."""
+        timer = asyncio.get_running_loop().call_later(OUTAGE_SECONDS, self._on_outage)
+        try:
+            while True:
+                try:
+                    return await client.get(key)
+                except ClientError as error:
+                    if self.is_cancelled or not is_outage(error):
+                        raise
+                await asyncio.sleep(RETRY_SECONDS)
+        finally:
+            timer.cancel()
 
     def _written(self, key: bytes) -> list[bytes | None]:
         """Return the value that the attempt has given the key, as a list that is empty if there is none."""

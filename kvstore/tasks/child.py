@@ -16,7 +16,7 @@ from kvstore.pb.tasks_pb2 import TaskCompleteRequest
 from kvstore.tasks import guard
 from kvstore.tasks.app import App
 from kvstore.tasks.call import Call
-from kvstore.tasks.child_main import LENGTH, Finished, Load, Run, Setup, encode
+from kvstore.tasks.child_main import LENGTH, Finished, Load, Outage, Run, Setup, encode
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.outcome import Failure, Outcome, Success
 
@@ -58,12 +58,15 @@ class Child:
         except (EOFError, ConnectionError):
             return await self._died()
 
-    async def run(self, call: Call) -> Outcome:
+    async def run(self, call: Call, on_outage: Callable[[], None]) -> Outcome:
         attempt = call.attempt
         try:
             await self._send(Run(attempt.id, attempt.number, attempt.token, call.payload, call.results))
             while not isinstance(message := await self._receive(), Finished):
-                attempt.progress(message)
+                if isinstance(message, Outage):
+                    on_outage()
+                else:
+                    attempt.progress(message)
         except (EOFError, ConnectionError):
             return await self._died()
         self.attempts, self.memory, self.is_ready = self.attempts + 1, message.memory, True

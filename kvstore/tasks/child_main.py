@@ -1,7 +1,7 @@
 """The main loop of a child process, and the messages that it exchanges with its worker.
 
 The worker sends a `Setup`. For each attempt it then sends a `Load`, which the child answers with None or a `Failure`,
-and a `Run`, which the child answers with any number of progress texts and a `Finished`.
+and a `Run`, which the child answers with any number of progress texts and `Outage`s, and a `Finished`.
 """
 
 import asyncio
@@ -59,6 +59,11 @@ class Run:
 
 
 @dataclass(frozen=True, slots=True)
+class Outage:
+    """A read of the function has to wait for the cluster."""
+
+
+@dataclass(frozen=True, slots=True)
 class Finished:
     outcome: bytes | Failure  # a success is an encoded TaskCompleteRequest
     memory: int  # the child's resident bytes
@@ -106,7 +111,9 @@ class _Server:
             return
         self._send(None)
         run: Run = self._receive()
-        attempt = Attempt(run.id, run.number, self._send, token=run.token, app=app)
+        attempt = Attempt(
+            run.id, run.number, self._send, token=run.token, app=app, on_outage=lambda: self._send(Outage())
+        )
         outcome = self._run(Call(app, function, attempt, run.payload, run.results))
         for stream in (sys.stdout, sys.stderr):
             with suppress(Exception):

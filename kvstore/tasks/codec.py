@@ -20,9 +20,10 @@ from types import NoneType, SimpleNamespace, UnionType
 from typing import Any, Final, Literal, NewType, TypeVar, Union, get_args, get_origin, get_type_hints
 from uuid import UUID
 
+from kvstore.tasks.models import encode_model, is_model
+
 _BYTES: Final = "$base64"  # text alone could not be told from a str that an earlier program passed for bytes
 _TYPE, _VALUE = "$type", "$value"  # the member of a union that a value belongs to, and its data
-_MASKED: Final = '"**********"'  # what pydantic writes for a secret
 
 _JSON: Final = (str, int, float, bool, NoneType, list, dict)
 _SEQUENCES: Final = (list, abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable)
@@ -169,7 +170,7 @@ def _decode_key(text: str, hint: Any) -> Any:
 
 
 def _is_record(kind: type) -> bool:
-    return dataclasses.is_dataclass(kind) or hasattr(kind, "model_validate_json")
+    return dataclasses.is_dataclass(kind) or is_model(kind)
 
 
 @lru_cache(maxsize=1024)
@@ -199,10 +200,7 @@ def _encode_record(value: Any, hint: Any, kind: type) -> Any:
         hints = _fields(hint)
         names = [field.name for field in dataclasses.fields(kind)]
         return {name: encode(getattr(value, name), hints[name]) for name in names if hasattr(value, name)}
-    text = value.model_dump_json(by_alias=True, round_trip=True)
-    if _MASKED in text and "Secret" in repr(value):
-        raise TypeError(f"pydantic masks the secrets of a {kind.__name__}, so they would be lost")
-    return json.loads(text)
+    return encode_model(value, kind)
 
 
 def _decode_record(data: Any, hint: Any, kind: type[Any]) -> Any:

@@ -7,6 +7,13 @@ from contextlib import suppress
 from typing import Any, Protocol, final
 
 from kvstore.client.client import Client
+from kvstore.client.errors import ClientError, Unavailable
+from kvstore.errors import Code
+
+
+def is_outage(error: ClientError) -> bool:
+    """Whether a read is worth repeating: no member is available, or one is overloaded or stopped during the call."""
+    return isinstance(error, Unavailable) or error.code in (Code.RESOURCE_EXHAUSTED, Code.CANCELLED)
 
 
 class Connected(Protocol):

@@ -47,6 +47,9 @@ class TaskFunction(Generic[P, R]):
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Any:
         return self.function(*args, **kwargs)
 
+    def __repr__(self) -> str:
+        return f"<task function {self.name}>"
+
     @property
     def queue(self) -> str:
         """The name of the queue to which tasks are submitted."""

@@ -10,10 +10,9 @@ import structlog
 
 from kvstore.client.client import Client
 from kvstore.client.durations import Duration, duration_ms
-from kvstore.client.errors import ClientError, NotFound, Unavailable
+from kvstore.client.errors import ClientError, NotFound
 from kvstore.client.tasks import TaskInfo
-from kvstore.errors import Code
-from kvstore.tasks.connections import Connected
+from kvstore.tasks.connections import Connected, is_outage
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 
 R = TypeVar("R")
@@ -22,9 +21,6 @@ log = structlog.get_logger(__name__)
 
 POLL_SECONDS: Final = 30.0  # the timeout of each request for a result
 RETRY_SECONDS: Final = 0.5
-
-# Apart from Unavailable: a member is overloaded, or it stopped in the middle of the call.
-_TRANSIENT: Final = (Code.RESOURCE_EXHAUSTED, Code.CANCELLED)
 
 
 @final
@@ -68,7 +64,7 @@ class Handle(Generic[R]):
             try:
                 info = await self._client.tasks.get(self.id, wait=wait, timeout=POLL_SECONDS if wait else None)
             except ClientError as error:
-                if not (isinstance(error, Unavailable) or error.code in _TRANSIENT):
+                if not is_outage(error):
                     raise
                 if wait:
                     if is_reachable:

@@ -19,6 +19,7 @@ class Job:
     started_at: float = 0.0  # the monotonic time at which the function was called, or 0 before that
     deadline: float = math.inf  # the monotonic time at which its `run_timeout` ends
     progress: str = ""  # not yet reported
+    has_met_outage: bool = False  # a read of the function had to wait for the cluster
     stopped: Failure | None = None  # the outcome, if the worker has stopped the attempt
     runs_in: "asyncio.Task[None] | None" = None  # None once there is an outcome, whose report must not be cancelled
 
@@ -33,7 +34,13 @@ class Job:
         self.stop(self.timeout_failure())
 
     def timeout_failure(self) -> Failure:
-        return Failure(f"the attempt took longer than {self.assigned.task.run_timeout_ms / 1000:g} s")
+        error = f"the attempt took longer than {self.assigned.task.run_timeout_ms / 1000:g} s"
+        if self.has_met_outage:
+            return Failure(f"{error}, but had to wait for the cluster", is_released=True)
+        return Failure(error)
+
+    def note_outage(self) -> None:
+        self.has_met_outage = True
 
     def set_progress(self, text: str) -> None:
         self.progress = text

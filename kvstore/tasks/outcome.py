@@ -41,17 +41,30 @@ class Failure:
         parts = _format(error)
         short = "".join([_shorten(part, MESSAGE_LENGTH_MAX) for part in parts])
         long = "".join([_shorten(part, LOGGED_LENGTH_MAX // 2) for part in parts])
-        after = getattr(error, "after", None) if isinstance(error, Retry) else None
+        leaves = _leaves(error)
+        delays = [getattr(one, "after", None) for one in leaves if isinstance(one, Retry)]
         return Failure(
             _shorten(short, ERROR_LENGTH_MAX, head=ERROR_LENGTH_MAX // 5),
             _shorten(long, LOGGED_LENGTH_MAX),
-            is_final=isinstance(error, NonRetryable),
-            delay=after if isinstance(after, int | float) else None,
-            is_requested=isinstance(error, Retry),
+            is_final=any(isinstance(one, NonRetryable) for one in leaves),
+            delay=max([one for one in delays if isinstance(one, int | float)], default=None),
+            is_requested=len(delays) == len(leaves),
         )
 
 
 Outcome: TypeAlias = Success | Failure
+
+
+def _leaves(error: BaseException) -> list[BaseException]:
+    """Return the exception, or those that it groups, as `asyncio.TaskGroup` does with the errors of its tasks."""
+    leaves, left = [], [error]
+    while left:
+        one = left.pop()
+        if isinstance(one, BaseExceptionGroup) and not isinstance(one, NonRetryable | Retry):
+            left += one.exceptions
+        else:
+            leaves.append(one)
+    return leaves
 
 
 def _format(error: BaseException) -> list[str]:

@@ -69,7 +69,9 @@ class Runner:
         self, job: Job, function: TaskFunction[..., Any], session: Session, stream: WorkStream
     ) -> Outcome:
         assigned, task = job.assigned, job.assigned.task
-        attempt = Attempt(task.id, assigned.number, job.set_progress, token=assigned.token, app=self._app)
+        attempt = Attempt(
+            task.id, assigned.number, job.set_progress, token=assigned.token, app=self._app, on_outage=job.note_outage
+        )
         call = Call(self._app, function, attempt, task.payload, ())
         if task.waits_for:
             try:
@@ -98,7 +100,7 @@ class Runner:
             self._keeper.announce(math.inf, True)
         try:
             if child is not None:
-                return await child.run(call)
+                return await child.run(call, job.note_outage)
             if inspect.iscoroutinefunction(call.function.function):
                 return await self._run_on_loop(job, call)
             return await self._run_in_thread(call)

@@ -32,6 +32,8 @@ TTL_SECONDS: Final = 10  # until the tasks of an unreachable worker are reassign
 GRACE_SECONDS: Final = 30.0  # for running tasks to finish after `stop`
 GIVE_BACK_SECONDS: Final = CANCEL_SECONDS + 2  # after the grace period, for the other tasks to be put back
 HEARTBEAT_SECONDS: Final = 0.5
+HEARTBEAT_SECONDS_MIN: Final = 0.02
+HEARTBEATS_PER_TIMEOUT: Final = 4
 BLOCKED_WARNING_SECONDS: Final = 2.0
 RETRY_SECONDS: Final = 1.0
 ABANDONED_MAX: Final = 100  # functions that could not be stopped; with so many, the worker takes no tasks
@@ -75,6 +77,7 @@ class Worker:
         self._stopping = asyncio.Event()
         self._jobs: dict[int, Job] = {}  # by token
         self._tasks: set[asyncio.Task[None]] = set()  # one for each job
+        self._beaten_at = 0.0  # the monotonic time of the last heartbeat
         task_log = TaskLog(task_logger)
         children = Children(app, max_tasks_per_child, max_memory_per_child, child_initializer)
         self._keeper = Keeper(app, self._queues)
@@ -148,10 +151,7 @@ class Worker:
         while True:
             self._keeper.pulse(self._runner.loop_deadline)
             if self._jobs:
-                progress = {}
-                for token, job in self._jobs.items():
-                    progress[token], job.progress = job.progress, ""
-                stream.beat(progress)
+                self._beat(stream)
             if capacity != self._capacity() and not self.is_stopping:
                 stream.set_capacity(capacity := self._capacity())
                 if not capacity:
@@ -160,6 +160,22 @@ class Worker:
             await asyncio.sleep(HEARTBEAT_SECONDS)
             if (late := time.monotonic() - due) > BLOCKED_WARNING_SECONDS:
                 log.warning("worker was blocked; run CPU-bound or blocking tasks isolated", seconds=round(late, 1))
+
+    def _beat(self, stream: WorkStream) -> None:
+        progress = {}
+        for token, job in self._jobs.items():
+            progress[token], job.progress = job.progress, ""
+        stream.beat(progress)
+        self._beaten_at = time.monotonic()
+
+    def _beat_faster(self, stream: WorkStream, job: Job) -> None:
+        """Send additional heartbeats while the worker holds a job whose `heartbeat_timeout` needs them."""
+        seconds = job.assigned.task.heartbeat_timeout_ms / 1000 / HEARTBEATS_PER_TIMEOUT
+        if 0 < seconds < HEARTBEAT_SECONDS and self._jobs.get(job.assigned.token) is job:
+            seconds = max(seconds, HEARTBEAT_SECONDS_MIN)
+            if time.monotonic() - self._beaten_at > seconds / 2:  # one heartbeat serves all jobs
+                self._beat(stream)
+            asyncio.get_running_loop().call_later(seconds, self._beat_faster, stream, job)
 
     async def _drain(self, stream: WorkStream) -> None:
         """Wait for `stop`, let the running attempts finish, and put the others back."""
@@ -187,6 +203,8 @@ class Worker:
                 task = asyncio.create_task(self._handle(session, stream, job))
                 self._tasks.add(task)
                 task.add_done_callback(self._tasks.discard)
+                if assigned.task.heartbeat_timeout_ms:
+                    self._beat_faster(stream, job)
         for token in message.cancelled:
             if held := self._jobs.get(token):
                 is_late = time.monotonic() > held.deadline - HEARTBEAT_SECONDS  # the cluster's clock starts earlier

@@ -35,6 +35,26 @@ from tests.kvstore.tasks.unruly_app import app
 app.endpoints = sys.argv[1]
 asyncio.run(Worker(app, ttl=4).run())
 """
+CARELESS = """
+import asyncio, logging.config, time
+from kvstore.tasks import App
+logging.config.dictConfig({"version": 1})
+app = App()
+app.around_process(lambda: logging.config.dictConfig({"version": 1}))
+
+@app.task
+async def hang():
+    calls = [asyncio.create_task(asyncio.to_thread(time.sleep, 3600)) for _ in range(40)]
+    await asyncio.wait(calls, timeout=0.1)
+    for call in calls:
+        call.cancel()
+    return await asyncio.to_thread(abs, -1)
+
+@app.task
+async def cancel_all():
+    for task in asyncio.all_tasks():
+        task.cancel()
+"""
 RELOADED = "from kvstore.tasks import App\napp = App()\napp.task(name='version')(lambda: {})\n"
 
 
@@ -87,6 +107,16 @@ async def test_the_command_outlives_its_tasks_and_stops_gracefully(app: App, sta
     assert [line["msg"] for line in lines if line.get("task") == ping.id] == ["task started", "task succeeded"]
     assert all(list(line)[:4] == ["level", "ts", "logger", "msg"] for line in lines)
     assert any("time.sleep(3600)" in line.get("exception", "") for line in lines), "the log shows what blocked"
+
+
+async def test_a_careless_app_keeps_its_threads_and_its_log(app: App, start: Start, tmp_path: Path) -> None:
+    (tmp_path / "careless.py").write_text(CARELESS)
+    start("careless:app", f"--endpoints={app.endpoints}", "--queues=other, default")
+    (id_,) = (await app.client.tasks.submit([Task(name="hang")])).ids
+    assert await app.handle(id_).result(60) == 1
+    await app.client.tasks.submit([Task(name="cancel_all")])
+    await until(lambda: "cancelled the worker's own asyncio tasks" in (tmp_path / "log").read_text())
+    assert all(line in (tmp_path / "log").read_text() for line in ("worker started", "task started"))
 
 
 async def test_nothing_outlives_a_killed_worker(app: App, start: Start, tmp_path: Path) -> None:

@@ -12,12 +12,14 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from kvstore.client import txn
+from kvstore.client import Client, txn
+from kvstore.client.errors import NotConnected
 from kvstore.client.tasks import TaskCalls
 from kvstore.embedded import Member
 from kvstore.errors import NO_LEADER
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import App, Handle, NonRetryable, Retry, TaskFailed, current, task_log
+from kvstore.tasks.outcome import Failure
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.tasks.workers import working
 from tests.support.waiting import until
@@ -354,3 +356,49 @@ async def test_django_connections_do_not_outlive_their_use(app: App, monkeypatch
     async with working(app):
         await (await app.submit(query)).result(20)
     assert steps == ["close broken", "query", "close old"]
+
+
+@pytest.mark.parametrize("run_timeout", [0, 0.5])
+async def test_a_read_outlasts_an_outage(app: App, run_timeout: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.tasks.change.OUTAGE_SECONDS", 0.01)
+    monkeypatch.setattr("kvstore.tasks.change.RETRY_SECONDS", 0.01)
+    runs, reads, get = [], [], Client.get
+
+    async def failing_get(client: Client, key: bytes) -> Any:
+        reads.append(key)
+        if len(runs) == 1 and (run_timeout or len(reads) < 3):
+            raise NotConnected("cannot connect")
+        return await get(client, key)
+
+    @app.task(retries=0, run_timeout=run_timeout)
+    def read() -> bool:
+        runs.append(current().token)
+        return current().get("key") is None
+
+    monkeypatch.setattr(Client, "get", failing_get)
+    async with working(app):
+        assert await (await app.submit(read)).result(20)
+    assert len(runs) == (2 if run_timeout else 1)
+
+
+def test_an_exception_group_controls_the_retries() -> None:
+    final = Failure.of(ExceptionGroup("", [Retry(), ExceptionGroup("", [NonRetryable()])]))
+    assert (final.is_final, final.is_requested) == (True, False)
+    later = Failure.of(ExceptionGroup("", [Retry(after=1), Retry(), Retry(after=60)]))
+    assert (later.is_final, later.is_requested, later.delay) == (False, True, 60)
+
+
+async def test_a_short_heartbeat_timeout_gets_more_heartbeats(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.tasks.worker.HEARTBEAT_SECONDS", 3600)
+
+    @app.task(heartbeat_timeout=2)
+    async def patient() -> None:
+        current().progress("alive")
+        await asyncio.Event().wait()
+
+    async def has_progress() -> bool:
+        return (await handle.info()).progress == "alive"
+
+    async with working(app):
+        handle = await app.submit(patient)
+        await until(has_progress)

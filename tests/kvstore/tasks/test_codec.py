@@ -8,7 +8,7 @@ from decimal import Decimal
 from enum import Enum, IntEnum, StrEnum
 from pathlib import Path
 from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, Optional, TypedDict, TypeVar
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import pydantic
 import pytest
@@ -72,6 +72,15 @@ class Login(pydantic.BaseModel):
     password: pydantic.SecretStr
 
 
+class Patch(pydantic.BaseModel):
+    name: str | None = None
+    mail: str | None = None
+    age: int = pydantic.Field(0, serialization_alias="years")
+    hidden: int = pydantic.Field(0, exclude=True)
+    id: UUID = pydantic.Field(default_factory=uuid4)
+    parts: dict[str, list["Patch"]] = {}
+
+
 def echo(hint: Any) -> TaskFunction[..., Any]:
     def function(value: Any) -> Any:
         return value
@@ -93,6 +102,7 @@ def echo(hint: Any) -> TaskFunction[..., Any]:
         (Cat, Cat(NOW.date(), [Cat(NOW.date())])),
         (Box[Decimal], Box([Decimal(1)])),
         (Row, {"at": NOW}),
+        (Patch, Patch(id=ID, age=4)),
         (list[Order], [Order(orderId=ID, prices=[Decimal("0.10")])]),
         (Sequence[bytes | None], [b"", None]),
         (tuple[int, UUID], (1, ID)),
@@ -140,6 +150,7 @@ def test_other_languages_can_send_the_plain_forms() -> None:
         (Order, {"prices": []}, "orderId"),
         (Dog, Puppy(NOW.date()), "a Puppy would arrive as a Dog"),
         (Login, Login(password="secret"), "would be lost"),
+        (Patch, Patch(id=ID, parts={"a": [Patch(id=ID, hidden=1)]}), "the field hidden of a Patch"),
     ],
     ids=str,
 )
@@ -170,3 +181,14 @@ def test_a_decorator_may_supply_arguments() -> None:
         return function("db", *args, **kwargs)
 
     assert InlineAttempt().run(wrapper, 3, day=NOW.date()) == "db 3 2026"
+
+
+@pytest.mark.parametrize("is_root", [False, True])
+def test_a_model_tells_an_unset_field_from_none(is_root: bool) -> None:
+    patch = Patch(name=None, parts={"a": [Patch(mail=None)]})
+    sent = pydantic.RootModel[list[Patch]]([patch]) if is_root else patch
+    arrived = InlineAttempt().run(echo(type(sent)), sent)
+    arrived = arrived.root[0] if is_root else arrived
+    assert arrived.id == patch.id
+    assert arrived.model_fields_set & {"name", "mail"} == {"name"}
+    assert arrived.parts["a"][0].model_fields_set & {"name", "mail"} == {"mail"}

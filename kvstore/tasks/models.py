@@ -1,0 +1,68 @@
+"""Converts pydantic 2 models to JSON data without losing what a program has set. It does not import pydantic."""
+
+import json
+from collections.abc import Iterable
+from typing import Any, Final
+
+_MASKED: Final = '"**********"'  # what pydantic writes for a secret
+
+
+def is_model(kind: type) -> bool:
+    return hasattr(kind, "model_validate_json")
+
+
+def encode_model(value: Any, kind: type[Any]) -> Any:
+    """Return JSON data from which `kind` restores the model. Raises an exception if there is none."""
+    errors: list[Exception] = []
+    unset = _unset(value)
+    for by_alias in (True, False):  # a model may write an alias that it does not read
+        text = value.model_dump_json(by_alias=by_alias, round_trip=True, exclude=unset or None)
+        if _MASKED in text and "Secret" in repr(value):
+            raise TypeError(f"pydantic masks the secrets of a {kind.__name__}, so they would be lost")
+        try:
+            _check_arrived(value, kind.model_validate_json(text))
+        except (TypeError, ValueError) as error:
+            errors.append(error)
+        else:
+            return json.loads(text)
+    raise errors[0]
+
+
+def _parts(value: Any) -> dict[Any, Any]:
+    """Return the fields or items of a value, by the keys that pydantic's `exclude` uses."""
+    if is_model(type(value)):
+        return dict(vars(value))
+    if isinstance(value, list | tuple):
+        return dict(enumerate(value))
+    return value if isinstance(value, dict) else {}
+
+
+def _unset(value: Any) -> dict[Any, Any]:
+    """Return an `exclude` for the fields that are None only by default, so that they arrive unset.
+
+    Other defaults are sent, because they may select the member of a union, or differ in the worker, as the time does.
+    """
+    parts = _parts(value)
+    found: dict[Any, Any] = {key: inner for key, part in parts.items() if (inner := _unset(part))}
+    if not is_model(type(value)):
+        return found
+    kind = type(value)
+    if kind.__pydantic_root_model__:
+        return dict(found.get("root", {}))
+    for name, field in kind.model_fields.items():
+        if field.default is None and parts.get(name) is None and name not in value.model_fields_set:
+            found[name] = True
+    return found
+
+
+def _check_arrived(sent: Any, arrived: Any) -> None:
+    """Raise TypeError if a field that was set has fallen back to its default."""
+    before, after = _parts(sent), _parts(arrived)
+    missing: Iterable[str] = ()
+    if is_model(type(sent)) and is_model(type(arrived)):
+        missing = sent.model_fields_set - arrived.model_fields_set
+    for name in missing:
+        if before.get(name) != after.get(name):
+            raise TypeError(f"the field {name} of a {type(sent).__name__} is not restored from the model's JSON")
+    for key in before.keys() & after.keys():
+        _check_arrived(before[key], after[key])
