@@ -177,7 +177,7 @@ class FakeServer:
     ) -> AppliedResult:
         future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         self.propose([Proposal(op, raw, future.set_result, user, auth_revision, request_id)])
-        result = await future
+        result = await asyncio.shield(future)
         if isinstance(result, KvError):
             raise result
         return result
