@@ -158,8 +158,7 @@ class Client(TopicClient):
         from_revision, from_time, only_new: where to start. The default is the first message.
         retries: how many times a failed message is retried before it is dead-lettered. The default is 3.
         backoff: the seconds before the first retry, doubled for each further retry. The default is 1.
-        run_timeout: the seconds that a consumer may hold a message, counted from its assignment, so including the time
-            that it spends prefetched. The default is no limit.
+        run_timeout: the seconds that the handler may take for a message. The default is no limit.
         """
         request = subscription_request(name, key, keep=True, **options)
         prefetch = prefetch if at_once is None else at_once

@@ -18,7 +18,7 @@ from typing import Final, Self, final
 import structlog
 
 from kvstore.client import txn
-from kvstore.client.durations import Duration, duration_ms
+from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import (
     ClientError,
     DataLoss,
@@ -29,7 +29,7 @@ from kvstore.client.errors import (
     Unavailable,
 )
 from kvstore.client.failures import error_text, failure_of
-from kvstore.client.gaps import OnGap, PendingGap
+from kvstore.client.gaps import OnGap, PendingGap, check_on_gap
 from kvstore.client.inbox import Inbox
 from kvstore.client.subscription_options import SubscriptionOptions, subscription_request
 from kvstore.client.tasks import TaskCalls
@@ -99,6 +99,9 @@ class Consumer:
         timeout: float,
         on_gap: OnGap | None = None,
     ) -> None:
+        check_on_gap(on_gap)
+        if not isinstance(prefetch, int) or prefetch < 1:
+            raise InvalidOption(f"prefetch must be a whole number of at least 1, not {prefetch!r}")
         self._tasks = task_calls
         self._request = request
         self._timeout = timeout  # seconds to wait when entering and exiting

@@ -1,11 +1,13 @@
 """Describes a handler's failure for a dead letter."""
 
+import asyncio
 import traceback
 from typing import Final
 
 from kvstore.client.errors import SessionExpired, Unavailable
 
 ERROR_LENGTH_MAX: Final = 4000  # characters; the cluster stores no more
+BLAMELESS: Final = (KeyboardInterrupt, asyncio.CancelledError, GeneratorExit, Unavailable, SessionExpired)
 
 
 def error_text(error: object) -> str:
@@ -17,9 +19,13 @@ def error_text(error: object) -> str:
 
 def failure_of(error: BaseException | None) -> str:
     """Describe the exception that ended a consumer's block, or return "" if the message is not to blame for it."""
+    return error_text(error) if error is not None and _is_failure(error) else ""
+
+
+def _is_failure(error: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(_is_failure, error.exceptions))
     if isinstance(error, SystemExit):
         is_signal = isinstance(error.code, int) and error.code > 128  # what a handler of SIGTERM usually exits with
-        return error_text(error) if error.code and not is_signal else ""
-    if isinstance(error, Exception) and not isinstance(error, Unavailable | SessionExpired):
-        return error_text(error)
-    return ""
+        return bool(error.code) and not is_signal
+    return not isinstance(error, BLAMELESS)

@@ -4,14 +4,16 @@ A subscription reads ahead of its consumer, so it passes a gap along with its me
 consumer has reached it is the gap reported and marked as seen. A consumer that stops earlier leaves it to the next one.
 """
 
+import asyncio
 import inspect
 from collections.abc import AsyncGenerator, Callable, Coroutine
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import dataclass
-from typing import Any, final
+from typing import Any, Final, final
 
 from kvstore.client.calls import Calls
-from kvstore.client.errors import MessagesPruned, NotFound, RevisionError, Unimplemented
+from kvstore.client.durations import InvalidOption
+from kvstore.client.errors import MessagesPruned, NotFound, RevisionError, Unavailable, Unimplemented
 from kvstore.client.history import CaughtUp, follow_lists
 from kvstore.client.types import Change
 from kvstore.common.offsets import END_OF_REVISION, Offset
@@ -19,7 +21,15 @@ from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.pb.history_pb2 import FollowRequest, Place
 from kvstore.pb.tasks_pb2 import TaskAttempt, TaskSkipPrunedRequest, TaskSkipPrunedResponse
 
+RETRY_SECONDS: Final = 0.2
+
 OnGap = Callable[[MessagesPruned], object]  # a function or a coroutine function
+
+
+def check_on_gap(on_gap: object) -> None:
+    """A wrong value would otherwise go unnoticed until the first gap."""
+    if on_gap is not None and not callable(on_gap):
+        raise InvalidOption(f"on_gap must be a function, not {on_gap!r}")
 
 
 @final
@@ -57,7 +67,10 @@ def gap_in(attempt: TaskAttempt) -> MessagesPruned | None:
 async def follow_past_gaps(
     calls: Calls, name: str, request: FollowRequest, after: Offset
 ) -> AsyncGenerator[list[Change | CaughtUp] | MessagesPruned, None]:
-    """Like `follow_lists`, for an ordered subscription at the offset `after`. It continues behind pruned history."""
+    """Like `follow_lists`, for an ordered subscription at the offset `after`. It continues behind pruned history.
+
+    It also waits for an unreachable cluster, and may then repeat changes of the last revision.
+    """
     refused: RevisionError | None = None
     while True:
         found = await _skip_pruned(calls, name, after)
@@ -76,10 +89,19 @@ async def follow_past_gaps(
                     yield items
         except RevisionError as error:
             refused = error
+        except Unavailable:
+            refused = None
+            if after[0] >= max(request.from_revision, 1):
+                request.from_revision, request.from_time = after[0] + (after[1] == END_OF_REVISION), 0
+            await asyncio.sleep(RETRY_SECONDS)
 
 
 async def _skip_pruned(calls: Calls, name: str, after: Offset) -> TaskSkipPrunedResponse:
     request = TaskSkipPrunedRequest(name=name, after=Place(revision=after[0], sub=after[1]))
-    with suppress(Unimplemented, NotFound):  # with older members, the subscription is not registered
-        return await calls.read(lambda e: e.tasks.SkipPruned, request, None)
-    return TaskSkipPrunedResponse()
+    while True:
+        try:
+            return await calls.read(lambda e: e.tasks.SkipPruned, request, None)
+        except (Unimplemented, NotFound):  # with older members, the subscription is not registered
+            return TaskSkipPrunedResponse()
+        except Unavailable:
+            await asyncio.sleep(RETRY_SECONDS)

@@ -106,7 +106,9 @@ class Subscriber:
         """Begin an iteration. What an earlier one has delivered without committing it comes again."""
         if self._reader is not None:
             await self.turn.flush()
-            await self._read_after(self.turn.offset)
+            # A program that polls with a timeout begins many iterations, and each must not start reading afresh.
+            if self._delivered != self.turn.offset or self._reader.error is not None:
+                await self._read_after(self.turn.offset)
 
     async def next(self) -> Change | MessagesPruned | None:
         """Wait for the next change, or for a gap, which comes until it is passed. Returns None if the turn is over."""
@@ -155,8 +157,8 @@ class Subscriber:
                 self._dead = _offset(reader.pending.popleft())
                 await self._skip(self._dead)
             return
-        if failure is not None:
-            await asyncio.wait(self._background[:1], timeout=self._attempts.backoff(failure))  # or the turn's end
+        if failure is not None and (backoff := self._attempts.backoff(failure)):
+            await asyncio.wait(self._background[:1], timeout=backoff)  # or the turn's end
         await self._attempts.start(_offset(change))
         if not self.turn.is_over and reader is self._reader and reader.pending[0] is change:
             self._deliver(reader.pending.popleft())

@@ -21,14 +21,14 @@ from kvstore.client.calls import Calls
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import MessagesPruned, NotFound, SessionExpired, Unavailable, Unimplemented
 from kvstore.client.failures import error_text, failure_of
-from kvstore.client.gaps import OnGap, PendingGap
+from kvstore.client.gaps import OnGap, PendingGap, check_on_gap
 from kvstore.client.history import HistoryClient, Time
 from kvstore.client.session import Session
 from kvstore.client.subscriber import UNREGISTERED, Subscriber
 from kvstore.client.subscription_options import RetryOptions, subscription_request
 from kvstore.client.subscription_turn import NO_OFFSET, Turn
 from kvstore.client.tasks import TaskCalls
-from kvstore.client.types import Bytes, Change
+from kvstore.client.types import Bytes, Change, key_range
 from kvstore.common.offsets import END_OF_REVISION, Offset
 from kvstore.common.reserved import SUBSCRIPTION_KEYS
 from kvstore.common.topics import pattern_prefix
@@ -69,11 +69,7 @@ class Subscription:
         on_gap: OnGap | None = None,
         **options: Unpack[RetryOptions],
     ) -> None:
-        if topic:  # a cluster that does not register the subscription does not derive its keys
-            try:
-                key, range_end, prefix = pattern_prefix(topic), None, True
-            except ValueError as error:
-                raise InvalidOption(str(error)) from None
+        check_on_gap(on_gap)
         self._request = subscription_request(
             name,
             key,
@@ -86,7 +82,13 @@ class Subscription:
             only_new=only_new,
             **options,
         )
-        self._has_keys = bool(key or prefix)
+        if topic:  # a cluster that does not register the subscription does not derive its keys
+            source = self._request.subscription
+            try:
+                source.key, source.range_end = key_range(pattern_prefix(source.pattern), None, True, False)
+            except ValueError as error:
+                raise InvalidOption(str(error)) from None
+        self._has_keys = bool(topic or key or prefix)
         self._calls = calls
         self._tasks = task_calls
         self._name = name

@@ -6,6 +6,7 @@ start of each of the next changes. Only a death during such a change counts, and
 """
 
 import json
+import time
 from contextlib import suppress
 from typing import Final, NamedTuple, final
 
@@ -37,6 +38,7 @@ class Attempts:
         self._is_stored = source.HasField("retries")
         self._started: Offset | None = None  # the change whose start is stored
         self._suspects = 0
+        self._failed_at = time.monotonic()  # for the failures of an earlier subscriber, when this one began
 
     @property
     def is_idle(self) -> bool:
@@ -79,12 +81,15 @@ class Attempts:
 
     async def fail(self, offset: Offset, error: str, *, is_final: bool, delay: float | None = None) -> Failure:
         failure = self._count(offset, error, is_final=is_final, delay=delay)
-        self._started = None
+        self._started, self._failed_at = None, time.monotonic()
         await self._store()
         return failure
 
     def backoff(self, failure: Failure) -> float:
-        """Return the seconds to wait before the next attempt."""
+        """Return the seconds that are left to wait before the next attempt."""
+        return max(self._failed_at + self._delay(failure) - time.monotonic(), 0)
+
+    def _delay(self, failure: Failure) -> float:
         if failure.delay is not None:
             return failure.delay
         first, longest = self._source.backoff_ms or BACKOFF_MS, self._source.backoff_max_ms or BACKOFF_MAX_MS

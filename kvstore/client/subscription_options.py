@@ -43,6 +43,12 @@ def subscription_request(
     for option, value, end_of_range in (("retries", retries, 2**32), ("from_revision", from_revision, 2**63)):
         if value is not None and not (isinstance(value, int) and 0 <= value < end_of_range):
             raise InvalidOption(f"{option} must be a whole number from 0 to {end_of_range - 1}, not {value!r}")
+    if not isinstance(topic, str | bytes):
+        raise InvalidOption(f"topic must be one name or one pattern with * and ?, not {topic!r}")
+    if topic and key:
+        raise InvalidOption("a subscription reads either a topic or keys, not both")
+    if only_new and (from_revision or from_time):
+        raise InvalidOption("only_new cannot be combined with from_revision or from_time")
     first, end = key_range(key, range_end, prefix, False) if key or prefix else (b"", b"")
     subscription = pb.Subscription(
         name=name,

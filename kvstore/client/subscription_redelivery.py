@@ -10,8 +10,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, final
 
-import structlog
-
 from kvstore.client import txn
 from kvstore.client.errors import ClientError, PreconditionFailed
 from kvstore.client.subscription_turn import Turn
@@ -20,8 +18,6 @@ from kvstore.client.types import Change
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task, TaskAttempt
-
-log = structlog.get_logger(__name__)
 
 REFUSED_SECONDS: Final = 5.0
 PRUNED: Final = "the message was pruned from the history, or erased"
@@ -42,7 +38,7 @@ class Redelivery:
     async def watch(self) -> None:
         """Receive assignments. Run this in the background."""
         while True:
-            try:
+            with suppress(ClientError):  # the other changes do not depend on this stream
                 async for response in self._stream:
                     for attempt in response.attempts:
                         if attempt.token != self._attempt.token:  # assignments are resent after a reconnect
@@ -50,8 +46,6 @@ class Redelivery:
                             self._turn.changed.set()
                     if self._attempt.token in response.cancelled:
                         await self.fail("cancelled")
-            except ClientError as error:  # the other changes do not depend on this stream
-                log.debug("cannot receive retried dead letters", reason=error.message)
             await asyncio.sleep(REFUSED_SECONDS)
             self._stream = self._tasks.work(self._turn.session.lease, [self._queue], 1, reports_starts=True)
 

@@ -53,7 +53,9 @@ class Turn:
         """Return when the turn is over. Run this in the background."""
         try:
             while revision := await self._check():
-                await self.session.run(wait_deleted(self._client, self._claim.key, revision))
+                await self.session.run(
+                    self.session.retry(partial(wait_deleted, self._client, self._claim.key, revision))
+                )
         except SessionExpired:
             self.end(SessionExpired("the subscriber's lease has expired"))
         except ClientError as error:
