@@ -1,12 +1,13 @@
 """`kvctl subscription`: manage subscriptions of both kinds, and their dead letters."""
 
 import os
+from contextlib import suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from kvstore.client.errors import NotFound
+from kvstore.client.errors import NotFound, PermissionDenied
 from kvstore.kvctl.arguments import Prefix
 from kvstore.kvctl.changes import point, text_of, when
 from kvstore.kvctl.commands.topic import message_json, message_line
@@ -165,6 +166,9 @@ async def subscription_dead_letters(
     if retry and discard:
         raise usage("subscription dead-letters: give either --retry or --discard")
     async with session.client() as client:
+        with suppress(PermissionDenied):  # a user may read dead letters without being allowed to list subscriptions
+            if all(known.name != name for known in await client.tasks.subscriptions()):
+                raise NotFound(f"there is no subscription named {name!r}")
         async for one in client.dead_letters(name):
             if ids and one.id not in ids:
                 continue

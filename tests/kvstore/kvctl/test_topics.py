@@ -35,6 +35,7 @@ async def test_what_cannot_be_read_is_seen_and_read_again(member: RunningMember)
         parked = (await kvctl(member, "subscription", "dead-letters", "mail")).out
         assert b"ann\ta \\x1b[2Jcat\ttype=text\tno such address" in parked
         assert (await kvctl(member, "subscription", "parked", "mail")).out == parked  # the former name
+        assert (await kvctl(member, "subscription", "dead-letters", "mial")).code == 1
         listed = json.loads((await kvctl(member, "subscription", "list", "-w", "json")).out)
         assert (listed["topic"], listed["parked"]) == ("ord*", 1)
         assert (await kvctl(member, "subscription", "dead-letters", "mail", "--retry")).code == 0
