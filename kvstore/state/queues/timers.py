@@ -19,8 +19,9 @@ from kvstore.state.queues.clearing import continue_clearing
 from kvstore.state.queues.ids import id_in_queue
 from kvstore.state.queues.lifecycle import Lifecycle
 from kvstore.state.queues.permissions import is_job_queue
-from kvstore.state.queues.reads import DEAD, ENDS, read_end, read_options, read_task
+from kvstore.state.queues.reads import DEAD, ENDS, TASKS, read_end, read_options, read_task
 from kvstore.state.queues.rows import TaskRows
+from kvstore.state.queues.subscriptions import is_subscription
 from kvstore.state.queues.timer_rows import (
     CLEAR,
     DELETE,
@@ -99,13 +100,14 @@ def _group_failed(tasks: Lifecycle, ids: str, now: int) -> None:
 
 
 def may_expire_early(rows: TaskRows, timer_value: bytes) -> bool:
-    """Whether the timer deletes a task that has succeeded and has the default retention."""
+    """Whether the timer deletes a task that has succeeded, has the default retention, and that no group needs."""
     if not timer_value.startswith(DELETE):
         return False
     id_ = timer_value[1:].decode()
     if rows.get(ENDS + id_.encode()) is None or rows.get(DEAD + id_.encode()) is not None:
         return False
-    return not read_options(rows, id_).keep_ms
+    task = read_options(rows, id_)
+    return not (task.keep_ms or is_subscription(task.queue) or (task.then and _is_needed(rows, task.then)))
 
 
 def _scheduled(tasks: Lifecycle, timer: bytes, name: str, next_ms: int, is_full: bool, now: int) -> None:
@@ -123,10 +125,10 @@ def _scheduled(tasks: Lifecycle, timer: bytes, name: str, next_ms: int, is_full:
         tasks.schedules.made(schedule, id_, task, tasks.ledger.totals, tasks.ledger.next_number())
 
 
-def _is_needed(tasks: Lifecycle, then: str) -> bool:
+def _is_needed(rows: TaskRows, then: str) -> bool:
     """Whether the last task of a group may still read the results of the others."""
-    end = read_end(tasks.rows, then)
-    return tasks.is_known(then) and (end is None or end.state != DONE)
+    end = read_end(rows, then)
+    return rows.get(TASKS + then.encode()) is not None and (end is None or end.state != DONE)
 
 
 def _delete_finished(tasks: Lifecycle, id_: str, timer: bytes, now: int) -> None:
@@ -134,7 +136,7 @@ def _delete_finished(tasks: Lifecycle, id_: str, timer: bytes, now: int) -> None
     if end is None or timer != timer_row(timer_time(timer), end.timer):
         return  # the task was retried in the meantime
     task = read_task(tasks.rows, id_)
-    if task.then and _is_needed(tasks, task.then):
+    if task.then and _is_needed(tasks.rows, task.then):
         end.timer = tasks.set_timer(now + KEEP_LONGER_MS * MILLISECOND, DELETE, id_)
         tasks.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
         return

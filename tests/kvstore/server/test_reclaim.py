@@ -63,3 +63,30 @@ async def test_only_successful_tasks_with_the_default_retention_are_deleted_earl
 
 def test_the_etcd_command_keeps_the_default_of_etcd(tmp_path: Path) -> None:
     assert not etcd.settings([f"--data-dir={tmp_path}"], {}).auto_compaction_at_quota
+
+
+async def test_the_results_that_a_group_needs_do_not_keep_other_tasks_from_being_deleted(monkeypatch) -> None:
+    monkeypatch.setattr(reclaim, "TASK_AGE_MS_MIN", 0)
+    monkeypatch.setattr(reclaim, "SCAN_SECONDS", 0)
+    monkeypatch.setattr(reclaim, "TIMERS_MAX", 2)
+
+    async def finish(count: int) -> None:
+        for _ in range(count):
+            attempt = await anext(attempts)
+            await client.tasks.complete(attempt.task.id, attempt.token)
+
+    async def has_room() -> bool:
+        return (await client.status()).db_size_in_use < 0.8 * QUOTA
+
+    with Member(quota_backend_bytes=QUOTA) as member:
+        async with Client(member.address) as client, client.session(60) as session:
+            stream = client.tasks.work(session.lease, ["default"], 1)
+            attempts = (one async for response in stream for one in response.attempts)
+            await client.tasks.submit_group([Task(id=f"m{one}") for one in range(4)], Task(queue="no worker"))
+            await finish(4)
+            for _ in range(30):
+                await client.tasks.submit([Task(payload=b"x" * 50_000)])
+                await finish(1)
+                await until(has_room, "space for the next task")
+            assert (await client.tasks.get("m0")).state == "done"
+            await attempts.aclose()

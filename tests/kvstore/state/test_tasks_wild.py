@@ -73,3 +73,10 @@ async def test_the_counts_stay_right(cluster: Cluster, seed):  # noqa: F811
         assert states.count(FAILED) == sum(one.row.dead for one in queues)
         assert states.count(RUNNING) == sum(one.running for one in queues)
         assert states.count(WAITING) == sum(one.row.waiting + one.row.behind for one in queues)
+
+
+async def test_a_completed_message_is_not_deleted_early(cluster: Cluster):  # noqa: F811
+    await cluster.state.apply(FeatureLevel(level=schema.LEVEL_DELIVERY), await feed_of_two(cluster))
+    await cluster.complete(cluster.assigned[0])
+    await cluster.ask(due={"early": [row[1:] for row, _ in cluster.state.store.scan(b"qt", b"qu").rest()]})
+    assert (await cluster.complete(cluster.assigned[0])).repeated, "a consumer may send its completion again"
