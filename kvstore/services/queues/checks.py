@@ -180,8 +180,8 @@ def _check_part(request: TaskSubmitRequest) -> None:
         final = members.pop(0)
         if not final.waits_for or final.then:
             raise bad_request("the first part of a group must begin with its final task, which is in no other group")
-    if request.HasField("txn") or any(task.waits_for for task in members):
-        raise bad_request("a part of a group cannot have a transaction or the final task of another group")
+    if request.HasField("txn") or any(task.waits_for or task.unique_key for task in members):
+        raise bad_request("a part of a group cannot have a transaction, a unique key or another group's final task")
 
 
 def check_complete(max_ops: int, request: TaskCompleteRequest) -> None:

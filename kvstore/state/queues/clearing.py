@@ -13,7 +13,7 @@ from kvstore.state.queues.assignment import DELIVERIES
 from kvstore.state.queues.lifecycle import TASK_BYTES, Lifecycle
 from kvstore.state.queues.queue_state import Queue
 from kvstore.state.queues.reads import TASKS
-from kvstore.state.queues.timer_rows import CLEAR
+from kvstore.state.queues.timer_rows import CLEAR, STEP_BYTES
 
 STEP_MAX: Final = 1000  # messages that one step removes or examines
 _BEGINNING: Final = "\0"  # before every id
@@ -46,6 +46,7 @@ def continue_clearing(tasks: Lifecycle, name: str, now: int) -> None:
         else:
             examined = _remove_delayed(tasks, queue, left, now)
             left, is_searched = left - examined, not examined
+    tasks.rows.large_bytes += STEP_BYTES * (STEP_MAX - left)
     if queue.running or row.waiting or (row.delayed and not is_searched):
         tasks.set_timer(now, CLEAR, name)
         return

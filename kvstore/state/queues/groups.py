@@ -18,6 +18,10 @@ from kvstore.state.queues.rows import TaskRows
 NO_GROUP: Final = KvError(
     Code.FAILED_PRECONDITION, "kvstore: `then` must name a task that is still waiting for its group"
 )
+GROUP_TAKEN: Final = KvError(
+    Code.FAILED_PRECONDITION,
+    "kvstore: a task of the new group has the id of an existing task, so it would never complete",
+)
 GROUPS: Final = b"g"  # the row prefix
 _BOUND: Final = b"b"
 _COUNT: Final = Struct(">I")

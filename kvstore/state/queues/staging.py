@@ -14,15 +14,15 @@ from struct import Struct
 from typing import Final
 
 from kvstore.errors import Code, KvError
-from kvstore.pb.tasks_pb2 import StagedGroup, Task, TaskSubmitRequest, TaskSubmitResponse
+from kvstore.pb.tasks_pb2 import FAILED, StagedGroup, Task, TaskSubmitRequest, TaskSubmitResponse
+from kvstore.state.queues.groups import GROUP_TAKEN
 from kvstore.state.queues.ids import id_in_queue
-from kvstore.state.queues.lifecycle import TASK_BYTES, Lifecycle
+from kvstore.state.queues.lifecycle import TASK_BYTES, Lifecycle, new_delivery
 from kvstore.state.queues.limits import has_room_later
-from kvstore.state.queues.reads import queue_of
-from kvstore.state.queues.timer_rows import SECOND, STAGED, timer_row
+from kvstore.state.queues.reads import queue_of, read_end, read_options
+from kvstore.state.queues.timer_rows import SECOND, STAGED, STEP_BYTES, timer_row
 
 IDLE_SECONDS: Final = 60  # how long a group waits for its next part, and how long a retry of its last one is recognized
-STEP_BYTES: Final = 2048  # what one task counts against the limit on the work of timers (timers.DUE_BYTES_MAX)
 
 PART_LOST: Final = KvError(
     Code.FAILED_PRECONDITION,
@@ -52,6 +52,7 @@ def submit_part(
         raise PART_LOST.fresh()
     is_repeated = offset < staged.stored
     if wanted.tasks and not is_repeated:
+        _check_ids(tasks, key, wanted, isolates)
         part = TaskSubmitRequest(tasks=wanted.tasks).SerializeToString()
         tasks.rows.put_large(_part_row(key, offset), part)
         tasks.ledger.totals.bytes += len(part) + TASK_BYTES * len(wanted.tasks)
@@ -62,6 +63,18 @@ def submit_part(
         return NO_ROOM
     pending = staged.size - staged.taken if has_advanced else 0
     return TaskSubmitResponse(repeated=is_repeated, group=staged.id, pending=pending).SerializeToString()
+
+
+def _check_ids(tasks: Lifecycle, key: str, wanted: TaskSubmitRequest, isolates: bool) -> None:
+    """Raise KvError if a task of the part exists, unless the whole group has been submitted before."""
+
+    def exists(task: Task) -> bool:
+        return tasks.is_known(id_in_queue(tasks.rows, task.queue, task.id) if isolates else task.id)
+
+    if any(map(exists, wanted.tasks)):
+        first = tasks.rows.get_large(_part_row(key, 0))
+        if not exists((wanted if first is None else TaskSubmitRequest.FromString(first)).tasks[0]):
+            raise GROUP_TAKEN.fresh()
 
 
 def timer_fired(tasks: Lifecycle, key: str, now: int) -> None:
@@ -105,10 +118,15 @@ def _create(tasks: Lifecycle, staged: StagedGroup, part: Sequence[Task], isolate
     if not staged.id:
         staged.id = part[0].id
         staged.is_discarded = tasks.is_known(staged.id)  # the group has been submitted before
-    if not staged.is_discarded:
-        for task in part:
-            task.then = "" if task.waits_for else staged.id
-        tasks.create_all(part, now)
+    if staged.is_discarded:
+        return
+    for task in part:
+        task.then = "" if task.waits_for else staged.id
+    taken = next((task.id for task in part if tasks.is_known(task.id)), None)
+    tasks.create_all(part, now)
+    if taken is not None and tasks.groups.left(staged.id) is not None and read_end(tasks.rows, staged.id) is None:
+        error = f"another task took the id {taken} while the group was being submitted, so it cannot complete"
+        tasks.end(new_delivery(read_options(tasks.rows, staged.id)), FAILED, now, error=error)
 
 
 def _read(tasks: Lifecycle, key: str) -> StagedGroup | None:

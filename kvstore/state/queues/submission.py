@@ -22,6 +22,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskSubmitRequest,
     TaskSubmitResponse,
 )
+from kvstore.state.queues.groups import GROUP_TAKEN
 from kvstore.state.queues.ids import isolate
 from kvstore.state.queues.lifecycle import Lifecycle, new_delivery, unique_row
 from kvstore.state.queues.reads import TASKS, read_end, read_options, read_task
@@ -35,9 +36,8 @@ NO_TASK: Final = KvError(Code.NOT_FOUND, "kvstore: there is no such task")
 NOT_RETRYABLE: Final = KvError(
     Code.FAILED_PRECONDITION, "kvstore: only a task that has failed or was cancelled can be retried"
 )
-GROUP_TAKEN: Final = KvError(
-    Code.FAILED_PRECONDITION,
-    "kvstore: a task of the new group has the id of an existing task, so it would never complete",
+IS_CLEARING: Final = KvError(
+    Code.FAILED_PRECONDITION, "kvstore: the subscription is still removing its old messages; try again in a moment"
 )
 RECEIPT_MS: Final = 600_000  # longer than clients retry a request
 
@@ -68,7 +68,7 @@ async def submit(
         if any(task.then in finals and tasks.is_known(task.id) for task in wanted.tasks):
             raise GROUP_TAKEN.fresh()
     succeeded, done = await run_txn(group, wanted, answer)
-    ids = tasks.create_all(wanted.tasks, now) if succeeded else []
+    ids = _create(tasks, wanted.tasks, now) if succeeded else []
     if succeeded and tasks.has_delivery and (receipt := _receipt(wanted)):
         tasks.rows.put(_RECEIPTS + receipt.encode(), b"")
         tasks.set_timer(now + RECEIPT_MS * MILLISECOND, RECEIPT, receipt)
@@ -79,10 +79,26 @@ def _new_tasks(tasks: Lifecycle, wanted: TaskSubmitRequest) -> Sequence[Task]:
     """Return the tasks that the request adds. There are none if it is a retry of a request that was applied."""
     if not tasks.has_delivery:
         return [] if wanted.tasks and tasks.is_known(wanted.tasks[0].id) else wanted.tasks
-    new = unknown_tasks(tasks.rows, wanted.tasks)
+    new = unknown_tasks(tasks.rows, _without_known_groups(tasks, wanted.tasks))
     receipt = _receipt(wanted)
     has_receipt = receipt and tasks.rows.get(_RECEIPTS + receipt.encode()) is not None
     return [] if has_receipt and any(tasks.is_known(task.id) for task in wanted.tasks) else new
+
+
+def _without_known_groups(tasks: Lifecycle, wanted: Sequence[Task]) -> Sequence[Task]:
+    """A group is identified by its final task. If that exists, other members would be counted in place of its own."""
+    known = {task.id for task in wanted if task.waits_for and tasks.is_known(task.id)}
+    return [task for task in wanted if task.then not in known] if known and tasks.has_delivery else wanted
+
+
+def _create(tasks: Lifecycle, wanted: Sequence[Task], now: int) -> list[str]:
+    """Create the new tasks, and return an id for each one that is wanted."""
+    kept = _without_known_groups(tasks, wanted)
+    ids = tasks.create_all(kept, now)
+    if kept is wanted:
+        return ids
+    created = {task.id: id_ for task, id_ in zip(kept, ids, strict=True)}
+    return [created.get(task.id, task.id) for task in wanted]
 
 
 def unknown_tasks(rows: TaskRows, wanted: Sequence[Task]) -> list[Task]:
@@ -154,6 +170,9 @@ def retry(tasks: Lifecycle, wanted: TaskRetryRequest, now: int) -> None:
     if end.state == DONE:
         raise NOT_RETRYABLE.fresh()
     task = read_options(tasks.rows, id_)
+    queue = tasks.ledger.queues.get(task.queue)
+    if queue is not None and queue.row.clearing:  # the message would be removed with the old ones
+        raise IS_CLEARING.fresh()
     tasks.delete_end(task, end)
     if task.unique_key:
         if tasks.unique_key_owner(task) is None:

@@ -17,6 +17,8 @@ STAGED: Final = b"a"  # the next part of a staged group is created or discarded
 RECEIPT: Final = b"r"  # the receipt of a submission is deleted
 GROUP_FAILED: Final = b"v"  # a task that the last task of a group waits for was dead-lettered or cancelled
 
+STEP_BYTES: Final = 2048  # what one task counts against the limit on the work of timers (timers.DUE_BYTES_MAX)
+
 SECOND: Final = 1_000_000_000
 MILLISECOND: Final = 1_000_000
 

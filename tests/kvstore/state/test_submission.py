@@ -10,7 +10,15 @@ from kvstore.auth.table import NOBODY
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel
-from kvstore.pb.tasks_pb2 import GroupPart, Task, TaskCancelRequest, TaskCommand, TaskSubmitRequest, TaskSubmitResponse
+from kvstore.pb.tasks_pb2 import (
+    FAILED,
+    GroupPart,
+    Task,
+    TaskCancelRequest,
+    TaskCommand,
+    TaskSubmitRequest,
+    TaskSubmitResponse,
+)
 from kvstore.services.queues.checks import check_early, check_submit
 from kvstore.state.queues.reads import list_tasks
 from kvstore.state.queues.staging import IDLE_SECONDS, PART_LOST, submit_part
@@ -142,3 +150,42 @@ async def test_a_group_goes_on_if_the_cluster_is_upgraded_between_its_parts(old:
     await send(old, 2)
     await send(old, 4)
     assert stored(old) == "a b c d e last"
+
+
+@pytest.mark.parametrize("is_done", [False, True])
+async def test_a_small_group_whose_id_is_known_adds_nothing_either(cluster: Cluster, is_done: bool) -> None:
+    await cluster.submit(*group("a", "b"))
+    if is_done:
+        await cluster.work()
+        for attempt in cluster.assigned:
+            await cluster.complete(attempt)
+    assert (await cluster.submit(*group("a", "b", "c"))).repeated
+    assert (await cluster.submit(*group("x", "y"), *tasks("z"))).ids == ["last", "x", "y", "z"]
+    assert stored(cluster) == "a b last z"
+
+
+@pytest.mark.parametrize("taken", "ace")
+async def test_a_large_group_cannot_wait_for_a_task_that_exists_already(cluster: Cluster, taken: str) -> None:
+    await cluster.submit(*tasks(taken))
+    with pytest.raises(KvError, match="would never complete"):  # noqa: PT012
+        for offset in (0, 2, 4):
+            await send(cluster, offset)
+    for _ in range(4):
+        await cluster.wait(IDLE_SECONDS)
+    assert (stored(cluster), rows(cluster) & {b"a", b"c"}) == (taken, set())
+
+
+async def test_a_group_fails_if_an_id_is_taken_after_its_part_was_stored(cluster: Cluster) -> None:
+    await send(cluster, 0)
+    await send(cluster, 2)
+    await cluster.submit(*tasks("c"))
+    for offset in (4, 6, 6):
+        await send(cluster, offset)
+    assert cluster.status("last").state == FAILED
+    assert "id c" in cluster.status("last").error
+
+
+async def test_a_task_of_a_part_cannot_have_a_unique_key() -> None:
+    request = TaskSubmitRequest(tasks=tasks("a", unique_key="k"), part=GroupPart(group="t", offset=2))
+    with pytest.raises(KvError, match="unique key"):
+        check_submit(128, request)
