@@ -63,7 +63,7 @@ class Dispatchers:
 
     def __init__(self, server: KvServer) -> None:
         self.server = server
-        self.full: dict[Dispatcher, None] = {}  # the dispatchers that wait for room in their windows
+        self.full: dict[str, Dispatcher] = {}  # by queue: the dispatchers that wait for room in their windows
         self.tails: dict[str, asyncio.Event] = {}  # by task id: set when this last message of a deferred key finishes
         self.reads = asyncio.Semaphore(READS_MAX)
         self._leads = False  # when `look` was called last
@@ -77,7 +77,7 @@ class Dispatchers:
     async def _run(self) -> None:
         while True:
             self.look()
-            for dispatcher in self.full:
+            for dispatcher in self.full.values():
                 dispatcher.wake_if_stalled()
             await asyncio.sleep(POLL_SECONDS)
 
@@ -108,8 +108,9 @@ class Dispatchers:
 
     def _on_events(self, events: TaskEvents) -> None:
         self.look()
-        for dispatcher in self.full:
-            dispatcher.wake_if_room()
+        for queue in events.queues:
+            if queue in self.full:
+                self.full[queue].wake_if_room()
         if self.tails:
             for id_ in self.tails.keys() & events.ended:
                 self.tails[id_].set()
@@ -240,7 +241,7 @@ class Dispatcher:
         if self._room() > 0:
             return
         self._polled = 0
-        self._shared.full[self] = None
+        self._shared.full[self._queue] = self
         try:
             while self._room() < WINDOW // 2:
                 self._wake.clear()
@@ -250,7 +251,8 @@ class Dispatcher:
                     if self._room() > 0:
                         return
         finally:
-            del self._shared.full[self]
+            if self._shared.full.get(self._queue) is self:  # its successor may be waiting already
+                del self._shared.full[self._queue]
 
     def wake_if_room(self) -> None:
         if self._room() >= WINDOW // 2:

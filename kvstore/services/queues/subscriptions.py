@@ -216,6 +216,7 @@ class SubscriptionService:
         for one in found:
             if table.refuse_read(who, one.key, one.range_end) is not None:
                 one.key, one.range_end, one.pattern, one.unread = b"", b"", "", 0
+                one.ClearField("deferred")  # a key can be guessed from its digest
         self._tasks.reply(call, pb.TaskSubscriptionsResponse(subscriptions=found[:PAGE], more=len(found) > PAGE))
 
     def _may_list(self, call: Call) -> Identity:

@@ -105,6 +105,7 @@ class Ledger:
         self.workers: dict[int, Worker] = {}
         self.held: dict[int, Delivery] = {}
         self.assigned: list[Delivery] = []  # the assignments since the caller last reset this list
+        self.flushed_queues: set[str] = set()  # likewise, the queues whose rows were written
         self._touched: dict[str, Queue] = {}  # queues that the request has changed
         self._freed: dict[int, Worker] = {}  # workers that may have gained capacity in this request
         self._dirty_queues: set[str] = set()  # rows to be written by `flush`
@@ -456,6 +457,7 @@ class Ledger:
 
     def flush(self) -> None:
         """Write the changes that exist only in memory. Call this before the rows are committed."""
+        self.flushed_queues |= self._dirty_queues
         for name in sorted(self._dirty_queues):
             queue = self.queues.get(name)
             self._rows.put(b"q" + name.encode(), None if queue is None else queue.row.SerializeToString())

@@ -10,10 +10,13 @@ from kvstore.state.queues.subscriptions import OFFSET_ADVANCED, advance_offset
 def dispatch(tasks: Lifecycle, found: TasksFeed, now: int) -> None:
     """Turn a subscription's changes into tasks. This is faster than `create_all`, since they share their options."""
     source = tasks.ledger.sources.get(found.queue)
-    if source is None or source.deferrals != found.deferrals:
-        raise OFFSET_ADVANCED.fresh()
+    # Below the level, a subscription may have fields that an older member has forwarded and does not obey.
+    if source is not None and tasks.has_delivery:
+        is_closed = source.is_ordered or tasks.ledger.queues[found.queue].row.clearing
+        if is_closed or source.deferrals != found.deferrals:
+            raise OFFSET_ADVANCED.fresh()
     task = advance_offset(tasks.ledger, found)
-    if found.HasField("deferred"):
+    if source is not None and tasks.has_delivery and found.HasField("deferred"):
         del source.deferred[:]
         source.deferred.extend(found.deferred.keys)
         source.deferrals += 1

@@ -5,7 +5,6 @@ the changes that it does not want, and records a gap if changes that it wants mu
 its gap when it asks (`SkipPruned`). A consumer group gets a task without a change, which one of its consumers reports.
 """
 
-import re
 from typing import Final
 
 from kvstore.common.offsets import END_OF_REVISION
@@ -15,18 +14,17 @@ from kvstore.pb.tasks_pb2 import Gap, Subscription, SubscriptionCheck, Task, Tas
 from kvstore.state.queues.ids import id_in_queue
 from kvstore.state.queues.lifecycle import Lifecycle
 from kvstore.state.queues.submission import cancel
-from kvstore.state.queues.subscriptions import next_revision
+from kvstore.state.queues.subscriptions import message_offset, next_revision
 
 # The id of a gap's task ends in an offset that no change has, so older clients treat it as a pruned message.
 _GAP_SUB: Final = 999_999_999
 _GAP_PRIORITY: Final = 255
-_OFFSET: Final = re.compile(r"/(\d{1,18})\.(\d{1,9})$", re.ASCII)
 
 
 def message_revision(id_: str) -> int | None:
     """Return the revision of the message with this task id, or None if the task is not a message."""
-    found = _OFFSET.search(id_)
-    return None if found is None or int(found[2]) == _GAP_SUB else int(found[1])
+    found = message_offset(id_)
+    return None if found is None or found[1] == _GAP_SUB else found[0]
 
 
 def row_after(offset: Place) -> bytes:
@@ -78,7 +76,7 @@ def _advance(tasks: Lifecycle, source: Subscription, check: SubscriptionCheck, n
     if not check.HasField("gap"):
         return
     gap = Gap(first_revision=check.gap.first_revision, last_revision=check.gap.last_revision)
-    if source.HasField("gap") and (source.is_ordered or _withdraw_report(tasks, source.gap.task, now)):
+    if source.HasField("gap") and (source.is_ordered or _withdraw_report(tasks, check.queue, source.gap.task, now)):
         gap.first_revision = min(gap.first_revision, source.gap.first_revision)
     if not source.is_ordered:
         gap.task = _report(tasks, source, check.queue, gap, now)
@@ -92,10 +90,10 @@ def _move_past(offset: Place, revision: int) -> None:
         offset.revision, offset.sub = revision, END_OF_REVISION
 
 
-def _withdraw_report(tasks: Lifecycle, id_: str, now: int) -> bool:
+def _withdraw_report(tasks: Lifecycle, queue: str, id_: str, now: int) -> bool:
     """Cancel the task of a gap if no consumer has it, so that an absent group finds one gap when it returns."""
     delivery = tasks.ledger.find(id_)
-    if delivery is None or delivery.holder:
+    if delivery is None or delivery.holder or delivery.queue != queue:
         return False
     cancel(tasks, TaskCancelRequest(id=id_), now)
     return True

@@ -144,7 +144,6 @@ def _made(command: TaskCommand) -> list[Task]:
 
 def _worked(command: TaskCommand, ledger: Ledger) -> list[str]:
     """Return the queues that a request takes tasks from, or reports attempts of."""
-    tokens = [command.complete.token, command.fail.token, *command.work.starting]
-    tokens += [beat.token for beat in command.work.beats]
+    tokens = [command.complete.token, command.fail.token, *[beat.token for beat in command.work.beats]]
     named = [SUBSCRIPTION_QUEUE + command.add_dead_letter.name] if command.HasField("add_dead_letter") else []
     return [*command.work.queues, *named, *[ledger.held[token].queue for token in tokens if token in ledger.held]]

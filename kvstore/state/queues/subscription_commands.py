@@ -154,7 +154,7 @@ async def delete_subscription(tasks: Lifecycle, group: WriteGroup, name: str) ->
     known = ledger.sources.get(queue)
     if known is None and (not tasks.has_delivery or stored_offset(group, name) is None):
         raise NO_SUBSCRIPTION.fresh()
-    if known is None or known.is_ordered:
+    if known is None or (known.is_ordered and tasks.has_delivery):
         _delete_key(group, offset_key(name))
         _delete_key(group, attempts_key(name))
         await _interrupt(group, name, None)  # or a standby subscriber would start again at the first change

@@ -100,8 +100,6 @@ def advance_offset(ledger: Ledger, found: TasksFeed) -> Task:
     source = ledger.sources.get(found.queue)
     if source is None or source.id != found.id or source.place != found.after:
         raise OFFSET_ADVANCED.fresh()
-    if source.is_ordered or ledger.queues[found.queue].row.clearing:
-        raise OFFSET_ADVANCED.fresh()
     ledger.touch(found.queue)
     source.place.CopyFrom(found.place)
     source.missed_revision = found.missed_revision or source.missed_revision

@@ -55,6 +55,7 @@ class TaskEvents(NamedTuple):
     assigned: list[Delivery]
     cancelled: list[tuple[int, int]]  # (worker, token) of attempts that are no longer wanted
     ended: list[str]
+    queues: set[str]  # those that have changed
 
 
 @final
@@ -113,7 +114,8 @@ class Tasks:
         self._count()
         # A task that finished in the same write group may have been deleted already.
         assigned = [one for one in self.ledger.assigned if one.number in self.ledger.held]
-        events = TaskEvents(assigned, self.lifecycle.cancelled, self.lifecycle.ended)
+        events = TaskEvents(assigned, self.lifecycle.cancelled, self.lifecycle.ended, self.ledger.flushed_queues)
+        self.ledger.flushed_queues = set()
         self.ledger.assigned, self.lifecycle.cancelled, self.lifecycle.ended = [], [], []
         for notify in self.on_events:
             notify(events)
@@ -135,7 +137,8 @@ class Tasks:
         elif kind == "complete":
             body = await attempts.complete(tasks, group, command.complete, answer)
         elif kind == "work":
-            check_consumer(self.ledger, group, command.work)
+            if tasks.has_delivery:
+                check_consumer(self.ledger, group, command.work)
             await attempts.work(tasks, group, command.work, who)
         elif kind == "set_subscription":
             body = await set_subscription(tasks, group, command.set_subscription)

@@ -5,12 +5,13 @@ from random import Random
 
 import pytest
 
+from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import Subscription, Task, TaskCancelRequest, TaskSetSubscriptionRequest, TasksFeed, TaskState
 from kvstore.state.applier import Result
-from kvstore.state.queues import clearing
+from kvstore.state.queues import clearing, timers
 from kvstore.state.queues.reads import list_tasks
 from tests.kvstore.state.test_tasks import MAIL, Cluster
 
@@ -49,6 +50,7 @@ async def test_only_dead_letters_survive_a_seek(tmp_path: Path, monkeypatch: pyt
     while ledger.queues[MAIL].row.clearing:
         assert left - STEP <= (left := len(unfinished()))
         assert isinstance(await feed(range(2, 3)), KvError)
+        assert isinstance(await cluster.ask(retry={"id": cluster.assigned[0].item}), KvError)
         ledger.load()
         await cluster.wait(0.2)
     assert (unfinished(), len(cluster.assigned)) == ([], assigned)
@@ -58,4 +60,33 @@ async def test_only_dead_letters_survive_a_seek(tmp_path: Path, monkeypatch: pyt
     assert not cluster.state.store.scan(b"ql", b"qm").rest(), "no ordering key waits for a removed message"
     await feed(range(70, 72))
     assert cluster.assigned[assigned].item.endswith("/70.0")
+    cluster.state.close()
+
+
+async def test_the_timers_of_one_request_do_a_bounded_number_of_steps(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(clearing, "STEP_MAX", STEP)
+    monkeypatch.setattr(timers, "DUE_BYTES_MAX", 1)
+    cluster = Cluster(tmp_path / "s")
+    ledger = cluster.state.applier.tasks.ledger
+    await cluster.state.apply(FeatureLevel(level=schema.LEVEL_DELIVERY))
+    for name in "abc":
+        await cluster.ask(set_subscription={"subscription": {"name": name, "key": b"k"}})
+        source = ledger.sources[queue := SUBSCRIPTION_QUEUE + name]
+        changes = [{"place": {"revision": one}} for one in range(3 * STEP)]
+        await cluster.ask(feed=TasksFeed(queue=queue, id=source.id, after=source.place, changes=changes))
+        await cluster.ask(delete_subscription={"name": name})
+    await cluster.wait(0)
+    assert sorted([queue.row.waiting for queue in ledger.queues.values()]) == [STEP, 2 * STEP, 2 * STEP]
+    cluster.state.close()
+
+
+async def test_fields_that_an_older_member_forwards_are_ignored_below_the_level(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path / "s")
+    await cluster.ask(set_subscription={"subscription": {"name": "mail", "key": b"k", "is_ordered": True}})
+    await cluster.work(queues=(MAIL,))
+    source = cluster.state.applier.tasks.ledger.sources[MAIL]
+    await cluster.ask(feed={"queue": MAIL, "id": source.id, "after": source.place, "changes": [{}]})
+    assert len(cluster.assigned) == 1
     cluster.state.close()
