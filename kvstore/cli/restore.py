@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 _Kind = Literal["snapshot", "backup", "data directory", "shipped log"]
 
+_PACKED = {b"\x1f\x8b": "gzip", b"PK\x03\x04": "zip", b"\x28\xb5\x2f\xfd": "zstd", b"\xfd7zXZ": "xz", b"BZh": "bzip2"}
 _FAILED = 1
 _USAGE_ERROR = 2
 
@@ -38,7 +39,8 @@ def restore(
     ],
     name: Annotated[str, typer.Option(help="Name of this member.")] = "default",
     data_dir: Annotated[
-        Path | None, typer.Option(help="The data directory to create. It must not exist yet. Default: NAME.kvstore")
+        Path | None,
+        typer.Option(help="The data directory to create. It must be absent or empty. Default: NAME.kvstore"),
     ] = None,
     initial_cluster: Annotated[
         str | None, typer.Option(help="All members of the new cluster: name=url,name=url. Default: this member alone")
@@ -147,6 +149,9 @@ def _kind_of(path: str) -> _Kind:
     from kvstore.server.recovery.rescue import is_data_directory
     from kvstore.server.recovery.timeline import bucket_at
 
+    parent, _, last = path.rstrip("/").rpartition("/")
+    if last == "log" and has_log(parent or "."):
+        raise BackupError(f"{path} holds the timelines of a shipped log; give --from {parent or '.'}")
     folder = bucket_at(path).folder
     if folder is not None and folder.is_dir():
         if is_data_directory(folder):
@@ -176,6 +181,7 @@ def _from_snapshot(config: ServerConfig, path: str, skip_hash_check: bool, bump:
     from kvstore.server.data import restore as work
 
     def run(file: Path) -> "Restored":
+        _check_unpacked(file, path)
         with Progress("restore", work.work_bytes(file, skip_hash_check=skip_hash_check), in_bytes=True) as progress:
             return work.restore(config, file, skip_hash_check=skip_hash_check, bump=bump, told=progress.advance)
 
@@ -184,6 +190,17 @@ def _from_snapshot(config: ServerConfig, path: str, skip_hash_check: bool, bump:
     with tempfile.TemporaryDirectory(prefix="kvstore-") as folder:
         bucket.download(path, Path(folder) / "snapshot.db")
         return run(Path(folder) / "snapshot.db")
+
+
+def _check_unpacked(file: Path, name: str) -> None:
+    """Name the common cases of a file that is no snapshot at all, which --skip-hash-check would not help."""
+    with file.open("rb") as opened:
+        start = opened.read(8)
+    if not start:
+        raise BackupError(f"{name} is empty; copy it again, or use another file")
+    for magic, tool in _PACKED.items():
+        if start.startswith(magic):
+            raise BackupError(f"{name} was packed with {tool}; unpack it first")
 
 
 def _from_store(

@@ -52,10 +52,9 @@ async def backup_create(
     if "://" in file:
         raise usage("backup create writes a local file; to write to a URL, see `kvctl job run --help`")
     path = Path(file)
-    if not path.parent.is_dir():
-        raise Failure(f"cannot create {path}: {path.parent} is not a directory")
     with reported(file):
         key = read_key(key_file)
+        check_output(path, key_file)
         with disk.replacing(path) as out:
             async with session.client() as client, aclosing(client.backup()) as parts:
                 header = await _download(parts, out, path.parent, key)
@@ -63,6 +62,23 @@ async def backup_create(
     if not header.is_current:
         say(f"Warning: member {escaped(header.member)} could not reach a majority, so it may lack the newest writes.")
     _print_result(session, "Backup saved at", made)
+
+
+def check_output(path: Path, key_file: Path | None = None) -> None:
+    """Refuse a target that the finished file must not replace, such as the key or /dev/stdout."""
+    if key_file is not None and path.exists() and path.samefile(key_file):
+        raise usage(f"{path} is the key file; give the backup another name")
+    if str(path) == "-" or _is_stream(path):
+        raise usage(f"cannot write to {path}: give the name of a regular file, not standard output, a pipe or a device")
+    if not path.parent.is_dir():
+        raise Failure(f"cannot create {path}: {path.parent} is not a directory")
+
+
+def _is_stream(path: Path) -> bool:
+    # /dev/stdout is a link into a folder of descriptors, and looks like a regular file if the output is redirected.
+    if path.is_symlink() and path.readlink().parent.name == "fd":
+        return True
+    return path.exists() and not path.is_file() and not path.is_dir()
 
 
 async def _download(parts: "AsyncIterator[SnapshotPart]", out: IO[bytes], folder: Path, key: bytes | None) -> Header:
@@ -133,6 +149,9 @@ async def backup_list(
         raise Failure(f"{folder} is not a directory")
     with reported(folder):
         found = [one._replace(name=bucket.url(one.name)) for one in list_backups(bucket)]
+        if not found:
+            has_log = "log" in bucket.subfolders("")
+            say(f"{folder} has no backup files" + ("; `kvstore restore --from` reads its shipped log" * has_log))
     if session.write_out is WriteOut.JSON:
         write_json([_json(one) for one in found])
     elif session.write_out is WriteOut.TABLE:

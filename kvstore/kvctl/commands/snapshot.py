@@ -10,7 +10,7 @@ from kvstore.backup import disk
 from kvstore.backup.archive import Archive, is_backup
 from kvstore.cli.progress import Progress
 from kvstore.kvctl.changes import say
-from kvstore.kvctl.commands.backup import reported
+from kvstore.kvctl.commands.backup import check_output, reported
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import size, write, write_json, write_table
 from kvstore.kvctl.session import Session
@@ -42,6 +42,8 @@ async def snapshot_save(
     kvctl snapshot save backup.db --endpoints 127.0.0.1:2379
     """
     session.simple_or_json("snapshot save")
+    with reported(str(file)):
+        check_output(file)
     size = 0
     with reported(str(file)), disk.replacing(file) as out, Progress("save", None, in_bytes=True) as progress:
         async with session.client() as client, aclosing(client.snapshot()) as parts:

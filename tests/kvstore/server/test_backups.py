@@ -87,6 +87,25 @@ async def test_a_backup_has_every_row(member: LiveMember, kvctl: Kvctl) -> None:
         assert (code, err.startswith("Error: a.db is truncated")) == (1, True)
 
 
+async def test_only_a_regular_file_other_than_the_key_is_replaced(member: LiveMember, kvctl: Kvctl) -> None:
+    key = Path("key").read_bytes()
+    code, _, err = await kvctl("backup", "create", "./key", "--key-file=key")
+    assert (code, "is the key file" in err, Path("key").read_bytes()) == (2, True, key)
+    os.mkfifo("pipe")
+    Path("stdout").symlink_to("/proc/self/fd/1")
+    for command in (("backup", "create"), ("snapshot", "save")):
+        for target in ("-", "pipe", "stdout"):
+            code, _, err = await kvctl(*command, target)
+            assert (code, "give the name of a regular file" in err) == (2, True), err
+    assert Path("pipe").is_fifo()
+
+
+async def test_an_empty_list_says_so(tmp_path: Path, kvctl: Kvctl) -> None:
+    assert await kvctl("backup", "list", str(tmp_path)) == (0, "", f"{tmp_path} has no backup files\n")
+    (tmp_path / "log").mkdir()
+    assert "reads its shipped log" in (await kvctl("backup", "list", str(tmp_path)))[2]
+
+
 async def test_a_deep_verification_finds_a_store_that_was_corrupt(member: LiveMember, kvctl: Kvctl) -> None:
     await member.server.store.flush()
     (blob,) = member.server.store.engine.path.glob("*.blob")

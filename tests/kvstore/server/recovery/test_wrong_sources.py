@@ -1,0 +1,20 @@
+"""`kvstore restore` says what a source is when it cannot be used."""
+
+import gzip
+from pathlib import Path
+
+import pytest
+
+from kvstore.server.recovery.timeline import new_name
+from tests.kvstore.server.recovery.support import restore
+
+
+@pytest.mark.parametrize(("content", "cause"), [(b"", "is empty"), (gzip.compress(b"backup"), "packed with gzip")])
+def test_a_file_that_is_no_snapshot(tmp_path: Path, content: bytes, cause: str) -> None:
+    (tmp_path / "a.db").write_bytes(content)
+    assert cause in restore(tmp_path, tmp_path / "a.db").refusal()
+
+
+def test_the_folder_of_the_timelines(tmp_path: Path) -> None:
+    (tmp_path / "backups/log" / new_name(1, 0)).mkdir(parents=True)
+    assert f"give --from {tmp_path}/backups\n" in restore(tmp_path, f"{tmp_path}/backups/log/").refusal()
