@@ -95,7 +95,18 @@ def _choose_timeline(root: Bucket, target: Target) -> tuple[Timeline, list[str]]
                 f"{root.location} has the logs of clusters that ran at the same time; give one of them as --from: "
                 + ", ".join(timeline.bucket.location for timeline in timelines.values())
             )
-    return timelines.pop(chosen), [timeline.bucket.location for timeline in timelines.values()]
+    # Members that are started on empty disks ship too, and their timeline would hide the data that was lost.
+    if older and any(base.revision <= 1 for base in timelines[chosen].bases()):
+        raise RestoreError(
+            f"the newest timeline in {root.location} began as an empty cluster, so it lacks the data of the earlier "
+            f"ones; give one of them as --from: {', '.join(map(_described, timelines.values()))}"
+        )
+    return timelines.pop(chosen), [_described(timeline) for timeline in timelines.values()]
+
+
+def _described(timeline: Timeline) -> str:
+    end = _end_time(timeline)
+    return f"{timeline.bucket.location} ({f'until {shown_ns(end)}' if end else 'no base backup'})"
 
 
 def _end_time(timeline: Timeline) -> int:

@@ -168,6 +168,17 @@ def test_a_new_history_gets_a_new_timeline(shipped: SimpleNamespace, folder: Pat
     assert restore(tmp_path, folder, at(shipped.changes[1].time_ns + 2000)).keys() == list("ab")
 
 
+def test_a_member_on_an_empty_disk_does_not_hide_the_lost_data(folder: Path, tmp_path: Path) -> None:
+    with running(tmp_path / "empty", backup_dir=str(folder)) as client:
+        wait_for(lambda: any(one.bases() for one in timelines(folder)[1:]), "the empty store is shipped")
+        put_shipped(client, folder, "new", 2)
+    lost, empty = (one.bucket.location for one in timelines(folder))
+    said = restore(tmp_path, folder).refusal()
+    assert "began as an empty cluster" in said
+    assert f"{lost} (until 20" in said
+    assert [restore(tmp_path, one).keys() for one in (lost, empty)] == [list("abcd"), ["new"]]
+
+
 def test_clusters_that_share_a_folder_are_kept_apart(tmp_path: Path) -> None:
     folder = tmp_path / "backups"
     with running(tmp_path / "one", backup_dir=str(folder)) as one:
