@@ -26,7 +26,7 @@ def log_directory(path: Path) -> Path:
 def state_directory(path: Path) -> Path:
     """`path` itself, or the current state in it if it is a data directory. Raises NotThere."""
     current = path / CURRENT
-    if (path / LOG).is_dir() and current.is_file():
+    if current.is_file() and not any(path.glob("MANIFEST-*")):  # RocksDB has a file of that name too
         return path / current.read_text().split()[-1]
     for candidate in (path / STATE, path):
         if candidate.is_dir() and any(candidate.glob("MANIFEST-*")):

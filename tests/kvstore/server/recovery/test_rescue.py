@@ -148,6 +148,13 @@ def test_a_corrupt_or_missing_store_is_refused(source: Path, tmp_path: Path) -> 
     assert "has no store" in restore(tmp_path, source).refusal()
 
 
+def test_the_store_is_used_when_the_whole_log_folder_is_gone(source: Path, tmp_path: Path) -> None:
+    (source / "log").rename(tmp_path / "gone")
+    done = restore(tmp_path, source)
+    assert done.keys() == ["flushed"]
+    assert "later writes may be missing" in done.said
+
+
 def test_wrong_sources_and_options(source: Path, tmp_path: Path) -> None:
     with running(source):
         assert "a member is running on" in restore(tmp_path, source).refusal()
