@@ -1,4 +1,4 @@
-"""kvstore.v1.Peers: the status of all members, invitations, consistency checks, repair, backups and the cluster time."""
+"""kvstore.v1.Peers: the status of members, invitations, consistency checks, repair, backups and the cluster time."""
 
 from collections.abc import AsyncIterator
 from contextlib import aclosing

@@ -56,7 +56,7 @@ def fill(cluster: Cluster, client: int, refused: list[str]) -> None:
 
 
 def test_s70_a_full_store_refuses_and_recovers(tmp_path: Path) -> None:
-    with Cluster(3, tmp_path, flags=[f"--quota-backend-bytes={QUOTA}"]) as cluster:
+    with Cluster(3, tmp_path, flags=[f"--quota-backend-bytes={QUOTA}", "--auto-compaction-at-quota=false"]) as cluster:
         first, second, third = cluster.members
         refused: list[str] = []
         clients = [threading.Thread(target=fill, args=(cluster, number, refused)) for number in range(6)]

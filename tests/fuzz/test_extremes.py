@@ -50,6 +50,9 @@ def held(channel):
     """Attempts of a worker that comes for a moment."""
     grant = rpc_pb2.LeaseGrantRequest(ID=77, TTL=600).SerializeToString()
     channel.unary_unary("/etcdserverpb.Lease/LeaseGrant").future(grant).code()
+    listed = TasksStub(channel).Subscriptions(tasks_pb2.TaskSubscriptionsRequest(), timeout=30).subscriptions
+    if any(one.name == "a" and one.is_ordered for one in listed):  # a worker may serve only a consumer group
+        TasksStub(channel).DeleteSubscription(tasks_pb2.TaskDeleteSubscriptionRequest(name="a"), timeout=30)
     hello = tasks_pb2.TaskWorkRequest(worker=77, queues=["default", "a", "kvstore/subscription/a"], capacity=20)
     answers = channel.stream_stream("/kvstore.v1.Tasks/Work")(iter([hello.SerializeToString()]), timeout=30)
     return [attempt for one in answers for attempt in tasks_pb2.TaskWorkResponse.FromString(one).attempts]

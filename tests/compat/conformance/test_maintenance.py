@@ -82,7 +82,7 @@ def urls(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[str]]:
     flags = [f"--quota-backend-bytes={QUOTA}"]
     with (
         Members(folder / "etcd", 1, program=ETCD, flags=flags) as etcd,
-        Cluster(1, folder / "ours", flags=flags) as ours,
+        Cluster(1, folder / "ours", flags=[*flags, "--auto-compaction-at-quota=false"]) as ours,
     ):
         yield [etcd.endpoints[0], ours.endpoints[0]]
 
