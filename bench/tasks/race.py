@@ -131,6 +131,7 @@ class System:
                 "bench.tasks.on_kvstore:app",
                 f"--concurrency={workers}",
                 f"--prefetch={ahead}",
+                "--log-level=error",  # as for Celery and RQ
             ]
         if self.name == "celery":
             flags = ["--loglevel=error", "--without-gossip", "--without-mingle", f"--concurrency={workers}"]
