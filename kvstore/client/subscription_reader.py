@@ -14,7 +14,7 @@ from kvstore.client.history import CaughtUp
 from kvstore.client.types import Change
 from kvstore.common.offsets import END_OF_REVISION, Offset
 from kvstore.common.reserved import SUBSCRIPTION_KEYS
-from kvstore.common.topics import split_key
+from kvstore.common.topics import is_reclaim, split_key
 from kvstore.pb.history_pb2 import FollowRequest
 from kvstore.pb.tasks_pb2 import TaskSetSubscriptionRequest
 
@@ -37,6 +37,7 @@ class ChangeReader:
         source = request.subscription
         self._name = source.name
         self._pattern = re.compile(translate(source.pattern)) if {"*", "?"} & set(source.pattern) else None
+        self._reads_topics = bool(source.pattern)
         self._request = FollowRequest(key=source.key, range_end=source.range_end)
         if after == (0, 0):
             self._request.from_revision, self._request.from_time = request.from_revision, request.from_time
@@ -84,7 +85,13 @@ class ChangeReader:
         changes = [one for one in changes if not one.event.kv.erased]
         if changes and changes[0].revision <= self._last[0]:
             changes = [one for one in changes if (one.revision, one.sub) > self._last]
+        if self._reads_topics:
+            changes = [one for one in changes if not (one.request_id and _is_reclaimed(one))]
         if self._pattern is not None:
             topics = [(one, split_key(one.event.kv.key)) for one in changes]
             changes = [one for one, found in topics if found is not None and self._pattern.fullmatch(found[0])]
         return changes
+
+
+def _is_reclaimed(change: Change) -> bool:
+    return change.event.type == "DELETE" and is_reclaim(change.user, change.request_id)

@@ -18,3 +18,4 @@ QUALIFIED_ID: Final = "kvstore/id/"  # + a hash of the queue, a slash and the re
 
 # Request ids
 WORKER_LEASE: Final = "kvstore/worker"  # a worker asks for its lease, which is granted even while the store is full
+RECLAIM: Final = "kvstore/reclaim"  # a member deletes topic keys to free space

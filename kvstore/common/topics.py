@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final
 
-from kvstore.common.reserved import TOPIC_KEYS
+from kvstore.common.reserved import RECLAIM, TOPIC_KEYS
 
 NAME_BYTES_MAX: Final = 128
 _NAME: Final = re.compile(r"[^/:*?\[\]\x00-\x20\x7f]+")
@@ -72,6 +72,14 @@ def split_key(key: bytes) -> tuple[str, bytes] | None:
     if not key.startswith(TOPIC_KEYS) or not slash or b":" in topic:
         return None
     return topic.decode(errors="replace"), rest
+
+
+def is_reclaim(user: str, request_id: str) -> bool:
+    """Whether a deletion with this author was made by the cluster to free space, and so is not a message.
+
+    Any client can choose a request id, but members propose as root.
+    """
+    return request_id == RECLAIM and user == "root"
 
 
 def encode(value: bytes, headers: Mapping[str, str]) -> bytes:

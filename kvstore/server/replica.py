@@ -47,7 +47,9 @@ class Replica(Protocol):
     def propose(self, proposals: list[Proposal]) -> None:
         """Never raises. Each `done` is called exactly once, on the loop, and possibly before this returns."""
 
-    async def propose_one(self, op: Op, raw: bytes, user: str = "", auth_revision: int = 0) -> AppliedResult:
+    async def propose_one(
+        self, op: Op, raw: bytes, user: str = "", auth_revision: int = 0, request_id: str = ""
+    ) -> AppliedResult:
         """Returns when the request has been applied here. Raises KvError."""
 
     async def linearizable(self) -> None:
