@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Final, TypeVar, final
 
 from kvstore.errors import NO_SPACE
-from kvstore.pb.rpc_pb2 import AlarmType
+from kvstore.pb.rpc_pb2 import AlarmMember, AlarmType
 from kvstore.rpc.server.base import Call
 from kvstore.server.maintenance.alarms import Alarms
 from kvstore.server.replica import Replica
@@ -41,6 +41,10 @@ class Quota:
         self._used = self._counted_bytes()
         self._margin = replica.config.max_request_bytes + PUT_OVERHEAD
         self.tight = self._is_tight()
+        self._alarm = AlarmMember(memberID=replica.member_id, alarm=AlarmType.NOSPACE)
+        # Whether this member's alarm is active because its store was full, so that reclaim.py may disarm it.
+        self.was_full = False
+        self._note_alarm(self.is_high)
 
     @property
     def stored_bytes(self) -> int:
@@ -58,12 +62,19 @@ class Quota:
     def _is_tight(self) -> bool:
         return 0 < self.flag <= self._used + self._margin
 
+    def _note_alarm(self, is_full: bool) -> None:
+        self.was_full = (self.was_full or is_full) and self._alarm in self._alarms.active
+        if self.was_full:
+            self.high.set()
+
     def applied(self) -> None:
         """A batch has become visible."""
         before, self._used = self._used, self._counted_bytes()
         if self.is_high:
             self.high.set()
         self.tight = self._is_tight()
+        if self.was_full or self.tight:  # a member that has restarted may find its alarm in the log
+            self._note_alarm(self.tight and self.is_high)
         # Needed although `admit` exists: clients may write through a member with a larger quota. Only growth raises the
         # alarm, so after an operator has disarmed it, it comes again with the next write and not at once.
         if self.tight and before < self._used >= self.flag:
@@ -81,7 +92,13 @@ class Quota:
         return fitting
 
     def _raise(self, done: Callable[[], None]) -> None:
-        self._alarms.raise_alarm(AlarmType.NOSPACE, self._replica.member_id, done)
+        is_full = self.is_high  # by the time the alarm is active, space may have been reclaimed
+
+        def raised() -> None:
+            self._note_alarm(is_full)
+            done()
+
+        self._alarms.raise_alarm(AlarmType.NOSPACE, self._replica.member_id, raised)
 
 
 @final

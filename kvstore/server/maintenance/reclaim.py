@@ -1,8 +1,11 @@
 """Frees space before the quota is reached, so that a cluster with default settings can run indefinitely.
 
 It first compacts, which loses nothing that the history's retention policy keeps. If the store is still nearly full, it
-deletes the oldest successful tasks before their time, unless they have a `keep` of their own. Each member does this by
-its own quota, and the leader begins earlier than the others, so that usually only the leader proposes.
+deletes the oldest successful tasks before their time, unless they have a `keep` of their own, and then the topic keys
+with the oldest messages (topic_keys.py). Each member does this by its own quota, and the leader begins earlier than the
+others, so that usually only the leader proposes.
+
+A burst can fill the store all the same. The member then goes on reclaiming, and disarms its alarm when it has room.
 """
 
 import asyncio
@@ -14,10 +17,11 @@ import structlog
 from kvstore.auth.table import ROOT
 from kvstore.errors import COMPACTED, KvError
 from kvstore.mvcc import schema
-from kvstore.mvcc.history.retention import written_at
-from kvstore.pb.rpc_pb2 import CompactionRequest
+from kvstore.mvcc.live import NO_MARK, mark_at
+from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType, CompactionRequest
 from kvstore.pb.tasks_pb2 import TaskCommand, TasksDue
-from kvstore.server.maintenance.quota import Quota
+from kvstore.server.maintenance.quota import HIGH_SHARE, Quota
+from kvstore.server.maintenance.topic_keys import TopicKeys
 from kvstore.server.replica import Replica
 from kvstore.state.command import Op
 from kvstore.state.queues.options import KEEP_MS
@@ -29,11 +33,13 @@ log = structlog.get_logger(__name__)
 
 FOLLOWER_SHARE: Final = 0.9  # of the quota; the leader begins at quota.HIGH_SHARE
 TARGET_SHARE: Final = 0.7  # down to which tasks are deleted
+TOPIC_TARGET_SHARE: Final = 0.6  # the same for topic keys; it is lower because each round reads all of them
 RECENT_SHARE: Final = 0.25  # of the free space: the newest revisions, which watchers may still need
 TASK_AGE_MS_MIN: Final = 60_000  # so that a client can still fetch the result, and a retried request is recognised
 TIMERS_MAX: Final = 500  # in one proposal
 PAUSE_SECONDS: Final = 0.05
 SCAN_SECONDS: Final = 5.0  # between two searches for finished tasks
+TOPIC_REST: Final = 10  # a search for topic keys that gains little is followed by a pause of so many times its length
 
 
 @final
@@ -42,29 +48,48 @@ class Reclaimer:
         self._replica = replica
         self._quota = quota
         self._scan_at = 0.0
+        self._topic_scan_at = 0.0
 
     async def run(self) -> None:
+        quota = self._quota
         while True:
-            await self._quota.high.wait()
-            self._quota.high.clear()
-            if self._replica.leads or self._quota.stored_bytes >= FOLLOWER_SHARE * self._quota.flag:
+            if not quota.was_full:  # the alarm stops the writes that would set the event
+                await quota.high.wait()
+            quota.high.clear()
+            if self._replica.leads or quota.was_full or quota.stored_bytes >= FOLLOWER_SHARE * quota.flag:
                 try:
                     await self._compact()
                     await self._expire_tasks()
+                    await self._delete_topic_keys()
+                    await self._disarm()
                 except KvError as error:
                     log.warning("could not free space before the quota is reached", reason=error.message)
                     await asyncio.sleep(SCAN_SECONDS)
             await asyncio.sleep(PAUSE_SECONDS)
 
+    @property
+    def _live_bytes(self) -> int:
+        """The size that no compaction can release."""
+        return self._replica.store.live.keys + self._replica.store.task_bytes
+
+    @property
+    def _recent_bytes(self) -> float:
+        """The size of the old revisions that a compaction keeps."""
+        return RECENT_SHARE * max(self._quota.flag - self._live_bytes, 0)
+
     async def _compact(self) -> None:
-        store = self._replica.store
-        if store.live.total - store.live.keys <= self._quota.slack:
+        store, quota = self._replica.store, self._quota
+        if not quota.is_high:
             return
-        free = max(self._quota.flag - store.live.keys - store.task_bytes, 0)
-        wanted = store.live.written - RECENT_SHARE * free
+        if quota.was_full and self._live_bytes < HIGH_SHARE * quota.flag <= self._live_bytes + self._recent_bytes:
+            kept = 0.0  # only the recent revisions keep the alarm active
+        elif quota.was_full or store.live.total - store.live.keys > quota.slack:
+            kept = self._recent_bytes
+        else:
+            return
         revisions = range(store.compact_revision + 1, store.current_revision + 1)
-        if revisions:
-            at = bisect_left(revisions, wanted, hi=len(revisions) - 1, key=lambda revision: written_at(store, revision))
+        if revisions and store.live.total - store.live.keys > kept:
+            at = bisect_left(revisions, True, hi=len(revisions) - 1, key=lambda one: self._leaves_at_most(one, kept))
             request = CompactionRequest(revision=revisions[at]).SerializeToString()
             try:
                 await self._replica.propose_one(Op.COMPACTION, request, ROOT)
@@ -72,6 +97,12 @@ class Reclaimer:
                 if error != COMPACTED:  # by another member
                     raise
             log.info("compacted because the quota is nearly reached", revision=revisions[at])
+
+    def _leaves_at_most(self, revision: int, size: float) -> bool:
+        """Whether compacting this revision leaves at most `size` of old revisions, including keys deleted since."""
+        store = self._replica.store
+        keys, written = mark = mark_at(store.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END))
+        return mark != NO_MARK and keys + store.live.written - written - store.live.keys <= size
 
     async def _expire_tasks(self) -> None:
         replica, store, quota = self._replica, self._replica.store, self._quota
@@ -93,3 +124,25 @@ class Reclaimer:
             log.warning(
                 "deleted finished tasks early because the quota is nearly reached", bytes=before - store.task_bytes
             )
+
+    async def _delete_topic_keys(self) -> None:
+        replica, quota, start = self._replica, self._quota, self._replica.now()
+        if replica.store.feature_level < schema.LEVEL_DELIVERY or start < self._topic_scan_at:
+            return
+        if not quota.is_high or self._live_bytes + self._recent_bytes < HIGH_SHARE * quota.flag:
+            return  # compacting is enough
+        keys = TopicKeys(replica, self._compact)
+        size = min(await keys.measure() - quota.slack, self._live_bytes - int(TOPIC_TARGET_SHARE * quota.flag))
+        if size < quota.slack:
+            self._topic_scan_at = replica.now() + TOPIC_REST * (replica.now() - start)
+        if size > 0 and (count := await keys.delete_oldest(size)):
+            log.warning(
+                "deleted the topic keys with the oldest messages because the quota is nearly reached", keys=count
+            )
+            await self._compact()
+
+    async def _disarm(self) -> None:
+        if self._quota.was_full and not self._quota.is_high:
+            member = self._replica.member_id
+            request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member, alarm=AlarmType.NOSPACE)
+            await self._replica.propose_one(Op.ALARM, request.SerializeToString())

@@ -16,13 +16,14 @@ from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.history.log import StoredEvent, events_of
+from kvstore.mvcc.history.records import Records
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.server.server import KvServer
 from kvstore.services.queues import dispatch
 from kvstore.services.queues.tasks import queue_info
 from kvstore.state.queues.gaps import resume_revision, row_after
 from kvstore.state.queues.offsets import offset_of, subscribers, unregistered
-from kvstore.state.queues.selection import is_of_kind, is_wanted, pattern_of
+from kvstore.state.queues.selection import is_of_kind, is_reclaimed, is_wanted, pattern_of
 
 UNREAD_MAX: Final = 10_000  # changes that are counted
 MEASURE_SECONDS: Final = 1.0
@@ -107,16 +108,20 @@ class LagMeter:
             stop = min(end, schema.event_from(schema.split_event(count.next_row + bytes(4))[0] + STRIDE))
             async with aclosing(events_of(store, *bounds, count.next_row, stop)) as lists:
                 async for events in lists:
-                    count.unread += _unread_among(events, source, head, deferred)
+                    count.unread += _unread_among(events, Records(store), source, head, deferred)
                     count.next_row = events[-1][0] + b"\0"
                     if count.unread >= UNREAD_MAX or now() >= deadline:
                         return
             count.next_row = stop
 
 
-def _unread_among(events: list[StoredEvent], source: Subscription, head: bytes, deferred: dict[bytes, bytes]) -> int:
+def _unread_among(
+    events: list[StoredEvent], records: Records, source: Subscription, head: bytes, deferred: dict[bytes, bytes]
+) -> int:
     """Count the wanted events from the row `head` on. A deferred key has its own first row, by its order."""
     pattern, queue = pattern_of(source), SUBSCRIPTION_QUEUE + source.name
+    if pattern is not None:
+        events = [one for one in events if not is_reclaimed(records, *one)]
     keyed = [(row, event_key(event)) for row, event in events if is_of_kind(source.kind, event)]
     firsts = {
         key: deferred.get(dispatch.order_digest(queue, key), head) if deferred else head

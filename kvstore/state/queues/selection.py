@@ -4,8 +4,10 @@ import re
 from fnmatch import translate
 
 from kvstore.common.reserved import SUBSCRIPTION_KEYS
-from kvstore.common.topics import split_key
+from kvstore.common.topics import is_reclaim, split_key
+from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import is_delete
+from kvstore.mvcc.history.records import Records
 from kvstore.pb.history_pb2 import Change
 from kvstore.pb.tasks_pb2 import Subscription
 
@@ -25,3 +27,11 @@ def is_wanted(pattern: re.Pattern[str] | None, key: bytes) -> bool:
 
 def is_of_kind(kind: "Change.Kind.ValueType", event: bytes) -> bool:
     return kind == Change.ANY or is_delete(event) == (kind == Change.DELETE)
+
+
+def is_reclaimed(records: Records, row: bytes, event: bytes) -> bool:
+    """Whether the cluster deleted this key to free space. Subscriptions to topics do not want such an event."""
+    if not is_delete(event):
+        return False
+    origin = records.of(schema.split_event(row)[0])[1]
+    return is_reclaim(origin.user, origin.request_id)

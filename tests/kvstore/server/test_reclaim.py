@@ -1,6 +1,8 @@
 """With default settings, a member frees space by itself instead of reaching its quota."""
 
+import asyncio
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -8,8 +10,12 @@ from kvstore.cli import etcd
 from kvstore.client import Client
 from kvstore.client.errors import NoSpace, NotFound
 from kvstore.embedded import Member
+from kvstore.mvcc.history.horizon import Horizon
+from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.server.maintenance import reclaim
+from kvstore.server.maintenance.topic_keys import TopicKeys
+from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
 
 QUOTA = 1_000_000
@@ -90,3 +96,104 @@ async def test_the_results_that_a_group_needs_do_not_keep_other_tasks_from_being
                 await until(has_room, "space for the next task")
             assert (await client.tasks.get("m0")).state == "done"
             await attempts.aclose()
+
+
+async def has_no_alarm(client: Client) -> bool:
+    return not (await client.alarms()).alarms
+
+
+async def publish_orders(client: Client, count: int) -> None:
+    async def has_room() -> bool:
+        return (await client.status()).db_size_in_use < 0.8 * QUOTA
+
+    for number in range(count):
+        await client.publish("orders", b"x" * 50_000, key=f"{count - number:03}", id=str(number))
+        await until(has_room, "space for the next message")
+
+
+@pytest.mark.parametrize("has_auth", [False, True])
+async def test_the_oldest_topic_keys_are_deleted_and_no_subscription_notices(has_auth: bool) -> None:
+    with Member(quota_backend_bytes=QUOTA) as member:
+        if has_auth:
+            async with Client(member.address) as client:
+                await client.auth.user_add("root", "secret")
+                await client.auth.user_grant_role("root", "root")
+                await client.auth.enable()
+        async with Client(member.address, **({"user": "root", "password": "secret"} if has_auth else {})) as client:
+            await client.put("ordinary", "old")
+            async with client.subscribe("view", topic="orders"):
+                await publish_orders(client, 40)
+            left = [int(kv.key[-3:]) for kv in (await client.get("kvstore/topics/orders/", prefix=True)).kvs]
+            assert 5 < len(left) < 16
+            assert left == list(range(1, len(left) + 1))
+            assert len((await client.get("kvstore/topics/orders:ids/", prefix=True)).kvs) == 40
+            assert (await client.get("ordinary")).value == b"old"
+            assert [one.waiting for one in await client.tasks.subscriptions()] == [40]
+            await client.delete("kvstore/topics/orders/001")
+            async with client.subscribe("view") as view, client.consume("mail", topic="orders") as mail:
+                changes, messages = aiter(view), aiter(mail)
+                for number in range(40, 0, -1):
+                    change, message = await anext(changes), await anext(messages)
+                    assert (change.event.kv.key[-3:], len(change.event.kv.value)) == (b"%03d" % number, 50_000)
+                    assert len(message.value) == 50_000
+                    await mail.done(message)
+                deletion = (await anext(changes)).event
+                assert (deletion.type, deletion.kv.key) == ("DELETE", b"kvstore/topics/orders/001")
+
+
+async def test_deleted_topic_keys_hold_no_history_and_cause_no_gap(tmp_path: Path) -> None:
+    async def nothing() -> None:
+        pass
+
+    async with RunningMember(tmp_path) as member, Client(member.url) as client:
+        server: Any = member.server
+        await server.features.require_level("this test")
+        for key in ("old", "changed"):
+            await client.publish("orders", "first", key=key)
+        keys = TopicKeys(server, nothing)
+        size = await keys.measure()
+        await client.publish("orders", "second", key="changed")
+        await client.set_subscription("view", topic="orders", only_new=True, ordered=True)
+        await keys.delete_oldest(size)
+        assert [kv.value for kv in (await client.get("kvstore/topics/", prefix=True)).kvs] == [b"second"]
+        due = Horizon.of([(b"", (await client.put("later", "")).header.revision)])
+        assert await server.history.subscriptions.prepare(due, Horizon()) == due
+        await server.history.subscriptions.prepare(due, due)
+        assert [source.gaps for source in server.tasks.ledger.sources.values()] == [0]
+
+
+async def test_the_alarm_of_a_burst_is_disarmed_without_further_writes(monkeypatch) -> None:
+    monkeypatch.setattr(reclaim, "SCAN_SECONDS", 0)
+    with Member(quota_backend_bytes=QUOTA) as member:
+        async with Client(member.address) as client, client.session(60) as session:
+            stream = client.tasks.work(session.lease, ["default"], 1)
+            attempts = (one async for response in stream for one in response.attempts)
+            with pytest.raises(NoSpace):  # noqa: PT012
+                for _ in range(20):
+                    await client.tasks.submit([Task(payload=b"x" * 100_000)])
+                    attempt = await anext(attempts)
+                    await client.tasks.complete(attempt.task.id, attempt.token)
+            assert not await has_no_alarm(client)
+            monkeypatch.setattr(reclaim, "TASK_AGE_MS_MIN", 0)
+            await until(lambda: has_no_alarm(client), "the alarm to be disarmed")
+            await client.tasks.submit([Task(payload=b"x" * 100_000)])
+            await attempts.aclose()
+
+
+async def test_deleting_keys_ends_the_alarm_of_a_full_store_but_not_one_raised_by_hand() -> None:
+    with Member(quota_backend_bytes=QUOTA) as member:
+        async with Client(member.address) as client:
+            with pytest.raises(NoSpace):  # noqa: PT012
+                for number in range(11):
+                    await client.put(f"key {number}", b"x" * 95_000)
+            await client.delete("key 0", "key 2")  # this leaves 76 %, so the recent revisions must go too
+            await until(lambda: has_no_alarm(client), "the alarm to be disarmed")
+            request = AlarmRequest(
+                action=AlarmRequest.ACTIVATE, memberID=(await client.status()).leader, alarm=AlarmType.NOSPACE
+            )
+            await client._calls.mutate(lambda e: e.maintenance.Alarm, request, None)
+            await client.delete("key", prefix=True)
+            await client.compact((await client.get("key")).header.revision)
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(6 * reclaim.PAUSE_SECONDS):
+                    await until(lambda: has_no_alarm(client))

@@ -1,0 +1,100 @@
+"""Deletes the topic keys with the oldest messages, when the quota requires it (reclaim.py).
+
+The newest message of a key is its value, which no compaction releases. So a topic whose keys do not repeat would grow
+without end. Deleting a key leaves its messages in the history, where subscriptions read them. The deletions are marked
+by their author, so that subscriptions to topics can skip them (common/topics.py).
+
+Keys are not stored in order of age. A first pass therefore adds up their sizes by age, and a second one deletes.
+"""
+
+from collections import Counter
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import Final, NamedTuple, final
+
+from kvstore.auth.table import MEMBER
+from kvstore.common.reserved import RECLAIM, TOPIC_KEYS
+from kvstore.common.topics import split_key
+from kvstore.mvcc import schema
+from kvstore.mvcc.live import KEY_BYTES
+from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.pb.rpc_pb2 import Compare, TxnRequest
+from kvstore.server.replica import Replica
+from kvstore.state.command import Op
+
+KEYS_MAX: Final = 500  # in one proposal
+BYTES_MAX: Final = 1 << 20  # a proposal ends with the key that brings it to this size, since its compares read values
+AGE_BITS: Final = 8  # ages are rounded to this precision, so that there are only a few thousand of them
+_ROWS: Final = 256  # read at once
+
+
+class _Key(NamedTuple):
+    key: bytes
+    revision: int
+    age: int  # in revisions, rounded
+    size: int
+
+
+@final
+class TopicKeys:
+    """The topic keys that have not changed since this object was created."""
+
+    def __init__(self, replica: Replica, between: Callable[[], Awaitable[None]]) -> None:
+        """between: is called after each step, so that other work need not wait for a long pass."""
+        self._replica = replica
+        self._between = between
+        self._revision = replica.store.current_revision
+        self._sizes: Counter[int] = Counter()  # by age
+
+    async def measure(self) -> int:
+        """Return the size of the keys, as the quota counts it."""
+        async for one in self._keys():
+            self._sizes[one.age] += one.size
+        return self._sizes.total()
+
+    async def delete_oldest(self, size: int) -> int:
+        """Delete about `size` bytes of the measured keys. Returns how many keys were proposed. Raises KvError."""
+        shares: Counter[int] = Counter()
+        for age in sorted(self._sizes, reverse=True):
+            shares[age] = min(self._sizes[age], size)
+            size -= shares[age]
+        batch: list[_Key] = []
+        count = batch_bytes = 0
+        async for one in self._keys():
+            if shares[one.age] > 0:
+                shares[one.age] -= one.size
+                batch.append(one)
+                count, batch_bytes = count + 1, batch_bytes + one.size
+            if len(batch) >= KEYS_MAX or batch_bytes >= BYTES_MAX:
+                await self._delete(batch)
+                batch, batch_bytes = [], 0
+        if batch:
+            await self._delete(batch)
+        return count
+
+    async def _keys(self) -> AsyncGenerator[_Key, None]:
+        store = self._replica.store
+        budget = store.background_budget()
+        first, end = schema.latest_rows(TOPIC_KEYS, schema.after(TOPIC_KEYS))
+        while rows := store.scan(first, end).rows(_ROWS):
+            for _, value in rows:
+                kv = KeyValue.FromString(value)
+                if kv.mod_revision <= self._revision and split_key(kv.key) is not None:
+                    age = _rounded(self._revision - kv.mod_revision)
+                    yield _Key(kv.key, kv.mod_revision, age, len(value) + KEY_BYTES)
+            first = rows[-1][0] + b"\0"
+            await budget.pause_if_spent()
+            await self._between()
+
+    async def _delete(self, keys: list[_Key]) -> None:
+        """Each key has a transaction of its own, so that one with a new message stays and the others still go."""
+        request = TxnRequest()
+        for one in keys:
+            nested = request.success.add().request_txn
+            nested.compare.add(key=one.key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=one.revision)
+            nested.success.add().request_delete_range.key = one.key
+        await self._replica.propose_one(Op.TXN, request.SerializeToString(), MEMBER.user, MEMBER.revision, RECLAIM)
+
+
+def _rounded(age: int) -> int:
+    dropped = max(age.bit_length() - AGE_BITS, 0)
+    return age >> dropped << dropped
