@@ -32,7 +32,7 @@ def enable() -> None:
 def fast_logger(configuration: object) -> Any:
     """Return a `JsonLines`, or None if its lines would differ from the log's, as when the app has set up logging."""
     is_standard = configuration == _configuration() and not sys.stderr.isatty()
-    return JsonLines() if is_standard and logging.getLogger(LOGGER).isEnabledFor(logging.INFO) else None
+    return JsonLines() if is_standard else None
 
 
 def _configuration() -> object:
@@ -46,10 +46,13 @@ class JsonLines:
     """Writes info lines directly. Through structlog and `logging`, two lines cost as much as a tiny task does."""
 
     def __init__(self) -> None:
+        self._logger = logging.getLogger(LOGGER)
         self._second = 0
         self._prefix = ""  # of the lines in that second
 
     def info(self, message: str, **fields: object) -> None:
+        if not self._logger.isEnabledFor(logging.INFO):
+            return
         second, microseconds = divmod(time.time_ns() // 1000, 1_000_000)
         if second != self._second:
             self._second = second
