@@ -434,7 +434,8 @@ _SERVED: Final = [
         "auto-compaction-at-quota",
         "bool",
         "true",
-        "When the store reaches 80 % of its quota, compact it, and if necessary delete successful tasks early. "
+        "When the store reaches 80 % of its quota, compact it, and if necessary delete successful tasks early "
+        "and the topic keys with the oldest messages. Disarm NOSPACE when there is room again. "
         "Off by default in `kvstore-etcd`.",
         LIMITS,
     ),

@@ -2,7 +2,7 @@
 
     c alarm/ TYPE MEMBER -> ""
 
-The member that finds a problem raises the alarm, and it stays active until an operator disarms it by member and type.
+The member that finds a problem raises the alarm, and it stays active until it is disarmed by member and type.
 It is part of the state, so all members refuse the same requests: with NOSPACE those that need space, with CORRUPT all
 that change keys or leases. As in etcd, reads are still served, so that an operator can look at the data.
 """

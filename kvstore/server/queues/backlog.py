@@ -10,6 +10,7 @@ from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.common.task_ids import qualified
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, event_kv, is_delete
+from kvstore.mvcc.history.records import Records
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.history_pb2 import Change, Place
@@ -19,7 +20,7 @@ from kvstore.state.queues.assignment import DELIVERIES
 from kvstore.state.queues.gaps import message_revision, row_after
 from kvstore.state.queues.reads import DEAD, queue_of, read_end
 from kvstore.state.queues.rows import TaskRows
-from kvstore.state.queues.selection import is_wanted, pattern_of
+from kvstore.state.queues.selection import is_reclaimed, is_wanted, pattern_of
 
 _ROWS: Final = 128  # read at once
 _CHUNK: Final = 4096  # events that are matched against all subscriptions together
@@ -82,6 +83,7 @@ class _Event(NamedTuple):
     key: bytes
     row: bytes
     kind: "Change.Kind.ValueType"
+    is_reclaimed: bool
 
 
 async def search_all(store: MvccStore, searches: Sequence[Search], end_revision: int) -> None:
@@ -112,7 +114,10 @@ async def _chunk(store: MvccStore, begin: bytes, end: bytes, count: int, budget:
     """Return the next events in key order, and the row at which to continue."""
     events: list[_Event] = []
     while begin < end and len(events) < count and (rows := store.scan(begin, end).rows(min(count, _ROWS))):
-        events += [_Event(event_key(one), row, Change.DELETE if is_delete(one) else Change.PUT) for row, one in rows]
+        records = Records(store)
+        for row, one in rows:
+            kind = Change.DELETE if is_delete(one) else Change.PUT
+            events.append(_Event(event_key(one), row, kind, is_reclaimed(records, row, one)))
         begin = rows[-1][0] + b"\0"
         await budget.pause_if_spent()
     return sorted(events), begin
@@ -124,7 +129,9 @@ def _first_wanted(search: Search, events: list[_Event]) -> bytes:
     if first == end:
         return b""  # as for every idle subscription, whose pattern is never compiled
     found, pattern = b"", pattern_of(search.source)
-    for key, row, kind in events[first:end]:
+    for key, row, kind, reclaimed in events[first:end]:
+        if reclaimed and pattern is not None:
+            continue
         is_earlier = search.start <= row and (not found or row < found)
         if is_earlier and search.source.kind in (Change.ANY, kind) and is_wanted(pattern, key):
             found = row
