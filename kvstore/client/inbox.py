@@ -182,6 +182,8 @@ class Inbox:
             self._changed.set()
 
     async def _receive(self, stream: WorkStream, response: TaskWorkResponse) -> None:
+        if response.is_deleted:
+            self.interrupt(NotFound("the subscription has been deleted"))
         for attempt in response.attempts:
             if attempt.token not in self._assigned:  # assignments are resent after a reconnect
                 self._assigned[attempt.token] = attempt.task.id

@@ -346,6 +346,9 @@ class TaskWorkResponse(_message.Message):
     ATTEMPTS_FIELD_NUMBER: _builtins.int
     CANCELLED_FIELD_NUMBER: _builtins.int
     STARTED_FIELD_NUMBER: _builtins.int
+    IS_DELETED_FIELD_NUMBER: _builtins.int
+    is_deleted: _builtins.bool
+    """a consumer group that the worker reads was deleted; the stream stays open"""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -365,10 +368,11 @@ class TaskWorkResponse(_message.Message):
         attempts: _abc.Iterable[Global___TaskAttempt] | None = ...,
         cancelled: _abc.Iterable[_builtins.int] | None = ...,
         started: _abc.Iterable[_builtins.int] | None = ...,
+        is_deleted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "cancelled", b"cancelled", "header", b"header", "started", b"started"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "cancelled", b"cancelled", "header", b"header", "is_deleted", b"is_deleted", "started", b"started"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,6 +8,7 @@ is checked when it is read next, by the traces that pruning leaves (backlog.py).
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final, final
@@ -22,7 +23,16 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.slices import Budget
 from kvstore.pb.history_pb2 import Place
-from kvstore.pb.tasks_pb2 import CheckedSpan, Gap, Subscription, SubscriptionCheck, TaskCommand, TasksChecked, TasksFeed
+from kvstore.pb.tasks_pb2 import (
+    CheckedSpan,
+    Delivery,
+    Gap,
+    Subscription,
+    SubscriptionCheck,
+    TaskCommand,
+    TasksChecked,
+    TasksFeed,
+)
 from kvstore.server.members.features import FeatureGate
 from kvstore.server.queues.backlog import Search, may_hide_unread, oldest_dead_letter, queued, search_all
 from kvstore.server.replica import Replica
@@ -182,10 +192,10 @@ class SubscriptionRetention:
         if queue is not None and queue.row.dead:
             one.needed = await oldest_dead_letter(store, name, first, one.pending, budget)
 
-    async def _messages(self, name: str, budget: Budget) -> list[tuple[int, str]]:
-        """Return the revision and the task id of each message in the queue that is still to be delivered."""
+    async def _messages(self, name: str, budget: Budget) -> list[tuple[int, Delivery]]:
+        """Return the revision and the delivery of each message in the queue that is still to be delivered."""
         return [
-            (revision, delivery.item)
+            (revision, delivery)
             async for delivery in queued(self._replica.store, name, budget)
             if not delivery.task.is_cancelled and (revision := message_revision(delivery.item)) is not None
         ]
@@ -209,18 +219,35 @@ class SubscriptionRetention:
         name, check = one.source.name, _check(one, max(one.unread, first))
         check.gap.CopyFrom(Gap(first_revision=one.pending, last_revision=first - 1))
         messages = await self._messages(name, self._replica.store.budget())
-        # The newest go first: removing the first message of a key would deliver the next one, which is pruned too.
-        pruned = [id_ for revision, id_ in sorted(messages, reverse=True) if revision < first]
-        check.pruned.extend(pruned[:ITEMS_MAX])
+        pruned, *later = _steps([delivery for revision, delivery in messages if revision < first])
+        check.pruned.extend(pruned)
         await self._propose([check])
         _log_gap(one, first)
-        for at in range(ITEMS_MAX, len(pruned), ITEMS_MAX):
-            more = pruned[at : at + ITEMS_MAX]
+        for more in later:
             await self._propose([SubscriptionCheck(queue=check.queue, id=check.id, gaps=check.gaps + 1, pruned=more)])
 
     async def _propose(self, checks: list[SubscriptionCheck]) -> None:
         command = TaskCommand(checked=TasksChecked(checks=checks))
         await self._replica.propose_one(Op.TASK, command.SerializeToString())
+
+
+def _steps(pruned: list[Delivery]) -> list[list[str]]:
+    """Split the ids of pruned messages into one or more requests, each of which ends about ITEMS_MAX messages at most.
+
+    The newest message of a key goes first, since removing the oldest would deliver the next one, which is pruned too.
+    Those that wait behind another are only marked as cancelled, and end with the oldest, so their work counts there.
+    """
+    behind = Counter([one.order for one in pruned if one.is_behind])
+    steps: list[list[str]] = [[]]
+    work = 0
+    for one in sorted(pruned, key=lambda one: (not one.is_behind, -(message_revision(one.item) or 0))):
+        cost = 1 if one.is_behind else 1 + behind[one.order]
+        if work and work + cost > ITEMS_MAX:
+            steps.append([])
+            work = 0
+        steps[-1].append(one.item)
+        work += cost
+    return steps
 
 
 def _log_gap(one: _Progress, first: int) -> None:
