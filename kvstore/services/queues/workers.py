@@ -116,6 +116,7 @@ class WorkerStream:
         self._progress: dict[int, str] = {}  # by token: what is not in the log yet
         self._progress_at = 0.0
         self._starting: set[int] = set()  # tokens of attempts whose start is being proposed
+        self._groups: set[str] = set()  # the worker's queues that had a subscription at the last look
 
     # From the worker
 
@@ -209,6 +210,7 @@ class WorkerStream:
         if not (self._is_told or self._is_dropped):
             self._is_told = True
             self._workers.connected(self._worker, self)
+            self._report_deleted_groups()
             if self._held():
                 self.hand_out(self._held())
             else:  # the first message tells the worker that it is known
@@ -251,6 +253,7 @@ class WorkerStream:
         self._unsent.extend([delivery.number for delivery in deliveries])
         if len(self._unsent) > 2 * CAPACITY_MAX:  # most of them are over, since the worker does not read
             self._unsent = deque([token for token in self._unsent if token in self._server.tasks.ledger.held])
+        self._report_deleted_groups()  # a group may deliver and be deleted between two ticks
         self._send_unsent()
 
     def _send_unsent(self) -> None:
@@ -301,6 +304,13 @@ class WorkerStream:
     def cancel(self, tokens: list[int]) -> None:
         self._send(pb.TaskWorkResponse(cancelled=tokens))
 
+    def _report_deleted_groups(self) -> None:
+        """This is not an error of the stream, because older clients would take NOT_FOUND for an expired lease."""
+        holder, sources = self._workers.cleanup.holder(self._worker, self._number), self._server.tasks.ledger.sources
+        before, self._groups = self._groups, set() if holder is None else sources.keys() & holder.queues
+        if any(queue not in sources for queue in before):
+            self._send(pb.TaskWorkResponse(is_deleted=True))
+
     def _send(self, response: pb.TaskWorkResponse) -> None:
         if self.stream.queued_bytes > QUEUED_BYTES_MAX:
             self._close(TOO_MANY_REQUESTS)
@@ -316,6 +326,7 @@ class WorkerStream:
             self._close(None)  # its lease has ended, or it has connected to another member
         if self._is_dropped:
             return
+        self._report_deleted_groups()
         held = dict(self._held_by_token())
         self._beats = {token: at for token, at in self._beats.items() if token in held}
         for token, delivery in held.items():

@@ -1,0 +1,39 @@
+"""The consumers of a group that is deleted, or that misses many messages at once."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from kvstore.client import Client
+from kvstore.client.errors import NotFound
+from kvstore.pb.tasks_pb2 import Delivery
+from kvstore.server.queues import retention
+from tests.kvstore.services.member import RunningMember
+from tests.support.waiting import until
+
+
+async def test_a_consumer_waits_for_its_group_and_stops_when_it_is_deleted(tmp_path: Path) -> None:
+    async with RunningMember(tmp_path) as member, Client(member.url) as client, client.consume("mail") as consumer:
+        messages = aiter(consumer)
+        first = asyncio.ensure_future(anext(messages))
+        await until(lambda: member.server.tasks.ledger.workers, "the consumer")
+        await client.set_subscription("mail", topic="orders")
+        await client.publish("orders", "a cat")
+        await consumer.done(await first)
+        await client.tasks.delete_subscription("mail")
+        with pytest.raises(NotFound, match="deleted"):
+            await asyncio.wait_for(anext(messages), 10)
+
+
+def test_a_gap_ends_the_backlog_of_one_busy_key_at_a_time() -> None:
+    pruned = [
+        Delivery(item=f"mail/1/{10 + number}.{key}", order=b"%d" % key, is_behind=number > 0)
+        for number in range(600)
+        for key in range(8)
+    ]
+    steps = retention._steps(pruned)
+    assert sorted([id_ for step in steps for id_ in step]) == sorted([one.item for one in pruned])
+    assert max(map(len, steps)) == retention.ITEMS_MAX
+    assert steps[-8:] == [[f"mail/1/10.{key}"] for key in range(8)]
+    assert retention._steps([]) == [[]]
