@@ -7,6 +7,7 @@ from functools import partial
 from typing import Final
 
 from kvstore.client import txn
+from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import InvalidRequest, NotFound, PermissionDenied, PreconditionFailed
 from kvstore.client.history import HistoryClient
 from kvstore.client.types import Bytes, TxnResult, to_bytes
@@ -68,6 +69,8 @@ class TopicClient(HistoryClient):
 
         After an error with `outcome_unknown`, the message may have been published. With an `id`, it is safe to retry.
         """
+        if not isinstance(id, str | None):
+            raise InvalidOption(f"id must be a str, not {type(id).__name__}")
         put = txn.message(topic, value, key=key, headers=headers)
         if not id and expected is None:
             result = await self._calls.mutate(lambda e: e.kv.Put, put, timeout)

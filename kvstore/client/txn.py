@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias, TypedDict
 
+from kvstore.client.durations import InvalidOption
 from kvstore.client.types import Bytes, key_range, to_bytes
 from kvstore.common import topics
 from kvstore.pb import rpc_pb2
@@ -115,9 +116,11 @@ def message(
     topic: str, value: Bytes, *, key: Bytes = b"", headers: Mapping[str, str] | None = None
 ) -> rpc_pb2.PutRequest:
     """Build an operation that publishes a message. A transaction can publish one message per topic and key."""
-    return rpc_pb2.PutRequest(
-        key=topics.topic_key(topic, to_bytes(key)), value=topics.encode(to_bytes(value), headers or {})
-    )
+    headers = dict(headers) if headers else {}
+    for name, text in headers.items():
+        if not isinstance(text, str):  # consumers would take the headers for a part of the body
+            raise InvalidOption(f"the header {name!r} must be a str, not {type(text).__name__}")
+    return rpc_pb2.PutRequest(key=topics.topic_key(topic, to_bytes(key)), value=topics.encode(to_bytes(value), headers))
 
 
 def delete(

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -263,3 +264,13 @@ async def test_only_who_may_read_a_message_acknowledges_it() -> None:
             await root.tasks.complete_many([(message.task, message.token)])
             assert await root.tasks.find() == ([], "")
             await reader.aclose()
+
+
+async def test_headers_and_ids_that_are_not_text_are_refused(client: Client) -> None:
+    wrong: Any
+    for wrong in (0, 7, ["a"]):
+        with pytest.raises(ValueError, match="the header 'count' must be a str"):
+            await client.publish("orders", "a cat", headers={"count": wrong})
+        with pytest.raises(ValueError, match="id must be a str"):
+            await client.publish("orders", "a cat", id=wrong)
+    assert await client.topics() == []
