@@ -3,10 +3,11 @@
 import asyncio
 import os
 import sys
+import threading
 import traceback
 from collections.abc import Coroutine
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
 from kvstore.cli.process import end
 from kvstore.cli.reload import Sources, restart
@@ -46,9 +47,28 @@ def run(app: App, worker: Worker, sources: Sources | None) -> int:
     if sources is not None and not (is_signalled or code):
         restart()
     if worker.has_running_threads or worker.abandoned or not _run_until_done(loop, _clean_up()).result():
-        end(code)  # Python would wait for ever for a function that hangs
+        _end(code)  # Python would wait for ever for a function that hangs
     loop.close()
+    watchdog = threading.Timer(EXIT_SECONDS, _end_despite_threads, [code])
+    watchdog.daemon = True
+    watchdog.start()
     return code
+
+
+def _end_despite_threads(code: int) -> None:
+    """Exit if Python is still waiting for threads that the app has started."""
+    left = [one.name for one in threading.enumerate() if not one.daemon and one is not threading.main_thread()]
+    if left:
+        with suppress(OSError, ValueError):
+            print(f"kvstore: exiting although these threads still run: {', '.join(left)}", file=sys.stderr)
+        _end(code)
+
+
+def _end(code: int) -> NoReturn:
+    try:
+        end(code)
+    finally:
+        os._exit(code)  # `end` leaves the exit to Python if a task has closed the standard streams
 
 
 def _exit_code(working: "asyncio.Task[None]") -> int:

@@ -55,6 +55,14 @@ async def cancel_all():
     for task in asyncio.all_tasks():
         task.cancel()
 """
+LINGERING = """
+import threading
+from kvstore.cli import worker_process
+from kvstore.tasks import App
+worker_process.EXIT_SECONDS = 0.5
+app = App()
+app.task(name="linger")(lambda: threading.Thread(target=threading.Event().wait, daemon=False).start())
+"""
 RELOADED = "from kvstore.tasks import App\napp = App()\napp.task(name='version')(lambda: {})\n"
 
 
@@ -117,6 +125,15 @@ async def test_a_careless_app_keeps_its_threads_and_its_log(app: App, start: Sta
     await app.client.tasks.submit([Task(name="cancel_all")])
     await until(lambda: "cancelled the worker's own asyncio tasks" in (tmp_path / "log").read_text())
     assert all(line in (tmp_path / "log").read_text() for line in ("worker started", "task started"))
+
+
+async def test_a_thread_that_a_task_has_left_does_not_prevent_the_exit(app: App, start: Start, tmp_path: Path) -> None:
+    (tmp_path / "lingering.py").write_text(LINGERING)
+    worker = start("lingering:app", f"--endpoints={app.endpoints}")
+    (id_,) = (await app.client.tasks.submit([Task(name="linger")])).ids
+    await app.handle(id_).result(60)
+    worker.terminate()
+    assert await asyncio.to_thread(worker.wait, 60) == 0
 
 
 async def test_nothing_outlives_a_killed_worker(app: App, start: Start, tmp_path: Path) -> None:
