@@ -171,4 +171,7 @@ def current() -> Attempt:
     try:
         return running.get()
     except LookupError:
-        raise LookupError("current() works only in a running task; in a test, use InlineAttempt") from None
+        raise LookupError(
+            "current() works only in a running task; in a test, use InlineAttempt; "
+            "to a thread that a task starts, pass the attempt as an argument"
+        ) from None
