@@ -9,6 +9,7 @@ a factory are recreated. The inherited objects are kept alive, because closing t
 
 import asyncio
 import os
+import sys
 import threading
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager
@@ -34,10 +35,14 @@ READ_AHEAD_MAX: Final = 100
 class LoopThread:
     def __init__(self) -> None:
         self.loop = asyncio.new_event_loop()
-        threading.Thread(target=self.loop.run_forever, name="kvstore client", daemon=True).start()
+        self._thread = threading.Thread(target=self.loop.run_forever, name="kvstore client", daemon=True)
+        self._thread.start()
 
     def run(self, call: Coroutine[Any, Any, R]) -> R:
         """Run a coroutine on the loop and return its result. Cancels it if the calling thread is interrupted."""
+        if sys.is_finalizing():  # the loop's thread no longer runs
+            call.close()
+            raise RuntimeError("cannot use a kvstore client while Python is shutting down")
         ended = threading.Event()
 
         async def tracked() -> R:
@@ -53,6 +58,18 @@ class LoopThread:
             if future.cancel():  # this thread was interrupted; the call itself did not raise
                 ended.wait(INTERRUPTED_SECONDS)
             raise
+
+    def clean_up(self, call: Coroutine[Any, Any, object]) -> None:
+        """Run a coroutine that releases something, and wait for it if that is possible.
+
+        The garbage collector ends the `with` blocks of abandoned generators, in any thread and even at exit.
+        """
+        if sys.is_finalizing():
+            call.close()
+        elif threading.current_thread() is self._thread:
+            asyncio.run_coroutine_threadsafe(call, self.loop)
+        else:
+            self.run(call)
 
     def call(self, function: Callable[[], R]) -> R:
         """Call an ordinary function on the loop."""
@@ -125,7 +142,7 @@ class BlockingContext(Blocking[C_co]):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if not self._is_inherited:  # otherwise the parent exits the block
-            self._thread.run(self._target.__aexit__(kind, error, traceback))
+            self._thread.clean_up(self._target.__aexit__(kind, error, traceback))
 
 
 # Decorators that wrap an asynchronous method

@@ -113,7 +113,7 @@ class Calls:
             try:
                 return await self._attempt(pool, method, request, deadline, mutation=mutation)
             except NotConnected:  # it was never sent
-                if _now() >= dial_deadline:
+                if _now() >= dial_deadline or self._pool.is_closed:
                     raise
             except Unavailable:
                 if mutation or _now() >= deadline:

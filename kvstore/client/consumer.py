@@ -167,6 +167,7 @@ class Consumer:
                 self._inbox.forget(message.token)
                 return False
             except Unavailable:  # the outcome is unknown, and retrying is idempotent
+                self._inbox.check_client()
                 await asyncio.sleep(RETRY_SECONDS)
         if outcome.completed:
             self._inbox.forget(message.token)
@@ -190,6 +191,7 @@ class Consumer:
                 try:
                     await self._tasks.complete_many(acked)
                 except (Unavailable, Overloaded, ResponseDropped, DataLoss) as error:
+                    self._inbox.check_client()
                     log.warning("could not acknowledge messages; retrying", reason=error.message)
                     await asyncio.sleep(REFUSED_SECONDS)
                     continue

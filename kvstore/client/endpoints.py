@@ -5,7 +5,9 @@ never became READY, the request was never sent. After that, only a response reve
 """
 
 import asyncio
+import os
 import random
+import weakref
 from collections.abc import Awaitable, Callable, Sequence
 from functools import cached_property
 from typing import Any, Final, TypeVar, cast
@@ -162,6 +164,7 @@ class EndpointPool:
         self.endpoints = list(self._by_url.values())
         self._given = list(self._by_url)
         self._preferred = 0
+        self.is_closed = False  # the client was closed, so waiting for a connection is futile
 
     def learn(self, urls: Sequence[str]) -> None:
         """Add discovered endpoints to the configured ones, replacing those that were discovered earlier.
@@ -214,8 +217,22 @@ class EndpointPool:
         return max(0.0, min(e.retry_at for e in self.endpoints) - _now())
 
     async def close(self) -> None:
-        for endpoint in self._by_url.values():
-            await endpoint.close()
+        await _close(self._by_url)
+
+    def close_when_dropped(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Close the connections on their loop when this pool is garbage-collected, but not in a forked child."""
+        endpoints, pid = self._by_url, os.getpid()
+
+        def close() -> None:
+            if pid == os.getpid():
+                asyncio.run_coroutine_threadsafe(_close(endpoints), loop)
+
+        weakref.finalize(self, close).atexit = False
+
+
+async def _close(endpoints: dict[str, Endpoint]) -> None:
+    for endpoint in endpoints.values():
+        await endpoint.close()
 
 
 def to_client_error(error: grpc.aio.AioRpcError, endpoint: Endpoint, *, mutation: bool) -> ClientError:

@@ -37,6 +37,7 @@ class Inbox:
         self._ttl = ttl
         self._on_gap = on_gap
         self._session = Session(client, ttl, outlasts_outages=True)
+        self._is_opened = False
         self._stream: WorkStream | None = None
         self._reading: asyncio.Task[None] | None = None
         self._assigned: dict[int, str] = {}  # task ids of unsettled messages, by fencing token
@@ -55,9 +56,10 @@ class Inbox:
             self._session = Session(self._client, self._ttl, outlasts_outages=True)
             try:
                 await self._session.__aenter__()
+                self._is_opened = True
                 return
             except Unavailable:  # if a lease was granted, it will expire
-                if loop.time() >= end:
+                if loop.time() >= end or self._session._is_client_closed:
                     raise
             await asyncio.sleep(RETRY_SECONDS)
 
@@ -97,7 +99,10 @@ class Inbox:
     async def next(self) -> Message | PendingGap:
         """Wait for the next message, and start it. A gap comes in the same way, but no failure is blamed on it."""
         self._current = 0
+        if not self._is_opened:
+            raise RuntimeError("the consumer has not been entered; use it in a `with` block")
         while True:
+            self.check_client()
             self.check()
             if self._reading is None or self._reading.done():
                 self._reading = asyncio.create_task(self._read_all())
@@ -122,6 +127,10 @@ class Inbox:
         if error is not None:
             self._current = 0
             raise error
+
+    def check_client(self) -> None:
+        """Raise `SessionExpired` if the client was closed."""
+        self._session._check_client()
 
     def interrupt(self, error: Exception) -> None:
         self._error = error
@@ -172,7 +181,11 @@ class Inbox:
                 await self._session.__aexit__(None, None, None)
                 await self.open(inf)
         except Exception as error:  # raised in the consumer's loop
-            self.interrupt(error)
+            if not self._session._is_client_closed:
+                self.interrupt(error)
+        finally:
+            if self._session._is_client_closed:
+                self._changed.set()
 
     async def _read(self) -> None:
         capacity = 0 if self._is_stalled else self._prefetch

@@ -70,6 +70,7 @@ class KvClient:
 
     async def close(self) -> None:
         """Close all watches and connections, and stop renewing leases. `async with` calls this on exit."""
+        self._pool.is_closed = True
         await self._watches.close()
         await self._leases.close()
         await self._pool.close()

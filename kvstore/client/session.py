@@ -18,6 +18,7 @@ from kvstore.pb.rpc_pb2 import LeaseGrantRequest
 
 SESSION_TTL: Final = 60  # seconds, as in etcd
 RETRY_SECONDS: Final = 0.1
+CLIENT_CLOSED: Final = "the client was closed"
 
 T = TypeVar("T")
 
@@ -69,6 +70,14 @@ class Session:
         """Whether the lease may have expired."""
         return self._kept is None or self._kept.is_lost
 
+    @property
+    def _is_client_closed(self) -> bool:
+        return self.client._pool.is_closed
+
+    def _check_client(self) -> None:
+        if self._is_client_closed:
+            raise SessionExpired(CLIENT_CLOSED)
+
     async def lost(self) -> None:
         """Wait until `is_lost` is True. Work that relies on the session should then stop."""
         if self._kept is not None:
@@ -79,6 +88,8 @@ class Session:
         task, lost = asyncio.ensure_future(work), asyncio.ensure_future(self.lost())
         try:
             await asyncio.wait([task, lost], return_when=asyncio.FIRST_COMPLETED)
+            if not task.done() or task.cancelled():
+                self._check_client()
             if not task.done():
                 raise SessionExpired("the session expired while waiting")
             return task.result()

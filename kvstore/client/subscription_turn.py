@@ -14,7 +14,7 @@ from typing import Final, final
 from kvstore.client import txn
 from kvstore.client.errors import ClientError, NoSpace, Overloaded, PreconditionFailed, SessionExpired, Unavailable
 from kvstore.client.lock_queue import Claim, wait_deleted
-from kvstore.client.session import Session
+from kvstore.client.session import CLIENT_CLOSED, Session
 from kvstore.client.tasks import TaskCalls
 from kvstore.common.offsets import Offset, decode_offset, encode_offset, offset_key
 from kvstore.pb.rpc_pb2 import Compare
@@ -51,15 +51,20 @@ class Turn:
 
     async def watch(self) -> None:
         """Return when the turn is over. Run this in the background."""
+        error: ClientError | None = None
         try:
             while revision := await self._check():
                 await self.session.run(
                     self.session.retry(partial(wait_deleted, self._client, self._claim.key, revision))
                 )
         except SessionExpired:
-            self.end(SessionExpired("the subscriber's lease has expired"))
-        except ClientError as error:
-            self.end(error)
+            error = SessionExpired("the subscriber's lease has expired")
+        except ClientError as failure:
+            error = failure
+        finally:
+            if self.session._is_client_closed:  # which may have cancelled a call of this task
+                self.end(SessionExpired(CLIENT_CLOSED))
+        self.end(error)
 
     def end(self, error: Exception | None = None) -> None:
         self.is_over, self.error = True, self.error or error

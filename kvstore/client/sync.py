@@ -16,7 +16,16 @@ from functools import cached_property, partial
 from typing import Any, Generic, Protocol, Self, TypeVar
 
 from kvstore.client.auth import AuthCalls
-from kvstore.client.blocking import Blocking, BlockingContext, blocking, finding, iterate, iterating, making
+from kvstore.client.blocking import (
+    Blocking,
+    BlockingContext,
+    blocking,
+    finding,
+    iterate,
+    iterating,
+    loop_thread,
+    making,
+)
 from kvstore.client.client import Client
 from kvstore.client.consumer import Consumer
 from kvstore.client.election import Election
@@ -338,7 +347,7 @@ class SyncClient(Blocking[Client]):
             password=password,
             make_channel=make_channel,
         )
-        super().__init__(make(), make)
+        super().__init__(_closed_when_dropped(make()), lambda: _closed_when_dropped(make()))
 
     def __enter__(self) -> Self:
         return self
@@ -346,7 +355,10 @@ class SyncClient(Blocking[Client]):
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    close = blocking(Client.close)
+    def close(self) -> None:
+        """Close all watches and connections, and stop renewing leases. `with` calls this on exit."""
+        thread, client = self._reach()
+        thread.clean_up(client.close())
 
     @cached_property
     def auth(self) -> SyncAuthCalls:
@@ -426,6 +438,12 @@ class SyncClient(Blocking[Client]):
     def election(self, name: Bytes, ttl: int = SESSION_TTL, *, session: SyncSession | None = None) -> SyncElection:
         """Return a leader election. The arguments are those of `Client.election`."""
         return SyncElection(self._reach()[1].election(name, ttl, session=_shared(session)))
+
+
+def _closed_when_dropped(client: Client) -> Client:
+    """Close the client's connections once nothing uses them. The background loop would keep them open for ever."""
+    client._pool.close_when_dropped(loop_thread().loop)
+    return client
 
 
 def _shared(session: SyncSession | None) -> Session | None:

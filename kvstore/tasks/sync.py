@@ -60,7 +60,7 @@ class SyncApp(Blocking[App]):
 
     def __exit__(self, *_: object) -> None:
         thread, app = self._reach()
-        thread.run(app.__aexit__(None, None, None))
+        thread.clean_up(app.__aexit__(None, None, None))
 
     def submit(self, function: TaskFunction[P, R] = BY_KEYWORD, /, *args: P.args, **kwargs: P.kwargs) -> SyncHandle[R]:
         """Submit a task that calls the function with these arguments. The task is durable when this returns."""
