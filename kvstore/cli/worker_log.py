@@ -1,5 +1,6 @@
 """The log of `kvstore worker`, which has the format of a member's log."""
 
+import io
 import json
 import logging
 import sys
@@ -17,6 +18,8 @@ LOGGER: Final = "kvstore.tasks.worker"
 def set_up(level: str, package: str) -> object:
     """Set up logging in a worker or a child. `package` is the app's. Returns a value for `fast_logger`."""
     logs.set_up(level, "auto")
+    if isinstance(sys.stdout, io.TextIOWrapper):  # or what a task prints would be late, and lost if it is killed
+        sys.stdout.reconfigure(line_buffering=True)
     if level == "debug":  # the root logger stays at info, because libraries log secrets at this level
         logging.getLogger(package).setLevel(logging.DEBUG)
     return _configuration()

@@ -43,6 +43,8 @@ def subscription_request(
     for option, value, end_of_range in (("retries", retries, 2**32), ("from_revision", from_revision, 2**63)):
         if value is not None and not (isinstance(value, int) and 0 <= value < end_of_range):
             raise InvalidOption(f"{option} must be a whole number from 0 to {end_of_range - 1}, not {value!r}")
+    if not isinstance(name, str | bytes):
+        raise InvalidOption(f"the name of a subscription must be text, not {name!r}")
     if not isinstance(topic, str | bytes):
         raise InvalidOption(f"topic must be one name or one pattern with * and ?, not {topic!r}")
     if topic and key:

@@ -135,6 +135,8 @@ class App:
         def register(function: Callable[..., Any]) -> TaskFunction[..., Any]:
             if not callable(function):
                 raise InvalidOption(f"expected a function, not {function!r:.200}; give a task's name as name=")
+            if not name and not hasattr(function, "__qualname__"):
+                raise InvalidOption(f"{function!r:.200} has no name; give the task one with name=")
             if options.get("id"):
                 raise InvalidOption("id would make every call the same task; give it to using() instead")
             made: TaskFunction[..., Any] = TaskFunction(

@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, final
 
 from kvstore.pb.tasks_pb2 import TaskCompleteRequest
@@ -48,9 +49,12 @@ class Child:
     async def load(self, function: TaskFunction[..., Any]) -> Failure | None:
         """Prepare the child for `run`. This also proves that it is alive."""
         inner = function.function
+        module, qualified_name = inner.__module__, getattr(inner, "__qualname__", function.name)
+        if isinstance(inner, partial) and module == "functools":  # only its app has it, so look beside its function
+            module, qualified_name = getattr(inner.func, "__module__", None) or module, f"app with {function.name!r}"
         try:
             async with asyncio.timeout(LOAD_SECONDS):
-                await self._send(Load(function.name, inner.__module__, getattr(inner, "__qualname__", function.name)))
+                await self._send(Load(function.name, module, qualified_name))
                 failure: Failure | None = await self._receive()
                 return failure
         except TimeoutError:

@@ -63,6 +63,17 @@ worker_process.EXIT_SECONDS = 0.5
 app = App()
 app.task(name="linger")(lambda: threading.Thread(target=threading.Event().wait, daemon=False).start())
 """
+PRINTING = """
+import functools, os
+from kvstore.tasks import App
+app = App()
+
+def say_and_die(text):
+    print(text)
+    os._exit(1)
+
+app.task(name="say", isolated=True)(functools.partial(say_and_die, "last words"))
+"""
 RELOADED = "from kvstore.tasks import App\napp = App()\napp.task(name='version')(lambda: {})\n"
 
 
@@ -125,6 +136,17 @@ async def test_a_careless_app_keeps_its_threads_and_its_log(app: App, start: Sta
     await app.client.tasks.submit([Task(name="cancel_all")])
     await until(lambda: "cancelled the worker's own asyncio tasks" in (tmp_path / "log").read_text())
     assert all(line in (tmp_path / "log").read_text() for line in ("worker started", "task started"))
+
+
+async def test_what_an_isolated_partial_prints_outlives_its_process(
+    app: App, start: Start, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "printing.py").write_text(PRINTING)
+    start("printing:app", f"--endpoints={app.endpoints}", PYTHONUNBUFFERED="")
+    (id_,) = (await app.client.tasks.submit([Task(name="say", retries=0)])).ids
+    with pytest.raises(TaskFailed):
+        await app.handle(id_).result(60)
+    assert "last words" in capfd.readouterr().out
 
 
 async def test_a_thread_that_a_task_has_left_does_not_prevent_the_exit(app: App, start: Start, tmp_path: Path) -> None:

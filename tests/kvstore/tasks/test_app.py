@@ -1,6 +1,7 @@
 """An app as programs use it: options, argument names, waiting, event loops, reads, and tests without a cluster."""
 
 import asyncio
+import functools
 import sys
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
@@ -135,6 +136,8 @@ async def test_a_call_that_cannot_work_is_refused_without_a_request() -> None:
         app.task(name="double")(lambda: None)
     with pytest.raises(InvalidOption, match="generator"):
         App().task(lambda: (yield))
+    with pytest.raises(InvalidOption, match="has no name"):
+        App().task(functools.partial(abs, 1))
 
 
 async def test_a_task_may_have_any_parameter_names(worker: Worker) -> None:
