@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import math
 import signal
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -42,7 +43,8 @@ class Runner:
         self._log = log
         self._slots = asyncio.Semaphore(concurrency)
         self._suspect = asyncio.Lock()  # one at a time, so that the cluster can tell which one kills the worker
-        self._idle_threads: list[ThreadPoolExecutor] = []  # each has one thread, so that a hung one can be left behind
+        # The slots bound the running functions. The pool has no bound, so that abandoned threads hold up no task.
+        self._threads = ThreadPoolExecutor(sys.maxsize, "task")
         self._on_loop: dict[Attempt, Job] = {}
         self.in_threads: set[Attempt] = set()
         self.abandoned: set[Attempt] = set()
@@ -61,8 +63,7 @@ class Runner:
             return await self._prepare_and_run(job, function, session, stream)
 
     async def close(self) -> None:
-        while self._idle_threads:
-            self._idle_threads.pop().shutdown(wait=False)
+        self._threads.shutdown(wait=False)
         await self._children.close()
 
     async def _prepare_and_run(
@@ -132,10 +133,10 @@ class Runner:
     async def _run_in_thread(self, call: Call) -> Outcome:
         loop, attempt = asyncio.get_running_loop(), call.attempt
         outcome: asyncio.Future[Outcome] = loop.create_future()
-        thread = self._idle_threads.pop() if self._idle_threads else ThreadPoolExecutor(1, "task")
 
         def run(context: Context) -> None:
-            found = context.run(call.run)
+            # An attempt is over before its start if the system had no thread for it, and it must not run later.
+            found = NOT_STARTED if attempt.is_cancelled else context.run(call.run)
             self.in_threads.discard(attempt)
             with suppress(RuntimeError):  # the loop is closed
                 loop.call_soon_threadsafe(finish, found)
@@ -147,16 +148,13 @@ class Runner:
 
         self.in_threads.add(attempt)
         try:
-            thread.submit(run, copy_context())
-            found = await outcome
+            self._threads.submit(run, copy_context())
+            return await outcome
         except BaseException:
             attempt.is_cancelled = True
-            thread.shutdown(wait=False)
             if attempt in self.in_threads:
                 self.abandoned.add(attempt)
             raise
-        self._idle_threads.append(thread)
-        return found
 
     @contextmanager
     def interrupting(self) -> Iterator[None]:
