@@ -120,7 +120,16 @@ def message(
     for name, text in headers.items():
         if not isinstance(text, str):  # consumers would take the headers for a part of the body
             raise InvalidOption(f"the header {name!r} must be a str, not {type(text).__name__}")
-    return rpc_pb2.PutRequest(key=topics.topic_key(topic, to_bytes(key)), value=topics.encode(to_bytes(value), headers))
+    body = topics.encode(_message_part("value", value), headers)
+    return rpc_pb2.PutRequest(key=topics.topic_key(topic, _message_part("key", key)), value=body)
+
+
+def _message_part(what: str, data: object) -> bytes:
+    if isinstance(data, str | bytes):
+        return to_bytes(data)
+    if isinstance(data, bytearray | memoryview):
+        return bytes(data)
+    raise InvalidOption(f"a message's {what} must be str or bytes, not {type(data).__name__}")
 
 
 def delete(

@@ -274,3 +274,12 @@ async def test_headers_and_ids_that_are_not_text_are_refused(client: Client) -> 
         with pytest.raises(ValueError, match="id must be a str"):
             await client.publish("orders", "a cat", id=wrong)
     assert await client.topics() == []
+
+
+@pytest.mark.parametrize("wrong", [{"a": 1}, 5, None])
+def test_a_message_of_the_wrong_type_is_refused_by_name(wrong: object) -> None:
+    with pytest.raises(InvalidRequest, match="value must be str or bytes"):
+        txn.message("orders", wrong)
+    with pytest.raises(InvalidRequest, match="key must be str or bytes"):
+        txn.message("orders", "x", key=wrong)
+    assert txn.message("orders", bytearray(b"x")) == txn.message("orders", "x")
