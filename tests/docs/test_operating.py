@@ -124,11 +124,12 @@ def lose_the_majority(site: Machines) -> None:
     site.run("m1 m2", "rm -r /etc/kvstore /var/lib/kvstore")
     site.paste("m1 m2", "deploy#2-configure")
     site.run(ALL, "echo KVSTORE_QUOTA_BACKEND_BYTES=500000 >>/etc/kvstore/kvstore.env")  # for `repair`
+    site.run(ALL, "echo KVSTORE_AUTO_COMPACTION_AT_QUOTA=false >>/etc/kvstore/kvstore.env")  # or it repairs itself
     restore(site, "m3", "restored-2", "2000000002")
 
 
 def repair(site: Machines) -> None:
-    fill = "head -c 100000 /dev/zero | kvctl put junk/$RANDOM || true"  # old revisions would be compacted in time
+    fill = "head -c 100000 /dev/zero | kvctl put junk/$RANDOM || true"
     site.run("m1", f"until kvctl alarm list | grep NOSPACE; do {fill}; done; kvctl del --prefix junk/")
     site.paste("m1", "troubleshooting#nospace-the-quota-is-reached", r"(?s)compacted.*NOSPACE.*NOSPACE")
     site.run("m1", "kvctl put a b", "OK")
