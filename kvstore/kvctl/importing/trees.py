@@ -7,11 +7,12 @@ import tomllib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import date, time
-from typing import Any, Final
-
-import yaml
+from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.kvctl.importing.records import Unreadable
+
+if TYPE_CHECKING:
+    import yaml  # it is slow to load, and every start of kvctl imports this module
 
 EXPANSION_MAX: Final = 16 << 20  # how much aliases may add to a YAML file, in bytes
 _NODE_BYTES: Final = 64  # what a node counts for that limit, besides its text
@@ -97,6 +98,8 @@ def _from_toml(value: Any) -> Node:
 
 def parse_yaml(text: str) -> list[Node]:
     """Return the documents. They are composed but not constructed, so `no` and `010` stay text."""
+    import yaml
+
     try:
         documents = list(yaml.compose_all(text, yaml.SafeLoader))
     except yaml.MarkedYAMLError as error:
@@ -116,7 +119,9 @@ class _Yaml:
         self._budget = budget
         self._open: set[int] = set()
 
-    def node(self, source: yaml.Node) -> Node:
+    def node(self, source: "yaml.Node") -> Node:
+        import yaml
+
         line, kind = source.start_mark.line + 1, source.tag.removeprefix(_YAML_TAG)
         self._budget -= _NODE_BYTES + len(source.value)
         if self._budget < 0:
@@ -134,7 +139,9 @@ class _Yaml:
         self._open.remove(id(source))
         return Node(line, value)
 
-    def _mapping(self, source: yaml.MappingNode) -> Mapping:
+    def _mapping(self, source: "yaml.MappingNode") -> Mapping:
+        import yaml
+
         pairs: list[tuple[str, Node]] = []
         merged: dict[str, Node] = {}
         for key, value in source.value:
