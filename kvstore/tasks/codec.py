@@ -52,7 +52,7 @@ def is_plain(hint: Any) -> bool:
 
 
 def encode(value: Any, hint: Any) -> Any:
-    """Return JSON data for a value. One that is not of the type `hint` is returned as it is, for `json` to judge."""
+    """Return JSON data for a value. One that is not of the type `hint` is returned as it is, for `json` to check."""
     hint, kind = _unwrap(hint)
     if value is None or is_plain(hint):
         return value

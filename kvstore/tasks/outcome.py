@@ -5,11 +5,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
+from kvstore.client.failures import ERROR_LENGTH_MAX
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.errors import NonRetryable, Retry
 
-ERROR_LENGTH_MAX: Final = 4000  # characters that the cluster stores
 MESSAGE_LENGTH_MAX: Final = 2000  # of each exception's message within them
 LOGGED_LENGTH_MAX: Final = 100_000
 

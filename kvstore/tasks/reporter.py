@@ -6,11 +6,12 @@ from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar, final
 
 from kvstore.client.errors import ClientError, DataLoss, Overloaded, PreconditionFailed, ResponseDropped, SessionExpired
+from kvstore.client.failures import ERROR_LENGTH_MAX
 from kvstore.client.session import Session
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.tasks.app import App
 from kvstore.tasks.job import Job
-from kvstore.tasks.outcome import ERROR_LENGTH_MAX, Failure, Outcome, Success
+from kvstore.tasks.outcome import Failure, Outcome, Success
 from kvstore.tasks.task_log import TaskLog
 
 T = TypeVar("T")
