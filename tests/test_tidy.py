@@ -25,7 +25,7 @@ GENERATED = re.compile(r"/pb/\w+_pb2(_grpc)?\.pyi?$")
 # The packages and loose modules of kvstore, from the bottom up. Each imports only those before it.
 LAYERS = [
     *("version", "__init__", "errors", "pb", "common", "rpc"),
-    *("discovery", "client", "tasks"),  # what programs use knows a server only over the network
+    *("discovery", "client", "tasks", "contrib"),  # what programs use knows a server only over the network
     *("gossip", "auth", "settings", "mvcc", "state", "backup", "debug"),
     *("server", "services", "gateway", "member"),
     *("embedded", "cli", "kvctl", "testing", "__main__"),

@@ -17,7 +17,8 @@ FORMAT_SUBSCRIPTIONS: Final = 5  # rows of subscriptions
 FORMAT_PREFIX_RETENTION: Final = 6  # retention by prefix, so the history of some keys begins later than that of others
 FORMAT_FEATURE_LEVEL: Final = 7  # a replicated feature level
 FORMAT_DELIVERY: Final = 8  # the feature level LEVEL_DELIVERY
-FORMATS: Final = tuple(range(FORMAT_INITIAL, FORMAT_DELIVERY + 1))  # the formats that this version can open
+FORMAT_WRITES: Final = 9  # the feature level LEVEL_WRITES
+FORMATS: Final = tuple(range(FORMAT_INITIAL, FORMAT_WRITES + 1))  # the formats that this version can open
 
 # Feature levels (kvstore/state/features.py). From LEVEL_GUARDED on, the work of an entry is limited, queues are
 # isolated from each other, and the cluster's time can be corrected.
@@ -25,8 +26,10 @@ LEVEL_GUARDED: Final = 1
 # From LEVEL_DELIVERY on, an attempt counts only if its task is at fault, ordered subscriptions are registered, and
 # history can be erased.
 LEVEL_DELIVERY: Final = 2
-LEVEL_NEWEST: Final = LEVEL_DELIVERY
-LEVEL_FORMATS: Final = (FORMAT_INITIAL, FORMAT_FEATURE_LEVEL, FORMAT_DELIVERY)  # the format that each level needs
+# From LEVEL_WRITES on, there are idempotency keys, TTLs on keys, increments, and quotas for prefixes and users.
+LEVEL_WRITES: Final = 3
+LEVEL_NEWEST: Final = LEVEL_WRITES
+LEVEL_FORMATS: Final = (FORMAT_INITIAL, FORMAT_FEATURE_LEVEL, FORMAT_DELIVERY, FORMAT_WRITES)  # what each level needs
 
 REVISION_MAX: Final = 2**63 - 1
 _SUB_MAX: Final = 2**32 - 1

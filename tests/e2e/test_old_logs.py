@@ -146,7 +146,7 @@ def test_tasks_go_on_while_members_of_the_last_release_are_upgraded(make_cluster
             assert len(client.tasks.find("a", "done")[0]) == 10
             assert [one.id.rpartition("/")[2] for one in client.tasks.find("b")[0]] == ["new"]
             client.auth.disable()
-        assert check_all_alike(cluster) == schema.FORMAT_DELIVERY
+        assert check_all_alike(cluster) == schema.FORMAT_WRITES
 
 
 def test_a_cluster_of_the_previous_format_is_upgraded_with_its_tasks_and_subscriptions(make_cluster) -> None:
@@ -170,4 +170,4 @@ def test_a_cluster_of_the_previous_format_is_upgraded_with_its_tasks_and_subscri
         read_next(b"3")
         read_next(b"4")
         assert client.tasks.get("old").state == "waiting"
-        assert check_all_alike(cluster) == schema.FORMAT_DELIVERY
+        assert check_all_alike(cluster) == schema.FORMAT_WRITES
