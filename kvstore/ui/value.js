@@ -82,9 +82,9 @@ export function view({ isPast, close, changed }) {
     const done = (key) => {
       editor = null;
       changed();
+      display({ kv: null, isLoaded: false }); // an edit of the old value would conflict with the user's own save
       if (key === state.key) attempt(load);
       else location.hash = keyAddress(key);
-      update();
     };
     return editor.view(done, () => ((editor = null), update()));
   }

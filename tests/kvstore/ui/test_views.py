@@ -263,6 +263,22 @@ def test_what_has_changed(browser: Browser, client: SyncClient, run: Run) -> Non
     assert "-news/a" in "".join(run(command(browser)).split())
 
 
+def test_the_old_value_cannot_be_edited_after_a_save(browser: Browser, client: SyncClient) -> None:
+    client.put("twice", "old")
+    go(browser, "#/keys?key=twice")
+    browser.click("button", "Edit")
+    browser.fill("[name=value]", "new")
+    browser.run("""{
+        const send = fetch, released = new Promise(release => window.release = release);
+        window.fetch = async (url, options) => (url.endsWith("kv/range") && await released, send(url, options));
+    }""")
+    browser.click("button", "Save")
+    browser.wait("document.querySelector('.editor') === null")
+    assert "Edit" not in browser.text(".panel")
+    browser.run("release()")
+    browser.wait_text("new", ".value")
+
+
 def test_a_key_gets_a_lease(browser: Browser, client: SyncClient) -> None:
     browser.click("header a", "Leases")
     browser.fill("[name=ttl]", "600")
