@@ -3,6 +3,7 @@
 Never change a text: clients such as Patroni and npm's etcd3 compare it. Errors are equal if code and text are.
 """
 
+import re
 from enum import IntEnum
 from typing import Final, final
 
@@ -177,6 +178,26 @@ def not_applied(reason: str) -> KvError:
 def applied_without_response(revision: int, cause: KvError, detail: str = "") -> KvError:
     reason = cause.message.removeprefix(NOT_APPLIED).removeprefix("kvstore: ").partition(": ")[0]
     return KvError(Code.RESOURCE_EXHAUSTED, f"{APPLIED}{revision}{detail}, but its response was dropped: {reason}")
+
+
+# How the messages about a quota begin. A rate limit passes with time, but a quota that is exceeded does not.
+RATE_LIMITED: Final = "kvstore: rate limit exceeded: "
+QUOTA_EXCEEDED: Final = "kvstore: quota exceeded: "
+_RETRY_AFTER: Final = re.compile(r": retry after (\d{1,9}) ms\Z")
+
+
+def rate_limited(reason: str, milliseconds: int) -> KvError:
+    return KvError(Code.RESOURCE_EXHAUSTED, f"{RATE_LIMITED}{reason}: retry after {milliseconds} ms")
+
+
+def retry_after(message: str) -> float | None:
+    """Return the seconds to wait if `message` is that of a rate limit, or else None."""
+    found = _RETRY_AFTER.search(message) if message.startswith(RATE_LIMITED) else None
+    return None if found is None else int(found[1]) / 1000
+
+
+def quota_exceeded(reason: str) -> KvError:
+    return KvError(Code.RESOURCE_EXHAUSTED, QUOTA_EXCEEDED + reason)
 
 
 def unimplemented(method: str) -> KvError:
