@@ -160,6 +160,7 @@ METHODS: Final[dict[str, Rule]] = {
     "/kvstore.v1.Peers/Invite": root,
     "/kvstore.v1.Peers/Check": root,
     "/kvstore.v1.Peers/Repair": root,
+    "/kvstore.v1.Peers/Features": anybody,
     "/kvstore.v1.Peers/Time": any_user,
     "/kvstore.v1.Peers/CorrectTime": root,
     "/kvstore.v1.Peers/Backup": root,

@@ -76,6 +76,7 @@ _PATHS: Final = {
         "List": "/v3/cluster/peers",
         "SetVoters": "/v3/cluster/voters",
         "Invite": "/v3/cluster/member/invite",
+        "Features": "/v3/cluster/features",
         "Time": "/v3/cluster/time",
         "CorrectTime": "/v3/cluster/time/correct",
     },

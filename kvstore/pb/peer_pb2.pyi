@@ -41,6 +41,53 @@ class BackupRequest(_message.Message):
 Global___BackupRequest: _TypeAlias = BackupRequest  # noqa: Y015
 
 @_typing.final
+class FeaturesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FeaturesRequest: _TypeAlias = FeaturesRequest  # noqa: Y015
+
+@_typing.final
+class FeaturesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    LEVEL_FIELD_NUMBER: _builtins.int
+    LOG_TIME_MS_FIELD_NUMBER: _builtins.int
+    RETENTION_MS_FIELD_NUMBER: _builtins.int
+    level: _builtins.int
+    """the cluster's feature level"""
+    log_time_ms: _builtins.int
+    """for timed idempotency keys"""
+    retention_ms: _builtins.int
+    """how long an idempotency key is remembered at least; 0: some member may ignore keys"""
+    @_builtins.property
+    def header(self) -> _rpc_pb2.ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: _rpc_pb2.ResponseHeader | None = ...,
+        level: _builtins.int = ...,
+        log_time_ms: _builtins.int = ...,
+        retention_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "level", b"level", "log_time_ms", b"log_time_ms", "retention_ms", b"retention_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FeaturesResponse: _TypeAlias = FeaturesResponse  # noqa: Y015
+
+@_typing.final
 class ClockRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -745,6 +745,11 @@ class PeersStub:
                 request_serializer=kvstore_dot_v1_dot_peer__pb2.CorrectTimeRequest.SerializeToString,
                 response_deserializer=kvstore_dot_v1_dot_peer__pb2.CorrectTimeResponse.FromString,
                 _registered_method=True)
+        self.Features = channel.unary_unary(
+                '/kvstore.v1.Peers/Features',
+                request_serializer=kvstore_dot_v1_dot_peer__pb2.FeaturesRequest.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_peer__pb2.FeaturesResponse.FromString,
+                _registered_method=True)
         self.Backup = channel.unary_stream(
                 '/kvstore.v1.Peers/Backup',
                 request_serializer=kvstore_dot_v1_dot_peer__pb2.BackupRequest.SerializeToString,
@@ -805,6 +810,13 @@ class PeersServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Features(self, request, context):
+        """What a client must know before it sends a write that it may have to repeat. It needs no token and changes nothing.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Backup(self, request, context):
         """A complete, unencrypted backup of this member. The blobs together are the file (kvstore/backup/archive.py), and
         remaining_bytes counts the store's bytes before compression.
@@ -850,6 +862,11 @@ def add_PeersServicer_to_server(servicer, server):
                     servicer.CorrectTime,
                     request_deserializer=kvstore_dot_v1_dot_peer__pb2.CorrectTimeRequest.FromString,
                     response_serializer=kvstore_dot_v1_dot_peer__pb2.CorrectTimeResponse.SerializeToString,
+            ),
+            'Features': grpc.unary_unary_rpc_method_handler(
+                    servicer.Features,
+                    request_deserializer=kvstore_dot_v1_dot_peer__pb2.FeaturesRequest.FromString,
+                    response_serializer=kvstore_dot_v1_dot_peer__pb2.FeaturesResponse.SerializeToString,
             ),
             'Backup': grpc.unary_stream_rpc_method_handler(
                     servicer.Backup,
@@ -1047,6 +1064,33 @@ class Peers:
             '/kvstore.v1.Peers/CorrectTime',
             kvstore_dot_v1_dot_peer__pb2.CorrectTimeRequest.SerializeToString,
             kvstore_dot_v1_dot_peer__pb2.CorrectTimeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Features(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.Peers/Features',
+            kvstore_dot_v1_dot_peer__pb2.FeaturesRequest.SerializeToString,
+            kvstore_dot_v1_dot_peer__pb2.FeaturesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -267,6 +267,8 @@ class PeersStub:
     """The cluster's time and the skew of each member's clock. The asked member measures the others."""
     CorrectTime: _grpc.UnaryUnaryMultiCallable[_peer_pb2.CorrectTimeRequest, _peer_pb2.CorrectTimeResponse]
     """Sets a cluster time that has run ahead back to the time that a majority of the voters agrees on."""
+    Features: _grpc.UnaryUnaryMultiCallable[_peer_pb2.FeaturesRequest, _peer_pb2.FeaturesResponse]
+    """What a client must know before it sends a write that it may have to repeat. It needs no token and changes nothing."""
     Backup: _grpc.UnaryStreamMultiCallable[_peer_pb2.BackupRequest, _rpc_pb2.SnapshotResponse]
     """A complete, unencrypted backup of this member. The blobs together are the file (kvstore/backup/archive.py), and
     remaining_bytes counts the store's bytes before compression.
@@ -291,6 +293,8 @@ class PeersAsyncStub(PeersStub):
     """The cluster's time and the skew of each member's clock. The asked member measures the others."""
     CorrectTime: _aio.UnaryUnaryMultiCallable[_peer_pb2.CorrectTimeRequest, _peer_pb2.CorrectTimeResponse]  # type: ignore[assignment]
     """Sets a cluster time that has run ahead back to the time that a majority of the voters agrees on."""
+    Features: _aio.UnaryUnaryMultiCallable[_peer_pb2.FeaturesRequest, _peer_pb2.FeaturesResponse]  # type: ignore[assignment]
+    """What a client must know before it sends a write that it may have to repeat. It needs no token and changes nothing."""
     Backup: _aio.UnaryStreamMultiCallable[_peer_pb2.BackupRequest, _rpc_pb2.SnapshotResponse]  # type: ignore[assignment]
     """A complete, unencrypted backup of this member. The blobs together are the file (kvstore/backup/archive.py), and
     remaining_bytes counts the store's bytes before compression.
@@ -354,6 +358,14 @@ class PeersServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.CorrectTimeResponse, _abc.Awaitable[_peer_pb2.CorrectTimeResponse]]:
         """Sets a cluster time that has run ahead back to the time that a majority of the voters agrees on."""
+
+    @_abc_1.abstractmethod
+    def Features(
+        self,
+        request: _peer_pb2.FeaturesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_peer_pb2.FeaturesResponse, _abc.Awaitable[_peer_pb2.FeaturesResponse]]:
+        """What a client must know before it sends a write that it may have to repeat. It needs no token and changes nothing."""
 
     @_abc_1.abstractmethod
     def Backup(

@@ -112,6 +112,7 @@ LEARNER_METHODS = frozenset(
         "/etcdserverpb.Maintenance/Status",
         "/etcdserverpb.Maintenance/Snapshot",
         "/kvstore.v1.Peers/Backup",
+        "/kvstore.v1.Peers/Features",
         "/kvstore.v1.Peers/List",
     )
 )

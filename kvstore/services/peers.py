@@ -4,7 +4,9 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Any
 
+from kvstore.common.idempotency import RETENTION_MS
 from kvstore.errors import MEMBER_NOT_FOUND
+from kvstore.mvcc import schema
 from kvstore.pb.peer_pb2 import (
     BackupRequest,
     CheckedMember,
@@ -12,6 +14,8 @@ from kvstore.pb.peer_pb2 import (
     CheckResponse,
     CorrectTimeRequest,
     CorrectTimeResponse,
+    FeaturesRequest,
+    FeaturesResponse,
     InviteRequest,
     InviteResponse,
     ListPeersRequest,
@@ -64,6 +68,17 @@ class PeersService(PeersServicer):
             ahead=time - clocks.agreed_time(),
             is_agreed=clocks.is_agreed,
             clocks=[MemberClock(member=one.message(), skew=skews.get(one.id)) for one in self._server.peers.table()],
+        )
+
+    async def Features(self, request: FeaturesRequest, context: Any) -> FeaturesResponse:
+        server = self._server
+        await server.features.catch_up()
+        level = server.store.feature_level
+        return FeaturesResponse(
+            header=server.header_message(0),
+            level=level,
+            log_time_ms=server.log_time() // 1_000_000,
+            retention_ms=RETENTION_MS if level >= schema.LEVEL_WRITES else 0,
         )
 
     async def CorrectTime(self, request: CorrectTimeRequest, context: Any) -> CorrectTimeResponse:

@@ -128,7 +128,7 @@ class FeatureGate:
 
     async def _check_members(self, feature: Feature) -> None:
         """Raises KvError unless all members support the feature."""
-        await self._catch_up()
+        await self.catch_up()
         if self.has_level:
             return
         for member, view in (await query_started(self._replica, self._calls, self._peers)).items():
@@ -140,7 +140,7 @@ class FeatureGate:
         if not feature.skips_unreachable:
             self._confirmed.add(feature)
 
-    async def _catch_up(self) -> None:
+    async def catch_up(self) -> None:
         """A member that has just started may not have applied the entry with the level yet. Raises KvError."""
         try:
             async with asyncio.timeout(self._replica.config.request_timeout):
@@ -155,7 +155,7 @@ class FeatureGate:
         if self._replica.store.feature_level >= level:
             return
         feature = Feature(name, supports_level)
-        await self._catch_up()
+        await self.catch_up()
         queried = {member.id for member in self._peers.table() if member.name}  # others may start during the query
         await self._check_members(feature)
         self._confirmed.discard(feature)  # if the proposal fails, a member may be rolled back before the next one

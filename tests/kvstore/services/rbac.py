@@ -415,6 +415,7 @@ def admin_cases() -> list[Case]:
     return [
         case("Cluster", CLUSTER, "MemberList", pb.MemberListRequest(), ANY),
         case("Cluster", CLUSTER, "MemberList", pb.MemberListRequest(linearizable=True), ANY, name="linearizable"),
+        Case("/kvstore.v1.Peers/Features", "", OPEN, _unary(PEERS, "Features", peer_pb2.FeaturesRequest())),
         Case("/kvstore.v1.Peers/Time", "", ANY, _unary(PEERS, "Time", peer_pb2.TimeRequest())),
         Case("/kvstore.v1.Peers/List", "", ANY, _unary(PEERS, "List", peer_pb2.ListPeersRequest())),
         Case("/kvstore.v1.History/Budget", "", ANY, _unary(HISTORY, "Budget", history_pb2.HistoryBudgetRequest())),
