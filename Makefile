@@ -185,6 +185,10 @@ etcd-tests: $(DEV_READY) ## etcd's own end-to-end tests on our members, an hour 
 kubernetes: $(DEV_READY) ## an API server of Kubernetes on our members and on etcd's, 15 minutes (Go); docs/internals/compatibility-suites.md
 	$(BIN)/python -m tests.compat.suites.kubernetes $(ARGS)
 
+.PHONY: backend-tests
+backend-tests: $(DEV_READY) ## other frameworks' own tests on our backends and on theirs (micromamba; ARGS="--suite django")
+	$(BIN)/python -m tests.compat.backends $(ARGS)
+
 sbom: $(DEV_READY) ## write sbom.json (CycloneDX) of what an install contains
 	$(BIN)/cyclonedx-py requirements requirements.lock --pyproject pyproject.toml --output-reproducible --of JSON -o sbom.json
 
