@@ -31,6 +31,7 @@ PACKAGES = {
         "v3electionpb/v3election.proto",
         "kvstore/v1/history.proto",
         "kvstore/v1/tasks.proto",
+        "kvstore/v1/quota.proto",
         "kvstore/v1/command.proto",
         "kvstore/v1/peer.proto",
     ],

@@ -12,7 +12,7 @@ CLIENT_MODULES = {
     "kvstore": "discovery errors version",
     "kvstore.common": "descriptors idempotency offsets reserved starts task_ids topics urls",
     "kvstore.pb": "auth_pb2 command_pb2 history_pb2 history_pb2_grpc kv_pb2 peer_pb2 peer_pb2_grpc rpc_pb2 "
-    "rpc_pb2_grpc tasks_pb2 tasks_pb2_grpc",
+    "quota_pb2 quota_pb2_grpc rpc_pb2_grpc tasks_pb2 tasks_pb2_grpc",
     "kvstore.rpc": "address certificate_address certificate_policy options tls",
 }
 

@@ -46,6 +46,7 @@ LEASE: Final = b"g"  # + id
 LEASED: Final = b"k"  # + id + key: the key may be bound to the lease; its KeyValue decides (leases.py)
 
 TASK: Final = b"q"  # + a row of kvstore/state/queues/
+QUOTA: Final = b"u"  # + a row of quotas.py
 HISTORY: Final = CLUSTER + b"history"  # a HistoryState: what is pruned, and the retention policy
 FEATURE_LEVEL: Final = CLUSTER + b"features"
 ERASURE: Final = CLUSTER + b"erasure/"  # + its number, from 1: an Erasure (history/erasing.py)

@@ -56,6 +56,7 @@ class Op(IntEnum):
     ACK = 50
     FEATURE_LEVEL = 51
     TIME = 52
+    QUOTA = 56
 
 
 _OP_TAGS: Final = {op: varint(op << 3 | 2) for op in Op}
