@@ -200,6 +200,11 @@ def quota_exceeded(reason: str) -> KvError:
     return KvError(Code.RESOURCE_EXHAUSTED, QUOTA_EXCEEDED + reason)
 
 
+# How the refusals of an increment begin.
+OUT_OF_BOUNDS: Final = "kvstore: increment out of bounds: "
+NOT_A_NUMBER: Final = "kvstore: not a number: "
+
+
 def unimplemented(method: str) -> KvError:
     """For an RPC that is not served."""
     return KvError(Code.UNIMPLEMENTED, f"{method} is not served by this version")

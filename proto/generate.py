@@ -30,6 +30,7 @@ PACKAGES = {
         "v3lockpb/v3lock.proto",
         "v3electionpb/v3election.proto",
         "kvstore/v1/history.proto",
+        "kvstore/v1/keys.proto",
         "kvstore/v1/tasks.proto",
         "kvstore/v1/quota.proto",
         "kvstore/v1/command.proto",

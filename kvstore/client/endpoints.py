@@ -18,7 +18,7 @@ import grpc.aio
 from kvstore.client.credentials import Credentials, TokenChannel, error_of
 from kvstore.client.errors import ClientError, NotConnected, Unavailable, from_status
 from kvstore.errors import AUTH_OLD_REVISION, Code, KvError
-from kvstore.pb import history_pb2_grpc, peer_pb2_grpc, rpc_pb2_grpc, tasks_pb2_grpc
+from kvstore.pb import history_pb2_grpc, keys_pb2_grpc, peer_pb2_grpc, rpc_pb2_grpc, tasks_pb2_grpc
 
 T = TypeVar("T")
 
@@ -52,6 +52,10 @@ class Endpoint:
     @cached_property
     def kv(self) -> "rpc_pb2_grpc.KVAsyncStub":
         return rpc_pb2_grpc.KVStub(self.channel)
+
+    @cached_property
+    def keys(self) -> "keys_pb2_grpc.KeysAsyncStub":
+        return keys_pb2_grpc.KeysStub(self.channel)
 
     @cached_property
     def watch(self) -> "rpc_pb2_grpc.WatchAsyncStub":

@@ -5,7 +5,9 @@
       |    +- RequestTooLarge, KeyNotFound
       +- RevisionError
       |    +- Compacted, FutureRevision, MessagesPruned
-      +- NotFound, PreconditionFailed, PermissionDenied, Unauthenticated, Unimplemented
+      +- PreconditionFailed
+      |    +- OutOfBounds, NotANumber
+      +- NotFound, PermissionDenied, Unauthenticated, Unimplemented
       +- Overloaded
       |    +- NoSpace
       +- Unavailable
@@ -103,6 +105,14 @@ class PreconditionFailed(ClientError):
     """The cluster's current state does not allow the request. Nothing was changed."""
 
     code = Code.FAILED_PRECONDITION
+
+
+class OutOfBounds(PreconditionFailed):
+    """The result of an increment would be below `minimum`, above `maximum`, or too large for 64 bits."""
+
+
+class NotANumber(PreconditionFailed):
+    """The value of the key to increment is not a decimal integer of 64 bits."""
 
 
 class PermissionDenied(ClientError):
@@ -226,6 +236,8 @@ def from_status(code: Code, message: str, *, mutation: bool) -> ClientError:
     """Return the error for a gRPC status. `mutation` is True if the request was a write."""
     if code == Code.RESOURCE_EXHAUSTED and message.startswith(table.APPLIED):
         return ResponseDropped(message, outcome_unknown=True)
+    if code == Code.FAILED_PRECONDITION and message.startswith((table.OUT_OF_BOUNDS, table.NOT_A_NUMBER)):
+        return (OutOfBounds if message.startswith(table.OUT_OF_BOUNDS) else NotANumber)(message)
     if KvError(code, message) == table.RESPONSE_DROPPED:
         return ResponseDropped(message, outcome_unknown=mutation)
     cls = _BY_ERROR.get(KvError(code, message)) or _BY_CODE.get(code, ClientError)

@@ -24,6 +24,8 @@ KINDS: Final = {  # by the first byte of a row
     schema.CLUSTER: "cluster",
     schema.LEASE: "leases",
     schema.LEASED: "keys of leases",
+    schema.TTL: "TTLs of keys",
+    schema.DEADLINE: "deadlines of keys",
     schema.META: "meta",
 }
 _CHUNK: Final = 4096

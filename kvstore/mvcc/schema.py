@@ -45,6 +45,9 @@ CLUSTER: Final = b"c"
 LEASE: Final = b"g"  # + id
 LEASED: Final = b"k"  # + id + key: the key may be bound to the lease; its KeyValue decides (leases.py)
 
+DEADLINE: Final = b"t"  # + log time + key: the order in which keys expire (ttls.py)
+TTL: Final = b"x"  # + key: its deadline, and the mod revision that the deadline is for
+
 TASK: Final = b"q"  # + a row of kvstore/state/queues/
 QUOTA: Final = b"u"  # + a row of quotas.py
 HISTORY: Final = CLUSTER + b"history"  # a HistoryState: what is pruned, and the retention policy

@@ -15,59 +15,60 @@ _sym_db = _symbol_database.Default()
 
 from kvstore.pb import rpc_pb2 as etcdserverpb_dot_rpc__pb2
 from kvstore.pb import history_pb2 as kvstore_dot_v1_dot_history__pb2
+from kvstore.pb import keys_pb2 as kvstore_dot_v1_dot_keys__pb2
 from kvstore.pb import quota_pb2 as kvstore_dot_v1_dot_quota__pb2
 from kvstore.pb import tasks_pb2 as kvstore_dot_v1_dot_tasks__pb2
 
 
-DESCRIPTOR = _POOL.AddSerializedFile(b'\n\x18kvstore/v1/command.proto\x12\nkvstore.v1\x1a\x16\x65tcdserverpb/rpc.proto\x1a\x18kvstore/v1/history.proto\x1a\x16kvstore/v1/quota.proto\x1a\x16kvstore/v1/tasks.proto\"S\n\x0cRequestBatch\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x0c\n\x04time\x18\x02 \x01(\x10\x12%\n\x08requests\x18\x03 \x03(\x0b\x32\x13.kvstore.v1.Request\">\n\x0c\x45ncodedBatch\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x0c\n\x04time\x18\x02 \x01(\x10\x12\x10\n\x08requests\x18\x03 \x03(\x0c\"\xa5\x0e\n\x07Request\x12\x0e\n\x06member\x18\x01 \x01(\x06\x12\x0c\n\x04\x62oot\x18\x02 \x01(\x04\x12\x10\n\x08sequence\x18\x03 \x01(\x04\x12\x0c\n\x04user\x18\x04 \x01(\t\x12\x15\n\rauth_revision\x18\x05 \x01(\x04\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\'\n\x03put\x18\x10 \x01(\x0b\x32\x18.etcdserverpb.PutRequestH\x00\x12\x38\n\x0c\x64\x65lete_range\x18\x11 \x01(\x0b\x32 .etcdserverpb.DeleteRangeRequestH\x00\x12\'\n\x03txn\x18\x12 \x01(\x0b\x32\x18.etcdserverpb.TxnRequestH\x00\x12\x35\n\ncompaction\x18\x13 \x01(\x0b\x32\x1f.etcdserverpb.CompactionRequestH\x00\x12\x33\n\x0emember_publish\x18\x14 \x01(\x0b\x32\x19.kvstore.v1.MemberPublishH\x00\x12\x36\n\x0blease_grant\x18\x15 \x01(\x0b\x32\x1f.etcdserverpb.LeaseGrantRequestH\x00\x12/\n\x0clease_revoke\x18\x16 \x01(\x0b\x32\x17.kvstore.v1.LeaseRevokeH\x00\x12\x38\n\x10lease_checkpoint\x18\x17 \x01(\x0b\x32\x1c.kvstore.v1.LeaseCheckpointsH\x00\x12:\n\rmember_update\x18\x18 \x01(\x0b\x32!.etcdserverpb.MemberUpdateRequestH\x00\x12+\n\x05\x61larm\x18\x19 \x01(\x0b\x32\x1a.etcdserverpb.AlarmRequestH\x00\x12\x33\n\tdowngrade\x18\x1a \x01(\x0b\x32\x1e.etcdserverpb.DowngradeRequestH\x00\x12\x35\n\x0f\x63luster_version\x18\x1b \x01(\x0b\x32\x1a.kvstore.v1.ClusterVersionH\x00\x12\x36\n\x0b\x61uth_enable\x18  \x01(\x0b\x32\x1f.etcdserverpb.AuthEnableRequestH\x00\x12\x38\n\x0c\x61uth_disable\x18! \x01(\x0b\x32 .etcdserverpb.AuthDisableRequestH\x00\x12\x39\n\rauth_user_add\x18\" \x01(\x0b\x32 .etcdserverpb.AuthUserAddRequestH\x00\x12?\n\x10\x61uth_user_delete\x18# \x01(\x0b\x32#.etcdserverpb.AuthUserDeleteRequestH\x00\x12P\n\x19\x61uth_user_change_password\x18$ \x01(\x0b\x32+.etcdserverpb.AuthUserChangePasswordRequestH\x00\x12\x46\n\x14\x61uth_user_grant_role\x18% \x01(\x0b\x32&.etcdserverpb.AuthUserGrantRoleRequestH\x00\x12H\n\x15\x61uth_user_revoke_role\x18& \x01(\x0b\x32\'.etcdserverpb.AuthUserRevokeRoleRequestH\x00\x12\x39\n\rauth_role_add\x18\' \x01(\x0b\x32 .etcdserverpb.AuthRoleAddRequestH\x00\x12?\n\x10\x61uth_role_delete\x18( \x01(\x0b\x32#.etcdserverpb.AuthRoleDeleteRequestH\x00\x12R\n\x1a\x61uth_role_grant_permission\x18) \x01(\x0b\x32,.etcdserverpb.AuthRoleGrantPermissionRequestH\x00\x12T\n\x1b\x61uth_role_revoke_permission\x18* \x01(\x0b\x32-.etcdserverpb.AuthRoleRevokePermissionRequestH\x00\x12\x30\n\x0c\x61uthenticate\x18+ \x01(\x0b\x32\x18.kvstore.v1.AuthenticateH\x00\x12\'\n\x04task\x18\x30 \x01(\x0b\x32\x17.kvstore.v1.TaskCommandH\x00\x12-\n\x07history\x18\x31 \x01(\x0b\x32\x1a.kvstore.v1.HistoryCommandH\x00\x12\x32\n\x03\x61\x63k\x18\x32 \x01(\x0b\x32#.kvstore.v1.TaskCompleteManyRequestH\x00\x12\x31\n\rfeature_level\x18\x33 \x01(\x0b\x32\x18.kvstore.v1.FeatureLevelH\x00\x12\'\n\x04time\x18\x34 \x01(\x0b\x32\x17.kvstore.v1.TimeCommandH\x00\x12)\n\x05quota\x18\x38 \x01(\x0b\x32\x18.kvstore.v1.QuotaCommandH\x00\x42\x04\n\x02op\"\xa3\x01\n\x0cMemberChange\x12\'\n\x02op\x18\x01 \x01(\x0e\x32\x1b.kvstore.v1.MemberChange.Op\x12$\n\x06member\x18\x02 \x01(\x0b\x32\x14.etcdserverpb.Member\x12\x10\n\x08replaces\x18\x03 \x01(\x06\"2\n\x02Op\x12\x07\n\x03\x41\x44\x44\x10\x00\x12\n\n\x06REMOVE\x10\x01\x12\x0b\n\x07PROMOTE\x10\x02\x12\n\n\x06UPDATE\x10\x03\"\xdc\x01\n\rMemberPublish\x12\x0e\n\x06member\x18\x01 \x01(\x06\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x13\n\x0b\x63lient_urls\x18\x03 \x03(\t\x12\x10\n\x08instance\x18\x04 \x01(\x06\x12*\n\ninvitation\x18\x05 \x01(\x0b\x32\x16.kvstore.v1.Invitation\x12\x1a\n\rvoters_wanted\x18\x06 \x01(\rH\x00\x88\x01\x01\x12,\n\x08timeline\x18\x07 \x01(\x0b\x32\x1a.kvstore.v1.TimelineChangeB\x10\n\x0e_voters_wanted\"0\n\x0eTimelineChange\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08replaces\x18\x02 \x01(\t\"7\n\nInvitation\x12\x0c\n\x04hash\x18\x01 \x01(\x0c\x12\r\n\x05until\x18\x02 \x01(\x03\x12\x0c\n\x04made\x18\x03 \x01(\x03\"(\n\x0bLeaseRevoke\x12\x0b\n\x03ids\x18\x01 \x03(\x03\x12\x0c\n\x04term\x18\x02 \x01(\x04\"!\n\x0e\x43lusterVersion\x12\x0f\n\x07version\x18\x01 \x01(\t\"\x1d\n\x0c\x46\x65\x61tureLevel\x12\r\n\x05level\x18\x01 \x01(\r\"\\\n\x0bTimeCommand\x12\x14\n\ncorrect_to\x18\x01 \x01(\x10H\x00\x12\x31\n\rmove_schedule\x18\x02 \x01(\x0b\x32\x18.kvstore.v1.ScheduleTimeH\x00\x42\x04\n\x02op\"<\n\x0cScheduleTime\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05timer\x18\x02 \x01(\x04\x12\x0f\n\x07next_ms\x18\x03 \x01(\x03\"B\n\x0fTimeCorrections\x12/\n\x0b\x63orrections\x18\x01 \x03(\x0b\x32\x1a.kvstore.v1.TimeCorrection\"@\n\x0eTimeCorrection\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x0c\n\x04time\x18\x02 \x01(\x10\x12\x0e\n\x06offset\x18\x03 \x01(\x10\"T\n\x10LeaseCheckpoints\x12\x32\n\x0b\x63heckpoints\x18\x01 \x03(\x0b\x32\x1d.etcdserverpb.LeaseCheckpoint\x12\x0c\n\x04term\x18\x02 \x01(\x04\"+\n\x0c\x41uthenticate\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\r\n\x05token\x18\x02 \x01(\x0c\"]\n\x0b\x45ntryRecord\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0c\n\x04time\x18\x03 \x01(\x10\x12#\n\x07origins\x18\x04 \x03(\x0b\x32\x12.kvstore.v1.Origin\"Y\n\x06Origin\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x0b\n\x03sub\x18\x02 \x01(\r\x12\x0e\n\x06member\x18\x03 \x01(\x06\x12\x0c\n\x04user\x18\x04 \x01(\t\x12\x12\n\nrequest_id\x18\x05 \x01(\t\"\xc8\x01\n\x0eHistoryCommand\x12+\n\x06\x62udget\x18\x01 \x01(\x0b\x32\x19.kvstore.v1.HistoryBudgetH\x00\x12\x10\n\x06\x66orget\x18\x02 \x01(\x03H\x00\x12\x33\n\rforget_by_key\x18\x03 \x01(\x0b\x32\x1a.kvstore.v1.HistoryHorizonH\x00\x12$\n\x05\x65rase\x18\x04 \x01(\x0b\x32\x13.kvstore.v1.ErasureH\x00\x12\x16\n\x0cunread_bytes\x18\n \x01(\x04H\x00\x42\x04\n\x02op\"\xaa\x01\n\x0cHistoryState\x12\x16\n\x0e\x66irst_revision\x18\x01 \x01(\x03\x12)\n\x06\x62udget\x18\x02 \x01(\x0b\x32\x19.kvstore.v1.HistoryBudget\x12+\n\x07horizon\x18\x03 \x01(\x0b\x32\x1a.kvstore.v1.HistoryHorizon\x12\x19\n\x0cunread_bytes\x18\n \x01(\x04H\x00\x88\x01\x01\x42\x0f\n\r_unread_bytes\"1\n\x0eHistoryHorizon\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12\x11\n\trevisions\x18\x02 \x03(\x03\x62\x06proto3')
+DESCRIPTOR = _POOL.AddSerializedFile(b'\n\x18kvstore/v1/command.proto\x12\nkvstore.v1\x1a\x16\x65tcdserverpb/rpc.proto\x1a\x18kvstore/v1/history.proto\x1a\x15kvstore/v1/keys.proto\x1a\x16kvstore/v1/quota.proto\x1a\x16kvstore/v1/tasks.proto\"S\n\x0cRequestBatch\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x0c\n\x04time\x18\x02 \x01(\x10\x12%\n\x08requests\x18\x03 \x03(\x0b\x32\x13.kvstore.v1.Request\">\n\x0c\x45ncodedBatch\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x0c\n\x04time\x18\x02 \x01(\x10\x12\x10\n\x08requests\x18\x03 \x03(\x0c\"\xf8\x0e\n\x07Request\x12\x0e\n\x06member\x18\x01 \x01(\x06\x12\x0c\n\x04\x62oot\x18\x02 \x01(\x04\x12\x10\n\x08sequence\x18\x03 \x01(\x04\x12\x0c\n\x04user\x18\x04 \x01(\t\x12\x15\n\rauth_revision\x18\x05 \x01(\x04\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\'\n\x03put\x18\x10 \x01(\x0b\x32\x18.etcdserverpb.PutRequestH\x00\x12\x38\n\x0c\x64\x65lete_range\x18\x11 \x01(\x0b\x32 .etcdserverpb.DeleteRangeRequestH\x00\x12\'\n\x03txn\x18\x12 \x01(\x0b\x32\x18.etcdserverpb.TxnRequestH\x00\x12\x35\n\ncompaction\x18\x13 \x01(\x0b\x32\x1f.etcdserverpb.CompactionRequestH\x00\x12\x33\n\x0emember_publish\x18\x14 \x01(\x0b\x32\x19.kvstore.v1.MemberPublishH\x00\x12\x36\n\x0blease_grant\x18\x15 \x01(\x0b\x32\x1f.etcdserverpb.LeaseGrantRequestH\x00\x12/\n\x0clease_revoke\x18\x16 \x01(\x0b\x32\x17.kvstore.v1.LeaseRevokeH\x00\x12\x38\n\x10lease_checkpoint\x18\x17 \x01(\x0b\x32\x1c.kvstore.v1.LeaseCheckpointsH\x00\x12:\n\rmember_update\x18\x18 \x01(\x0b\x32!.etcdserverpb.MemberUpdateRequestH\x00\x12+\n\x05\x61larm\x18\x19 \x01(\x0b\x32\x1a.etcdserverpb.AlarmRequestH\x00\x12\x33\n\tdowngrade\x18\x1a \x01(\x0b\x32\x1e.etcdserverpb.DowngradeRequestH\x00\x12\x35\n\x0f\x63luster_version\x18\x1b \x01(\x0b\x32\x1a.kvstore.v1.ClusterVersionH\x00\x12\x36\n\x0b\x61uth_enable\x18  \x01(\x0b\x32\x1f.etcdserverpb.AuthEnableRequestH\x00\x12\x38\n\x0c\x61uth_disable\x18! \x01(\x0b\x32 .etcdserverpb.AuthDisableRequestH\x00\x12\x39\n\rauth_user_add\x18\" \x01(\x0b\x32 .etcdserverpb.AuthUserAddRequestH\x00\x12?\n\x10\x61uth_user_delete\x18# \x01(\x0b\x32#.etcdserverpb.AuthUserDeleteRequestH\x00\x12P\n\x19\x61uth_user_change_password\x18$ \x01(\x0b\x32+.etcdserverpb.AuthUserChangePasswordRequestH\x00\x12\x46\n\x14\x61uth_user_grant_role\x18% \x01(\x0b\x32&.etcdserverpb.AuthUserGrantRoleRequestH\x00\x12H\n\x15\x61uth_user_revoke_role\x18& \x01(\x0b\x32\'.etcdserverpb.AuthUserRevokeRoleRequestH\x00\x12\x39\n\rauth_role_add\x18\' \x01(\x0b\x32 .etcdserverpb.AuthRoleAddRequestH\x00\x12?\n\x10\x61uth_role_delete\x18( \x01(\x0b\x32#.etcdserverpb.AuthRoleDeleteRequestH\x00\x12R\n\x1a\x61uth_role_grant_permission\x18) \x01(\x0b\x32,.etcdserverpb.AuthRoleGrantPermissionRequestH\x00\x12T\n\x1b\x61uth_role_revoke_permission\x18* \x01(\x0b\x32-.etcdserverpb.AuthRoleRevokePermissionRequestH\x00\x12\x30\n\x0c\x61uthenticate\x18+ \x01(\x0b\x32\x18.kvstore.v1.AuthenticateH\x00\x12\'\n\x04task\x18\x30 \x01(\x0b\x32\x17.kvstore.v1.TaskCommandH\x00\x12-\n\x07history\x18\x31 \x01(\x0b\x32\x1a.kvstore.v1.HistoryCommandH\x00\x12\x32\n\x03\x61\x63k\x18\x32 \x01(\x0b\x32#.kvstore.v1.TaskCompleteManyRequestH\x00\x12\x31\n\rfeature_level\x18\x33 \x01(\x0b\x32\x18.kvstore.v1.FeatureLevelH\x00\x12\'\n\x04time\x18\x34 \x01(\x0b\x32\x17.kvstore.v1.TimeCommandH\x00\x12\"\n\x04keys\x18\x35 \x01(\x0b\x32\x12.kvstore.v1.KeysOpH\x00\x12-\n\x0bkeys_expiry\x18\x36 \x01(\x0b\x32\x16.kvstore.v1.KeysExpiryH\x00\x12)\n\x05quota\x18\x38 \x01(\x0b\x32\x18.kvstore.v1.QuotaCommandH\x00\x42\x04\n\x02op\"\xa3\x01\n\x0cMemberChange\x12\'\n\x02op\x18\x01 \x01(\x0e\x32\x1b.kvstore.v1.MemberChange.Op\x12$\n\x06member\x18\x02 \x01(\x0b\x32\x14.etcdserverpb.Member\x12\x10\n\x08replaces\x18\x03 \x01(\x06\"2\n\x02Op\x12\x07\n\x03\x41\x44\x44\x10\x00\x12\n\n\x06REMOVE\x10\x01\x12\x0b\n\x07PROMOTE\x10\x02\x12\n\n\x06UPDATE\x10\x03\"\xdc\x01\n\rMemberPublish\x12\x0e\n\x06member\x18\x01 \x01(\x06\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x13\n\x0b\x63lient_urls\x18\x03 \x03(\t\x12\x10\n\x08instance\x18\x04 \x01(\x06\x12*\n\ninvitation\x18\x05 \x01(\x0b\x32\x16.kvstore.v1.Invitation\x12\x1a\n\rvoters_wanted\x18\x06 \x01(\rH\x00\x88\x01\x01\x12,\n\x08timeline\x18\x07 \x01(\x0b\x32\x1a.kvstore.v1.TimelineChangeB\x10\n\x0e_voters_wanted\"0\n\x0eTimelineChange\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08replaces\x18\x02 \x01(\t\"7\n\nInvitation\x12\x0c\n\x04hash\x18\x01 \x01(\x0c\x12\r\n\x05until\x18\x02 \x01(\x03\x12\x0c\n\x04made\x18\x03 \x01(\x03\"(\n\x0bLeaseRevoke\x12\x0b\n\x03ids\x18\x01 \x03(\x03\x12\x0c\n\x04term\x18\x02 \x01(\x04\"!\n\x0e\x43lusterVersion\x12\x0f\n\x07version\x18\x01 \x01(\t\"\x1d\n\x0c\x46\x65\x61tureLevel\x12\r\n\x05level\x18\x01 \x01(\r\"\\\n\x0bTimeCommand\x12\x14\n\ncorrect_to\x18\x01 \x01(\x10H\x00\x12\x31\n\rmove_schedule\x18\x02 \x01(\x0b\x32\x18.kvstore.v1.ScheduleTimeH\x00\x42\x04\n\x02op\"<\n\x0cScheduleTime\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05timer\x18\x02 \x01(\x04\x12\x0f\n\x07next_ms\x18\x03 \x01(\x03\"B\n\x0fTimeCorrections\x12/\n\x0b\x63orrections\x18\x01 \x03(\x0b\x32\x1a.kvstore.v1.TimeCorrection\"@\n\x0eTimeCorrection\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x0c\n\x04time\x18\x02 \x01(\x10\x12\x0e\n\x06offset\x18\x03 \x01(\x10\"T\n\x10LeaseCheckpoints\x12\x32\n\x0b\x63heckpoints\x18\x01 \x03(\x0b\x32\x1d.etcdserverpb.LeaseCheckpoint\x12\x0c\n\x04term\x18\x02 \x01(\x04\"+\n\x0c\x41uthenticate\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\r\n\x05token\x18\x02 \x01(\x0c\"]\n\x0b\x45ntryRecord\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0c\n\x04time\x18\x03 \x01(\x10\x12#\n\x07origins\x18\x04 \x03(\x0b\x32\x12.kvstore.v1.Origin\"Y\n\x06Origin\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x0b\n\x03sub\x18\x02 \x01(\r\x12\x0e\n\x06member\x18\x03 \x01(\x06\x12\x0c\n\x04user\x18\x04 \x01(\t\x12\x12\n\nrequest_id\x18\x05 \x01(\t\"\xc8\x01\n\x0eHistoryCommand\x12+\n\x06\x62udget\x18\x01 \x01(\x0b\x32\x19.kvstore.v1.HistoryBudgetH\x00\x12\x10\n\x06\x66orget\x18\x02 \x01(\x03H\x00\x12\x33\n\rforget_by_key\x18\x03 \x01(\x0b\x32\x1a.kvstore.v1.HistoryHorizonH\x00\x12$\n\x05\x65rase\x18\x04 \x01(\x0b\x32\x13.kvstore.v1.ErasureH\x00\x12\x16\n\x0cunread_bytes\x18\n \x01(\x04H\x00\x42\x04\n\x02op\"\xaa\x01\n\x0cHistoryState\x12\x16\n\x0e\x66irst_revision\x18\x01 \x01(\x03\x12)\n\x06\x62udget\x18\x02 \x01(\x0b\x32\x19.kvstore.v1.HistoryBudget\x12+\n\x07horizon\x18\x03 \x01(\x0b\x32\x1a.kvstore.v1.HistoryHorizon\x12\x19\n\x0cunread_bytes\x18\n \x01(\x04H\x00\x88\x01\x01\x42\x0f\n\r_unread_bytes\"1\n\x0eHistoryHorizon\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12\x11\n\trevisions\x18\x02 \x03(\x03\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvstore.v1.command_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_REQUESTBATCH']._serialized_start=138
-  _globals['_REQUESTBATCH']._serialized_end=221
-  _globals['_ENCODEDBATCH']._serialized_start=223
-  _globals['_ENCODEDBATCH']._serialized_end=285
-  _globals['_REQUEST']._serialized_start=288
-  _globals['_REQUEST']._serialized_end=2117
-  _globals['_MEMBERCHANGE']._serialized_start=2120
-  _globals['_MEMBERCHANGE']._serialized_end=2283
-  _globals['_MEMBERCHANGE_OP']._serialized_start=2233
-  _globals['_MEMBERCHANGE_OP']._serialized_end=2283
-  _globals['_MEMBERPUBLISH']._serialized_start=2286
-  _globals['_MEMBERPUBLISH']._serialized_end=2506
-  _globals['_TIMELINECHANGE']._serialized_start=2508
-  _globals['_TIMELINECHANGE']._serialized_end=2556
-  _globals['_INVITATION']._serialized_start=2558
-  _globals['_INVITATION']._serialized_end=2613
-  _globals['_LEASEREVOKE']._serialized_start=2615
-  _globals['_LEASEREVOKE']._serialized_end=2655
-  _globals['_CLUSTERVERSION']._serialized_start=2657
-  _globals['_CLUSTERVERSION']._serialized_end=2690
-  _globals['_FEATURELEVEL']._serialized_start=2692
-  _globals['_FEATURELEVEL']._serialized_end=2721
-  _globals['_TIMECOMMAND']._serialized_start=2723
-  _globals['_TIMECOMMAND']._serialized_end=2815
-  _globals['_SCHEDULETIME']._serialized_start=2817
-  _globals['_SCHEDULETIME']._serialized_end=2877
-  _globals['_TIMECORRECTIONS']._serialized_start=2879
-  _globals['_TIMECORRECTIONS']._serialized_end=2945
-  _globals['_TIMECORRECTION']._serialized_start=2947
-  _globals['_TIMECORRECTION']._serialized_end=3011
-  _globals['_LEASECHECKPOINTS']._serialized_start=3013
-  _globals['_LEASECHECKPOINTS']._serialized_end=3097
-  _globals['_AUTHENTICATE']._serialized_start=3099
-  _globals['_AUTHENTICATE']._serialized_end=3142
-  _globals['_ENTRYRECORD']._serialized_start=3144
-  _globals['_ENTRYRECORD']._serialized_end=3237
-  _globals['_ORIGIN']._serialized_start=3239
-  _globals['_ORIGIN']._serialized_end=3328
-  _globals['_HISTORYCOMMAND']._serialized_start=3331
-  _globals['_HISTORYCOMMAND']._serialized_end=3531
-  _globals['_HISTORYSTATE']._serialized_start=3534
-  _globals['_HISTORYSTATE']._serialized_end=3704
-  _globals['_HISTORYHORIZON']._serialized_start=3706
-  _globals['_HISTORYHORIZON']._serialized_end=3755
+  _globals['_REQUESTBATCH']._serialized_start=161
+  _globals['_REQUESTBATCH']._serialized_end=244
+  _globals['_ENCODEDBATCH']._serialized_start=246
+  _globals['_ENCODEDBATCH']._serialized_end=308
+  _globals['_REQUEST']._serialized_start=311
+  _globals['_REQUEST']._serialized_end=2223
+  _globals['_MEMBERCHANGE']._serialized_start=2226
+  _globals['_MEMBERCHANGE']._serialized_end=2389
+  _globals['_MEMBERCHANGE_OP']._serialized_start=2339
+  _globals['_MEMBERCHANGE_OP']._serialized_end=2389
+  _globals['_MEMBERPUBLISH']._serialized_start=2392
+  _globals['_MEMBERPUBLISH']._serialized_end=2612
+  _globals['_TIMELINECHANGE']._serialized_start=2614
+  _globals['_TIMELINECHANGE']._serialized_end=2662
+  _globals['_INVITATION']._serialized_start=2664
+  _globals['_INVITATION']._serialized_end=2719
+  _globals['_LEASEREVOKE']._serialized_start=2721
+  _globals['_LEASEREVOKE']._serialized_end=2761
+  _globals['_CLUSTERVERSION']._serialized_start=2763
+  _globals['_CLUSTERVERSION']._serialized_end=2796
+  _globals['_FEATURELEVEL']._serialized_start=2798
+  _globals['_FEATURELEVEL']._serialized_end=2827
+  _globals['_TIMECOMMAND']._serialized_start=2829
+  _globals['_TIMECOMMAND']._serialized_end=2921
+  _globals['_SCHEDULETIME']._serialized_start=2923
+  _globals['_SCHEDULETIME']._serialized_end=2983
+  _globals['_TIMECORRECTIONS']._serialized_start=2985
+  _globals['_TIMECORRECTIONS']._serialized_end=3051
+  _globals['_TIMECORRECTION']._serialized_start=3053
+  _globals['_TIMECORRECTION']._serialized_end=3117
+  _globals['_LEASECHECKPOINTS']._serialized_start=3119
+  _globals['_LEASECHECKPOINTS']._serialized_end=3203
+  _globals['_AUTHENTICATE']._serialized_start=3205
+  _globals['_AUTHENTICATE']._serialized_end=3248
+  _globals['_ENTRYRECORD']._serialized_start=3250
+  _globals['_ENTRYRECORD']._serialized_end=3343
+  _globals['_ORIGIN']._serialized_start=3345
+  _globals['_ORIGIN']._serialized_end=3434
+  _globals['_HISTORYCOMMAND']._serialized_start=3437
+  _globals['_HISTORYCOMMAND']._serialized_end=3637
+  _globals['_HISTORYSTATE']._serialized_start=3640
+  _globals['_HISTORYSTATE']._serialized_end=3810
+  _globals['_HISTORYHORIZON']._serialized_start=3812
+  _globals['_HISTORYHORIZON']._serialized_end=3861
 # @@protoc_insertion_point(module_scope)

@@ -56,6 +56,8 @@ class Op(IntEnum):
     ACK = 50
     FEATURE_LEVEL = 51
     TIME = 52
+    KEYS = 53
+    KEYS_EXPIRY = 54
     QUOTA = 56
 
 
