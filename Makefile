@@ -70,6 +70,19 @@ test-all: $(DEV_READY) ## the whole suite with many more random cases, and new s
 test-newest-python: $(NEWEST)/.ready ## TLS and real members on NEWEST_PYTHON from conda-forge (micromamba)
 	set -f; $(NEWEST)/bin/pytest -rfEs -o cache_dir=.pytest_cache/newest $(NEWEST_TESTS) $(ARGS)
 
+.PHONY: windows
+windows: build/windows/.ready ## the client on a Windows build of Python from conda-forge (Wine, micromamba)
+	WINDOWS_PYTHON="env WINEDEBUG=-all WINEPREFIX=$(CURDIR)/build/windows/wine WINEPATH=$(CURDIR)/build/windows/Library/bin \
+		PYTHONPATH=$(CURDIR) wine $(CURDIR)/build/windows/python.exe" $(PYTEST) -rA tests/compat/platforms -m long $(ARGS)
+
+build/windows/.ready: $(DEV_READY)
+	rm -rf build/windows
+	CONDA_OVERRIDE_WIN=10 micromamba create -q -y -p $(CURDIR)/build/windows --platform win-64 --override-channels \
+		-c conda-forge python=3.11
+	$(BIN)/uv pip install --quiet --python-platform windows --python-version 3.11 -c requirements.lock \
+		--target build/windows/Lib/site-packages -r deploy/client/pyproject.toml
+	@touch $@
+
 $(NEWEST)/.ready: $(DEV_READY)
 	rm -rf $(NEWEST)
 	micromamba create -q -y -p $(CURDIR)/$(NEWEST) --override-channels -c conda-forge python=$(NEWEST_PYTHON)

@@ -2,6 +2,7 @@
 
 import errno
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -58,7 +59,7 @@ def write_behind(file: IO[bytes], data: bytes | memoryview) -> None:
     """Append `data` and ask the kernel to write it out, so that little is left for the final fsync to wait for."""
     start = file.tell()
     file.write(data)
-    if data and hasattr(os, "posix_fadvise"):
+    if sys.platform == "linux" and data:
         os.posix_fadvise(file.fileno(), start, len(data), os.POSIX_FADV_DONTNEED)
 
 

@@ -93,7 +93,8 @@ class _Process:
         cls.lock, cls.thread = threading.RLock(), None
 
 
-os.register_at_fork(after_in_child=_Process.forked)
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_Process.forked)
 
 
 def loop_thread() -> LoopThread:

@@ -15,6 +15,8 @@
 made through `current()` are committed exactly once.
 """
 
+import sys
+
 from kvstore.client.durations import InvalidOption
 from kvstore.tasks.app import App
 from kvstore.tasks.change import Attempt, Change, current
@@ -23,7 +25,15 @@ from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.handle import Handle
 from kvstore.tasks.inline import InlineAttempt
 from kvstore.tasks.sync import SyncApp
-from kvstore.tasks.worker import Worker
+
+if sys.platform != "win32":
+    from kvstore.tasks.worker import Worker
+else:
+
+    class Worker:
+        def __init__(self, *arguments: object, **options: object) -> None:
+            raise RuntimeError("a worker needs Unix signals, so it does not run on Windows; use WSL or a container")
+
 
 __all__ = [
     "App",

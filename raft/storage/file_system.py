@@ -8,6 +8,7 @@ reorders and tears everything that was not synced. All calls block, and release 
 import contextlib
 import fcntl
 import os
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from pathlib import Path
@@ -21,6 +22,14 @@ Write: TypeAlias = Callable[[int, list[Buffer], int], int]  # os.pwritev
 BUFFERS_MAX = 1024  # IOV_MAX of Linux: pwritev refuses longer lists
 DIRECTORY_MODE = 0o700
 FILE_MODE = 0o600
+
+
+def sync_data(descriptor: int) -> None:
+    """Make the bytes of a file durable."""
+    if sys.platform == "darwin":  # macOS has no fdatasync, and its fsync leaves the bytes in the drive's cache
+        fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+    else:
+        os.fdatasync(descriptor)
 
 
 class File(ABC):
@@ -83,7 +92,7 @@ class FileSystem(ABC):
 
 @final
 class OsFile(File):
-    def __init__(self, descriptor: int, sync: Callable[[int], None] = os.fdatasync, write: Write = os.pwritev) -> None:
+    def __init__(self, descriptor: int, sync: Callable[[int], None] = sync_data, write: Write = os.pwritev) -> None:
         self._descriptor = descriptor
         self._sync = sync
         self._write = write
@@ -137,8 +146,8 @@ class OsFile(File):
 
 @final
 class OsFileSystem(FileSystem):
-    def __init__(self, sync: Callable[[int], None] = os.fdatasync, write: Write = os.pwritev) -> None:
-        """`sync` and `write` take the place of os.fdatasync and os.pwritev, for example to measure them."""
+    def __init__(self, sync: Callable[[int], None] = sync_data, write: Write = os.pwritev) -> None:
+        """`sync` and `write` take the place of `sync_data` and os.pwritev, for example to measure them."""
         self._sync = sync
         self._write = write
 

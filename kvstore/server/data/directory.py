@@ -60,7 +60,7 @@ from kvstore.version import ETCD_VERSION
 from raft.errors import RaftError, StorageError
 from raft.snapshot import repair_log
 from raft.storage.base import Loaded
-from raft.storage.file_system import OsFileSystem
+from raft.storage.file_system import OsFileSystem, sync_data
 from raft.storage.segmented import SegmentedStorage
 from raft.transport.identity import PeerIdentity
 from raft.types import Configuration, HardState, SnapshotMeta
@@ -144,7 +144,7 @@ async def open_member(
         identity = _identify(path, config, members, found, joining, new_instance)
         if with_features:
             (path / FEATURES_FILE).touch()  # it becomes durable with the next write of member.json
-        disk = OsFileSystem(FSYNCS.timed(os.fdatasync), WRITES.timed(os.pwritev))
+        disk = OsFileSystem(FSYNCS.timed(sync_data), WRITES.timed(os.pwritev))
         open_log = open_log or partial(SegmentedStorage, segment_bytes=config.log_segment_bytes, file_system=disk)
         options = store_options or StoreOptions()
         has_history = joining is None or joining.has_history

@@ -46,6 +46,7 @@ from raft.snapshot import (
     SnapshotReader,
     SnapshotWriter,
 )
+from raft.storage.file_system import sync_data
 from raft.transport.snapshot_codec import PIECE_BYTES_MAX
 from raft.types import Configuration, Index, SnapshotMeta, Term
 
@@ -214,7 +215,7 @@ class FolderWriter(SnapshotWriter):
                 written = os.pwrite(descriptor, data, offset)
                 data, offset = data[written:], offset + written
             if offset // _SYNC_BYTES > began // _SYNC_BYTES:
-                os.fdatasync(descriptor)
+                sync_data(descriptor)
         finally:
             os.close(descriptor)
 
