@@ -136,7 +136,7 @@ BANS = [
         "kvstore/",
         banned("kvstore.client", "kvstore.tasks"),
         "a member does not depend on the client",
-        only=tuple(f"kvstore/{name}/" for name in ("client", "tasks", "cli", "kvctl", "testing")),
+        only=tuple(f"kvstore/{name}/" for name in ("client", "tasks", "contrib", "cli", "kvctl", "testing")),
     ),
     Ban(
         "kvstore/kvctl/",
