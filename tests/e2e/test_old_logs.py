@@ -23,7 +23,7 @@ from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 RELEASED = "e29df08"  # it writes store format 6
-FORMAT_7 = "84b9fa7"
+FORMATS = {7: "84b9fa7", 8: "4e29708"}  # the last commit that writes each store format
 OLDER = "141811d"
 MEMORY = ["prlimit", f"--data={2 << 30}"]  # as in the Helm chart
 
@@ -149,8 +149,9 @@ def test_tasks_go_on_while_members_of_the_last_release_are_upgraded(make_cluster
         assert check_all_alike(cluster) == schema.FORMAT_WRITES
 
 
-def test_a_cluster_of_the_previous_format_is_upgraded_with_its_tasks_and_subscriptions(make_cluster) -> None:
-    with old_cluster(make_cluster, FORMAT_7) as cluster, SyncClient(cluster.endpoints, timeout=60) as client:
+@pytest.mark.parametrize("store_format", FORMATS)
+def test_a_cluster_of_an_earlier_format_is_upgraded_with_its_tasks_and_subscriptions(make_cluster, store_format):
+    with old_cluster(make_cluster, FORMATS[store_format]) as cluster, SyncClient(cluster.endpoints, timeout=60) as client:
 
         def read_next(value: bytes) -> None:
             with client.subscribe("ordered", topic="t") as changes, client.consume("group", topic="t") as messages:
