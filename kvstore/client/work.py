@@ -43,6 +43,10 @@ class WorkStream:
         self._hello.capacity = capacity
         self._outbox.put_nowait(self._hello)
 
+    def set_prefetch(self, prefetch: int) -> None:
+        """Before iterating, say how much of the capacity is for prefetching, which a queue's limits switch off."""
+        self._hello.prefetch = prefetch
+
     def beat(self, progress: dict[int, str]) -> None:
         """Send a heartbeat for running attempts. `progress` maps each fencing token to a progress text."""
         beats = [pb.TaskBeat(token=token, progress=text) for token, text in progress.items()]

@@ -265,6 +265,7 @@ class TaskWorkRequest(_message.Message):
     IS_GONE_FIELD_NUMBER: _builtins.int
     REPORTS_STARTS_FIELD_NUMBER: _builtins.int
     STARTING_FIELD_NUMBER: _builtins.int
+    PREFETCH_FIELD_NUMBER: _builtins.int
     worker: _builtins.int
     """the id of a lease: its end gives the worker's tasks to others"""
     capacity: _builtins.int
@@ -281,6 +282,8 @@ class TaskWorkRequest(_message.Message):
     """The worker reports when it starts an attempt that needs it: one that is a suspect, or whose task has a run timeout,
     a heartbeat timeout or no retries. Then no clock runs before that, and a lost worker is not held against the others.
     """
+    prefetch: _builtins.int
+    """this much of `capacity` only waits; it is unused while one of the queues has a limit"""
     @_builtins.property
     def queues(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """in the first message; later an empty list changes nothing"""
@@ -306,10 +309,11 @@ class TaskWorkRequest(_message.Message):
         is_gone: _builtins.bool = ...,
         reports_starts: _builtins.bool = ...,
         starting: _abc.Iterable[_builtins.int] | None = ...,
+        prefetch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["beats", b"beats", "capacity", b"capacity", "is_beat", b"is_beat", "is_closed", b"is_closed", "is_gone", b"is_gone", "queues", b"queues", "reports_starts", b"reports_starts", "starting", b"starting", "stream", b"stream", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["beats", b"beats", "capacity", b"capacity", "is_beat", b"is_beat", "is_closed", b"is_closed", "is_gone", b"is_gone", "prefetch", b"prefetch", "queues", b"queues", "reports_starts", b"reports_starts", "starting", b"starting", "stream", b"stream", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -347,8 +351,11 @@ class TaskWorkResponse(_message.Message):
     CANCELLED_FIELD_NUMBER: _builtins.int
     STARTED_FIELD_NUMBER: _builtins.int
     IS_DELETED_FIELD_NUMBER: _builtins.int
+    IS_PAUSED_FIELD_NUMBER: _builtins.int
     is_deleted: _builtins.bool
     """a consumer group that the worker reads was deleted; the stream stays open"""
+    is_paused: _builtins.bool
+    """whether the worker's ordered subscription is paused; sent at first and on a change"""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -369,12 +376,15 @@ class TaskWorkResponse(_message.Message):
         cancelled: _abc.Iterable[_builtins.int] | None = ...,
         started: _abc.Iterable[_builtins.int] | None = ...,
         is_deleted: _builtins.bool = ...,
+        is_paused: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_is_paused", b"_is_paused", "header", b"header", "is_paused", b"is_paused"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "cancelled", b"cancelled", "header", b"header", "is_deleted", b"is_deleted", "started", b"started"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_is_paused", b"_is_paused", "attempts", b"attempts", "cancelled", b"cancelled", "header", b"header", "is_deleted", b"is_deleted", "is_paused", b"is_paused", "started", b"started"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__is_paused: _TypeAlias = _typing.Literal["is_paused"]  # noqa: Y015
+    _WhichOneofArgType__is_paused: _TypeAlias = _typing.Literal["_is_paused", b"_is_paused"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__is_paused) -> _WhichOneofReturnType__is_paused | None: ...
 
 Global___TaskWorkResponse: _TypeAlias = TaskWorkResponse  # noqa: Y015
 
@@ -2050,6 +2060,7 @@ class Delivery(_message.Message):
     LOSSES_FIELD_NUMBER: _builtins.int
     EXCUSED_FIELD_NUMBER: _builtins.int
     TASK_FIELD_NUMBER: _builtins.int
+    ERROR_BYTES_FIELD_NUMBER: _builtins.int
     queue: _builtins.str
     item: _builtins.str
     priority: _builtins.int
@@ -2076,6 +2087,8 @@ class Delivery(_message.Message):
     """how often its holder was lost while it may have been running"""
     excused: _builtins.int
     """attempts that do not count against its retries"""
+    error_bytes: _builtins.int
+    """how much of `task.error` counts for the quota"""
     @_builtins.property
     def task(self) -> Global___TaskDelivery: ...
     def __init__(
@@ -2097,10 +2110,11 @@ class Delivery(_message.Message):
         losses: _builtins.int = ...,
         excused: _builtins.int = ...,
         task: Global___TaskDelivery | None = ...,
+        error_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "attempt", b"attempt", "awaits_start", b"awaits_start", "excused", b"excused", "hold_ms", b"hold_ms", "holder", b"holder", "is_behind", b"is_behind", "item", b"item", "losses", b"losses", "next", b"next", "number", b"number", "order", b"order", "priority", b"priority", "queue", b"queue", "since", b"since", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "attempt", b"attempt", "awaits_start", b"awaits_start", "error_bytes", b"error_bytes", "excused", b"excused", "hold_ms", b"hold_ms", "holder", b"holder", "is_behind", b"is_behind", "item", b"item", "losses", b"losses", "next", b"next", "number", b"number", "order", b"order", "priority", b"priority", "queue", b"queue", "since", b"since", "task", b"task"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2328,6 +2342,7 @@ class TaskEnd(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     TIME_FIELD_NUMBER: _builtins.int
     TIMER_FIELD_NUMBER: _builtins.int
+    ERROR_BYTES_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     token: _builtins.int
     """of the attempt that ended it"""
@@ -2338,6 +2353,8 @@ class TaskEnd(_message.Message):
     time: _builtins.int
     timer: _builtins.int
     """the number of the timer that forgets it"""
+    error_bytes: _builtins.int
+    """how much of `error` counts for the quota"""
     def __init__(
         self,
         *,
@@ -2349,10 +2366,11 @@ class TaskEnd(_message.Message):
         error: _builtins.str = ...,
         time: _builtins.int = ...,
         timer: _builtins.int = ...,
+        error_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "result", b"result", "state", b"state", "time", b"time", "timer", b"timer", "token", b"token", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "error_bytes", b"error_bytes", "result", b"result", "state", b"state", "time", b"time", "timer", b"timer", "token", b"token", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

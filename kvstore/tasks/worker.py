@@ -131,6 +131,7 @@ class Worker:
         """Run tasks under the session's lease, until it is lost or the worker has stopped."""
         self._keeper.lease = session.lease
         stream = self._app.client.tasks.work(session.lease, self._queues, self._capacity(), reports_starts=True)
+        stream.set_prefetch(self._prefetch)
         duties = [self._send_heartbeats(stream), self._read(session, stream), self._drain(stream), _expire(session)]
         tasks = [asyncio.create_task(duty) for duty in duties]
         try:

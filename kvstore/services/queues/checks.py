@@ -209,10 +209,13 @@ def check_task_reference(request: TaskFailRequest | TaskCancelRequest | TaskRetr
     check_id(request.id)
 
 
-def check_set_queue(request: TaskSetQueueRequest) -> None:
+def check_set_queue(ledger: Ledger, request: TaskSetQueueRequest) -> None:
     check_name("the name of a queue", request.name)
     if request.rate and not RATE_MIN <= request.rate <= RATE_MAX:
         raise bad_request(f"a rate must be {RATE_MIN} to {RATE_MAX} starts per second, or 0, not {request.rate}")
+    source = ledger.sources.get(request.name)
+    if source is not None and source.is_ordered and (request.rate or request.concurrency):
+        raise bad_request("an ordered subscription can be paused, but cannot have a limit on its rate or concurrency")
 
 
 def check_delete_schedule(request: TaskDeleteScheduleRequest) -> None:

@@ -10,6 +10,7 @@ idle. Such a key is *deferred*: it gets an offset of its own, and its messages n
                      ^ the offset of a       ^ the offset of the group, which skips a
 
 A deferred key gets its next batch when it has finished the previous one. It rejoins the group once it has caught up.
+If more keys are stuck than can be deferred, the window grows instead, by the messages that wait behind another one.
 """
 
 import asyncio
@@ -152,6 +153,7 @@ class Dispatcher:
         self._polled = 0  # the messages in the full queue at the last poll
         self._drained = 0  # how many fewer they were than at the poll before
         self._calm = 0  # polls to skip
+        self._overflow = 0  # how many messages may wait behind another one without counting for the window
 
     async def run(self) -> None:
         """Raises an ExceptionGroup."""
@@ -235,12 +237,19 @@ class Dispatcher:
 
     def _room(self) -> int:
         """Return how many more changes the queue can take."""
-        return WINDOW + min(sum(self._shares.values()), DEFERRED_MAX * WINDOW) - fed(self._ledger, self._queue)
+        exempt = sum(self._shares.values())
+        if self._overflow:
+            exempt = max(exempt, min(self._overflow, self._behind()))
+        return WINDOW + min(exempt, DEFERRED_MAX * WINDOW) - fed(self._ledger, self._queue)
+
+    def _behind(self) -> int:
+        queue = self._ledger.queues.get(self._queue)
+        return 0 if queue is None else queue.row.behind
 
     async def _wait_for_room(self) -> None:
         if self._room() > 0:
             return
-        self._polled = 0
+        self._polled, self._overflow = 0, min(self._overflow, 2 * self._behind())
         self._shared.full[self._queue] = self
         try:
             while self._room() < WINDOW // 2:
@@ -248,6 +257,7 @@ class Dispatcher:
                 await self._wake.wait()
                 if self._room() < WINDOW // 2:
                     await self._defer_busy_keys()
+                    self._grow_if_stuck()
                     if self._room() > 0:
                         return
         finally:
@@ -268,6 +278,13 @@ class Dispatcher:
         if queue.listeners and not queue.row.paused and queue.row.waiting < _busy_min() <= queue.row.behind:
             self._drained = before - self._polled
             self._wake.set()
+
+    def _grow_if_stuck(self) -> None:
+        """Let other keys pass the stuck ones that could not be deferred. Doubling keeps the number of rounds small."""
+        if self._calm and self._drained < _busy_min() and self._room() < WINDOW // 2:
+            self._overflow = 2 * self._behind()
+            if self._room() > 0:
+                self._calm = 0
 
     # Deferred keys
 

@@ -95,7 +95,7 @@ class TaskService:
             ("fail", pb.TaskFailRequest, check_task_reference),
             ("cancel", pb.TaskCancelRequest, check_task_reference),
             ("retry", pb.TaskRetryRequest, check_task_reference),
-            ("set_queue", pb.TaskSetQueueRequest, check_set_queue),
+            ("set_queue", pb.TaskSetQueueRequest, lambda request: check_set_queue(self._server.tasks.ledger, request)),
             ("set_schedule", pb.TaskSetScheduleRequest, self._check_schedule),
             ("delete_schedule", pb.TaskDeleteScheduleRequest, check_delete_schedule),
         ):

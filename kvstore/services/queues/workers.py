@@ -117,6 +117,9 @@ class WorkerStream:
         self._progress_at = 0.0
         self._starting: set[int] = set()  # tokens of attempts whose start is being proposed
         self._groups: set[str] = set()  # the worker's queues that had a subscription at the last look
+        self._is_paused: bool | None = None  # what the worker was last told about its ordered subscription
+        self._wanted = pb.TaskWorkRequest()  # the worker's last registration
+        self._is_limited = False  # whether one of its queues had a limit when that was proposed
 
     # From the worker
 
@@ -186,13 +189,25 @@ class WorkerStream:
         request.ClearField("beats")
         request.ClearField("starting")
         request.stream, request.is_closed, request.is_gone = self._number, False, False
+        self._wanted = request
         self._server.features.when_enabled(TASKS, lambda: self._tell(request), self._registered)
 
+    def _has_limited_queue(self, request: pb.TaskWorkRequest) -> bool:
+        """Limits apply to assignments. Prefetched tasks would start in bursts, and use up a limit on concurrency."""
+        ledger = self._server.tasks.ledger
+        names = request.queues or (ledger.workers[self._worker].queues if self._worker in ledger.workers else ())
+        rows = [ledger.queues[name].row for name in names if name in ledger.queues]
+        return any(row.rate or row.concurrency for row in rows)
+
     def _tell(self, request: pb.TaskWorkRequest) -> None:
-        """Put what the worker said into the log."""
+        """Propose the worker's registration."""
         if self._is_dropped:
             return
         command = pb.TaskCommand(work=request)
+        command.work.ClearField("prefetch")
+        self._is_limited = self._has_limited_queue(request)
+        if self._is_limited and request.prefetch < request.capacity:
+            command.work.capacity -= request.prefetch
         try:
             who = self._login.identity()
             check_early(self._server.store, self._server.tasks.ledger, command, who)
@@ -311,6 +326,14 @@ class WorkerStream:
         if any(queue not in sources for queue in before):
             self._send(pb.TaskWorkResponse(is_deleted=True))
 
+    def _report_pause(self) -> None:
+        """An ordered subscriber reads the history itself, so only it can obey a pause."""
+        ledger = self._server.tasks.ledger
+        for name in self._groups:
+            if ledger.sources[name].is_ordered and ledger.queues[name].row.paused != self._is_paused:
+                self._is_paused = ledger.queues[name].row.paused
+                self._send(pb.TaskWorkResponse(is_paused=self._is_paused))
+
     def _send(self, response: pb.TaskWorkResponse) -> None:
         if self.stream.queued_bytes > QUEUED_BYTES_MAX:
             self._close(TOO_MANY_REQUESTS)
@@ -327,6 +350,9 @@ class WorkerStream:
         if self._is_dropped:
             return
         self._report_deleted_groups()
+        self._report_pause()
+        if self._wanted.prefetch and self._is_limited != self._has_limited_queue(self._wanted):
+            self._tell(self._wanted)
         held = dict(self._held_by_token())
         self._beats = {token: at for token, at in self._beats.items() if token in held}
         for token, delivery in held.items():

@@ -146,7 +146,7 @@ def acknowledge(
             continue
         if delivery.order:
             tasks.gone.append(delivery)
-        ledger.totals.bytes -= tasks.rows.delete_large(TASKS + id_.encode()) + TASK_BYTES
+        ledger.totals.bytes -= tasks.rows.delete_large(TASKS + id_.encode()) + TASK_BYTES + delivery.error_bytes
         tasks.ended.append(id_)
     tasks.match(now)
     return AppliedResult(group.latest_revision, b"")
@@ -174,7 +174,7 @@ def _release(tasks: Lifecycle, delivery: Delivery, error: str, delay_ms: int | N
     delivery.at = 0
     if delay_ms is not None:
         delivery.at = now + delay_ms * MILLISECOND
-        delivery.task.error = error
+        tasks.set_error(delivery, error)
         delivery.task.releases = min(delivery.task.releases + 1, COUNT_MAX)
     tasks.ledger.offer(delivery, now)
     return DELAYED if delay_ms else WAITING

@@ -77,7 +77,7 @@ def _remove_delayed(tasks: Lifecycle, queue: Queue, count: int, now: int) -> int
 def _remove(tasks: Lifecycle, delivery: Delivery, now: int) -> None:
     """Delete a message that has left the ledger. The next message of its key then waits, and is removed in turn."""
     ledger = tasks.ledger
-    ledger.totals.bytes -= tasks.rows.delete_large(TASKS + delivery.item.encode()) + TASK_BYTES
+    ledger.totals.bytes -= tasks.rows.delete_large(TASKS + delivery.item.encode()) + TASK_BYTES + delivery.error_bytes
     tasks.ended.append(delivery.item)
     following = ledger.next_turn(delivery) if delivery.order else None
     if following is not None:

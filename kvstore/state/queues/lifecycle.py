@@ -139,10 +139,18 @@ class Lifecycle:
         counted = delivery.attempt - delivery.excused
         if is_final or counted > retries(task):
             return self.end(delivery, FAILED, now, error=error)
-        delivery.task.error = error
+        self.set_error(delivery, error)
         delivery.at = now + (backoff_ms(task, counted) if delay_ms is None else delay_ms) * MILLISECOND
         self.ledger.offer(delivery, now)
         return DELAYED
+
+    def set_error(self, delivery: Delivery, error: str) -> None:
+        """Note the error of a task that will run again. From LEVEL_DELIVERY on, it counts for the quota."""
+        delivery.task.error = error
+        if self.has_delivery:
+            size = len(error.encode())
+            self.ledger.totals.bytes += size - delivery.error_bytes
+            delivery.error_bytes = size
 
     def end(
         self, delivery: Delivery, state: "TaskState.ValueType", now: int, *, result: bytes = b"", error: str = ""
@@ -163,8 +171,12 @@ class Lifecycle:
             time=now,
             timer=self.set_timer(now + keep * MILLISECOND, DELETE, delivery.item),
         )
+        size = len(result) - delivery.error_bytes
+        if error and self.has_delivery:
+            end.error_bytes = len(error.encode())
+            size += end.error_bytes
         self.rows.put_large(ENDS + delivery.item.encode(), end.SerializeToString())
-        self.ledger.totals.bytes += len(result)
+        self.ledger.totals.bytes += size
         if state == FAILED:
             self.ledger.touch(delivery.queue).dead += 1
         if state != DONE:
@@ -213,7 +225,7 @@ class Lifecycle:
 
     def delete_end(self, task: Task, end: TaskEnd) -> None:
         self.rows.delete_large(ENDS + task.id.encode(), end.ByteSize())
-        self.ledger.totals.bytes -= len(end.result)
+        self.ledger.totals.bytes -= len(end.result) + end.error_bytes
         if end.state == FAILED:
             self.ledger.touch(task.queue).dead -= 1
         if end.state != DONE:

@@ -39,6 +39,6 @@ def attempt_lost(tasks: Lifecycle, delivery: Delivery, reports_starts: bool, now
     else:
         delivery.losses += 1
         delivery.excused += 1
-        delivery.task.error = WORKER_GONE
+        tasks.set_error(delivery, WORKER_GONE)
     delivery.at = 0
     tasks.ledger.offer(delivery, now)
