@@ -17,6 +17,7 @@ from kvstore.auth.table import NOBODY, Identity
 from kvstore.common.reserved import WORKER_LEASE
 from kvstore.errors import TOO_MANY_REQUESTS, KvError
 from kvstore.mvcc.encoding import field
+from kvstore.mvcc.schema import LEVEL_DELIVERY
 from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.rpc_pb2 import (
     LeaseGrantRequest,
@@ -81,7 +82,7 @@ class LeaseService:
 
     def grant(self, calls: list[Call]) -> None:
         server = self._server
-        if (server.quota.tight or server.alarms.active) and server.features.has_level:
+        if (server.quota.tight or server.alarms.active) and server.store.feature_level >= LEVEL_DELIVERY:
             # Only workers can drain a full cluster, and a worker cannot start without a lease.
             self._grant([call for call in calls if call.text(REQUEST_ID) == WORKER_LEASE], WORKER_LEASE)
             calls = [call for call in calls if call.text(REQUEST_ID) != WORKER_LEASE]
