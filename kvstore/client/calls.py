@@ -1,39 +1,21 @@
-"""Sends requests to the cluster and decides when to retry them.
-
-- A call has one deadline for all its attempts.
-- A read is retried on another member if a member returns Unavailable or does not respond.
-- A mutation is sent at most once. It moves to another member only while no connection has accepted it. After that,
-  Unavailable and DeadlineExceeded are raised with `outcome_unknown`, and the caller decides whether to resend it.
-- An idempotent mutation, such as submitting a task with an id, is retried like a read.
-"""
+"""Sends reads, writes and streamed reads to the cluster. attempts.py and keyed_write.py decide when to retry them."""
 
 import asyncio
-import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from math import ceil
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any
 
 import grpc.aio
 
+from kvstore.client.attempts import Call, Headers, Method, Q, R, Write
 from kvstore.client.endpoints import EOF, Endpoint, EndpointPool, to_client_error
-from kvstore.client.errors import ClientError, DeadlineExceeded, NotConnected, ResponseDropped, Unavailable
-
-Q = TypeVar("Q", contravariant=True)  # noqa: PLC0105
-R = TypeVar("R", covariant=True)  # noqa: PLC0105
-
-
-Headers: TypeAlias = list[tuple[str, str]] | None
-
-
-class Method(Protocol[Q, R]):
-    """An RPC of one member's stub."""
-
-    def __call__(self, request: Q, /, *, timeout: float, metadata: Headers) -> Awaitable[R]: ...
+from kvstore.client.errors import DeadlineExceeded
+from kvstore.client.idempotency import KeySource, check_key, takes_key
+from kvstore.client.keyed_write import KeyedWrite
 
 
 def with_header(method: Method[Q, R], header: tuple[str, str]) -> Method[Q, R]:
     def call(request: Q, /, *, timeout: float, metadata: Headers) -> Awaitable[R]:
-        return method(request, timeout=timeout, metadata=[*(metadata or ()), header])
+        return method(request, timeout=timeout, metadata=[header, *(metadata or ())])
 
     return call
 
@@ -41,10 +23,12 @@ def with_header(method: Method[Q, R], header: tuple[str, str]) -> Method[Q, R]:
 class Calls:
     """Sends requests to a cluster. `method` selects the RPC, as in `lambda endpoint: endpoint.kv.Put`."""
 
-    def __init__(self, pool: EndpointPool, timeout: float, dial_timeout: float) -> None:
+    def __init__(self, pool: EndpointPool, timeout: float, dial_timeout: float, retry_writes: bool = True) -> None:
         self.timeout = timeout  # the default for calls without their own timeout
         self._pool = pool
         self._dial_timeout = dial_timeout
+        self._retry_writes = retry_writes
+        self._keys = KeySource()
 
     async def read(
         self,
@@ -54,29 +38,29 @@ class Calls:
         endpoint: str | None = None,
     ) -> R:
         """Send a read to `endpoint`, or to any member if it is None."""
-        return await self._retrying(self._members(endpoint), method, request, timeout, mutation=False)
+        return await Call(self._members(endpoint), method, request, timeout or self.timeout, self._dial_timeout).run()
 
-    async def mutate(self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None) -> R:
-        return await self._retrying(self._pool, method, request, timeout, mutation=True)
+    async def mutate(
+        self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None, key: str | None = None
+    ) -> R:
+        """Send a write that is applied at most once. `key` is the program's own idempotency key, if it has one."""
+        return await self._write(method, request, timeout, key).run()
 
     async def repeat(self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None) -> R:
-        """Send an idempotent mutation with retries. An error's `outcome_unknown` covers all attempts."""
-        sent = 0
+        """Send an idempotent write, which is retried even if the cluster does not support idempotency keys."""
+        write = self._write(method, request, timeout, None)
+        write.is_idempotent = True
+        return await write.run()
 
-        def counted(endpoint: Endpoint) -> Method[Q, R]:
-            nonlocal sent
-            sent += 1
-            return method(endpoint)
-
-        try:
-            return await self.read(counted, request, timeout)
-        except NotConnected as error:
-            if not sent:
-                raise
-            raise Unavailable(error.message, error.code, outcome_unknown=True) from None
-        except ClientError as error:
-            error.outcome_unknown = sent > 1 or isinstance(error, Unavailable | ResponseDropped)
-            raise
+    def _write(
+        self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None, key: str | None
+    ) -> Write[Q, R]:
+        timeout = timeout or self.timeout
+        if key is not None:
+            check_key(key)
+        elif not (self._retry_writes and takes_key(request.__class__)):
+            return Write(self._pool, method, request, timeout, self._dial_timeout)
+        return KeyedWrite(self._pool, method, request, timeout, self._dial_timeout, self._keys, key)
 
     async def open(
         self, method: Callable[[Endpoint], Any], request: Any, timeout: float, endpoint: str | None = None
@@ -92,69 +76,10 @@ class Calls:
 
             return first
 
-        return await self._retrying(pool, opener, request, timeout, mutation=False)
+        return await Call(pool, opener, request, timeout or self.timeout, self._dial_timeout).run()
 
     def _members(self, endpoint: str | None) -> EndpointPool:
         return self._pool if endpoint is None else self._pool.only(endpoint)
-
-    async def _retrying(
-        self,
-        pool: EndpointPool,
-        method: Callable[[Endpoint], Method[Q, R]],
-        request: Q,
-        timeout: float | None,
-        *,
-        mutation: bool,
-    ) -> R:
-        now = _now()
-        deadline = now + (timeout or self.timeout)
-        dial_deadline = min(deadline, now + self._dial_timeout)
-        while True:
-            try:
-                return await self._attempt(pool, method, request, deadline, mutation=mutation)
-            except NotConnected:  # it was never sent
-                if _now() >= dial_deadline or self._pool.is_closed:
-                    raise
-            except Unavailable:
-                if mutation or _now() >= deadline:
-                    raise
-            await asyncio.sleep(min(pool.wait_seconds(), max(0.0, deadline - _now())))
-
-    async def _attempt(
-        self,
-        pool: EndpointPool,
-        method: Callable[[Endpoint], Method[Q, R]],
-        request: Q,
-        deadline: float,
-        *,
-        mutation: bool,
-    ) -> R:
-        endpoint = pool.pick()
-        # A partitioned member may never respond, so leave time to try another one.
-        share = 2 if len(pool.endpoints) > 1 else 1
-        try:
-            if not endpoint.is_ready:
-                left = max(0.0, deadline - _now())
-                await endpoint.connect(min(self._dial_timeout, left) / share, left / share)
-            remaining = deadline - _now()
-            if remaining <= 0:
-                raise DeadlineExceeded("the deadline expired before the request could be sent")
-            # Round up so that calls have identical headers, which are much cheaper for both sides.
-            seconds = ceil(1000 * (remaining if mutation else remaining / share)) / 1000
-            headers = _trace()
-            response = await endpoint.call_with_login(
-                lambda: method(endpoint)(request, timeout=seconds, metadata=headers), seconds
-            )
-        except grpc.aio.AioRpcError as failure:
-            error = to_client_error(failure, endpoint, mutation=mutation)
-            if isinstance(error, Unavailable):
-                pool.failed(endpoint)
-            raise error from None
-        except NotConnected:
-            pool.failed(endpoint)
-            raise
-        pool.succeeded(endpoint)
-        return response
 
 
 class Stream:
@@ -186,18 +111,3 @@ class Stream:
             raise to_client_error(failure, self._endpoint, mutation=False) from None
         finally:
             self._call.cancel()
-
-
-def _trace() -> Headers:
-    """Return the headers that propagate the caller's trace, if the program uses OpenTelemetry."""
-    if "opentelemetry.trace" not in sys.modules:
-        return None
-    from opentelemetry import propagate
-
-    headers: dict[str, str] = {}
-    propagate.inject(headers)
-    return list(headers.items())
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()

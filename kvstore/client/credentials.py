@@ -6,6 +6,7 @@ the call, even a write.
 """
 
 import asyncio
+from collections import defaultdict
 from typing import Any, Final, final
 
 import grpc.aio
@@ -22,7 +23,8 @@ class Credentials:
     def __init__(self, user: str, password: str) -> None:
         self._user = user
         self._password = password
-        self._lock = asyncio.Lock()
+        # One lock for each member, so that a login at an unreachable member does not hold up those at the others.
+        self._locks: defaultdict[Any, asyncio.Lock] = defaultdict(asyncio.Lock)
         self.token = ""
         self._is_done = False  # logged in, or authentication is off
 
@@ -30,19 +32,23 @@ class Credentials:
         return f"Credentials({self._user!r})"
 
     async def log_in(self, channel: Any, timeout: float) -> None:
-        """Get a token, unless there is one. Raises AioRpcError, which does not contain the password."""
-        async with self._lock:
-            if self._is_done:
-                return
-            stub: Any = AuthStub(channel)
-            request = AuthenticateRequest(name=self._user, password=self._password)
-            try:
-                self.token = (await stub.Authenticate(request, timeout=timeout)).token
-            except grpc.aio.AioRpcError as failure:
-                if error_of(failure) != AUTH_NOT_ENABLED:
-                    raise
-                self.token = ""
-            self._is_done = True
+        """Get a token, unless there is one. Raises TimeoutError, or an AioRpcError without the password."""
+        if self._is_done:
+            return
+        async with asyncio.timeout(timeout), self._locks[channel]:
+            if not self._is_done:
+                self.token = await self._authenticate(channel, timeout)
+                self._is_done = True
+
+    async def _authenticate(self, channel: Any, timeout: float) -> str:
+        stub: Any = AuthStub(channel)
+        request = AuthenticateRequest(name=self._user, password=self._password)
+        try:
+            return str((await stub.Authenticate(request, timeout=timeout)).token)
+        except grpc.aio.AioRpcError as failure:
+            if error_of(failure) != AUTH_NOT_ENABLED:
+                raise
+            return ""
 
     def refused(self, error: KvError) -> bool:
         """Return whether the server rejected the token. If so, the next `log_in` fetches a new one."""
@@ -87,5 +93,5 @@ class _WithToken:
     def __call__(self, request: Any, *, metadata: Any = None, **options: Any) -> Any:
         token = self._credentials.token
         if token:
-            metadata = (*(metadata or ()), ("token", token))
+            metadata = (("token", token), *(metadata or ()))
         return self._call(request, metadata=metadata, **options)

@@ -8,7 +8,7 @@ import asyncio
 import os
 import random
 import weakref
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import cached_property
 from typing import Any, Final, TypeVar, cast
 
@@ -94,6 +94,10 @@ class Endpoint:
         """Whether `connect` certainly has nothing to do."""
         return self._credentials is None and self.channel.get_state() is _READY
 
+    @property
+    def is_connected(self) -> bool:
+        return self.channel.get_state() is _READY
+
     async def connect(self, timeout: float, login_timeout: float = LOGIN_SECONDS) -> None:
         """Connect, and log in if there are credentials.
 
@@ -103,6 +107,8 @@ class Endpoint:
         if self._credentials is not None:
             try:
                 await self._credentials.log_in(self.channel, login_timeout)
+            except TimeoutError:
+                raise NotConnected(f"cannot log in at {self.url} within {login_timeout:.1f} s") from None
             except grpc.aio.AioRpcError as failure:
                 error = to_client_error(failure, self, mutation=False)
                 if isinstance(error, Unavailable):  # only the login was sent, so another member may be tried
@@ -197,13 +203,17 @@ class EndpointPool:
         pool.endpoints = [self._by_url.setdefault(url, pool.endpoints[0])]
         return pool
 
-    def pick(self) -> Endpoint:
+    def pick(self, avoid: Collection[Endpoint] = ()) -> Endpoint:
         """Return the next endpoint that is not backing off, or else the one whose backoff ends first."""
         now, preferred = _now(), self.endpoints[self._preferred]
-        if preferred.retry_at <= now:
+        if preferred.retry_at <= now and preferred not in avoid:
             return preferred
-        turn = self.endpoints[self._preferred :] + self.endpoints[: self._preferred]
+        turn = self._in_turn(avoid)
         return next((e for e in turn if e.retry_at <= now), min(turn, key=lambda e: e.retry_at))
+
+    def _in_turn(self, avoid: Collection[Endpoint]) -> list[Endpoint]:
+        turn = self.endpoints[self._preferred :] + self.endpoints[: self._preferred]
+        return [e for e in turn if e not in avoid] or turn
 
     def succeeded(self, endpoint: Endpoint) -> None:
         endpoint.failures = 0
@@ -216,9 +226,9 @@ class EndpointPool:
         endpoint.retry_at = _now() + backoff * random.uniform(0.5, 1.0)
         self._preferred = (self._index(endpoint) + 1) % len(self.endpoints)
 
-    def wait_seconds(self) -> float:
+    def wait_seconds(self, avoid: Collection[Endpoint] = ()) -> float:
         """Return the seconds until any endpoint may be tried again."""
-        return max(0.0, min(e.retry_at for e in self.endpoints) - _now())
+        return max(0.0, min(e.retry_at for e in self._in_turn(avoid)) - _now())
 
     async def close(self) -> None:
         await _close(self._by_url)
@@ -246,6 +256,11 @@ def to_client_error(error: grpc.aio.AioRpcError, endpoint: Endpoint, *, mutation
     if code is Code.UNAVAILABLE and details.startswith(_NEVER_LEFT):
         return NotConnected(f"cannot connect to {endpoint.url}: {details}")
     return from_status(code, details, mutation=mutation)
+
+
+def with_jitter(seconds: float) -> float:
+    """Lengthen a wait at random, so that calls that were refused together do not all return together."""
+    return seconds * random.uniform(1.0, 1.5)
 
 
 def _now() -> float:

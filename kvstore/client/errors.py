@@ -9,13 +9,13 @@
       |    +- OutOfBounds, NotANumber
       +- NotFound, PermissionDenied, Unauthenticated, Unimplemented
       +- Overloaded
-      |    +- NoSpace
+      |    +- NoSpace, RateLimited
       +- Unavailable
       |    +- NotConnected, DeadlineExceeded
-      +- ResponseDropped, DataLoss, WatchCanceled, SessionExpired, NotLeader
+      +- QuotaExceeded, ResponseDropped, DataLoss, WatchCanceled, SessionExpired, NotLeader
 
-After a failed write, check `outcome_unknown`. If it is True, the request was sent and may have been applied. It is
-never True for a read or for `NotConnected`.
+After a failed write, check `outcome_unknown`. If it is True, the request was sent and may have been applied, and the
+client could not find out within the deadline. It is never True for a read or for `NotConnected`.
 """
 
 import re
@@ -134,13 +134,28 @@ class Unimplemented(ClientError):
 
 
 class Overloaded(ClientError):
-    """The server rejected the request without applying it. It is safe to retry later."""
+    """The server rejected the request without applying it. Unless `outcome_unknown` is set, it is safe to retry."""
 
     code = Code.RESOURCE_EXHAUSTED
 
 
 class NoSpace(Overloaded):
     """The storage quota is exhausted. Compact old revisions or raise the quota."""
+
+
+class RateLimited(Overloaded):
+    """The user has made too many requests, and the time to wait does not fit into the call's deadline."""
+
+    @property
+    def retry_after(self) -> float:
+        """The seconds after which the member expects to accept the request."""
+        return table.retry_after(self.message) or 0.0
+
+
+class QuotaExceeded(ClientError):
+    """The request would exceed the quota of a prefix or a user. Nothing was changed, and retrying does not help."""
+
+    code = Code.RESOURCE_EXHAUSTED
 
 
 class ResponseDropped(ClientError):
@@ -205,6 +220,12 @@ _BY_ERROR: Final[dict[KvError, type[ClientError]]] = {
     table.RESPONSE_MEMORY_FULL: Overloaded,
     table.UPLOAD_DROPPED: Overloaded,
 }
+_BY_PREFIX: Final[dict[str, type[ClientError]]] = {
+    table.OUT_OF_BOUNDS: OutOfBounds,
+    table.NOT_A_NUMBER: NotANumber,
+    table.RATE_LIMITED: RateLimited,
+    table.QUOTA_EXCEEDED: QuotaExceeded,
+}
 _BY_CODE: Final[dict[Code, type[ClientError]]] = {
     Code.INVALID_ARGUMENT: InvalidRequest,
     Code.OUT_OF_RANGE: RevisionError,
@@ -236,10 +257,11 @@ def from_status(code: Code, message: str, *, mutation: bool) -> ClientError:
     """Return the error for a gRPC status. `mutation` is True if the request was a write."""
     if code == Code.RESOURCE_EXHAUSTED and message.startswith(table.APPLIED):
         return ResponseDropped(message, outcome_unknown=True)
-    if code == Code.FAILED_PRECONDITION and message.startswith((table.OUT_OF_BOUNDS, table.NOT_A_NUMBER)):
-        return (OutOfBounds if message.startswith(table.OUT_OF_BOUNDS) else NotANumber)(message)
     if KvError(code, message) == table.RESPONSE_DROPPED:
         return ResponseDropped(message, outcome_unknown=mutation)
+    for prefix, refusal in _BY_PREFIX.items():
+        if code == refusal.code and message.startswith(prefix):
+            return refusal(message)
     cls = _BY_ERROR.get(KvError(code, message)) or _BY_CODE.get(code, ClientError)
     if issubclass(cls, Compacted):
         return cls(message, code)

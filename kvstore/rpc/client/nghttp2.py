@@ -17,6 +17,7 @@ from ngh2 import (
     ErrorCode,
     Event,
     GoAwayReceived,
+    NeverIndexedHeader,
     NGH2Error,
     NoAvailableStreamIDError,
     PingAcknowledged,
@@ -29,6 +30,7 @@ from ngh2 import (
     TrailersReceived,
 )
 
+from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.rpc.wire.headers import Headers
 
 __all__ = [
@@ -58,6 +60,9 @@ __all__ = [
 # The stream or the connection is gone, or closing.
 _GONE: Final = (StreamProtocolError, ConnectionStateError, ConnectionClosingError, ValueError)
 
+# Its value differs in every call. In HPACK's table it would displace the other headers, and change their encoding.
+_UNIQUE_HEADER: Final = IDEMPOTENCY_KEY.encode()
+
 # Larger headers close the whole connection without an error message, so this is far above the per-call limit.
 _HEADER_BYTES_FATAL: Final = 1024 * 1024
 
@@ -86,6 +91,8 @@ def client_connection(*, header_bytes_max: int, stream_window: int, connection_w
 
 def open_stream(connection: Connection, head: Headers) -> int:
     """Open a stream and return its ID, or 0 if the connection accepts no more streams."""
+    if head[-1][0] == _UNIQUE_HEADER:
+        head = [*head[:-1], NeverIndexedHeader(*head[-1])]
     try:
         return connection.send_request(head)
     except (*_GONE, NoAvailableStreamIDError):

@@ -1,0 +1,193 @@
+"""A write with an idempotency key, which is repeated until the deadline and still applied at most once.
+
+Every attempt carries the same key and the same request, so the cluster answers a repeat with the first response. If the
+cluster turns out not to support keys before the first attempt, this is a plain `Write`.
+
+A paused or partitioned member never responds, so a slow attempt is hedged: the next member gets the write as well, and
+the first outcome counts. The slow attempt is not cancelled, because then a cluster that is merely slow would complete
+no attempt at all. Each member has at most one attempt of a write at a time.
+"""
+
+import asyncio
+import random
+from collections.abc import Callable
+from typing import Final, final
+
+from kvstore import errors as table
+from kvstore.client.attempts import Headers, Method, Q, R, Write
+from kvstore.client.endpoints import Endpoint, EndpointPool
+from kvstore.client.errors import (
+    ClientError,
+    DeadlineExceeded,
+    NoSpace,
+    Overloaded,
+    PreconditionFailed,
+    RateLimited,
+    Unavailable,
+    Unimplemented,
+)
+from kvstore.client.idempotency import KeySource
+from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_OUT_OF_TIME, RETENTION_MS
+from kvstore.errors import Code, KvError
+
+ATTEMPT_SECONDS: Final = 1.0  # without a response, before the next member is tried; the shortest election takes as long
+ATTEMPTS_MIN: Final = 4  # a short deadline is divided among this many attempts
+RETRY_SECONDS_MAX: Final = 0.25  # between attempts, so that a write completes soon after an election
+# A program's own key does not prove its age, so it must not be repeated when the cluster may have forgotten it.
+OWN_KEY_SECONDS_MAX: Final = 0.8 * RETENTION_MS / 1000
+
+NOT_SUPPORTED: Final = (
+    "the write was not sent, because the cluster would ignore its idempotency key: "
+    "keys need kvstore at feature level 3 (see `kvctl feature-level`)"
+)
+
+# A member refuses a request with other errors before it looks up the key, so they say nothing about earlier attempts.
+_OUTCOME_CODES: Final = frozenset(
+    {Code.INVALID_ARGUMENT, Code.OUT_OF_RANGE, Code.NOT_FOUND, Code.ALREADY_EXISTS, Code.FAILED_PRECONDITION}
+)
+_NOT_OUTCOMES: Final = frozenset(
+    {table.AUTH_FAILED, table.AUTH_OLD_REVISION, table.USER_EMPTY, table.NOT_SUPPORTED_FOR_LEARNER, KEY_OUT_OF_TIME}
+)
+
+
+@final
+class KeyedWrite(Write[Q, R]):
+    _scope = (0, False)  # where the key is known: the cluster's id, and whether the request had a user
+    _query_timeouts = 0
+
+    def __init__(
+        self,
+        pool: EndpointPool,
+        method: Callable[[Endpoint], Method[Q, R]],
+        request: Q,
+        timeout: float,
+        dial_timeout: float,
+        keys: KeySource,
+        own_key: str | None,
+    ) -> None:
+        timeout = timeout if own_key is None else min(timeout, OWN_KEY_SECONDS_MAX)
+        super().__init__(pool, method, request, timeout, dial_timeout)
+        self._keys = keys
+        self._own_key = own_key
+        self._key: str | None = None  # None if the cluster does not support keys
+
+    async def _connect(self, endpoint: Endpoint) -> None:
+        if not endpoint.is_connected:
+            self._keys.forget()  # the cluster may have been restored or upgraded meanwhile
+        await super()._connect(endpoint)
+
+    async def _attempt(self, endpoint: Endpoint) -> R:
+        keys = self._keys
+        if self._doubt is None:  # no attempt has been applied, so the key can still be chosen
+            if not keys.is_fresh or (self._own_key and not keys.is_supported):
+                await self._query(endpoint)
+            if self._own_key and not keys.is_supported:
+                raise Unimplemented(NOT_SUPPORTED)
+            self._key = (self._own_key or keys.new_key()) if keys.is_supported else None
+        elif not self.is_idempotent:
+            await self._query(endpoint)  # the cluster may have been replaced by one of an older release
+            if not keys.is_supported:  # or this member lags, so the others are tried
+                raise Unavailable(f"{endpoint.url} does not support idempotency keys")
+        if self._key is None:
+            return await super()._attempt(endpoint)
+        if len(self._pool.endpoints) > len(self._busy) + 1:
+            return await self._send_hedged(endpoint)
+        return await self._send(endpoint, self._left)
+
+    @property
+    def _attempt_seconds(self) -> float:
+        return min(ATTEMPT_SECONDS, self._timeout / ATTEMPTS_MIN)
+
+    async def _query(self, endpoint: Endpoint) -> None:
+        """Ask a member about its support for keys. The timeout grows, in case all members are slow."""
+        seconds = self._share(self._left)
+        if len(self._pool.endpoints) > 1:
+            seconds = min(seconds, self._attempt_seconds * 2**self._query_timeouts)
+        try:
+            await self._keys.refresh(endpoint, seconds)
+        except DeadlineExceeded:
+            self._query_timeouts += 1
+            raise
+
+    def _headers(self) -> Headers:
+        headers = super()._headers()
+        if self._key is None:
+            return headers
+        credentials = self._pool.credentials
+        scope = (self._keys.cluster_id, bool(credentials and credentials.token))
+        if self._doubt is None:
+            self._scope = scope
+        elif scope != self._scope and not self.is_idempotent:
+            reason = "authentication was switched" if scope[0] == self._scope[0] else "the cluster was replaced"
+            raise PreconditionFailed(f"cannot repeat the write safely, because {reason}", outcome_unknown=True)
+        return [*(headers or ()), (IDEMPOTENCY_KEY, self._key)]  # members parse a request faster if the key is last
+
+    async def _send_hedged(self, endpoint: Endpoint) -> R:
+        """Send the write, and if the member is slow, continue with the other members in a second task."""
+        hedge: asyncio.Task[R] | None = None
+        interrupt = asyncio.timeout(None)
+        is_waiting = True
+
+        def start_hedge() -> None:
+            nonlocal hedge
+            self._doubt = DeadlineExceeded(f"{endpoint.url} did not respond", outcome_unknown=True)
+            self._busy |= {endpoint}
+            self._pool.failed(endpoint)
+            hedge = asyncio.create_task(self.run())
+            hedge.add_done_callback(hedge_done)
+
+        def hedge_done(task: "asyncio.Task[R]") -> None:
+            error = None if task.cancelled() else task.exception()
+            if is_waiting and not (isinstance(error, ClientError) and not self._is_outcome(error)):
+                interrupt.reschedule(0)
+
+        timer = asyncio.get_running_loop().call_later(self._attempt_seconds, start_hedge)
+        try:
+            try:
+                async with interrupt:
+                    return await self._send(endpoint, self._left)
+            except (TimeoutError, ClientError) as error:
+                if hedge is None or (isinstance(error, ClientError) and self._is_outcome(error)):
+                    raise
+            finally:
+                is_waiting = False
+                timer.cancel()
+            self._busy -= {endpoint}
+            return await hedge
+        finally:
+            if hedge is not None:
+                hedge.cancel()
+
+    def _wait_after(self, error: ClientError, endpoint: Endpoint) -> float | None:
+        if self._key is None or isinstance(error, RateLimited):
+            return super()._wait_after(error, endpoint)
+        status = KvError(error.code, error.message)
+        if self._doubt is not None:
+            if not self._is_temporary(error, status):
+                return None
+        elif status == KEY_OUT_OF_TIME and not self._own_key:
+            self._keys.forget()  # the machine was suspended, or the log time has jumped; the next attempt has a new key
+        else:
+            return super()._wait_after(error, endpoint)
+        if not self._left or self._pool.is_closed:
+            return None
+        if not isinstance(error, Unavailable):
+            self._pool.failed(endpoint)
+        return min(self._pool.wait_seconds(self._busy), RETRY_SECONDS_MAX * random.uniform(0.5, 1.0))
+
+    @staticmethod
+    def _is_temporary(error: ClientError, status: KvError) -> bool:
+        """Return whether another attempt may still find out what became of the write."""
+        if isinstance(error, Unavailable | Overloaded):
+            return not isinstance(error, NoSpace)
+        return error.code is Code.CANCELLED or status in (table.RESPONSE_DROPPED, table.NOT_SUPPORTED_FOR_LEARNER)
+
+    def _is_outcome(self, error: ClientError) -> bool:
+        """Return whether the error is the result of the write, rather than that of one attempt."""
+        if error.message.startswith(table.APPLIED):
+            return True
+        is_refusal = error.code in _OUTCOME_CODES and not error.outcome_unknown
+        return is_refusal and KvError(error.code, error.message) not in _NOT_OUTCOMES
+
+    def _final(self, error: ClientError) -> ClientError:
+        return error if self._key is not None and self._is_outcome(error) else super()._final(error)
