@@ -163,6 +163,7 @@ METHODS: Final[dict[str, Rule]] = {
     "/kvstore.v1.Peers/Features": anybody,
     "/kvstore.v1.Peers/Time": any_user,
     "/kvstore.v1.Peers/CorrectTime": root,
+    "/kvstore.v1.Peers/RaiseFeatureLevel": root,
     "/kvstore.v1.Peers/Backup": root,
     "/kvstore.v1.Tasks/Submit": keys,
     "/kvstore.v1.Tasks/Work": by_message,

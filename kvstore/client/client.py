@@ -6,8 +6,8 @@
         async with client.watch("config/", prefix=True) as watch:
             async for response in watch: ...
 
-When a member fails, reads are retried on another member. Writes are retried only if they were certainly never sent
-(calls.py). A watch resumes after the last revision that it delivered (watch.py).
+When a member fails, a call is retried on another member (attempts.py). A write carries an idempotency key, so that it is
+still applied only once (keyed_write.py). A watch resumes after the last revision that it delivered (watch.py).
 """
 
 import hashlib
@@ -56,12 +56,14 @@ class Client(TopicClient):
     endpoints: the members' addresses ("host:port", "http://host:port", "https://host:port" or "unix://PATH"), as a list
         or a comma-separated string. A malformed address raises `ValueError` on first use.
     timeout: the deadline of a call in seconds, including all retries. A method's own `timeout` overrides it.
-    dial_timeout: the seconds after which a call fails if it cannot connect to any member.
+    dial_timeout: the seconds after which a call that has not been sent fails if it cannot connect to any member.
     tls: the CA to trust and the client certificate to present. It applies to https:// endpoints and to endpoints
         without a scheme.
     user, password: the credentials, if the cluster has authentication enabled.
     make_channel: a function that returns a channel with the `grpc.aio` interface for an endpoint. `tls` does not apply
         to such channels.
+    retry_writes: give each write an idempotency key and retry it until the deadline, if the cluster supports that. If
+        False, a write is sent only once, as it is to etcd.
     """
 
     @cached_property
@@ -282,6 +284,18 @@ class Client(TopicClient):
         """Reset a cluster time that has run ahead of the voters' clocks. Returns the correction in seconds."""
         request = peer_pb2.CorrectTimeRequest()
         return (await self._calls.mutate(lambda e: e.peers.CorrectTime, request, timeout)).corrected / 1e9
+
+    async def feature_level(self, *, timeout: float | None = None) -> int:
+        """Return the cluster's feature level. Raises `Unimplemented` if the member predates level 3, or is etcd."""
+        return (await self._calls.read(lambda e: e.peers.Features, peer_pb2.FeaturesRequest(), timeout)).level
+
+    async def raise_feature_level(self, *, timeout: float | None = None) -> int:
+        """Raise the feature level to the newest and return it. No member can be rolled back afterwards. Requires root.
+
+        Raises `PreconditionFailed` if a member runs an older release, and `Unavailable` if one is unreachable.
+        """
+        request = peer_pb2.RaiseFeatureLevelRequest()
+        return (await self._calls.mutate(lambda e: e.peers.RaiseFeatureLevel, request, timeout)).level
 
     async def member_invite(self, ttl: int = 3600, *, timeout: float | None = None) -> str:
         """Return a token that lets one new member join with `kvstore serve --join ADDRESS --join-token TOKEN`.

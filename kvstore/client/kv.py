@@ -50,13 +50,14 @@ class KvClient:
         user: str = "",
         password: str = "",
         make_channel: Callable[[str], Any] | None = None,
+        retry_writes: bool = True,
     ) -> None:
         if make_channel is None:
             # grpcio cannot be told to accept any certificate.
             front = "native" if tls is not None and not tls.verify else None
             make_channel = partial(rpc.make_channel, options=rpc.ChannelOptions(tls=tls), front=front)
         self._pool = EndpointPool(endpoints, make_channel, Credentials(user, password) if user else None)
-        self._calls = Calls(self._pool, timeout, dial_timeout)
+        self._calls = Calls(self._pool, timeout, dial_timeout, retry_writes)
         self._watches = WatchHub(self._pool, dial_timeout)
         self._leases = LeaseHub(self._pool, dial_timeout)
 

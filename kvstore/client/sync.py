@@ -336,6 +336,7 @@ class SyncClient(Blocking[Client]):
         user: str = "",
         password: str = "",
         make_channel: Callable[[str], Any] | None = None,
+        retry_writes: bool = True,
     ) -> None:
         make = partial(
             Client,
@@ -346,6 +347,7 @@ class SyncClient(Blocking[Client]):
             user=user,
             password=password,
             make_channel=make_channel,
+            retry_writes=retry_writes,
         )
         super().__init__(_closed_when_dropped(make()), lambda: _closed_when_dropped(make()))
 
@@ -410,6 +412,8 @@ class SyncClient(Blocking[Client]):
     set_voters = blocking(Client.set_voters)
     cluster_time = blocking(Client.cluster_time)
     correct_time = blocking(Client.correct_time)
+    feature_level = blocking(Client.feature_level)
+    raise_feature_level = blocking(Client.raise_feature_level)
     member_invite = blocking(Client.member_invite)
     member_add = blocking(Client.member_add)
     member_remove = blocking(Client.member_remove)

@@ -21,8 +21,8 @@ from typing import Final, Literal, Self, TypedDict
 import grpc.aio
 
 from kvstore.client.credentials import LOG_IN_AGAIN
-from kvstore.client.endpoints import Endpoint, EndpointPool, to_client_error
-from kvstore.client.errors import ClientError, Compacted, Unavailable, WatchCanceled
+from kvstore.client.endpoints import Endpoint, EndpointPool, to_client_error, with_jitter
+from kvstore.client.errors import ClientError, Compacted, RateLimited, Unavailable, WatchCanceled
 from kvstore.client.types import Bytes, Event, Header, WatchResponse, key_range
 from kvstore.errors import Code, KvError
 from kvstore.pb import kv_pb2, rpc_pb2
@@ -253,6 +253,9 @@ class WatchHub:
                 await endpoint.connect(self._dial_timeout)
                 await self._follow(endpoint)
                 raise Unavailable(f"{endpoint.url} closed the watch stream")
+            except RateLimited as error:
+                self.last_failure = error
+                await asyncio.sleep(with_jitter(error.retry_after))
             except Unavailable as error:
                 self.last_failure = error
                 self._pool.failed(endpoint)

@@ -7,8 +7,8 @@ from typing import Any, Final, final
 
 import grpc.aio
 
-from kvstore.client.endpoints import EOF, Endpoint, EndpointPool, to_client_error
-from kvstore.client.errors import ClientError, Unavailable
+from kvstore.client.endpoints import EOF, Endpoint, EndpointPool, to_client_error, with_jitter
+from kvstore.client.errors import ClientError, RateLimited, Unavailable
 from kvstore.common.starts import needs_start
 from kvstore.pb import tasks_pb2 as pb
 
@@ -84,6 +84,8 @@ class WorkStream:
                         self._resolve(message.cancelled, False)
                         self._resolve(message.started, True)
                         yield message
+                except RateLimited as error:
+                    await asyncio.sleep(with_jitter(error.retry_after))
                 except Unavailable:
                     self._pool.failed(endpoint)
                 except ClientError as error:

@@ -77,6 +77,7 @@ _PATHS: Final = {
         "SetVoters": "/v3/cluster/voters",
         "Invite": "/v3/cluster/member/invite",
         "Features": "/v3/cluster/features",
+        "RaiseFeatureLevel": "/v3/cluster/features/raise",
         "Time": "/v3/cluster/time",
         "CorrectTime": "/v3/cluster/time/correct",
     },

@@ -56,6 +56,21 @@ class FeaturesRequest(_message.Message):
 Global___FeaturesRequest: _TypeAlias = FeaturesRequest  # noqa: Y015
 
 @_typing.final
+class RaiseFeatureLevelRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RaiseFeatureLevelRequest: _TypeAlias = RaiseFeatureLevelRequest  # noqa: Y015
+
+@_typing.final
 class FeaturesResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -745,6 +745,11 @@ class PeersStub:
                 request_serializer=kvstore_dot_v1_dot_peer__pb2.CorrectTimeRequest.SerializeToString,
                 response_deserializer=kvstore_dot_v1_dot_peer__pb2.CorrectTimeResponse.FromString,
                 _registered_method=True)
+        self.RaiseFeatureLevel = channel.unary_unary(
+                '/kvstore.v1.Peers/RaiseFeatureLevel',
+                request_serializer=kvstore_dot_v1_dot_peer__pb2.RaiseFeatureLevelRequest.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_peer__pb2.FeaturesResponse.FromString,
+                _registered_method=True)
         self.Features = channel.unary_unary(
                 '/kvstore.v1.Peers/Features',
                 request_serializer=kvstore_dot_v1_dot_peer__pb2.FeaturesRequest.SerializeToString,
@@ -810,6 +815,13 @@ class PeersServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RaiseFeatureLevel(self, request, context):
+        """Raises the feature level to the newest, if all members respond and support it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Features(self, request, context):
         """What a client must know before it sends a write that it may have to repeat. It needs no token and changes nothing.
         """
@@ -862,6 +874,11 @@ def add_PeersServicer_to_server(servicer, server):
                     servicer.CorrectTime,
                     request_deserializer=kvstore_dot_v1_dot_peer__pb2.CorrectTimeRequest.FromString,
                     response_serializer=kvstore_dot_v1_dot_peer__pb2.CorrectTimeResponse.SerializeToString,
+            ),
+            'RaiseFeatureLevel': grpc.unary_unary_rpc_method_handler(
+                    servicer.RaiseFeatureLevel,
+                    request_deserializer=kvstore_dot_v1_dot_peer__pb2.RaiseFeatureLevelRequest.FromString,
+                    response_serializer=kvstore_dot_v1_dot_peer__pb2.FeaturesResponse.SerializeToString,
             ),
             'Features': grpc.unary_unary_rpc_method_handler(
                     servicer.Features,
@@ -1064,6 +1081,33 @@ class Peers:
             '/kvstore.v1.Peers/CorrectTime',
             kvstore_dot_v1_dot_peer__pb2.CorrectTimeRequest.SerializeToString,
             kvstore_dot_v1_dot_peer__pb2.CorrectTimeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RaiseFeatureLevel(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.Peers/RaiseFeatureLevel',
+            kvstore_dot_v1_dot_peer__pb2.RaiseFeatureLevelRequest.SerializeToString,
+            kvstore_dot_v1_dot_peer__pb2.FeaturesResponse.FromString,
             options,
             channel_credentials,
             insecure,

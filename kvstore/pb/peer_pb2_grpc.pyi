@@ -267,6 +267,8 @@ class PeersStub:
     """The cluster's time and the skew of each member's clock. The asked member measures the others."""
     CorrectTime: _grpc.UnaryUnaryMultiCallable[_peer_pb2.CorrectTimeRequest, _peer_pb2.CorrectTimeResponse]
     """Sets a cluster time that has run ahead back to the time that a majority of the voters agrees on."""
+    RaiseFeatureLevel: _grpc.UnaryUnaryMultiCallable[_peer_pb2.RaiseFeatureLevelRequest, _peer_pb2.FeaturesResponse]
+    """Raises the feature level to the newest, if all members respond and support it."""
     Features: _grpc.UnaryUnaryMultiCallable[_peer_pb2.FeaturesRequest, _peer_pb2.FeaturesResponse]
     """What a client must know before it sends a write that it may have to repeat. It needs no token and changes nothing."""
     Backup: _grpc.UnaryStreamMultiCallable[_peer_pb2.BackupRequest, _rpc_pb2.SnapshotResponse]
@@ -293,6 +295,8 @@ class PeersAsyncStub(PeersStub):
     """The cluster's time and the skew of each member's clock. The asked member measures the others."""
     CorrectTime: _aio.UnaryUnaryMultiCallable[_peer_pb2.CorrectTimeRequest, _peer_pb2.CorrectTimeResponse]  # type: ignore[assignment]
     """Sets a cluster time that has run ahead back to the time that a majority of the voters agrees on."""
+    RaiseFeatureLevel: _aio.UnaryUnaryMultiCallable[_peer_pb2.RaiseFeatureLevelRequest, _peer_pb2.FeaturesResponse]  # type: ignore[assignment]
+    """Raises the feature level to the newest, if all members respond and support it."""
     Features: _aio.UnaryUnaryMultiCallable[_peer_pb2.FeaturesRequest, _peer_pb2.FeaturesResponse]  # type: ignore[assignment]
     """What a client must know before it sends a write that it may have to repeat. It needs no token and changes nothing."""
     Backup: _aio.UnaryStreamMultiCallable[_peer_pb2.BackupRequest, _rpc_pb2.SnapshotResponse]  # type: ignore[assignment]
@@ -358,6 +362,14 @@ class PeersServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.CorrectTimeResponse, _abc.Awaitable[_peer_pb2.CorrectTimeResponse]]:
         """Sets a cluster time that has run ahead back to the time that a majority of the voters agrees on."""
+
+    @_abc_1.abstractmethod
+    def RaiseFeatureLevel(
+        self,
+        request: _peer_pb2.RaiseFeatureLevelRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_peer_pb2.FeaturesResponse, _abc.Awaitable[_peer_pb2.FeaturesResponse]]:
+        """Raises the feature level to the newest, if all members respond and support it."""
 
     @_abc_1.abstractmethod
     def Features(

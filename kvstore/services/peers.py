@@ -21,6 +21,7 @@ from kvstore.pb.peer_pb2 import (
     ListPeersRequest,
     ListPeersResponse,
     MemberClock,
+    RaiseFeatureLevelRequest,
     RepairRequest,
     RepairResponse,
     SetVotersRequest,
@@ -80,6 +81,11 @@ class PeersService(PeersServicer):
             log_time_ms=server.log_time() // 1_000_000,
             retention_ms=RETENTION_MS if level >= schema.LEVEL_WRITES else 0,
         )
+
+    async def RaiseFeatureLevel(self, request: RaiseFeatureLevelRequest, context: Any) -> FeaturesResponse:
+        await check_root(self._server, context)
+        await self._server.features.require_level(f"feature level {schema.LEVEL_NEWEST}")
+        return await self.Features(FeaturesRequest(), context)
 
     async def CorrectTime(self, request: CorrectTimeRequest, context: Any) -> CorrectTimeResponse:
         await check_root(self._server, context)

@@ -427,6 +427,12 @@ def admin_cases() -> list[Case]:
         Case("/kvstore.v1.Peers/SetVoters", "", ROOT, _unary(PEERS, "SetVoters", peer_pb2.SetVotersRequest())),
         Case("/kvstore.v1.Peers/Invite", "", ROOT, _unary(PEERS, "Invite", peer_pb2.InviteRequest())),
         Case("/kvstore.v1.Peers/CorrectTime", "", ROOT, _unary(PEERS, "CorrectTime", peer_pb2.CorrectTimeRequest())),
+        Case(
+            "/kvstore.v1.Peers/RaiseFeatureLevel",
+            "",
+            ROOT,
+            _unary(PEERS, "RaiseFeatureLevel", peer_pb2.RaiseFeatureLevelRequest()),
+        ),
         Case("/kvstore.v1.Peers/Backup", "", ROOT, _first(PEERS, "Backup", peer_pb2.BackupRequest())),
         Case("/kvstore.v1.Peers/Check", "", ROOT, _unary(PEERS, "Check", peer_pb2.CheckRequest())),
         Case("/kvstore.v1.Peers/Repair", "nobody", ROOT, _unary(PEERS, "Repair", peer_pb2.RepairRequest(member=1))),
