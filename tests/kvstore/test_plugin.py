@@ -26,6 +26,8 @@ def test_the_example_project(tmp_path: Path) -> None:
         "kvstore.testing.plugin",
         "-p",
         "no:cacheprovider",
+        "-p",
+        "no:langsmith_plugin",
         "-c",
         os.devnull,
     ]
