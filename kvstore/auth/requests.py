@@ -4,6 +4,8 @@ A put needs WRITE for its key, and READ too if it asks for the previous value. T
 range. A compare reveals something about its keys, so it needs READ. Both branches of a txn are checked, so that a
 refusal does not reveal which one would have been taken.
 
+An increment returns the value, so it needs WRITE and READ. Setting a TTL needs WRITE, and reading one needs READ.
+
 A put with a lease also needs WRITE for every key already attached to that lease. That depends on the state and is
 checked by kvstore/state/auth.py.
 """
@@ -12,10 +14,11 @@ from collections.abc import Iterator
 
 from kvstore.auth.table import AuthTable, Identity
 from kvstore.errors import KvError
+from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest, KeysTxnRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 
 
-def refuse_put(table: AuthTable, who: Identity, request: PutRequest) -> KvError | None:
+def refuse_put(table: AuthTable, who: Identity, request: PutRequest | KeysPutRequest) -> KvError | None:
     refused = table.refuse_write(who, request.key)
     if refused is None and request.prev_kv:
         refused = table.refuse_read(who, request.key)
@@ -29,17 +32,17 @@ def refuse_delete_range(table: AuthTable, who: Identity, request: DeleteRangeReq
     return refused
 
 
-def refuse_txn(table: AuthTable, who: Identity, request: TxnRequest) -> KvError | None:
+def refuse_txn(table: AuthTable, who: Identity, request: TxnRequest | KeysTxnRequest) -> KvError | None:
     refused = table.refuse_stale(who)  # even if the txn touches no key
     for compare in request.compare:
         refused = refused or table.refuse_read(who, compare.key, compare.range_end)
     for branch in (request.success, request.failure):
         for op in branch:
-            refused = refused or _refuse_op(table, who, op)
+            refused = refused or refuse_op(table, who, op)
     return refused
 
 
-def _refuse_op(table: AuthTable, who: Identity, op: RequestOp) -> KvError | None:
+def refuse_op(table: AuthTable, who: Identity, op: RequestOp | KeysOp) -> KvError | None:
     kind = op.WhichOneof("request")
     if kind == "request_range":
         return table.refuse_read(who, op.request_range.key, op.request_range.range_end)
@@ -49,10 +52,17 @@ def _refuse_op(table: AuthTable, who: Identity, op: RequestOp) -> KvError | None
         return refuse_delete_range(table, who, op.request_delete_range)
     if kind == "request_txn":
         return refuse_txn(table, who, op.request_txn)
+    if isinstance(op, KeysOp) and kind == "request_increment":
+        key = op.request_increment.key
+        return table.refuse_write(who, key) or table.refuse_read(who, key)
+    if isinstance(op, KeysOp) and kind == "request_expire":
+        return table.refuse_write(who, op.request_expire.key)
+    if isinstance(op, KeysOp) and kind == "request_time_to_live":
+        return table.refuse_read(who, op.request_time_to_live.key)
     return None  # an empty operation, which is refused elsewhere
 
 
-def leases_of(request: TxnRequest) -> Iterator[int]:
+def leases_of(request: TxnRequest | KeysTxnRequest) -> Iterator[int]:
     """The leases that the puts of a txn attach keys to, at all levels and in both branches."""
     for branch in (request.success, request.failure):
         for op in branch:

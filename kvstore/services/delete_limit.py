@@ -9,6 +9,7 @@ from typing import Final, TypeVar, final
 
 from kvstore.common.key_ranges import range_bounds
 from kvstore.errors import Code, KvError
+from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, TxnRequest
 from kvstore.rpc.server.base import Call
 from kvstore.server.server import KvServer
@@ -65,7 +66,7 @@ class DeleteLimit:
         )
 
 
-def deletes_in(txn: TxnRequest) -> Iterator[DeleteRangeRequest]:
+def deletes_in(txn: TxnRequest | KeysTxnRequest) -> Iterator[DeleteRangeRequest]:
     """The deletes of both branches, at all levels."""
     for branch in (txn.success, txn.failure):
         for op in branch:

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest, KeysTxnRequest
 from kvstore.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
 from kvstore.pb.tasks_pb2 import TaskCommand
 
@@ -9,7 +10,7 @@ PUT_OVERHEAD: Final = 256  # bytes
 LEASE_BYTES: Final = 64
 
 
-def put_cost(request: PutRequest) -> int:
+def put_cost(request: PutRequest | KeysPutRequest) -> int:
     return PUT_OVERHEAD + len(request.key) + len(request.value)
 
 
@@ -20,15 +21,18 @@ def task_cost(request: TaskCommand) -> int:
     return tasks + request.add_dead_letter.ByteSize() + max(txn_cost(wanted.txn), txn_cost(request.complete.txn))
 
 
-def txn_cost(request: TxnRequest) -> int:
+def txn_cost(request: TxnRequest | KeysTxnRequest) -> int:
     """The cost of the more expensive branch, whichever is taken: it must depend on nothing but the request.
 
     etcd ignores nested txns, so they can go on filling a store that is full.
     """
-    return max(sum(map(_op_cost, request.success)), sum(map(_op_cost, request.failure)))
+    return max(sum(map(op_cost, request.success)), sum(map(op_cost, request.failure)))
 
 
-def _op_cost(op: RequestOp) -> int:
+def op_cost(op: RequestOp | KeysOp) -> int:
+    """Setting a TTL costs nothing, since it is a way to free space."""
+    if isinstance(op, KeysOp) and op.HasField("request_increment"):
+        return PUT_OVERHEAD + len(op.request_increment.key)
     if op.HasField("request_put"):
         return put_cost(op.request_put)
     return txn_cost(op.request_txn) if op.HasField("request_txn") else 0
