@@ -1,0 +1,28 @@
+"""Turns a call's idempotency key into the claim that goes into the log with its request (state/receipts.py)."""
+
+import re
+from hashlib import blake2b
+from typing import Final
+
+from kvstore.common.idempotency import BAD_KEY, IDEMPOTENCY_KEY, KEY_LENGTH_MAX
+from kvstore.rpc.server.base import Caller
+from kvstore.state.receipts import DIGEST_BYTES, OPAQUE, generation_of
+
+_TIMED: Final = re.compile(r"@[0-9a-f]{12}\.").match
+_hasher: Final = blake2b(digest_size=DIGEST_BYTES).copy
+
+
+def claim_of(caller: Caller, method: bytes, request: bytes) -> bytes:
+    """Return the claim, or b"" if the call has no key. Raises KvError.
+
+    method: tells apart requests of different methods that have the same bytes.
+    request: as the client sent it, since what a member fills in differs between attempts. It must not hold a password.
+    """
+    key = caller.text(IDEMPOTENCY_KEY)
+    if not key:
+        return b""
+    if len(key) > KEY_LENGTH_MAX or not (key.isascii() and key.isprintable()):
+        raise BAD_KEY.fresh()
+    digest = _hasher()
+    digest.update(method + b"\0" + request)
+    return digest.digest() + (generation_of(int(key[1:13], 16)) if _TIMED(key) else OPAQUE) + key.encode()

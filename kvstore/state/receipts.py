@@ -1,0 +1,152 @@
+"""Exactly-once writes: apply remembers the outcome of a request that has an idempotency key (Raft thesis, 6.3).
+
+The member that receives such a request gives it a claim, and apply stores a receipt under the claim's key and user:
+
+    claim      DIGEST GENERATION KEY        the digest is that of the client's request
+    receipt    DIGEST KIND REVISION REST    KIND is _INLINE with the response, a status code with the error's message,
+                                            or _APART with the outcome of a txn's compares; the response may have a row
+
+Log time is divided into generations of RETENTION_MS, and only the current one and its two neighbours are kept. A timed
+key belongs to the generation of its time and is refused outside of these three, so it can never be applied twice. An
+opaque key belongs to the generation in which it was first applied.
+
+All of this is replicated state, so the constants and texts here can change only with a feature level.
+"""
+
+from struct import Struct
+from typing import Final, final
+
+from kvstore import errors
+from kvstore.common.idempotency import KEY_OUT_OF_TIME, KEY_REUSED, RETENTION_MS
+from kvstore.errors import Code, KvError
+from kvstore.mvcc.receipts import GENERATION_BYTES, RECEIPTS, ReceiptRows
+from kvstore.mvcc.store import MvccStore
+from kvstore.state.txn import AppliedResult
+
+DIGEST_BYTES: Final = 8
+OPAQUE: Final = b"\xff" * GENERATION_BYTES  # the generation in the claim of a key without a time
+INLINE_BYTES_MAX: Final = 512  # a response up to this size is always kept
+RESPONSES_BYTES_MAX: Final = 128 << 20  # of the larger responses in one generation
+# One response may take this part of what is left, so that a few large ones leave room for many smaller ones.
+RESPONSE_PARTS: Final = 64
+
+_KEY_AT: Final = DIGEST_BYTES + GENERATION_BYTES
+_GENERATION_NS: Final = RETENTION_MS * 1_000_000
+_OUTCOME: Final = Struct(">BQ")
+_REST_AT: Final = DIGEST_BYTES + _OUTCOME.size
+_INLINE: Final = 0
+_APART: Final = 255
+_NOT_KEPT: Final = KvError(Code.RESOURCE_EXHAUSTED, "kvstore: it was too large to keep for a repeat, or was erased")
+_COMPARES: Final = {b"": "", b"\0": " (its compares failed)", b"\1": " (its compares succeeded)"}
+# These say "not now" or "not you", so the same request may succeed later.
+_PASSING: Final = frozenset((Code.RESOURCE_EXHAUSTED, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.UNAVAILABLE))
+
+
+def generation_of(time_ms: int) -> bytes:
+    return (time_ms // RETENTION_MS).to_bytes(GENERATION_BYTES, "big")
+
+
+@final
+class Receipts:
+    def __init__(self, store: MvccStore) -> None:
+        self.rows = ReceiptRows(store)
+        self._number = -1  # of the current generation
+        self._kept: list[bytes] = []  # the previous, the current and the next generation
+        # Since this process started, for /metrics.
+        self.repeats = 0
+        self.reused = 0
+        self.out_of_time = 0
+
+    def begin_entry(self, time_ns: int) -> None:
+        """Forget what is too old at this log time."""
+        number = time_ns // _GENERATION_NS
+        if number != self._number:
+            self._number = number
+            self._kept = [generation_of(max(0, number + step) * RETENTION_MS) for step in (-1, 0, 1)]
+            self.rows.keep_only(self._kept)
+
+    def _names(self, claim: bytes, user: str) -> list[bytes]:
+        """Return the names under which an earlier receipt may be. A new one gets the first; [] refuses the key."""
+        generation = claim[DIGEST_BYTES:_KEY_AT]
+        if user:
+            claim += b"\0" + user.encode()  # a key has no zero bytes
+        if generation != OPAQUE:
+            return [claim[DIGEST_BYTES:]] if generation in self._kept else []
+        previous, key = self._kept[0], claim[_KEY_AT:]
+        return [self._kept[1] + key, previous + key] if self.rows.has_generation(previous) else [self._kept[1] + key]
+
+    def recall(self, claim: bytes, user: str) -> AppliedResult | KvError | None:
+        """Return the result for a request that must not be applied, or None if its key is new."""
+        names = self._names(claim, user)
+        if not names:
+            self.out_of_time += 1
+            return KEY_OUT_OF_TIME
+        for name in names:
+            receipt = self.rows.receipt(name)
+            if receipt is None:
+                continue
+            if receipt[:DIGEST_BYTES] != claim[:DIGEST_BYTES]:
+                self.reused += 1
+                return KEY_REUSED
+            self.repeats += 1
+            return self._result_of(name, receipt)
+        return None
+
+    def _result_of(self, name: bytes, receipt: bytes) -> AppliedResult | KvError:
+        (kind, revision), rest = _OUTCOME.unpack_from(receipt, DIGEST_BYTES), receipt[_REST_AT:]
+        if kind == _INLINE:
+            return AppliedResult(revision, rest)
+        if kind != _APART:
+            return KvError(Code(kind), rest.decode())
+        response = self.rows.response(name)
+        if response is None:
+            return errors.applied_without_response(revision, _NOT_KEPT, _COMPARES[rest])
+        return AppliedResult(revision, response)
+
+    def response_bytes_max(self, claim: bytes) -> int:
+        """Return the size of the largest response that would be kept for this claim."""
+        used = self.rows.response_bytes(self._names(claim, "")[0][:GENERATION_BYTES])
+        return max(INLINE_BYTES_MAX, (RESPONSES_BYTES_MAX - used) // RESPONSE_PARTS)
+
+    def remember_refusal(self, claim: bytes, user: str, error: KvError) -> None:
+        """Remember it, because an earlier attempt that is still under way must not succeed after the caller saw it."""
+        if error.code not in _PASSING and error != errors.AUTH_OLD_REVISION:
+            self._put(self._names(claim, user)[0], claim, int(error.code), 0, error.message.encode())
+
+    def remember(
+        self, claim: bytes, user: str, revision: int, body: bytes | None, has_values: bool, succeeded: bool | None
+    ) -> None:
+        """Remember an applied request. `body` is None if not all members have built the response.
+
+        A response with values gets a row of its own, so that an erasure can remove it and leave the receipt.
+        succeeded: whether the compares of the request's txn held; None without a txn.
+        """
+        name = self._names(claim, user)[0]
+        if body is not None and not has_values and len(body) <= INLINE_BYTES_MAX:
+            self._put(name, claim, _INLINE, revision, body)
+            return
+        if body is not None and len(body) <= self.response_bytes_max(claim):
+            self.rows.put_response(name, body)
+        self._put(name, claim, _APART, revision, b"" if succeeded is None else bytes([succeeded]))
+
+    def _put(self, name: bytes, claim: bytes, kind: int, revision: int, rest: bytes) -> None:
+        self.rows.put_receipt(RECEIPTS + name, claim[:DIGEST_BYTES] + _OUTCOME.pack(kind, revision) + rest)
+
+    # The fast path for plain puts, which have no user and an empty response
+
+    def new_rows(self, claims: list[bytes]) -> dict[bytes, bytes] | None:
+        """Return the row for each claim's receipt, or None unless all keys are new, different and acceptable."""
+        rows: dict[bytes, bytes] = {}
+        looked: list[bytes] = []
+        for claim in claims:
+            names = self._names(claim, "")
+            if not names:
+                return None
+            row = rows[claim] = RECEIPTS + names[0]
+            looked.append(row)
+            if len(names) > 1:
+                looked.append(RECEIPTS + names[1])
+        return None if len(set(looked)) < len(looked) or self.rows.has_any(looked) else rows
+
+    def remember_put(self, row: bytes, claim: bytes, revision: int) -> None:
+        self.rows.put_receipt(row, claim[:DIGEST_BYTES] + _OUTCOME.pack(_INLINE, revision))

@@ -1,0 +1,91 @@
+"""Decides before a write is applied whether its response is small enough for every member to build and keep it.
+
+The meters of an ordinary response depend on the member's memory and on its other callers, so they cannot decide about
+replicated state. This check depends only on the request and the live keys, and its work is bounded. It takes both
+branches of a txn into account, and so errs on the side of not keeping a response.
+"""
+
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
+
+from kvstore.common.key_ranges import range_bounds
+from kvstore.mvcc.entry_cost import SHARE_KEYS
+from kvstore.mvcc.store import Reader
+from kvstore.pb.command_pb2 import Request
+
+_CHUNK_MAX: Final = 64
+
+Operation = tuple[str, Any]  # the name of a field of RequestOp, and its message
+
+
+class Read(NamedTuple):
+    """Keys whose values a response may hold."""
+
+    key: bytes
+    range_end: bytes
+    is_past: bool  # of an older revision, which an erasure may have reached on some members only
+    written_bytes: int  # what the request itself may add to the keys before they are read
+
+
+def reads_of(request: Request) -> list[Read]:
+    reads, written = [], 0
+    for kind, one in _operations(request):
+        if kind == "request_range":
+            reads.append(Read(one.key, one.range_end, one.revision > 0, written))
+        elif kind == "request_delete_range" and one.prev_kv:
+            reads.append(Read(one.key, one.range_end, False, written))
+        elif kind == "request_put":
+            written += len(one.key) + len(one.value)
+            if one.prev_kv:
+                reads.append(Read(one.key, b"", False, 0))
+    return reads
+
+
+def _operations(request: Request) -> list[Operation]:
+    op = request.WhichOneof("op")
+    if op in ("put", "delete_range"):
+        return [(f"request_{op}", getattr(request, op))]
+    if op == "txn":
+        return _flattened([*request.txn.success, *request.txn.failure])
+    if op == "task":
+        txn = request.task.submit.txn if request.task.HasField("submit") else request.task.complete.txn
+        return _flattened([*txn.success, *txn.failure])
+    return []
+
+
+def _flattened(ops: list[Any]) -> list[Operation]:
+    found = []
+    for op in ops:
+        kind = op.WhichOneof("request")
+        if kind == "request_txn":
+            found += _flattened([*op.request_txn.success, *op.request_txn.failure])
+        elif kind is not None:
+            found.append((kind, getattr(op, kind)))
+    return found
+
+
+async def are_small(reader: Reader, reads: list[Read], bytes_max: int) -> bool:
+    """Whether the reads cover at most SHARE_KEYS keys and `bytes_max` bytes. Works in slices."""
+    keys, size, budget = 0, 0, reader.budget()
+    for read in reads:
+        if read.is_past:
+            return False
+        size += read.written_bytes
+        for kvs in _stored(reader, read):
+            keys += len(kvs)
+            size += sum(map(len, kvs))
+            if keys > SHARE_KEYS or size > bytes_max:
+                return False
+            await budget.pause_if_spent()
+    return size <= bytes_max
+
+
+def _stored(reader: Reader, read: Read) -> Iterator[list[bytes]]:
+    if not read.range_end:
+        kv = reader.get_latest(read.key)
+        yield [] if kv is None else [kv]
+        return
+    scan, count = reader.scan_latest(*range_bounds(read.key, read.range_end)), 1
+    while not scan.done:
+        yield [kv for _, kv in scan.rows(count)]
+        count = min(2 * count, _CHUNK_MAX)
