@@ -1,7 +1,7 @@
 """Validates task requests and fills in their defaults, so that every member applies the same values."""
 
 import secrets
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
 from kvstore.auth.table import Identity
@@ -26,6 +26,7 @@ from kvstore.pb.tasks_pb2 import (
 )
 from kvstore.state.checks import check_all_ops, check_txn
 from kvstore.state.queues.assignment import Ledger
+from kvstore.state.queues.lifecycle import has_options
 from kvstore.state.queues.limits import check_room
 from kvstore.state.queues.permissions import refuse_guarded
 from kvstore.state.queues.reads import queue_of
@@ -103,35 +104,48 @@ def fill_in(tasks: Sequence[Task]) -> None:
     if len(tasks) > TASKS_MAX:
         raise bad_request(f"{len(tasks)} tasks in one request; at most {TASKS_MAX} are allowed")
     for task in tasks:
-        task.id = task.id or secrets.token_hex(16)
-        task.queue = task.queue or DEFAULT_QUEUE
-        check_name("a task's id", task.id)
-        check_name("the name of a queue", task.queue)
-        if is_subscription(task.queue):
-            raise bad_request(f"tasks cannot be submitted to {task.queue}, which is the queue of a subscription")
-        if task.id.startswith(QUALIFIED_ID):
-            raise bad_request(f"ids that begin with {QUALIFIED_ID} are reserved for the cluster")
-        check_size("a task's name", task.name, FUNCTION_BYTES_MAX)
-        check_id(task.then)
-        task.DiscardUnknownFields()
-        task.ClearField("order")
-        if task.unique_key:
-            check_name("a unique key", task.unique_key)
-        if task.unique_key and (task.then or task.waits_for):
-            raise bad_request(
-                "a task of a group cannot have a unique key: if it were skipped, the group would never complete"
-            )
-        if task.then == task.id:
-            raise bad_request(f"the task {task.id} cannot wait for itself")
-        if task.waits_for > GROUP_MAX:
-            raise bad_request(f"a task can wait for at most {GROUP_MAX} others, not {task.waits_for}")
-        if task.priority > 255:
-            raise bad_request(f"a priority must be 0 to 255, not {task.priority}")
-        for name in _TIMES:
-            if not 0 <= getattr(task, name) <= TIME_MS_MAX:
-                raise bad_request(f"{name} is {getattr(task, name)}: it must be from 0 to 100 years")
-    if len({task.id for task in tasks}) < len(tasks):
+        _fill_in_task(task)
+    if len(tasks) > 1 and len({task.id for task in tasks}) < len(tasks):
         raise bad_request("two tasks of one request have the same id")
+
+
+def _fill_in_task(task: Task) -> None:
+    id_, queue = task.id, task.queue
+    if not id_:
+        id_ = task.id = secrets.token_hex(16)
+    check_name("a task's id", id_)
+    if queue:
+        check_name("the name of a queue", queue)
+        if is_subscription(queue):
+            raise bad_request(f"tasks cannot be submitted to {queue}, which is the queue of a subscription")
+    else:
+        task.queue = DEFAULT_QUEUE
+    if id_.startswith(QUALIFIED_ID):
+        raise bad_request(f"ids that begin with {QUALIFIED_ID} are reserved for the cluster")
+    check_size("a task's name", task.name, FUNCTION_BYTES_MAX)
+    task.DiscardUnknownFields()
+    if has_options(task):
+        _check_options(task)
+
+
+def _check_options(task: Task) -> None:
+    check_id(task.then)
+    task.ClearField("order")
+    if task.unique_key:
+        check_name("a unique key", task.unique_key)
+    if task.unique_key and (task.then or task.waits_for):
+        raise bad_request(
+            "a task of a group cannot have a unique key: if it were skipped, the group would never complete"
+        )
+    if task.then == task.id:
+        raise bad_request(f"the task {task.id} cannot wait for itself")
+    if task.waits_for > GROUP_MAX:
+        raise bad_request(f"a task can wait for at most {GROUP_MAX} others, not {task.waits_for}")
+    if task.priority > 255:
+        raise bad_request(f"a priority must be 0 to 255, not {task.priority}")
+    for name in _TIMES:
+        if not 0 <= getattr(task, name) <= TIME_MS_MAX:
+            raise bad_request(f"{name} is {getattr(task, name)}: it must be from 0 to 100 years")
 
 
 def fill_in_schedule(schedule: TaskSchedule) -> None:
@@ -165,10 +179,12 @@ def check_work(request: TaskWorkRequest) -> None:
 
 
 def check_submit(max_ops: int, request: TaskSubmitRequest) -> None:
-    if not (request.tasks or request.part.offset):
+    tasks = request.tasks[:]
+    if not (tasks or request.part.offset):
         raise bad_request("the request has no task; use KV.Txn to change only keys")
-    fill_in(request.tasks)
-    check_txn(request.txn, max_ops)
+    fill_in(tasks)
+    if request.HasField("txn"):
+        check_txn(request.txn, max_ops)
     if request.HasField("part"):
         _check_part(request)
 
@@ -193,15 +209,18 @@ def check_complete(max_ops: int, request: TaskCompleteRequest) -> None:
 
 
 def check_complete_many(max_ops: int, request: TaskCompleteManyRequest) -> None:
-    if not 0 < len(request.attempts) <= TASKS_MAX:
-        raise bad_request(f"a request must complete 1 to {TASKS_MAX} attempts, not {len(request.attempts)}")
-    check_all_ops(list(txns_of(request)), max_ops)
-    following = sum([len(attempt.tasks) for attempt in request.attempts])
+    attempts = request.attempts[:]
+    if not 0 < len(attempts) <= TASKS_MAX:
+        raise bad_request(f"a request must complete 1 to {TASKS_MAX} attempts, not {len(attempts)}")
+    check_size("a task's id", max([one.id.encode() for one in attempts], key=len), ANY_ID_BYTES_MAX)
+    writing = [one for one in attempts if one.HasField("txn") or one.tasks]
+    check_all_ops([one.txn for one in writing], max_ops)
+    following = sum([len(one.tasks) for one in writing])
     if following > FOLLOWING_MAX:
         raise bad_request(f"these attempts submit {following} tasks; at most {FOLLOWING_MAX} are allowed")
-    for attempt in request.attempts:
-        if request.is_ack and (attempt.result or attempt.tasks or attempt.HasField("txn")):
-            raise bad_request("with is_ack, attempts cannot have a result, a transaction or tasks")
+    if request.is_ack and (writing or any(one.result for one in attempts)):
+        raise bad_request("with is_ack, attempts cannot have a result, a transaction or tasks")
+    for attempt in writing:
         check_complete(max_ops, attempt)
 
 
@@ -222,8 +241,10 @@ def check_delete_schedule(request: TaskDeleteScheduleRequest) -> None:
     check_size("the name of a schedule", request.name, NAME_BYTES_MAX)
 
 
-def txns_of(request: Any) -> Iterator[TxnRequest]:
-    """Yield the transactions that change keys together with the tasks."""
-    for one in request.attempts if isinstance(request, TaskCompleteManyRequest) else [request]:
-        if isinstance(one, (TaskSubmitRequest, TaskCompleteRequest)) and one.HasField("txn"):
-            yield one.txn
+def txns_of(request: Any) -> list[TxnRequest]:
+    """Return the transactions that change keys together with the tasks."""
+    if isinstance(request, (TaskSubmitRequest, TaskCompleteRequest)):
+        return [request.txn] if request.HasField("txn") else []
+    if isinstance(request, TaskCompleteManyRequest) and not request.is_ack:
+        return [one.txn for one in request.attempts if one.HasField("txn")]
+    return []

@@ -108,10 +108,12 @@ class Dispatchers:
         await asyncio.gather(*dispatchers, return_exceptions=True)
 
     def _on_events(self, events: TaskEvents) -> None:
-        self.look()
-        for queue in events.queues:
-            if queue in self.full:
-                self.full[queue].wake_if_room()
+        if self._dispatchers or self.server.tasks.ledger.sources:
+            self.look()
+        if self.full:
+            for queue in events.queues:
+                if queue in self.full:
+                    self.full[queue].wake_if_room()
         if self.tails:
             for id_ in self.tails.keys() & events.ended:
                 self.tails[id_].set()

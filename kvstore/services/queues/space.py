@@ -22,12 +22,14 @@ def admit(
     server: KvServer, calls: list[tuple[Call, Any]], commands: Callable[[Any], list[TaskCommand]]
 ) -> list[tuple[Call, Any]]:
     """Return the calls that fit, and refuse the others. `commands` returns what a request puts into the log."""
+    if not (server.alarms.active or server.quota.tight):
+        return calls
 
     def cost(request: Any) -> int:
         return sum([_cost(server, command) for command in commands(request)])
 
     # Apply knows only `task_cost`, so the alarm is obeyed here too.
-    if server.alarms.active and any(one.alarm == AlarmType.NOSPACE for one in server.alarms.active):
+    if any(one.alarm == AlarmType.NOSPACE for one in server.alarms.active):
         free = []
         for call, request in calls:
             if cost(request):

@@ -39,11 +39,12 @@ from kvstore.services.queues.checks import (
     fill_in_schedule,
     txns_of,
 )
+from kvstore.services.queues.completions import Completions
 from kvstore.services.queues.cursors import Cursors
 from kvstore.services.queues.space import admit
 from kvstore.services.queues.workers import Workers
 from kvstore.services.txn_screen import TxnScreen
-from kvstore.state.applier import AppliedResult, Result
+from kvstore.state.applier import Result
 from kvstore.state.checks import check_txn
 from kvstore.state.command import Op
 from kvstore.state.queues.assignment import Ledger
@@ -54,6 +55,7 @@ from kvstore.state.queues.schedules import list_schedules, read_schedule
 from kvstore.state.queues.submission import NO_TASK
 from kvstore.state.queues.tasks import TaskEvents
 from kvstore.state.queues.timer_rows import MILLISECOND
+from raft.varint import varint
 
 log = structlog.get_logger(__name__)
 
@@ -64,6 +66,8 @@ LOOKED_MAX: Final = 20_000  # tasks that one request for a page passes
 WAIT_SECONDS: Final = 10.0  # until such a call is answered all the same, and asks again
 TICK_SECONDS: Final = 0.5
 
+# By the name of a command: its tag in a TaskCommand. Building that message would copy the request twice.
+_TAGS: Final = {one.name: varint(one.number << 3 | 2) for one in pb.TaskCommand.DESCRIPTOR.fields}
 _ENDED: Final = frozenset((TaskState.DONE, TaskState.FAILED, TaskState.CANCELLED))
 
 
@@ -128,46 +132,53 @@ class TaskService:
     def _change(
         self, name: str, parse: Callable[[bytes], Any], check_: Callable[[Any], None], calls: list[Call]
     ) -> None:
-        """Requests that go into the log."""
+        """Handle requests that go into the log."""
+        if self._server.features.has_level:
+            self._propose(name, parse, check_, calls)
+            return
         propose = partial(self._propose, name, parse, check_, calls)
         self._server.features.when_enabled(TASKS, propose, partial(_refuse, calls))
 
     def _propose(
         self, name: str, parse: Callable[[bytes], Any], check_: Callable[[Any], None], calls: list[Call]
     ) -> None:
-        good = parsed(calls, parse, check_)
-        good = admit(self._server, good, partial(_commands, name))
-        propose = partial(self._propose_admitted, name)
-        propose(self._screen.admit(self._delete_limit.admit(good, _deletes), _costly_txns, propose))
+        good = admit(self._server, parsed(calls, parse, check_), partial(_commands, name))
+        for _, request in good:
+            if txns_of(request):  # only transactions can delete or read too much
+                good = self._delete_limit.admit(good, _deletes)
+                good = self._screen.admit(good, _costly_txns, partial(self._propose_admitted, name))
+                break
+        self._propose_admitted(name, good)
 
     def _propose_admitted(self, name: str, admitted: list[tuple[Call, Any]]) -> None:
-        proposals = []
+        proposals: list[Proposal] = []
         for call, request in admitted:
             try:
-                who = self.identify(call)
-                request_id = request_id_of(call)
+                proposals += self._proposals(name, call, request)
             except KvError as error:
                 call.fail(error)
-                continue
-            if name == "complete_many" and request.is_ack and self._server.features.poll(BATCHED_ACKS):
-                proposals.append(Proposal(Op.ACK, call.request, partial(self._changed, call), who.user, who.revision))
-                continue
-            commands = _commands(name, request)
-            try:
-                for command in commands:
-                    check_early(self._server.store, self._server.tasks.ledger, command, who)
-            except KvError as error:
-                call.fail(error)
-                continue
-            answers = [partial(self._changed, call)]
-            if isinstance(request, pb.TaskCompleteManyRequest):
-                answers = Completions(len(commands), partial(self._changed, call)).answers
-            proposals += [
-                Proposal(Op.TASK, command.SerializeToString(), answer, who.user, who.revision, request_id=request_id)
-                for command, answer in zip(commands, answers, strict=True)
-            ]
         if proposals:
             self._server.propose(proposals)
+
+    def _proposals(self, name: str, call: Call, request: Any) -> list[Proposal]:
+        """Return what a request puts into the log. Raises KvError."""
+        server, who, request_id = self._server, self.identify(call), request_id_of(call)
+        done = partial(self._changed, call)
+        if name == "complete_many" and request.is_ack and server.features.poll(BATCHED_ACKS):
+            return [Proposal(Op.ACK, call.request, done, who.user, who.revision)]
+        if server.store.feature_level < schema.LEVEL_DELIVERY:
+            for command in _commands(name, request):
+                check_early(server.store, server.tasks.ledger, command, who)
+        if name != "complete_many":
+            raw = field(_TAGS[name], request.SerializeToString())
+            return [Proposal(Op.TASK, raw, done, who.user, who.revision, request_id)]
+        tag, answer = _TAGS["complete"], Completions(len(request.attempts), done).answer
+        return [
+            Proposal(
+                Op.TASK, field(tag, one.SerializeToString()), partial(answer, at), who.user, who.revision, request_id
+            )
+            for at, one in enumerate(request.attempts)
+        ]
 
     def _changed(self, call: Call, result: Result) -> None:
         if isinstance(result, KvError):
@@ -323,29 +334,6 @@ class TaskService:
                 waiting[:] = [one for one in waiting if one.since >= late and not one.call.cancelled]
                 if not waiting:
                     del self._waiting[id_]
-
-
-@final
-class Completions:
-    """Answers a request when each of its attempts has an answer."""
-
-    def __init__(self, count: int, done: Callable[[Result], None]) -> None:
-        self._found = [b""] * count  # encoded TaskCompletions
-        self._left = count
-        self._revision = 0
-        self._done = done
-        self.answers = [partial(self._answer, at) for at in range(count)]
-
-    def _answer(self, at: int, result: Result) -> None:
-        if isinstance(result, KvError):
-            found = pb.TaskCompletion(code=result.code, error=result.message).SerializeToString()
-        else:
-            found = field(b"\x0a", result.body)
-            self._revision = max(self._revision, result.revision)
-        self._found[at] = field(b"\x12", found)
-        self._left -= 1
-        if not self._left:
-            self._done(AppliedResult(self._revision, b"".join(self._found)))
 
 
 def _commands(name: str, request: Any) -> list[pb.TaskCommand]:

@@ -63,10 +63,6 @@ class Rows(Protocol):
         """Return the first `count` rows of [low, high)."""
 
 
-def _delivery_row(item: str) -> bytes:
-    return DELIVERIES + item.encode()
-
-
 def _worker_row(worker: int) -> bytes:
     return b"o" + _ID.pack(worker)
 
@@ -147,7 +143,7 @@ class Ledger:
     @staticmethod
     def read(rows: Rows, item: str) -> Delivery | None:
         """Read an item's delivery from the rows, bypassing the state in memory."""
-        value = rows.get(_delivery_row(item))
+        value = rows.get(DELIVERIES + item.encode())
         return None if value is None else Delivery.FromString(value)
 
     def find(self, item: str) -> Delivery | None:
@@ -157,7 +153,7 @@ class Ledger:
 
     def write(self, delivery: Delivery) -> None:
         """Store a delivery whose fields have changed."""
-        self._rows.put(_delivery_row(delivery.item), delivery.SerializeToString())
+        self._rows.put(DELIVERIES + delivery.item.encode(), delivery.SerializeToString())
 
     # -- waiting items -------------------------------------------------------------------------------
 
@@ -168,24 +164,23 @@ class Ledger:
             queue.row.behind -= 1
             delivery.is_behind = False
         delivery.holder, delivery.awaits_start = 0, False
-        delivery.number = self.next_number()
+        number = delivery.number = self.next_number()
         if delivery.at > now:
             queue.row.delayed += 1
-            self._rows.put(timer_row(delivery.at, delivery.number), DELIVERY + delivery.item.encode())
+            self._rows.put(timer_row(delivery.at, number), DELIVERY + delivery.item.encode())
             self.write(delivery)
             return
         delivery.at, delivery.since = 0, now
-        if not queue.row.waiting and self._may_start(queue, now):
-            worker = self._next_worker(queue)
-            if worker is not None:
-                self._assign(delivery, queue, worker, now)
-                return
-        row = queue.low + _RANK.pack(_PRIORITY_MAX - delivery.priority, delivery.number)
-        self._rows.put(row, delivery.item.encode())
+        worker = None if queue.row.waiting else self._next_worker(queue)
+        if worker is not None and self._may_start(queue, now):
+            self._assign(delivery, queue, worker, now)
+            return
+        row, item = queue.low + _RANK.pack(_PRIORITY_MAX - delivery.priority, number), delivery.item.encode()
+        self._rows.put(row, item)
         self.write(delivery)
         queue.row.waiting += 1
         if queue.bound is None or row < queue.bound:
-            insort(queue.window, (row, delivery.item.encode()))
+            insort(queue.window, (row, item))
             if len(queue.window) > 2 * WINDOW:
                 queue.bound = queue.window[WINDOW][0]
                 del queue.window[WINDOW:]
@@ -234,7 +229,7 @@ class Ledger:
             at = bisect_left(queue.window, (row, b""))
             if at < len(queue.window) and queue.window[at][0] == row:
                 del queue.window[at]
-        self._rows.put(_delivery_row(delivery.item), None)
+        self._rows.put(DELIVERIES + delivery.item.encode(), None)
 
     def due(self, timer: bytes, item: str, now: int) -> None:
         """Offer a delayed item whose DELIVERY timer has fired. The caller has dropped the timer."""
@@ -346,8 +341,9 @@ class Ledger:
         else:
             delivery.at = _deadline(delivery, now)
         self.held[token] = worker.held[token] = delivery
-        self._rows.put(HELD + delivery.item.encode(), b"")
-        self.write(delivery)
+        item = delivery.item.encode()
+        self._rows.put(HELD + item, b"")
+        self._rows.put(DELIVERIES + item, delivery.SerializeToString())
         worker.row.last = queue.row.served = token
         self._dirty_workers.add(worker.id)
         queue.running += 1
@@ -380,19 +376,19 @@ class Ledger:
                 if queue is None:
                     break
                 self._assign_first(queue, worker, now)
-        for name, queue in list(self._touched.items()):
-            while queue.row.waiting and self._may_start(queue, now):
+        for name, queue in self._touched.items():
+            while queue.free and queue.row.waiting:
                 found = self._next_worker(queue)
-                if found is None:
+                if found is None or not self._may_start(queue, now):
                     break
                 self._assign_first(queue, found, now)
             if queue.row.rate:
                 self._limited[name] = queue
             elif self._limited:
                 self._limited.pop(name, None)
-            if queue.is_unused:
+            if not queue.listeners and queue.is_unused:
                 del self.queues[name]
-        self._dirty_queues.update(self._touched)
+            self._dirty_queues.add(name)
         self._touched, self._freed = {}, {}
 
     def remove_unused(self) -> None:
@@ -407,7 +403,8 @@ class Ledger:
         delivery = self.read(self._rows, item.decode())
         assert delivery is not None, f"a waiting item has no delivery: {row!r}"
         self._rows.drop(row)
-        self._touch(queue.name).row.waiting -= 1
+        self._touched[queue.name] = queue
+        queue.row.waiting -= 1
         self._assign(delivery, queue, worker, now)
 
     def _next_queue(self, worker: Worker, now: int) -> Queue | None:
@@ -445,7 +442,7 @@ class Ledger:
         return None
 
     def _touch(self, name: str) -> Queue:
-        queue = self._touched[name] = self._queue(name)
+        queue = self._touched[name] = self.queues.get(name) or self._queue(name)
         return queue
 
     # -- rows ----------------------------------------------------------------------------------------

@@ -16,7 +16,6 @@ from kvstore.pb.tasks_pb2 import (
     WAITING,
     Delivery,
     TaskBeat,
-    TaskCommand,
     TaskCompleteRequest,
     TaskCompleteResponse,
     TaskFailRequest,
@@ -42,8 +41,6 @@ DELAY_MS_MAX: Final = 100 * 365 * 86_400_000  # so that the time of the next att
 STALE_ATTEMPT: Final = KvError(
     Code.FAILED_PRECONDITION, "kvstore: this attempt is over: the task has finished or was reassigned"
 )
-
-_COMPLETED: Final = TaskCompleteResponse(completed=True).SerializeToString()
 
 
 async def work(tasks: Lifecycle, group: WriteGroup, wanted: TaskWorkRequest, who: Identity) -> None:
@@ -89,23 +86,8 @@ async def worker_gone(tasks: Lifecycle, group: WriteGroup, lease: int) -> None:
         tasks.match(group.entry_time)
 
 
-def try_complete(tasks: Lifecycle, group: WriteGroup, command: TaskCommand) -> AppliedResult | None:
-    """The fast path: complete a task that has no transaction and no new tasks. Permissions are not checked.
-
-    Returns None, and changes nothing, for any other command.
-    """
-    if not command.HasField("complete"):
-        return None
-    wanted, now = command.complete, group.entry_time
-    if wanted.HasField("txn") or wanted.tasks or _held(tasks, wanted.id, wanted.token) is None:
-        return None
-    _done(tasks, wanted, now)
-    tasks.match(now)
-    return AppliedResult(group.latest_revision, _COMPLETED)
-
-
 async def complete(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequest, answer: bool) -> bytes | KvError:
-    if _held(tasks, wanted.id, wanted.token) is None:
+    if held_attempt(tasks, wanted.id, wanted.token) is None:
         end = read_end(tasks.rows, wanted.id)
         if end is None or end.token != wanted.token or end.state != DONE:
             raise STALE_ATTEMPT.fresh()
@@ -115,12 +97,17 @@ async def complete(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequ
     tasks.groups.check(wanted.tasks)
     succeeded, done = await run_txn(group, wanted, answer)
     if succeeded:
-        _done(tasks, wanted, group.entry_time)
+        finish(tasks, wanted, group.entry_time)
         tasks.create_all(wanted.tasks, group.entry_time)
     return with_txn(TaskCompleteResponse(completed=succeeded), done)
 
 
-def _done(tasks: Lifecycle, wanted: TaskCompleteRequest, now: int) -> None:
+def try_complete(tasks: Lifecycle, group: WriteGroup, command: object) -> None:
+    """The applier calls this until it calls fast_path.py."""
+
+
+def finish(tasks: Lifecycle, wanted: TaskCompleteRequest, now: int) -> None:
+    """End a held attempt with its result."""
     delivery = tasks.ledger.settle(wanted.token)
     tasks.ledger.queues[delivery.queue].completed += 1
     tasks.end(delivery, DONE, now, result=wanted.result)
@@ -131,7 +118,7 @@ def acknowledge(
 ) -> AppliedResult:
     """Complete attempts without a result. Acknowledged messages of a subscription are deleted at once."""
     now, ledger = group.entry_time, tasks.ledger
-    held = {one.token: found for one in attempts if (found := _held(tasks, one.id, one.token))}
+    held = {one.token: found for one in attempts if (found := held_attempt(tasks, one.id, one.token))}
     if group.auth.table.enabled:
         rule = refuse_work_guarded if tasks.is_guarded else refuse_work
         refused = rule(group.auth.table, [one.queue for one in held.values()], who, ledger)
@@ -153,7 +140,7 @@ def acknowledge(
 
 
 def fail(tasks: Lifecycle, wanted: TaskFailRequest, now: int) -> bytes:
-    if _held(tasks, wanted.id, wanted.token) is None:
+    if held_attempt(tasks, wanted.id, wanted.token) is None:
         raise STALE_ATTEMPT.fresh()
     if wanted.is_leaving:
         worker = tasks.ledger.workers[tasks.ledger.held[wanted.token].holder]
@@ -180,6 +167,7 @@ def _release(tasks: Lifecycle, delivery: Delivery, error: str, delay_ms: int | N
     return DELAYED if delay_ms else WAITING
 
 
-def _held(tasks: Lifecycle, id_: str, token: int) -> Delivery | None:
+def held_attempt(tasks: Lifecycle, id_: str, token: int) -> Delivery | None:
+    """Return the delivery of a task if this is the fencing token of its current attempt."""
     delivery = tasks.ledger.held.get(token)
     return delivery if delivery is not None and delivery.item == id_ else None

@@ -63,6 +63,11 @@ class Lifecycle:
         return self.is_guarded and group.auth.table.enabled
 
     def match(self, now: int) -> None:
+        if self.gone:
+            self._release_successors(now)
+        self.ledger.match(now)
+
+    def _release_successors(self, now: int) -> None:
         for delivery in self.gone:  # the list grows if a successor was cancelled in the meantime
             following = self.ledger.next_turn(delivery)
             if following is not None and following.task.is_cancelled:
@@ -71,7 +76,6 @@ class Lifecycle:
             elif following is not None:
                 self.ledger.offer(following, now)
         self.gone.clear()
-        self.ledger.match(now)
 
     def is_known(self, id_: str) -> bool:
         return self.rows.get(TASKS + id_.encode()) is not None
@@ -82,28 +86,31 @@ class Lifecycle:
 
     def create_all(self, tasks: Sequence[Task], now: int) -> list[str]:
         joining = [task for task in tasks if task.then and self.is_guarded and not self.is_known(task.id)]
-        ids = [task.id if self.is_known(task.id) else self._create(task, now) for task in tasks]
+        ids = [task.id if self.is_known(task.id) else self.create(task, now) for task in tasks]
         for task in joining:
             self.groups.bind(task.id, queue_of(self.rows, task.then) or "")
         return ids
 
-    def _create(self, task: Task, now: int) -> str:
-        """Create a task. Returns its id, or the id of the existing task that owns its unique key."""
+    def create(self, task: Task, now: int) -> str:
+        """Create a task whose id is new. Returns that id, or the id of the existing task that owns its unique key."""
+        id_ = task.id
         if task.unique_key:
             other = self.unique_key_owner(task)
             if other is not None:
                 return other.decode()
-            self.rows.put(unique_row(task.queue, task.unique_key), task.id.encode())
+            self.rows.put(unique_row(task.queue, task.unique_key), id_.encode())
         definition = task.SerializeToString()
-        self.rows.put_large(TASKS + task.id.encode(), definition)
+        self.rows.put_large(TASKS + id_.encode(), definition)
         self.ledger.totals.bytes += len(definition) + TASK_BYTES
-        if task.waits_for:
+        if not has_options(task):
+            self.ledger.offer(Delivery(queue=task.queue, item=id_), now)
+        elif task.waits_for:
             self.groups.open(task)
         else:
             self._begin(task, now)
         if task.queue in self.ledger.queues:  # a task that waits for its group is in no queue yet
             self.ledger.queues[task.queue].submitted += 1
-        return task.id
+        return id_
 
     def _begin(self, task: Task, now: int) -> None:
         start = task.start_time_ms and task.start_time_ms * MILLISECOND + cluster_time.time_offset(self.rows)
@@ -155,35 +162,28 @@ class Lifecycle:
     def end(
         self, delivery: Delivery, state: "TaskState.ValueType", now: int, *, result: bytes = b"", error: str = ""
     ) -> "TaskState.ValueType":
-        note = delivery.task
+        note, id_ = delivery.task, delivery.item
         keep = KEEP_MESSAGE_MS if state != FAILED and is_subscription(delivery.queue) else keep_ms(note, state)
         if delivery.order:
             self.gone.append(delivery)
         if note.unique_key:
             self.rows.put(unique_row(delivery.queue, note.unique_key), None)
+        timer = self.set_timer(now + keep * MILLISECOND, DELETE, id_)
         end = TaskEnd(
-            state=state,
-            token=delivery.number,
-            attempt=delivery.attempt,
-            worker=delivery.holder,
-            result=result,
-            error=error,
-            time=now,
-            timer=self.set_timer(now + keep * MILLISECOND, DELETE, delivery.item),
+            state=state, token=delivery.number, attempt=delivery.attempt, worker=delivery.holder, time=now, timer=timer
         )
-        size = len(result) - delivery.error_bytes
-        if error and self.has_delivery:
-            end.error_bytes = len(error.encode())
-            size += end.error_bytes
-        self.rows.put_large(ENDS + delivery.item.encode(), end.SerializeToString())
-        self.ledger.totals.bytes += size
+        if result or error or delivery.error_bytes:
+            end.result, end.error = result, error
+            end.error_bytes = len(error.encode()) if self.has_delivery else 0
+            self.ledger.totals.bytes += len(result) + end.error_bytes - delivery.error_bytes
+        self.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
         if state == FAILED:
             self.ledger.touch(delivery.queue).dead += 1
         if state != DONE:
-            self.rows.put(DEAD + delivery.item.encode(), b"")
-        self.ended.append(delivery.item)
-        if note.then and self._is_same_group(delivery.item, note.then):
-            self._one_ended(delivery.item, note.then, state, now)
+            self.rows.put(DEAD + id_.encode(), b"")
+        self.ended.append(id_)
+        if note.then and self._is_same_group(id_, note.then):
+            self._one_ended(id_, note.then, state, now)
         return state
 
     def _is_same_group(self, id_: str, then: str) -> bool:
@@ -239,6 +239,12 @@ class Lifecycle:
             self.groups.unbind(task.id)
         size = self.rows.delete_large(TASKS + task.id.encode(), task.ByteSize())
         self.ledger.totals.bytes -= size + TASK_BYTES
+
+
+def has_options(task: Task) -> bool:
+    """Whether the task has more than an id, a queue, a name and a payload. This is cheaper than reading each option."""
+    fields = task.ListFields()  # in the order of their numbers
+    return bool(fields) and fields[-1][0].number > Task.PAYLOAD_FIELD_NUMBER
 
 
 def new_delivery(task: Task) -> Delivery:

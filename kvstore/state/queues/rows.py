@@ -81,8 +81,9 @@ class TaskRows:
         """Delete a large value and return its size. Passing `size` saves a read."""
         if size is None:
             size = len(self.get_large(row) or b"")
-        for index in range(1, size // PIECE_BYTES + 1):
-            self.put(_piece(row, index), None)
+        if size >= PIECE_BYTES:
+            for index in range(1, size // PIECE_BYTES + 1):
+                self.put(_piece(row, index), None)
         self.put(row, None)
         return size
 

@@ -5,8 +5,9 @@
     gaps.py         what retention does to subscriptions
     staging.py      groups that are submitted in parts
     attempts.py     the commands of workers
+    fast_path.py    a shorter way for plain submissions and completions
     timers.py       delays, timeouts and schedules that are due
-    lifecycle.py    the transitions of a task, which these three share
+    lifecycle.py    the transitions of a task, which these share
     assignment.py   which worker gets which task
 
 The error texts that these modules store with a task are replicated state. They cannot be reworded, because members of
@@ -113,7 +114,9 @@ class Tasks:
         self._rows.changes, self._rows.size_bytes = {}, 0
         self._count()
         # A task that finished in the same write group may have been deleted already.
-        assigned = [one for one in self.ledger.assigned if one.number in self.ledger.held]
+        held, assigned = self.ledger.held, self.ledger.assigned
+        if assigned:
+            assigned = [one for one in assigned if one.number in held]
         events = TaskEvents(assigned, self.lifecycle.cancelled, self.lifecycle.ended, self.ledger.flushed_queues)
         self.ledger.flushed_queues = set()
         self.ledger.assigned, self.lifecycle.cancelled, self.lifecycle.ended = [], [], []
