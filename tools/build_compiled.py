@@ -24,12 +24,12 @@ MODULES: Final = {
     "kvstore/common": "histogram key_ranges",
     "kvstore/mvcc": "encoding events history/records live range scans schema store transaction",
     "kvstore/state": "applier checks command plain_puts txn",
-    "kvstore/state/queues": "assignment attempts dispatch lifecycle queue_state rows submission subscriptions tasks "
-    "timer_rows timers",
+    "kvstore/state/queues": "assignment attempts dispatch fast_path lifecycle queue_state rows submission "
+    "subscriptions tasks timer_rows timers",
     "kvstore/server": "leases lessor members/traffic",
     "kvstore/server/requests": "batcher entry_clock headers linger proposal reads",
     "kvstore/services": "kv lease",
-    "kvstore/services/queues": "checks tasks workers",
+    "kvstore/services/queues": "checks completions tasks workers",
     "kvstore/rpc/http2": "connection frames headers hpack outbox",
     "kvstore/rpc/wire": "deadlines framing headers metadata session",
     "kvstore/rpc/server": "fast_path request_parsing session",

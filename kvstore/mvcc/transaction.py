@@ -386,10 +386,10 @@ class WriteGroup(Reader):
         return bool(self._cluster)
 
     @property
-    def has_keys_only(self) -> bool:
-        """Whether this group changes only keys, and no leases, tasks, permissions or members."""
+    def has_data_only(self) -> bool:
+        """Whether this group changes only keys and tasks, and no leases, permissions or members."""
         auth = self.auth
-        return not (self.leases.changes or self.tasks or self._cluster or auth.rows or auth.tokens)
+        return not (self.leases.changes or self._cluster or auth.rows or auth.tokens)
 
     def get_cluster_row(self, row: bytes) -> bytes | None:
         return self._cluster[row] if row in self._cluster else self._store.get(row)

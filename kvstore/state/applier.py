@@ -35,6 +35,7 @@ from kvstore.state.command import UnknownRequest, parse_batch
 from kvstore.state.leases import apply_checkpoint, apply_grant, leases_to_revoke
 from kvstore.state.plain_puts import Run, runs_of, time_of
 from kvstore.state.queues import attempts
+from kvstore.state.queues.fast_path import try_task
 from kvstore.state.queues.tasks import Tasks
 from kvstore.state.txn import AppliedResult, delete_range, is_plain, put, refuse_put, try_compare_and_set, txn
 from raft.varint import varint
@@ -91,7 +92,7 @@ class ApplySinks(Protocol):
     def results(self, results: list[tuple[int, Result]]) -> None:
         """The results of requests that this member has received since its start, by sequence.
 
-        When only keys have changed, it is called just before they become visible, and must not read them.
+        It may be called just before changes of keys and tasks become visible, and must not read their rows.
         """
 
     def applied(self, index: int, term: int) -> None: ...
@@ -161,9 +162,10 @@ class Applier:
         group.has_subscriptions = bool(self.tasks.ledger.sources)
         await fail_async("applyBeforeCommit")
         await group.settle()
-        if results and group.has_keys_only:
+        if results and group.has_data_only and not self.tasks.ledger.assigned:
             # The entry is durable on a quorum, and no read can run on this member before the commit below. So the
-            # responses are sent first, since the write takes as long as all the work before it.
+            # responses are sent first, since the write takes as long as all the work before it. Assignments are
+            # read from the store, and should not wait for responses.
             self._sinks.results(results)
             results = []
         group.commit(entry.index, entry.term)
@@ -327,7 +329,7 @@ async def _apply_op(group: WriteGroup, request: Request, term: int, answer: bool
 
 
 def _try_fast_path(group: WriteGroup, tasks: Tasks, request: Request, answer: bool) -> Result | None:
-    """The fast path for the most common requests: a plain put, a compare-and-set, or the completion of a task.
+    """The fast path for the most common requests: a plain put, a compare-and-set, or a plain task command.
 
     It also closes the request's revision. Returns None, and changes nothing, for any other request.
     """
@@ -338,7 +340,7 @@ def _try_fast_path(group: WriteGroup, tasks: Tasks, request: Request, answer: bo
         revision = group.put_plain(plain.key, plain.value)
         return AppliedResult(revision, b"") if answer else _NO_RESULT
     if request.HasField("task"):
-        return attempts.try_complete(tasks.lifecycle, group, request.task)
+        return try_task(tasks.lifecycle, group, request.task)
     if not request.HasField("txn"):
         return None
     try:

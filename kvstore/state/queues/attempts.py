@@ -102,10 +102,6 @@ async def complete(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequ
     return with_txn(TaskCompleteResponse(completed=succeeded), done)
 
 
-def try_complete(tasks: Lifecycle, group: WriteGroup, command: object) -> None:
-    """The applier calls this until it calls fast_path.py."""
-
-
 def finish(tasks: Lifecycle, wanted: TaskCompleteRequest, now: int) -> None:
     """End a held attempt with its result."""
     delivery = tasks.ledger.settle(wanted.token)
