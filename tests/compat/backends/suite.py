@@ -27,6 +27,15 @@ class Source:
 
 
 @dataclass(frozen=True)
+class Repository:
+    """A commit that contains tests. Git's `url.MIRROR.insteadOf` setting redirects the download."""
+
+    name: str
+    url: str
+    commit: str
+
+
+@dataclass(frozen=True)
 class Suite:
     """Outside tests for one backend. Pytest runs them once for each side, with the side's name in BACKEND.
 
@@ -38,7 +47,7 @@ class Suite:
     requirements: Sequence[str]  # with exact versions
     arguments: Sequence[str]  # of pytest
     sides: Sequence[str]  # "kvstore" and the framework's own backends. "redis" gets a server, at REDIS_URL.
-    sources: Sequence[Source] = ()
+    sources: Sequence[Source | Repository] = ()
     python: str = ""  # a version from conda-forge; the default is the Python that runs this program
     # By a pattern for the end of a test's id, as in "test_storage.py::*::test_x": why the test does not apply to us.
     not_applicable: Mapping[str, str] = field(default_factory=dict)
@@ -58,7 +67,11 @@ def prepare(suite: Suite) -> Path:
         packages = ["-c", lock, "-e", ROOT, *TOOLS, *suite.requirements]
         _run(uv, "pip", "install", "--quiet", "--python", folder / ".venv/bin/python", *packages)
         for source in suite.sources:
-            _download(source, folder / source.name)
+            if isinstance(source, Repository):
+                _run("git", "clone", "--quiet", "--no-checkout", source.url, folder / source.name)
+                _run("git", "-C", folder / source.name, "checkout", "--quiet", source.commit)
+            else:
+                _download(source, folder / source.name)
         (folder / "ready").touch()
     return folder
 
