@@ -1,7 +1,7 @@
 """Idempotency keys as clients and members both see them (docs/guides/exactly-once.md).
 
-A timed key begins with the cluster's log time at the first attempt. That proves its age, so a repeat that comes too late
-is refused. Any other key is opaque: once it is forgotten, it counts as new.
+A timed key begins with the cluster's log time at the first attempt. That proves its age, so a repeat that comes too
+late is refused. Any other key is opaque: once it is forgotten, it counts as new.
 """
 
 from typing import Final
@@ -27,7 +27,7 @@ _METHODS: Final = {
     "etcdserverpb.Lease": "LeaseGrant LeaseRevoke",
     "etcdserverpb.Auth": "AuthEnable AuthDisable UserAdd UserDelete UserChangePassword UserGrantRole UserRevokeRole "
     "RoleAdd RoleDelete RoleGrantPermission RoleRevokePermission",
-    "kvstore.v1.Tasks": "Submit Complete CompleteMany Fail Cancel Retry SetQueue SetSchedule DeleteSchedule",
+    "kvstore.v1.Tasks": "Submit Complete Fail Cancel Retry SetQueue SetSchedule DeleteSchedule",
     "kvstore.v1.History": "Erase",
     "kvstore.v1.Keys": "Put Increment Expire Txn",
 }

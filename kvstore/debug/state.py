@@ -26,6 +26,7 @@ KINDS: Final = {  # by the first byte of a row
     schema.LEASED: "keys of leases",
     schema.TTL: "TTLs of keys",
     schema.DEADLINE: "deadlines of keys",
+    schema.RECEIPT: "idempotency keys",
     schema.META: "meta",
 }
 _CHUNK: Final = 4096

@@ -18,7 +18,7 @@ V3: Final = "/v3/"
 OLD_V3: Final = "/v3beta/"
 EVERY: Final = "*"
 CORS_HEADERS: Final = (
-    (b"access-control-allow-headers", b"accept, content-type, authorization"),
+    (b"access-control-allow-headers", b"accept, content-type, authorization, idempotency-key"),
     (b"access-control-allow-methods", b"POST, GET, OPTIONS, PUT, DELETE"),
 )
 

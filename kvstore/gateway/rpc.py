@@ -5,7 +5,7 @@
     GET  /v3/watch  (WebSocket)    ->  the same, one text message per line; a token in the subprotocol "Bearer, TOKEN"
 
 The requests go to the same handlers as those of gRPC clients (kvstore/rpc/server/local.py). The gateway reads
-the headers Authorization (a token), Grpc-Timeout, and Grpc-Metadata-NAME for gRPC metadata.
+the headers Authorization (a token), Idempotency-Key, Grpc-Timeout, and Grpc-Metadata-NAME for gRPC metadata.
 
 The body of an error has the fields of etcd 3.5 (`error` and `message`) and of 3.6 (`code` and `details`).
 """
@@ -18,6 +18,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, final
 
+from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import UPLOAD_DROPPED, Code, KvError
 from kvstore.gateway.documents import Documents
@@ -355,7 +356,7 @@ def origin_of(scope: Scope, token: str = "") -> Origin:
     if token:
         metadata["authorization"] = metadata["token"] = token
     metadata[ACCEPT] = headers.get("accept", "")
-    metadata |= {name: headers[name] for name in TRACE_HEADERS if name in headers}
+    metadata |= {name: headers[name] for name in (*TRACE_HEADERS, IDEMPOTENCY_KEY) if name in headers}
     client = scope.get("client")
     timeout = headers.get("grpc-timeout")
     return Origin(

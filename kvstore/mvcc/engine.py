@@ -230,6 +230,13 @@ class Engine:
         except Exception as error:
             raise self.unreadable(error) from error
 
+    def rows(self, rows: list[bytes]) -> list[bytes | None]:
+        """Read rows of which most do not exist, so that the filters answer and the disk is not needed."""
+        try:
+            return cast("Callable[[list[bytes]], Rows]", self._db_get)(rows)
+        except Exception as error:
+            raise self.unreadable(error) from error
+
     def unreadable(self, what: object, row: bytes = b"") -> StoreError:
         """Return the error for data that is unreadable or invalid. `row` is the affected row or its predecessor."""
         if isinstance(what, DbClosedError):  # a late reader while the member stops

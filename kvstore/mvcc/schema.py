@@ -48,6 +48,7 @@ LEASED: Final = b"k"  # + id + key: the key may be bound to the lease; its KeyVa
 DEADLINE: Final = b"t"  # + log time + key: the order in which keys expire (ttls.py)
 TTL: Final = b"x"  # + key: its deadline, and the mod revision that the deadline is for
 
+RECEIPT: Final = b"i"  # + a row of receipts.py: the outcomes of writes with an idempotency key
 TASK: Final = b"q"  # + a row of kvstore/state/queues/
 QUOTA: Final = b"u"  # + a row of quotas.py
 HISTORY: Final = CLUSTER + b"history"  # a HistoryState: what is pruned, and the retention policy

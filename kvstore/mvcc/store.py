@@ -290,6 +290,7 @@ class MvccStore(EngineReader):
         self.on_swap: list[Callable[[], None]] = []
         self.totals = Totals()
         self.task_bytes = 0  # the size of what clients have written into tasks (kvstore/state/queues/)
+        self.receipt_bytes = 0  # the size of what is remembered for idempotency keys (receipts.py)
         self._counts: list[KeyCounts] = []  # newest first
         self._counting: KeyCounts | None = None  # what the walk that is under way notes
         self._load()

@@ -27,7 +27,7 @@ from kvstore.mvcc.events import AppliedEvent, RevisionEvents
 from kvstore.mvcc.latest import LatestScan, hides, latest_scan
 from kvstore.mvcc.leases import LeaseOverlay, lease_of
 from kvstore.mvcc.live import KEY_BYTES, LEASE_BYTES, mark_at, rows_bytes
-from kvstore.mvcc.meter import Allowance, Meter
+from kvstore.mvcc.meter import Allowance, Meter, unmetered
 from kvstore.mvcc.overlay import OverlayScan, add_interval, covers
 from kvstore.mvcc.scans import Scan
 from kvstore.mvcc.slices import Budget
@@ -67,6 +67,9 @@ class WriteGroup(Reader):
         self._events_bytes = 0
         self._cost: EntryCost | None = None
         self._meters: list[Meter] = []
+        self.is_metered = True  # False during a request whose response every member must build
+        self.txn_succeeded: bool | None = None  # whether the compares of the last txn held
+        self.write_receipts: Callable[[WriteBatch], None] | None = None
         self._born: list[bytes] = []  # keys that were created, and those that were deleted by themselves: for KeyCounts
         self._died: list[bytes] = []
         self._live = store.live  # the sizes of live.py: as of the last compaction, and the two that grow
@@ -164,6 +167,8 @@ class WriteGroup(Reader):
 
     def meter(self, allowance: Allowance | None) -> Meter:
         """Return a meter for a response, which holds its memory until `settle`."""
+        if not self.is_metered:
+            return unmetered()
         self._meters.append(Meter(self._store.responses, allowance))
         return self._meters[-1]
 
@@ -507,6 +512,8 @@ class WriteGroup(Reader):
                 put(b"l" + key, kv if len(kv) < large_bytes else self._large[key])
         self._put_format(batch)
         self.leases.write(batch)
+        if self.write_receipts is not None:
+            self.write_receipts(batch)
         auth_rows = [(schema.AUTH + row, value) for row, value in self.auth.rows.items()]
         for row, value in (*self._cluster.items(), *auth_rows, *self.tasks.items()):
             if value is None:

@@ -213,6 +213,7 @@ class KvServer:
         reported = (self.leases.changed, self.auth.changed)
         applier = Applier(self.store, self.member_id, self.identity.boot, self, read_configuration, *reported)
         self.tasks = applier.tasks
+        self.receipts = applier.receipts
         return Machine(applier, self.housekeeper, self.snapshots, self.now)
 
     def _listen(self) -> None:
@@ -280,6 +281,8 @@ class KvServer:
 
     def propose(self, proposals: list[Proposal]) -> None:
         """Never raises. Each `done` is called exactly once, on the loop, and possibly before this returns."""
+        if not self.features.has_level:
+            proposals = self.features.hold_claims(proposals)
         if self._batcher.add(proposals, self.now()):
             self.node.wake()
 
@@ -291,10 +294,12 @@ class KvServer:
         auth_revision: int = 0,
         request_id: str = "",
         timeout: float | None = None,
+        *,
+        claim: bytes = b"",
     ) -> AppliedResult:
         """Raises KvError."""
         answer: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-        self.propose([Proposal(op, raw, Answer(answer), user, auth_revision, request_id, timeout)])
+        self.propose([Proposal(op, raw, Answer(answer), user, auth_revision, request_id, timeout, claim)])
         result = await answer
         if isinstance(result, KvError):
             raise result.fresh()

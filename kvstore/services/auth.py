@@ -5,15 +5,19 @@ anything else is done, so that nothing can print it (CVE-2021-28235). Reads are 
 barrier. kvstore/auth/methods.py and kvstore/state/auth.py say who may do what.
 """
 
+from base64 import b64decode
 from typing import Any, Final
 
 from google.protobuf.message import Message
 
 from kvstore import errors
 from kvstore.auth.table import ROOT, AuthTable
+from kvstore.common.idempotency import KEY_REUSED
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.rpc_pb2_grpc import AuthServicer
+from kvstore.rpc.server.generated import ContextCaller
+from kvstore.server.requests.claims import claim_of
 from kvstore.server.server import KvServer
 from kvstore.services.permissions import check, identify
 from kvstore.state.command import Op
@@ -43,11 +47,23 @@ class AuthService(AuthServicer):
     def __init__(self, server: KvServer) -> None:
         self._server = server
 
-    async def _change(self, op: Op, request: Message, context: Any) -> pb.ResponseHeader:
+    async def _change(
+        self, op: Op, request: Message, context: Any, password: str = "", hashed: str = ""
+    ) -> pb.ResponseHeader:
+        """Propose a change. A request that sets a password comes without it, and `hashed` is added to it here.
+
+        A quick digest of a password could be searched for it, and its hash differs in each attempt. So the claim covers
+        neither, and the password of a repeat is checked against the first hash, which apply returns.
+        """
         who = identify(self._server, context)
+        claim = claim_of(ContextCaller(context), bytes([op, bool(hashed)]), request.SerializeToString())
+        if isinstance(request, pb.AuthUserAddRequest | pb.AuthUserChangePasswordRequest):
+            request.hashedPassword = hashed
         if op in _GROWING:
             _check_room(self._server.auth.table, request)
-        result = await self._server.propose_one(op, request.SerializeToString(), who.user, who.revision)
+        result = await self._server.propose_one(op, request.SerializeToString(), who.user, who.revision, claim=claim)
+        if result.body and not await self._server.auth.passwords.fits(password, b64decode(result.body)):
+            raise KEY_REUSED.fresh()
         return self._server.header_message(result.revision)
 
     async def _read(self) -> pb.ResponseHeader:
@@ -81,9 +97,8 @@ class AuthService(AuthServicer):
         password = request.password
         request.ClearField("password")
         request.ClearField("hashedPassword")
-        if not request.options.no_password:
-            request.hashedPassword = await self._server.auth.passwords.hash(password)
-        return pb.AuthUserAddResponse(header=await self._change(Op.AUTH_USER_ADD, request, context))
+        hashed = "" if request.options.no_password else await self._server.auth.passwords.hash(password)
+        return pb.AuthUserAddResponse(header=await self._change(Op.AUTH_USER_ADD, request, context, password, hashed))
 
     async def UserGet(self, request: pb.AuthUserGetRequest, context: Any) -> pb.AuthUserGetResponse:
         header = await self._read()
@@ -109,9 +124,10 @@ class AuthService(AuthServicer):
     ) -> pb.AuthUserChangePasswordResponse:
         password = request.password
         request.ClearField("password")
+        request.ClearField("hashedPassword")
         # As in etcd, an empty password removes the old one, and then no password fits.
-        request.hashedPassword = await self._server.auth.passwords.hash(password) if password else ""
-        header = await self._change(Op.AUTH_USER_CHANGE_PASSWORD, request, context)
+        hashed = await self._server.auth.passwords.hash(password) if password else ""
+        header = await self._change(Op.AUTH_USER_CHANGE_PASSWORD, request, context, password, hashed)
         return pb.AuthUserChangePasswordResponse(header=header)
 
     async def UserGrantRole(self, request: pb.AuthUserGrantRoleRequest, context: Any) -> pb.AuthUserGrantRoleResponse:

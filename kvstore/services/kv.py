@@ -25,7 +25,7 @@ from kvstore.auth.table import NOBODY, AuthTable, Identity
 from kvstore.common.histogram import RANGES, REQUESTS, Histogram
 from kvstore.common.memory_budget import SMALL_BYTES, STALE_SECONDS
 from kvstore.errors import MALFORMED, NOT_SUPPORTED_FOR_LEARNER, RESPONSE_MEMORY_FULL, Code, KvError
-from kvstore.mvcc.encoding import point_response, range_response
+from kvstore.mvcc.encoding import field, point_response, range_response
 from kvstore.mvcc.meter import Meter
 from kvstore.mvcc.range import range_, range_small
 from kvstore.mvcc.store import READ_AHEAD, MvccStore
@@ -33,6 +33,7 @@ from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
 from kvstore.rpc.server.base import UNEXPECTED, Call
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.background import Background
+from kvstore.server.requests.claims import claim_of
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.services.delete_limit import DeleteLimit, deletes_in
@@ -123,7 +124,7 @@ class KvService:
 
     def put(self, calls: list[Call]) -> None:
         if not self._server.quota.tight and all(is_plain_put(call.request) for call in calls):
-            self._propose(Op.PUT, calls)
+            self.propose(Op.PUT, calls)
             return
         puts = parsed(calls, PutRequest.FromString, check_put)
         if self._server.quota.tight:
@@ -142,14 +143,15 @@ class KvService:
                 self._background.start(self._compact_physically(call))
             else:
                 logical.append(call)
-        self._propose(Op.COMPACTION, logical)
+        self.propose(Op.COMPACTION, logical)
 
     async def _compact_physically(self, call: Call) -> None:
         """Compact, and answer once what history has forgotten is removed from this member."""
         try:
             who = self._server.auth.identify(call)
+            claim = claim_of(call, bytes([Op.COMPACTION]), call.request)
             result = await self._server.propose_one(
-                Op.COMPACTION, call.request, who.user, who.revision, request_id=request_id_of(call)
+                Op.COMPACTION, call.request, who.user, who.revision, request_id=request_id_of(call), claim=claim
             )
             target = self._server.store.first_revision
             while self._server.compactor.done_revision < target and not call.cancelled:  # noqa: ASYNC110
@@ -181,7 +183,7 @@ class KvService:
         if costly:
             self._propose_screened(Op.TXN, writes, lambda request: [request] if id(request) in costly else [])
         else:
-            self._propose(Op.TXN, [call for call, _ in writes])
+            self.propose(Op.TXN, [call for call, _ in writes])
         if local or newest:
             self._read(local, newest)
 
@@ -189,24 +191,27 @@ class KvService:
         self, op: Op, calls: list[tuple[Call, Message]], costly: Callable[[Message], list[TxnRequest]]
     ) -> None:
         def propose(admitted: list[tuple[Call, Message]]) -> None:
-            self._propose(op, [call for call, _ in admitted])
+            self.propose(op, [call for call, _ in admitted])
 
         propose(self._screen.admit(calls, costly, propose))
 
-    def _propose(self, op: Op, calls: list[Call]) -> None:
-        proposals = []
+    def propose(self, op: Op, calls: list[Call], tag: bytes = b"") -> None:
+        """Propose valid calls, and answer each with its result. With a `tag`, a request becomes that field of `op`."""
+        proposals, method = [], bytes([op]) + tag
         auth = self._server.auth if self._server.store.auth.enabled else None
         user, revision, done = NOBODY.user, NOBODY.revision, self._done
         for call in calls:
             try:
                 request_id = request_id_of(call)
+                claim = claim_of(call, method, call.request)
                 if auth is not None:
                     who = auth.identify(call)
                     user, revision = who.user, who.revision
             except KvError as error:
                 call.fail(error)
                 continue
-            proposals.append(Proposal(op, call.request, partial(done, call), user, revision, request_id))
+            raw = field(tag, call.request) if tag else call.request
+            proposals.append(Proposal(op, raw, partial(done, call), user, revision, request_id, None, claim))
         if proposals:
             self._server.propose(proposals)
 

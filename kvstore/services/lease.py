@@ -31,6 +31,7 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.rpc.server.base import UNEXPECTED, Call, Stream
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.background import Background
+from kvstore.server.requests.claims import claim_of
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.services.kv import REQUEST_ID, parsed
@@ -120,13 +121,15 @@ class LeaseService:
         auth = self._server.auth if self._server.store.auth.enabled else None
         who = NOBODY
         for call, raw in calls:
-            if auth is not None:
-                try:
+            try:
+                claim = claim_of(call, bytes([op]), call.request)
+                if auth is not None:
                     who = auth.identify(call)
-                except KvError as error:
-                    call.fail(error)
-                    continue
-            proposals.append(Proposal(op, raw, partial(self._done, call), who.user, who.revision, request_id))
+            except KvError as error:
+                call.fail(error)
+                continue
+            done = partial(self._done, call)
+            proposals.append(Proposal(op, raw, done, who.user, who.revision, request_id, claim=claim))
         self._server.propose(proposals)
 
     def _done(self, call: Call, result: Result) -> None:

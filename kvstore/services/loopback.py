@@ -12,6 +12,7 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import Any, Final, final
 
+from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.errors import COMPACTED, Code, KvError
 from kvstore.pb.rpc_pb2 import (
     DeleteRangeRequest,
@@ -46,6 +47,7 @@ def origin_of(context: Any) -> Origin:
     """
     metadata = {str(key).lower(): value for key, value in context.invocation_metadata() or ()}
     metadata.pop(LEADER_WANTED, None)
+    metadata.pop(IDEMPOTENCY_KEY, None)  # it names one request, and there are several inner ones
     return Origin(metadata, context.peer(), common_name=ContextCaller(context).common_name)
 
 

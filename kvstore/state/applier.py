@@ -11,7 +11,8 @@ Results are built only for requests that this member has received since its star
 member.
 
 There are three paths, from the fastest to the most general: `_apply_plain_puts_fast` for an entry that has only plain
-puts, `_try_fast_path` for a single common request, and `_apply_request` for any request.
+puts, `_try_fast_path` for a single common request, and `_apply_request` for any request. A request with an idempotency
+key passes through `_apply_once`, which looks for its receipt first and stores one afterwards.
 """
 
 from collections.abc import Callable
@@ -20,8 +21,10 @@ from typing import Final, Protocol, TypeAlias, final
 
 from kvstore import errors
 from kvstore.auth.changes import TokenChange
+from kvstore.auth.table import Identity
 from kvstore.common.failpoints import fail_async
 from kvstore.errors import KvError
+from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import field
 from kvstore.mvcc.events import RevisionEvents
 from kvstore.mvcc.leases import LeaseChange
@@ -36,7 +39,10 @@ from kvstore.state.leases import apply_checkpoint, apply_grant, leases_to_revoke
 from kvstore.state.plain_puts import Run, runs_of, time_of
 from kvstore.state.queues import attempts
 from kvstore.state.queues.fast_path import try_task
+from kvstore.state.queues.permissions import refuse_guarded
 from kvstore.state.queues.tasks import Tasks
+from kvstore.state.receipts import Receipts
+from kvstore.state.response_size import are_small, reads_of
 from kvstore.state.txn import AppliedResult, delete_range, is_plain, put, refuse_put, try_compare_and_set, txn
 from raft.varint import varint
 
@@ -122,6 +128,7 @@ class Applier:
         self._lease_sink = lease_sink
         self._token_sink = token_sink
         self.tasks = Tasks(store)
+        self.receipts = Receipts(store)
         self.current_index = 0  # the entry that is being applied, or was applied last
         self._read_alarms()
         store.on_swap.append(self._read_alarms)
@@ -141,16 +148,13 @@ class Applier:
             self.current_index = entry.index
             if entry.kind == COMMAND:
                 await fail_async("applyBeforeBatch")
-                runs = [] if self._alarms or group.auth.table.enabled else runs_of(entry.data)
-                if runs and _are_new(group, runs):
-                    results += await self._apply_plain_puts_fast(group, entry, runs)
-                else:
-                    results += await self._apply_batch(group, entry)
+                results += await self._apply_command(group, entry)
             elif entry.kind == CONFIGURATION:
                 joint, context = self._read_configuration(entry.data)
                 await fail_async("memberBeforeApply")
                 cluster.apply_configuration(group, entry.data, context, joint)
-            if group.size_bytes + self.tasks.changed_bytes >= GROUP_BYTES or self.tasks.mark:
+            size = group.size_bytes + self.tasks.changed_bytes + self.receipts.rows.changed_bytes
+            if size >= GROUP_BYTES or self.tasks.mark:
                 await self._commit(group, entry, results)
                 group, results = WriteGroup(self._store, emit_events=self._sinks.watched), []
         if entries and entries[-1].index > self._store.applied_index:
@@ -159,6 +163,7 @@ class Applier:
     async def _commit(self, group: WriteGroup, entry: LogEntry, results: list[tuple[int, Result]]) -> None:
         has_changes = group.current_revision > self._store.current_revision
         group.tasks = self.tasks.flush()
+        group.write_receipts = self.receipts.rows.write
         group.has_subscriptions = bool(self.tasks.ledger.sources)
         await fail_async("applyBeforeCommit")
         await group.settle()
@@ -184,11 +189,26 @@ class Applier:
             sinks.results(results)
         sinks.applied(entry.index, entry.term)
 
+    async def _apply_command(self, group: WriteGroup, entry: LogEntry) -> list[tuple[int, Result]]:
+        runs = [] if self._alarms or group.auth.table.enabled else runs_of(entry.data)
+        if runs and _are_new(group, runs):
+            self._begin_entry(group, time_of(entry.data))
+            claims = [claim for run in runs for claim in run.claims.values()]
+            if not claims:
+                return await self._apply_plain_puts_fast(group, entry, runs, {})
+            rows = self.receipts.new_rows(claims) if group.feature_level >= schema.LEVEL_WRITES else None
+            if rows is not None:
+                return await self._apply_plain_puts_fast(group, entry, runs, rows)
+        return await self._apply_batch(group, entry)
+
+    def _begin_entry(self, group: WriteGroup, time: int) -> None:
+        group.begin_entry(time)
+        self.receipts.begin_entry(group.entry_time)
+
     async def _apply_plain_puts_fast(
-        self, group: WriteGroup, entry: LogEntry, runs: list[Run]
+        self, group: WriteGroup, entry: LogEntry, runs: list[Run], receipt_rows: dict[bytes, bytes]
     ) -> list[tuple[int, Result]]:
         """The fast path for an entry of plain puts, none of which can be refused. It equals `_apply_batch`."""
-        group.begin_entry(time_of(entry.data))
         results: list[tuple[int, Result]] = []
         origins: list[bytes] = []
         budget = group.budget()
@@ -201,6 +221,9 @@ class Applier:
                     group.read_ahead(run.keys[at : at + READ_AHEAD])
                 revision = group.put_plain(key, run.values[at])
                 origins.append(_origin_of(group.revision_varint, len(origins), author))
+                if receipt_rows and at in run.claims:
+                    claim = run.claims[at]
+                    self.receipts.remember_put(receipt_rows[claim], claim, revision)
                 if ours:
                     results.append((run.sequences[at], AppliedResult(revision, b"")))
             group.see(run.member, (run.boot, run.sequences[-1]))
@@ -209,16 +232,12 @@ class Applier:
 
     async def _apply_batch(self, group: WriteGroup, entry: LogEntry) -> list[tuple[int, Result]]:
         batch = parse_batch(entry.data)
-        group.begin_entry(batch.time)
+        self._begin_entry(group, batch.time)
         self.tasks.begin_entry(group)
         results: list[tuple[int, Result]] = []
         origins: list[bytes] = []
         budget = group.budget()
-        source, seen, author = (
-            _NO_MEMBER,
-            (0, 0),
-            b"",
-        )  # the previous request's member, and that member's newest request
+        source, seen, author = _NO_MEMBER, (0, 0), b""  # the previous request's member, and that member's newest one
         fast_path_ok = not (self._alarms or group.auth.table.enabled)
         requests = batch.requests[:]
         for position, request in enumerate(requests):
@@ -238,9 +257,14 @@ class Applier:
                 continue
             seen = identity
             revision = group.current_revision
-            result = _try_fast_path(group, self.tasks, request, ours) if fast_path_ok else None
+            has_key = bool(request.claim) and group.feature_level >= schema.LEVEL_WRITES
+            result = _try_fast_path(group, self.tasks, request, ours) if fast_path_ok and not has_key else None
             if result is None:
-                result = await self._apply_request(group, request, entry.term, position, ours, origins)
+                result = await (
+                    self._apply_once(group, request, entry.term, position, ours, origins)
+                    if has_key
+                    else self._apply_request(group, request, entry.term, position, ours, origins)
+                )
                 fast_path_ok = not (self._alarms or group.auth.table.enabled)
                 await budget.pause_if_spent()
             elif group.current_revision > revision:
@@ -254,6 +278,42 @@ class Applier:
         if origins:
             group.put_record(_record(entry, group.entry_time, origins))
         return results
+
+    async def _apply_once(
+        self, group: WriteGroup, request: Request, term: int, position: int, ours: bool, origins: list[bytes]
+    ) -> Result:
+        """Apply a request with an idempotency key, or answer it from its receipt."""
+        receipts, claim, user = self.receipts, request.claim, request.user
+        earlier = receipts.recall(claim, user)
+        if earlier is not None:
+            return (await self._refuse_repeat(group, request) if group.auth.table.enabled else None) or earlier
+        reads = reads_of(request)
+        is_small = not reads or await are_small(group, reads, receipts.response_bytes_max(claim))
+        group.is_metered, group.txn_succeeded = not is_small, None
+        revision = group.current_revision
+        is_free = is_small and not (self._alarms or group.auth.table.enabled)
+        result = _try_fast_path(group, self.tasks, request, True) if is_free and not request.HasField("task") else None
+        if result is None:
+            result = await self._apply_request(group, request, term, position, ours or is_small, origins)
+        elif group.current_revision > revision:
+            origins.append(_origin(group.revision_varint, position, _author(request.member), request))
+        group.is_metered = True
+        if isinstance(result, AppliedResult) and is_small:
+            body = result.body or _password_hash(request)
+            receipts.remember(claim, user, result.revision, body, bool(reads), group.txn_succeeded)
+        elif isinstance(result, AppliedResult) or result.message.startswith(errors.APPLIED):
+            receipts.remember(claim, user, group.current_revision, None, True, group.txn_succeeded)
+        else:
+            receipts.remember_refusal(claim, user, result)
+        return result
+
+    async def _refuse_repeat(self, group: WriteGroup, request: Request) -> KvError | None:
+        """A remembered response may hold values, so its user must still be allowed to make the request."""
+        refused = await auth.refuse(group, request, request.WhichOneof("op"), self.tasks.ledger)
+        if refused is None and request.HasField("task"):
+            who = Identity(request.user, request.auth_revision)
+            return refuse_guarded(group.auth.table, request.task, who, self.tasks.lifecycle.rows, self.tasks.ledger)
+        return refused
 
     async def _apply_request(
         self, group: WriteGroup, request: Request, term: int, position: int, answer: bool, origins: list[bytes]
@@ -282,6 +342,8 @@ class Applier:
             self._alarms = alarms.raised(group)
         elif request.HasField("feature_level"):
             self.tasks.ledger.remove_unused()
+        elif request.history.HasField("erase") and isinstance(result, AppliedResult):
+            self.receipts.rows.drop_responses()
         return result
 
     async def _revoke(
@@ -297,6 +359,11 @@ class Applier:
             if group.end_request():
                 origins.append(_origin(group.revision_varint, position, _author(request.member), request))
         return AppliedResult(group.current_revision, b"")
+
+
+def _password_hash(request: Request) -> bytes:
+    """A claim's digest leaves the password out, so a repeat's password is checked against this (services/auth.py)."""
+    return (request.auth_user_add.hashedPassword or request.auth_user_change_password.hashedPassword).encode()
 
 
 def _are_new(group: WriteGroup, runs: list[Run]) -> bool:

@@ -16,6 +16,7 @@ _NO: Final = -1
 
 # Tags
 _REQUEST: Final = 0x1A
+_CLAIM: Final = 0x3A
 _KEY: Final = 0x0A
 _VALUE: Final = 0x12
 
@@ -31,6 +32,7 @@ class Run:
         self.sequences: list[int] = []
         self.keys: list[bytes] = []
         self.values: list[bytes] = []
+        self.claims: dict[int, bytes] = {}  # of the puts with an idempotency key, by their position
 
 
 def is_plain_put(raw: bytes) -> bool:
@@ -70,6 +72,11 @@ def _read_request(data: bytes, at: int, runs: list[Run]) -> int:
         runs.append(Run(_MEMBER.unpack_from(data, at)[0], boot, data[at : after + 1]))
     run = runs[-1]
     sequence, at = _number(data, at + len(run.head))
+    if data[at] == _CLAIM:
+        start, at = _content(data, at, _CLAIM)
+        if at <= start:
+            return _NO
+        run.claims[len(run.keys)] = data[start:at]
     if sequence <= (run.sequences[-1] if run.sequences else 0) or data[at] != 0x82:  # Request.put has the tag 82 01
         return _NO
     at, put_end = _content(data, at + 1, 0x01)

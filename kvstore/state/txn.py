@@ -296,6 +296,7 @@ async def txn(group: WriteGroup, request: TxnRequest, answer: bool) -> TxnOutcom
     if refused is not None:
         raise refused.fresh()
     group.txns += 1
+    group.txn_succeeded = path[0]
     run = _Run(group, group.meter(cost.ranges) if answer else None)
     parts = await run.txn(group, request, iter(path))
     if run.error is not None:
@@ -351,6 +352,7 @@ def try_compare_and_set(group: WriteGroup, request: TxnRequest, answer: bool) ->
             return None
         check_op(other[0], None)
     group.txns += 1
+    group.txn_succeeded = succeeded
     body = b"\x10\x01" if succeeded else b""
     if wants is None:
         return AppliedResult(group.current_revision, body)

@@ -1,7 +1,8 @@
 """Decode, validate and cache request headers (RFC 9113 section 8).
 
-A client sends the same few headers repeatedly, mostly as identical bytes; only gRPC's timeout differs between calls.
-The timeout is therefore split off, and each connection caches the result for the remaining headers.
+A client sends the same few headers repeatedly, mostly as identical bytes; only gRPC's timeout and the idempotency key
+differ between calls. These two are therefore split off, and each connection caches the result for the remaining
+headers. If the key comes last and as plain text, as from our own client, the rest of the block is not even decoded.
 
 Any :authority is accepted, because etcd's clients send "http://host:port" (3.4) or "#initially=[...]" (3.5.0).
 """
@@ -9,6 +10,7 @@ Any :authority is accepted, because etcd's clients send "http://host:port" (3.4)
 import re
 from typing import Final, final
 
+from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_LENGTH_MAX
 from kvstore.rpc.http2.frames import Reason, Violation
 from kvstore.rpc.http2.hpack import Decoder
 from kvstore.rpc.wire.headers import ENTRY_BYTES, Header, Headers, size_of
@@ -16,8 +18,10 @@ from kvstore.rpc.wire.headers import ENTRY_BYTES, Header, Headers, size_of
 BYTES_MAX: Final = 1024 * 1024  # more closes the connection, so this is far above the per-call limit
 REMEMBERED_BYTES: Final = 8 * 1024  # the cache size of a connection
 ANY_LENGTH: Final = -1
+KEY: Final = IDEMPOTENCY_KEY.encode()
 
 _TIMEOUT: Final = b"grpc-timeout"
+_KEY_LITERAL: Final = bytes([0, len(KEY)]) + KEY  # a header that is not indexed; its value's length follows
 _NAME: Final = re.compile(rb"[0-9a-z!#$%&'*+.^_`|~-]+")
 _VALUE: Final = re.compile(rb"(?![ \t])[\t\x20-\x7e\x80-\xff]*+(?<![ \t])")
 _PSEUDO: Final = frozenset([b":method", b":scheme", b":path", b":authority"])
@@ -37,7 +41,7 @@ def _are_valid(headers: Headers, found: dict[bytes, bytes]) -> bool:
 
 @final
 class Fields:
-    """All headers of a block except the timeout."""
+    """All headers of a block except the timeout and the idempotency key."""
 
     __slots__ = ("found", "headers", "is_request", "is_trailer", "length", "size")
 
@@ -59,11 +63,12 @@ class Fields:
 
 @final
 class Head:
-    __slots__ = ("fields", "timeout")
+    __slots__ = ("fields", "key", "timeout")
 
-    def __init__(self, fields: Fields, timeout: bytes | None) -> None:
+    def __init__(self, fields: Fields, timeout: bytes | None, key: bytes = b"") -> None:
         self.fields = fields
         self.timeout = timeout
+        self.key = key
 
 
 @final
@@ -76,6 +81,7 @@ class Heads:
         self._fields: dict[tuple[Header, ...], Fields] = {}
         self._bytes = 0
         self._last = Fields([])
+        self._sends_keys = False
         self._timeout_at = 0  # the position of the timeout in the previous header list
 
     def read(self, block: bytes) -> Head:
@@ -83,13 +89,17 @@ class Heads:
         head = self._by_block.get(block)
         if head is not None:
             return head
+        rest, key = _split_key(block) if self._sends_keys else (block, b"")
+        if key and rest in self._by_block:
+            head = self._by_block[rest]
+            return Head(head.fields, head.timeout, key)
         changes = self._decoder.changes
         head = self._head_of(self._decoder.decode(block))
         if self._decoder.changes != changes:
             self._by_block.clear()
-        else:
-            self._by_block[block] = head
-            self._bytes += len(block) + ENTRY_BYTES
+        elif head.key == key:
+            self._by_block[rest] = Head(head.fields, head.timeout) if key else head
+            self._bytes += len(rest) + ENTRY_BYTES
         if self._bytes > REMEMBERED_BYTES:
             self._by_block, self._fields, self._bytes = {}, {}, 0
         return head
@@ -102,10 +112,27 @@ class Heads:
             timeout = headers[at][1]
             if len(timeout) < ENTRY_BYTES:  # a longer one is invalid, and must count in the size
                 del headers[at]
+        key = b""
         if headers != self._last.headers:
+            key = _pop_key(headers)
+            self._sends_keys = self._sends_keys or bool(key)
             rest = tuple(headers)
             if rest not in self._fields:
                 self._fields[rest] = Fields(headers)
                 self._bytes += self._fields[rest].size
             self._last = self._fields[rest]
-        return Head(self._last, timeout)
+        return Head(self._last, timeout, key)
+
+
+def _split_key(block: bytes) -> tuple[bytes, bytes]:
+    """If the block ends with an idempotency key in plain text, return what comes before it, and the key."""
+    rest, literal, value = block.rpartition(_KEY_LITERAL)
+    return (rest, value[1:]) if literal and 1 < len(value) < 128 and value[0] == len(value) - 1 else (block, b"")
+
+
+def _pop_key(headers: list[Header]) -> bytes:
+    """Remove the last idempotency key and return it. One that is too long stays, since it must count in the size."""
+    for at in range(len(headers) - 1, -1, -1):
+        if headers[at][0] == KEY:
+            return headers.pop(at)[1] if len(headers[at][1]) <= KEY_LENGTH_MAX else b""
+    return b""

@@ -13,8 +13,9 @@ This is one step on a request's way from the socket to a service:
 import asyncio
 from typing import Final
 
+from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.errors import INVALID_CLIENT_API_VERSION, Code, KvError
-from kvstore.rpc.http2.headers import Fields
+from kvstore.rpc.http2.headers import KEY, Fields
 from kvstore.rpc.http2.outbox import RESPONSE
 from kvstore.rpc.wire import metadata
 from kvstore.rpc.wire.framing import ACCEPTED, ENCODINGS, IDENTITY
@@ -31,16 +32,23 @@ NO_TIMEOUT: Final = -1.0
 class Request:
     """The parsed headers of a call."""
 
-    __slots__ = ("encoding", "found", "headers", "timeout")
+    __slots__ = ("encoding", "found", "key", "listed", "timeout")
 
-    def __init__(self, fields: Fields, timeout: bytes | None) -> None:
+    def __init__(self, fields: Fields, timeout: bytes | None, key: bytes) -> None:
         """`timeout` is the value of the grpc-timeout header. Raises KvError if it is malformed."""
-        self.headers = fields.headers
+        self.listed = fields.headers
+        self.key = key  # the idempotency key, which `fields` lacks
         self.found = found = fields.found  # by name; the last value of a repeated header
         self.timeout = NO_TIMEOUT if timeout is None else metadata.decode_timeout(timeout)  # in seconds
         self.encoding = ENCODINGS.get(found.get(b"grpc-encoding", b"identity"), IDENTITY)
 
+    @property
+    def headers(self) -> Headers:
+        return (*self.listed, (KEY, self.key)) if self.key else self.listed
+
     def text(self, name: str) -> str:
+        if self.key and name == IDEMPOTENCY_KEY:
+            return self.key.decode("latin-1")
         value = self.found.get(name.encode())
         return "" if value is None else value.decode("latin-1")
 

@@ -217,14 +217,14 @@ class ServerSession(Session):
         last, self._last = self._last, None
         if last is None or last.fields is not fields:
             if asgi is not None and not is_grpc(fields) and self.is_tls:
-                self._method, self._head = asgi, Request(fields, None)
+                self._method, self._head = asgi, Request(fields, None, head.key)
                 return ((b":status", b"431"),) if fields.size > self.shared.options.metadata_bytes_max else None
             refused = refusal(fields, self.shared.options.metadata_bytes_max)
             if refused is not None:
                 return refused
             self._method = self.shared.method(fields.found[b":path"])
         try:
-            self._head = Request(fields, head.timeout)
+            self._head = Request(fields, head.timeout, head.key)
         except KvError as error:
             return failure(error)
         self._last = head

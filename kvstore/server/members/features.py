@@ -27,6 +27,7 @@ from kvstore.server.background import Background
 from kvstore.server.members.leader_calls import MEMBERS, LeaderCalls
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
+from kvstore.server.requests.proposal import Proposal
 from kvstore.state.command import Op
 
 log = structlog.get_logger(__name__)
@@ -166,6 +167,24 @@ class FeatureGate:
                 raise _refusal(Code.UNAVAILABLE, feature, f"{member.id:x} has not started yet")
         await self._replica.propose_one(Op.FEATURE_LEVEL, _NEWEST)
         log.info("raised the feature level", level=schema.LEVEL_NEWEST)
+
+    def hold_claims(self, proposals: list[Proposal]) -> list[Proposal]:
+        """Return the proposals that need not wait. Those with an idempotency key are proposed at LEVEL_WRITES only."""
+        held = [one for one in proposals if one.claim]
+        if not held or self._replica.store.feature_level >= schema.LEVEL_WRITES:
+            return proposals
+
+        async def propose() -> None:
+            try:
+                await self.require_level("idempotency keys", schema.LEVEL_WRITES)
+            except KvError as error:
+                for one in held:
+                    one.done(error)
+            else:
+                self._replica.propose(held)
+
+        self._background.start(propose())
+        return [one for one in proposals if not one.claim]
 
     async def prefer_level(self) -> None:
         """Try to raise the level for a request that works at any level but is safer at the newest.

@@ -13,7 +13,7 @@ node reports that the last batch was neither appended nor sent. If the leader lo
 a timeout at its deadline, or "leader changed" once an entry of a newer term has been applied, since no more entries of
 the older term can follow. Both errors mean that the outcome is unknown. The tuple (member, boot, sequence) identifies a
 request permanently. The leader drops a request that it has already seen, and so does apply, because a transport may
-deliver a message twice.
+deliver a message twice. A client's own repeat is a new request, which apply recognises by its idempotency key.
 
 The number and size of queued requests are limited. A request that is refused here has certainly not been proposed. The
 batcher does no I/O: it receives the time as an argument and responds through callbacks.
@@ -45,6 +45,7 @@ WAITING_REQUESTS_MAX: Final = 10_000  # of our own clients, from arrival to answ
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024  # not yet handed to the node; as much again for forwarded requests
 FORWARDED_REQUESTS_MAX: Final = 20_000  # not yet handed to the node
 ENTRIES_UNAPPLIED_MAX: Final = 1  # then requests gather: measured, twice the puts at half the CPU of no limit
+CLAIM_BYTES_MAX: Final = 150  # an idempotency key must not make a request too large
 NOT_HANDED_OUT: Final = -1
 SLOT_SECONDS: Final = 0.25  # deadlines are looked at so often
 TOO_DEEP: Final = KvError(
@@ -184,8 +185,9 @@ class Batcher(ProposalSource):
                 proposal.user,
                 proposal.auth_revision,
                 proposal.request_id,
+                proposal.claim,
             )
-            if len(data) > self._request_bytes_max:
+            if len(data) > self._request_bytes_max + (CLAIM_BYTES_MAX if proposal.claim else 0):
                 proposal.done(REQUEST_TOO_LARGE)
                 continue
             self._sequence = sequence
@@ -327,7 +329,7 @@ class Batcher(ProposalSource):
         return (
             len(self._forwarded) < FORWARDED_REQUESTS_MAX
             and self._forwarded_bytes < WAITING_BYTES_MAX
-            and size <= self._request_bytes_max
+            and size <= self._request_bytes_max + CLAIM_BYTES_MAX
         )
 
     def _drop_forwarded(self) -> None:

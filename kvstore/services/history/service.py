@@ -26,6 +26,8 @@ from kvstore.mvcc.watch import EMPTY_RANGE
 from kvstore.pb import history_pb2 as pb
 from kvstore.pb.history_pb2_grpc import HistoryServicer
 from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.rpc.server.generated import ContextCaller
+from kvstore.server.requests.claims import claim_of
 from kvstore.server.server import KvServer
 from kvstore.services.history.follow import follow
 from kvstore.services.permissions import check, identify, may_read_range, while_allowed
@@ -182,7 +184,8 @@ class HistoryService(HistoryServicer):
         with self._searches:
             await server.eraser.check_possible()
             response = await preview(store, wanted)
-        erasure = wanted if request.dry_run else await server.eraser.propose(wanted, who)
+        claim = claim_of(ContextCaller(context), b"erase", request.SerializeToString())
+        erasure = wanted if request.dry_run else await server.eraser.propose(wanted, who, claim)
         response.erasure.CopyFrom(erasure)
         response.header.CopyFrom(server.header_message(store.current_revision))
         return response

@@ -23,6 +23,7 @@ from kvstore.server.auth import Login
 from kvstore.server.background import Background
 from kvstore.server.members.features import BATCHED_ACKS, TASKS
 from kvstore.server.queues.cron import first_time
+from kvstore.server.requests.claims import claim_of
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.services.delete_limit import DeleteLimit, deletes_in
@@ -171,7 +172,9 @@ class TaskService:
                 check_early(server.store, server.tasks.ledger, command, who)
         if name != "complete_many":
             raw = field(_TAGS[name], request.SerializeToString())
-            return [Proposal(Op.TASK, raw, done, who.user, who.revision, request_id)]
+            claim = claim_of(call, name.encode(), call.request)
+            return [Proposal(Op.TASK, raw, done, who.user, who.revision, request_id, None, claim)]
+        # Several commands cannot share a claim, and their fencing tokens make these safe to repeat.
         tag, answer = _TAGS["complete"], Completions(len(request.attempts), done).answer
         return [
             Proposal(

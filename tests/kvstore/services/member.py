@@ -114,6 +114,7 @@ class FakeServer:
             self.store, self.member_id, 1, self, lease_sink=self.leases.changed, token_sink=self.auth.changed
         )
         self.tasks = self._applier.tasks
+        self.receipts = self._applier.receipts
         self._waiting: list[Proposal] = []
         self._asked: dict[int, Proposal] = {}
         self._sequence = 0
@@ -173,10 +174,10 @@ class FakeServer:
             await self._applied.wait()
 
     async def propose_one(
-        self, op: Op, raw: bytes, user: str = "", auth_revision: int = 0, request_id: str = ""
+        self, op: Op, raw: bytes, user: str = "", auth_revision: int = 0, request_id: str = "", *, claim: bytes = b""
     ) -> AppliedResult:
         future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-        self.propose([Proposal(op, raw, future.set_result, user, auth_revision, request_id)])
+        self.propose([Proposal(op, raw, future.set_result, user, auth_revision, request_id, claim=claim)])
         result = await asyncio.shield(future)
         if isinstance(result, KvError):
             raise result
@@ -199,6 +200,7 @@ class FakeServer:
                         proposal.user,
                         proposal.auth_revision,
                         proposal.request_id,
+                        proposal.claim,
                     )
                 )
             self.entries += 1

@@ -191,6 +191,9 @@ class MemoryEngine:
     def latest_rows(self, keys: list[bytes]) -> list[bytes | None]:
         return [self.get(b"l" + key) for key in keys]
 
+    def rows(self, rows: list[bytes]) -> list[bytes | None]:
+        return [self.get(row) for row in rows]
+
     def get_latest(self, key: bytes) -> bytes | None:
         kv = self.get(b"l" + key)
         return large_kv(self, kv) if kv is not None and kv[0] == LARGE else kv  # type: ignore[arg-type]
