@@ -1,0 +1,119 @@
+"""Quotas for prefixes and users. etcd does not have these calls.
+
+await client.set_prefix_quota("teams/a/", max_bytes=10**9, max_keys=100_000)
+await client.set_user_quota("alice", max_requests_per_second=500, max_watches=100)
+for quota in (await client.quotas()).prefixes:
+    print(quota.prefix, quota.used_bytes)
+"""
+
+from dataclasses import dataclass
+from typing import final
+
+from kvstore.client.erasure import ErasureClient
+from kvstore.client.types import Bytes, to_bytes
+from kvstore.pb import quota_pb2 as pb
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class PrefixQuota:
+    """The limits and the usage of the keys that begin with a prefix. A limit of 0 means no limit."""
+
+    prefix: bytes
+    max_bytes: int  # of the live keys and their values
+    max_keys: int
+    used_bytes: int
+    used_keys: int
+    counting: bool  # the keys that existed when the quota was set are still being counted, so the usage is too low
+
+    @classmethod
+    def of(cls, message: pb.PrefixQuota) -> "PrefixQuota":
+        usage = (message.used_bytes, message.used_keys, message.HasField("uncounted"))
+        return cls(message.prefix, message.max_bytes, message.max_keys, *usage)
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class UserQuota:
+    """The limits that each member applies to a user. A limit of 0 means no limit."""
+
+    user: str  # "*" for the default quota
+    max_requests_per_second: int
+    max_watches: int
+    watches: int  # open on the member that responded; for "*", the most that one client has
+    rate_limited: int  # the requests that this member has refused since it started
+
+    @classmethod
+    def of(cls, message: pb.UserQuota) -> "UserQuota":
+        limits = (message.max_requests_per_second, message.max_watches)
+        return cls(message.user, *limits, message.watches, message.rate_limited)
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class Quotas:
+    """The result of `Client.quotas`."""
+
+    prefixes: tuple[PrefixQuota, ...]
+    users: tuple[UserQuota, ...]
+
+
+class QuotaClient(ErasureClient):
+    """The calls for quotas, which `Client` inherits."""
+
+    async def quotas(self, *, timeout: float | None = None) -> Quotas:
+        """Return the quotas with their usage. Requires kvstore.
+
+        A user without the root role gets its own quota, and those of the prefixes that it may read or write entirely.
+        """
+        found = await self._calls.read(lambda e: e.quotas.List, pb.ListQuotasRequest(), timeout)
+        return Quotas(tuple(map(PrefixQuota.of, found.prefixes)), tuple(map(UserQuota.of, found.users)))
+
+    async def set_prefix_quota(
+        self, prefix: Bytes, *, max_bytes: int | None = None, max_keys: int | None = None, timeout: float | None = None
+    ) -> PrefixQuota:
+        """Limit what the keys under a prefix may hold, and return the quota. Requires kvstore, and the root role.
+
+        max_bytes: the limit for the live keys and their values. None keeps the current limit, and 0 means no limit.
+        max_keys: the same for the number of keys.
+
+        A write that would exceed a limit raises `QuotaExceeded`. A quota without limits only measures the usage.
+        """
+        _check_limits(64, max_bytes=max_bytes, max_keys=max_keys)
+        quota = pb.PrefixQuota(prefix=to_bytes(prefix), max_bytes=max_bytes, max_keys=max_keys)
+        found = await self._calls.repeat(lambda e: e.quotas.Set, pb.SetQuotaRequest(prefix=quota), timeout)
+        return PrefixQuota.of(found.prefix)
+
+    async def set_user_quota(
+        self,
+        user: str,
+        *,
+        max_requests_per_second: int | None = None,
+        max_watches: int | None = None,
+        timeout: float | None = None,
+    ) -> UserQuota:
+        """Limit what a user may ask of each member, and return the limits. Requires kvstore, and the root role.
+
+        user: an existing user, or "*" for each user without a quota or the root role and each connection without a user.
+        max_requests_per_second: further requests get `RateLimited`. None keeps the current limit, and 0 means no limit.
+        max_watches: the same for open watches. Further ones are cancelled.
+        """
+        _check_limits(32, max_requests_per_second=max_requests_per_second, max_watches=max_watches)
+        quota = pb.UserQuota(user=user, max_requests_per_second=max_requests_per_second, max_watches=max_watches)
+        found = await self._calls.repeat(lambda e: e.quotas.Set, pb.SetQuotaRequest(user=quota), timeout)
+        return UserQuota.of(found.user)
+
+    async def remove_prefix_quota(self, prefix: Bytes, *, timeout: float | None = None) -> bool:
+        """Remove the quota of a prefix, and return whether it had one. Requires kvstore, and the root role."""
+        request = pb.RemoveQuotaRequest(prefix=to_bytes(prefix))
+        return (await self._calls.mutate(lambda e: e.quotas.Remove, request, timeout)).removed
+
+    async def remove_user_quota(self, user: str, *, timeout: float | None = None) -> bool:
+        """Remove the quota of a user, and return whether it had one. Requires kvstore, and the root role."""
+        return (await self._calls.mutate(lambda e: e.quotas.Remove, pb.RemoveQuotaRequest(user=user), timeout)).removed
+
+
+def _check_limits(bits: int, **limits: int | None) -> None:
+    for name, limit in limits.items():
+        if limit is not None and not 0 <= limit < 1 << bits:
+            raise ValueError(f"{name} must be between 0 and {(1 << bits) - 1}, not {limit}")

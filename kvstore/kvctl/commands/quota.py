@@ -1,0 +1,172 @@
+"""`kvctl quota`: limits for prefixes and users."""
+
+import os
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
+
+import typer
+
+from kvstore.client.errors import Unimplemented
+from kvstore.common.sizes import parse_bytes
+from kvstore.kvctl.failures import Failure, usage
+from kvstore.kvctl.formats import base64_text, quote, size, write, write_json, write_table
+from kvstore.kvctl.session import Session
+from kvstore.kvctl.settings import WriteOut
+
+if TYPE_CHECKING:
+    from kvstore.client import Client, PrefixQuota, UserQuota
+
+PREFIX_TITLES: Final = ("PREFIX", "BYTES", "KEYS")
+USER_TITLES: Final = ("USER", "REQUESTS A SECOND", "WATCHES", "RATE LIMITED")
+BYTES_MAX: Final = 2**63 - 1
+COUNT_MAX: Final = 2**32 - 1
+
+Prefix: TypeAlias = Annotated[
+    str | None, typer.Option("--prefix", help="The prefix of the keys. An empty prefix means all keys.")
+]
+# --user is the user that kvctl logs in as.
+User: TypeAlias = Annotated[
+    str | None,
+    typer.Option("--for-user", help="The user, or '*' for each other user except root and each anonymous connection."),
+]
+
+
+async def quota_set(
+    session: Session,
+    prefix: Prefix = None,
+    for_user: User = None,
+    max_bytes: Annotated[str | None, typer.Option(help="Size of the prefix's keys and values, such as 500MB.")] = None,
+    max_keys: Annotated[int | None, typer.Option(min=0, max=BYTES_MAX, help="Number of the prefix's keys.")] = None,
+    max_rate: Annotated[
+        int | None, typer.Option(min=0, max=COUNT_MAX, help="The user's requests a second, on each member.")
+    ] = None,
+    max_watches: Annotated[
+        int | None, typer.Option(min=0, max=COUNT_MAX, help="The user's open watches, on each member.")
+    ] = None,
+) -> None:
+    """Set the quota of a prefix or a user. Requires root.
+
+    Limits that are not given stay unchanged, and 0 means no limit. A prefix without limits is only measured.
+
+    Examples:
+
+    kvctl quota set --prefix teams/a/ --max-bytes 1GB --max-keys 100000
+
+    kvctl quota set --for-user alice --max-rate 500 --max-watches 100
+
+    kvctl quota set --for-user '*' --max-rate 2000
+    """
+    _check_subject("quota set", prefix, for_user)
+    has_user_limits = max_rate is not None or max_watches is not None
+    if for_user is None:
+        if has_user_limits:
+            raise usage("quota set: --max-rate and --max-watches apply to a user; give --for-user")
+        limit = None if max_bytes is None else _bytes(max_bytes)
+        async with _client(session) as client:
+            quota = await client.set_prefix_quota(os.fsencode(prefix or ""), max_bytes=limit, max_keys=max_keys)
+        _write(session, [quota], [])
+        return
+    if max_bytes is not None or max_keys is not None:
+        raise usage("quota set: --max-bytes and --max-keys apply to a prefix; give --prefix")
+    if not has_user_limits:
+        raise usage("quota set: give --max-rate or --max-watches")
+    async with _client(session) as client:
+        user = await client.set_user_quota(for_user, max_requests_per_second=max_rate, max_watches=max_watches)
+    _write(session, [], [user])
+
+
+async def quota_list(session: Session) -> None:
+    """List the quotas with their usage.
+
+    The watches and the rate-limited requests of a user are those of the member that responds.
+
+    Examples:
+
+    kvctl quota list -w table
+    """
+    async with _client(session) as client:
+        found = await client.quotas()
+    _write(session, found.prefixes, found.users)
+
+
+async def quota_remove(session: Session, prefix: Prefix = None, for_user: User = None) -> None:
+    """Remove the quota of a prefix or a user. Requires root.
+
+    Examples:
+
+    kvctl quota remove --prefix teams/a/
+
+    kvctl quota remove --for-user alice
+    """
+    _check_subject("quota remove", prefix, for_user)
+    async with _client(session) as client:
+        if for_user is None:
+            subject = f"prefix {quote(os.fsencode(prefix or ''))}"
+            removed = await client.remove_prefix_quota(os.fsencode(prefix or ""))
+        else:
+            subject, removed = f"user {quote(for_user.encode())}", await client.remove_user_quota(for_user)
+    if not removed:
+        raise Failure(f"{subject} has no quota; `kvctl quota list` prints the quotas")
+    if session.write_out is WriteOut.JSON:
+        write_json({"removed": True})
+    else:
+        write(f"removed the quota of {subject}")
+
+
+def _check_subject(subcommand: str, prefix: str | None, user: str | None) -> None:
+    if (prefix is None) == (user is None):
+        raise usage(f"{subcommand}: give either --prefix or --for-user")
+
+
+def _bytes(text: str) -> int:
+    try:
+        count = parse_bytes(text)
+    except (ValueError, OverflowError):
+        count = -1
+    # A fraction of a byte would be rounded to 0, which means no limit.
+    if not 0 <= count <= BYTES_MAX or (count == 0 and any(digit in text for digit in "123456789")):
+        raise usage(f"quota set: --max-bytes must be a size such as 10GB or 500MiB, not {text!r}")
+    return count
+
+
+@asynccontextmanager
+async def _client(session: Session) -> "AsyncIterator[Client]":
+    if session.write_out is WriteOut.FIELDS:
+        raise usage("quota: the output formats are simple, json and table")
+    async with session.client() as client:
+        try:
+            yield client
+        except Unimplemented:
+            raise Failure("this member has no quotas: it is etcd, or needs an upgrade") from None
+
+
+def _write(session: Session, prefixes: "Sequence[PrefixQuota]", users: "Sequence[UserQuota]") -> None:
+    prefix_rows, user_rows = list(map(_prefix_row, prefixes)), list(map(_user_row, users))
+    if session.write_out is WriteOut.JSON:
+        encoded = [asdict(quota) | {"prefix": base64_text(quota.prefix)} for quota in prefixes]
+        write_json({"prefixes": encoded, "users": list(map(asdict, users))})
+    elif session.write_out is WriteOut.TABLE:
+        for titles, rows in ((PREFIX_TITLES, prefix_rows), (USER_TITLES, user_rows)):
+            if rows:
+                write_table(titles, rows)
+    else:
+        for prefix, used_bytes, keys in prefix_rows:
+            write(f"prefix {prefix}: bytes {used_bytes}, keys {keys}")
+        for user, rate, watches, limited in user_rows:
+            write(f"user {user}: requests a second {rate}, watches {watches}, rate limited {limited}")
+
+
+def _prefix_row(quota: "PrefixQuota") -> tuple[str, str, str]:
+    keys = _share(quota.used_keys, quota.max_keys, str) + (" (still counting)" if quota.counting else "")
+    return quote(quota.prefix), _share(quota.used_bytes, quota.max_bytes, size), keys
+
+
+def _user_row(quota: "UserQuota") -> tuple[str, str, str, str]:
+    rate = str(quota.max_requests_per_second or "unlimited")
+    return quote(quota.user.encode()), rate, _share(quota.watches, quota.max_watches, str), str(quota.rate_limited)
+
+
+def _share(used: int, limit: int, show: Callable[[int], str]) -> str:
+    return f"{show(used)} of {show(limit)} ({100 * used // limit}%)" if limit else show(used)

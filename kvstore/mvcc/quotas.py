@@ -1,0 +1,167 @@
+"""The quotas in the state, and the usage of the prefixes that have one.
+
+    u p PREFIX -> PrefixQuota    limits and usage
+    u u NAME   -> UserQuota      limits
+
+The usage of a prefix is the number of its live keys, and the bytes of these keys and their values. Every change of a
+key updates it in the same batch, so it is exact, and it depends neither on history nor on how entries are grouped.
+
+The keys that exist when a quota is set are counted in key order, by several entries (state/quota_commands.py).
+Meanwhile, changes of keys from `uncounted` on are ignored, since the count will see their result.
+"""
+
+from collections.abc import Callable, Iterable
+from typing import Final, final
+
+from rocksdict import WriteBatch
+
+from kvstore.mvcc import schema
+from kvstore.mvcc.scans import Scan
+from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.pb.quota_pb2 import PrefixQuota, UserQuota
+
+ROWS: Final = (schema.QUOTA, schema.after(schema.QUOTA))
+
+_PREFIX: Final = schema.QUOTA + b"p"
+_USER: Final = schema.QUOTA + b"u"
+
+
+def prefix_row(prefix: bytes) -> bytes:
+    return _PREFIX + prefix
+
+
+def user_row(user: str) -> bytes:
+    return _USER + user.encode()
+
+
+def stored_bytes(kv: bytes) -> int:
+    """Return what an encoded KeyValue adds to the usage of its prefixes."""
+    message = KeyValue.FromString(kv)
+    return len(message.key) + len(message.value)
+
+
+def _lengths(prefixes: Iterable[bytes]) -> list[int]:
+    return sorted({len(prefix) for prefix in prefixes})
+
+
+@final
+class QuotaTable:
+    """The quotas of the visible state. Do not modify the messages."""
+
+    def __init__(self) -> None:
+        self.prefixes: dict[bytes, PrefixQuota] = {}
+        self.users: dict[str, UserQuota] = {}
+        self.lengths: list[int] = []  # of the prefixes, ascending
+        self.refusals: dict[bytes, int] = {}  # by prefix: the writes refused since this process started, for /metrics
+        self.on_change: list[Callable[[], None]] = []  # called when quotas were set or removed; must not raise
+
+    def load(self, scan: Scan) -> None:
+        """Read all quotas from a scan of ROWS. Raises DecodeError if a row is corrupt."""
+        prefixes: dict[bytes, PrefixQuota] = {}
+        users: dict[str, UserQuota] = {}
+        for row, value in scan.rest():
+            if row.startswith(_PREFIX):
+                prefixes[row.removeprefix(_PREFIX)] = PrefixQuota.FromString(value)
+            else:
+                users[row.removeprefix(_USER).decode()] = UserQuota.FromString(value)
+        self.replace(prefixes, users)
+
+    def replace(self, prefixes: dict[bytes, PrefixQuota], users: dict[str, UserQuota]) -> None:
+        self.prefixes, self.users, self.lengths = prefixes, users, _lengths(prefixes)
+        self.refusals = {prefix: self.refusals.get(prefix, 0) for prefix in prefixes}
+        for changed in self.on_change:
+            changed()
+
+
+@final
+class QuotaChanges:
+    """The quotas as a write group sees them. The table changes only with the commit."""
+
+    def __init__(self, table: QuotaTable) -> None:
+        self._table = table
+        # These are the table's own until a quota is set or removed, so that ordinary writes copy nothing.
+        self.prefixes = table.prefixes
+        self.users = table.users
+        self._lengths = table.lengths
+        self._edited: dict[bytes, PrefixQuota] = {}  # this group's copies
+        self._rows: dict[bytes, bytes | None] = {}  # of users and removed prefixes
+
+    def quota(self, prefix: bytes) -> PrefixQuota:
+        return self._edited[prefix] if prefix in self._edited else self.prefixes[prefix]
+
+    def edit(self, prefix: bytes) -> PrefixQuota:
+        """Return the quota of a prefix as a message that may be modified."""
+        quota = self._edited.get(prefix)
+        if quota is None:
+            quota = self._edited[prefix] = PrefixQuota()
+            quota.CopyFrom(self.prefixes[prefix])
+        return quota
+
+    def covering(self, key: bytes) -> list[bytes]:
+        """Return the prefixes of a key that have a quota, the shortest first."""
+        return [key[:length] for length in self._lengths if length <= len(key) and key[:length] in self.prefixes]
+
+    # Usage
+
+    def put(self, key: bytes, value: bytes, prev: bytes | None) -> None:
+        """Count a put. `prev` is the KeyValue that it replaces."""
+        prefixes = self.covering(key)
+        if prefixes:
+            size = len(key) + len(value)
+            self._add(prefixes, key, 1 if prev is None else 0, size if prev is None else size - stored_bytes(prev))
+
+    def delete(self, key: bytes, prev: bytes) -> None:
+        prefixes = self.covering(key)
+        if prefixes:
+            self._add(prefixes, key, -1, -stored_bytes(prev))
+
+    def _add(self, prefixes: list[bytes], key: bytes, keys: int, size: int) -> None:
+        if not (keys or size):
+            return
+        for prefix in prefixes:
+            quota = self.edit(prefix)
+            if not quota.HasField("uncounted") or key < quota.uncounted:
+                # The fields are unsigned, and a corrupt row must not make apply fail.
+                quota.used_keys = max(0, quota.used_keys + keys)
+                quota.used_bytes = max(0, quota.used_bytes + size)
+
+    def count_refusal(self, prefix: bytes) -> None:
+        self._table.refusals[prefix] = self._table.refusals.get(prefix, 0) + 1
+
+    # Setting and removing
+
+    def add_prefix(self, prefix: bytes) -> None:
+        """Add a quota without limits, whose existing keys are not counted yet."""
+        self.prefixes = self.prefixes | {prefix: PrefixQuota(prefix=prefix, uncounted=prefix)}
+        self._lengths = _lengths(self.prefixes)
+        self.edit(prefix)
+
+    def remove_prefix(self, prefix: bytes) -> None:
+        self.prefixes = {other: quota for other, quota in self.prefixes.items() if other != prefix}
+        self._lengths = _lengths(self.prefixes)
+        self._edited.pop(prefix, None)
+        self._rows[prefix_row(prefix)] = None
+
+    def set_user(self, quota: UserQuota) -> None:
+        self.users = self.users | {quota.user: quota}
+        self._rows[user_row(quota.user)] = quota.SerializeToString(deterministic=True)
+
+    def remove_user(self, user: str) -> None:
+        self.users = {other: quota for other, quota in self.users.items() if other != user}
+        self._rows[user_row(user)] = None
+
+    # To the engine
+
+    def write(self, batch: WriteBatch) -> None:
+        for row, value in self._rows.items():
+            if value is None:
+                batch.delete(row)
+            else:
+                batch.put(row, value)
+        for prefix, quota in self._edited.items():  # last, since a prefix may have been removed and added again
+            batch.put(prefix_row(prefix), quota.SerializeToString(deterministic=True))
+
+    def committed(self) -> None:
+        self.prefixes.update(self._edited)
+        if self.prefixes is not self._table.prefixes or self.users is not self._table.users:
+            self._table.replace(self.prefixes, self.users)

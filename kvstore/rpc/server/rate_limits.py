@@ -1,0 +1,178 @@
+"""Limits the rate of each client's calls, also if the client ignores the time to retry.
+
+A refusal costs almost as much as a small request, so refusing alone would protect nobody. There are three stages:
+
+1. A call above the rate is refused at once, with a time to retry.
+2. If a client is refused often, its refusals are delayed. A client that waits for responses thereby slows down, while
+   its connection, which also carries its lease renewals, is read as usual.
+3. If a client sends on although thousands of its refusals are delayed, its connections are read slowly
+   (slow_reading.py).
+
+The messages of streams cannot be refused, so only the third stage applies to them.
+"""
+
+import asyncio
+import math
+from collections.abc import Callable
+from typing import Final, NamedTuple, Protocol, final
+
+from kvstore.errors import KvError, rate_limited
+from kvstore.rpc.server.base import Call, Caller
+
+PROMPT_REFUSALS: Final = 50  # per second and client; further ones are delayed
+DELAY_SECONDS_MAX: Final = 1.0  # as long as a bucket takes to fill, so that a delay wastes none of the client's rate
+DELAYED_MAX: Final = 2_000  # refusals of one client
+ALL_DELAYED_MAX: Final = 8_000  # they count as calls in progress, of which other clients need their share
+RETRY_SECONDS_MAX: Final = 1.0
+FLOOD_SECONDS: Final = 2.0  # a flood is over after this time without a delayed refusal
+
+_CLIENTS_MIN: Final = 1024  # fewer are not worth pruning
+_GOLDEN_RATIO: Final = 0.6180339887  # the fractions of its multiples are spread evenly
+
+
+class Sender(Caller, Protocol):
+    """A caller with its connection."""
+
+    @property
+    def peer(self) -> str: ...
+
+    def slow_down(self) -> None: ...
+
+
+class Limit(NamedTuple):
+    client: str  # callers with the same text share the rate; errors show it
+    per_second: int
+
+
+class Policy(Protocol):
+    """Says which limit applies to a caller. None means that there is none."""
+
+    def of_calls(self, method: str, sender: Sender) -> Limit | None: ...
+
+    def of_messages(self, sender: Sender) -> Limit | None: ...
+
+    def refused(self, sender: Sender) -> None:
+        """Called for each call that is refused."""
+
+
+@final
+class _Bucket:
+    """A token bucket that holds the tokens of one second."""
+
+    __slots__ = ("at", "tokens")
+
+    def __init__(self) -> None:
+        self.tokens = math.inf
+        self.at = 0.0
+
+    def take(self, count: int, per_second: int, now: float) -> bool:
+        self.tokens = min(per_second, self.tokens + (now - self.at) * per_second)
+        self.at = now
+        if self.tokens < count:
+            return False
+        self.tokens -= count
+        return True
+
+
+@final
+class _Client:
+    __slots__ = ("calls", "delayed", "floods_until", "messages", "refusals", "retry_at")
+
+    def __init__(self) -> None:
+        self.calls = _Bucket()
+        self.messages = _Bucket()
+        self.refusals = _Bucket()
+        self.delayed = 0
+        self.retry_at = 0.0  # the earliest time that no refused call has been told
+        self.floods_until = 0.0
+
+    def error(self, limit: Limit, now: float) -> KvError:
+        """Return a refusal. Each one names a later time, so that the refused calls do not all return at once."""
+        next_token = self.calls.at + (1 - self.calls.tokens) / limit.per_second
+        retry_at = min(max(self.retry_at, next_token, now), now + RETRY_SECONDS_MAX)
+        self.retry_at = retry_at + 1 / limit.per_second
+        reason = f"{limit.client} may make {limit.per_second} requests a second"
+        return rate_limited(reason, max(1, round(1000 * (retry_at - now))))
+
+
+@final
+class RateLimiter:
+    def __init__(self, policy: Policy, now: Callable[[], float]) -> None:
+        """`now` returns monotonic seconds."""
+        self._policy = policy
+        self._now = now
+        self._clients: dict[str, _Client] = {}
+        self._prune_at = _CLIENTS_MIN
+        self._delayed = 0
+        self._phase = 0.0
+
+    def admit(self, method: str, calls: list[Call]) -> list[Call]:
+        """Return the calls that may proceed. The others fail, now or later."""
+        admitted = []
+        for call in calls:
+            if self._admits(method, call, call.time_remaining, call.fail):
+                admitted.append(call)
+            else:
+                call.request = b""  # which may be large
+        return admitted
+
+    async def check(self, method: str, sender: Sender, time_remaining: float | None) -> None:
+        """Admit a call to a generated servicer. Raises KvError."""
+        refusal: asyncio.Queue[KvError] = asyncio.Queue()
+        if not self._admits(method, sender, time_remaining, refusal.put_nowait):
+            raise await refusal.get()
+
+    def received(self, sender: Sender, messages: int) -> None:
+        """Count messages of a stream."""
+        limit = self._policy.of_messages(sender)
+        if limit is not None and not self._client(limit).messages.take(messages, limit.per_second, self._now()):
+            sender.slow_down()
+
+    def _admits(
+        self, method: str, sender: Sender, time_remaining: float | None, fail: Callable[[KvError], None]
+    ) -> bool:
+        limit = self._policy.of_calls(method, sender)
+        if limit is None:
+            return True
+        client, now = self._client(limit), self._now()
+        if client.calls.take(1, limit.per_second, now):
+            return True
+        self._policy.refused(sender)
+        delay = 0.0 if client.refusals.take(1, PROMPT_REFUSALS, now) else self._delay(client, sender, now)
+        if time_remaining is not None:
+            delay = min(delay, time_remaining / 2)  # a missed deadline would not tell the client that nothing was done
+        if delay:
+            client.delayed += 1
+            self._delayed += 1
+            asyncio.get_running_loop().call_later(delay, self._refuse_delayed, client, limit, fail)
+        else:
+            fail(client.error(limit, now))
+        return False
+
+    def _delay(self, client: _Client, sender: Sender, now: float) -> float:
+        """Return how long to delay a refusal. The delays differ, so that a burst of calls does not return as one."""
+        is_full = client.delayed >= DELAYED_MAX or self._delayed >= ALL_DELAYED_MAX
+        if is_full or now < client.floods_until:
+            client.floods_until = now + FLOOD_SECONDS
+            sender.slow_down()
+        self._phase = (self._phase + _GOLDEN_RATIO) % 1
+        return 0.0 if is_full else DELAY_SECONDS_MAX * (1 + self._phase) / 2
+
+    def _refuse_delayed(self, client: _Client, limit: Limit, fail: Callable[[KvError], None]) -> None:
+        client.delayed -= 1
+        self._delayed -= 1
+        fail(client.error(limit, self._now()))
+
+    def _client(self, limit: Limit) -> _Client:
+        client = self._clients.get(limit.client)
+        if client is None:
+            if len(self._clients) >= self._prune_at:
+                self._prune()
+            client = self._clients[limit.client] = _Client()
+        return client
+
+    def _prune(self) -> None:
+        """Forget idle clients, whose buckets are full again."""
+        idle = self._now() - FLOOD_SECONDS
+        self._clients = {name: one for name, one in self._clients.items() if max(one.calls.at, one.messages.at) > idle}
+        self._prune_at = max(_CLIENTS_MIN, 2 * len(self._clients))

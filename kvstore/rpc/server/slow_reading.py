@@ -1,0 +1,87 @@
+"""Reads the connections of clients that flood the server in short turns, so that TCP makes these clients wait.
+
+One read of a socket can hold thousands of requests. Pausing between reads would therefore not be enough: what has
+been read is processed in small pieces. All slowed connections of a server share the turns, so more connections get
+no more time.
+"""
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Final, final
+
+SLOW_SECONDS: Final = 2.0  # a connection is read as usual again after this time without a `slow_down`
+TURN_SECONDS: Final = 0.0001  # of parsing; refusing the calls takes about twice as long again
+REST_SECONDS: Final = 0.004
+PIECE_BYTES: Final = 512  # about ten small requests
+
+
+@final
+class Turns:
+    """Gives the readers that have unread data one turn after the other."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
+        self._waiting: deque[SlowReader] = deque()
+
+    def add(self, reader: "SlowReader") -> None:
+        if not self._waiting:
+            self.loop.call_later(REST_SECONDS, self._turn)
+        self._waiting.append(reader)
+
+    def _turn(self) -> None:
+        if self._waiting[0].read_some():
+            self._waiting.rotate(-1)
+        else:
+            self._waiting.popleft()
+        if self._waiting:
+            self.loop.call_later(REST_SECONDS, self._turn)
+
+
+@final
+class SlowReader:
+    """Stands between a transport and the function that processes its data."""
+
+    def __init__(self, turns: Turns, transport: asyncio.Transport, receive: Callable[[bytes], None]) -> None:
+        """`receive` must offer its data to `defers` first."""
+        self._turns = turns
+        self._transport = transport
+        self._receive = receive
+        self._unread = bytearray()
+        self._until = 0.0
+        self._has_turn = False
+
+    def slow_down(self) -> None:
+        self._until = self._turns.loop.time() + SLOW_SECONDS
+
+    def defers(self, data: bytes) -> bool:
+        """Return whether the data is kept, to be passed to `receive` again later."""
+        if self._has_turn or not data or (not self._unread and self._turns.loop.time() >= self._until):
+            return False
+        if not self._unread:
+            self._transport.pause_reading()
+            self._turns.add(self)
+        self._unread += data
+        return True
+
+    def read_some(self) -> bool:
+        """Process data for one turn. Returns whether there is more."""
+        end = time.perf_counter() + TURN_SECONDS
+        self._has_turn = True
+        try:
+            while self._unread and not self._transport.is_closing():
+                piece = bytes(self._unread[:PIECE_BYTES])
+                del self._unread[:PIECE_BYTES]
+                self._receive(piece)
+                if self._unread and time.perf_counter() >= end:
+                    return True
+        except Exception as error:  # as the event loop does when a protocol fails; other readers need their turns
+            self._turns.loop.call_exception_handler({"message": "could not process a request", "exception": error})
+            self._transport.abort()
+        finally:
+            self._has_turn = False
+        self._unread.clear()
+        if not self._transport.is_closing():
+            self._transport.resume_reading()
+        return False

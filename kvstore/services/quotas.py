@@ -1,0 +1,61 @@
+"""kvstore.v1.Quotas: sets, lists and removes the quotas of prefixes and users."""
+
+from typing import Any
+
+from kvstore.auth.table import AuthTable, Identity
+from kvstore.pb.quota_pb2 import (
+    ListQuotasRequest,
+    ListQuotasResponse,
+    QuotaCommand,
+    RemoveQuotaRequest,
+    RemoveQuotaResponse,
+    SetQuotaRequest,
+    SetQuotaResponse,
+)
+from kvstore.pb.quota_pb2_grpc import QuotasServicer
+from kvstore.server.server import KvServer
+from kvstore.services.permissions import check, identify
+from kvstore.state.command import Op
+from kvstore.state.prefix_quotas import prefix_bounds
+
+
+class QuotaService(QuotasServicer):
+    def __init__(self, server: KvServer) -> None:
+        self._server = server
+
+    async def List(self, request: ListQuotasRequest, context: Any) -> ListQuotasResponse:
+        server = self._server
+        await server.linearizable()
+        table, who = server.auth.table, identify(server, context)
+        check(table.refuse_stale(who))
+        users = server.user_quotas.usage()
+        if table.refuse_root(who) is not None:
+            own = server.user_quotas.quota_of(who.user)
+            users = [quota for quota in users if own is not None and quota.user == own.user]
+        prefixes = sorted(server.store.quotas.prefixes.items())
+        return ListQuotasResponse(
+            header=server.header_message(server.store.current_revision),
+            prefixes=[quota for prefix, quota in prefixes if _may_see(table, who, prefix)],
+            users=users,
+        )
+
+    async def Set(self, request: SetQuotaRequest, context: Any) -> SetQuotaResponse:
+        await self._server.features.require_level("quotas")
+        return SetQuotaResponse.FromString(await self._propose(QuotaCommand(set=request), context))
+
+    async def Remove(self, request: RemoveQuotaRequest, context: Any) -> RemoveQuotaResponse:
+        await self._server.features.require_level("quotas")
+        return RemoveQuotaResponse.FromString(await self._propose(QuotaCommand(remove=request), context))
+
+    async def _propose(self, command: QuotaCommand, context: Any) -> bytes:
+        """Return the encoded response. Raises KvError."""
+        who = identify(self._server, context)
+        result = await self._server.propose_one(Op.QUOTA, command.SerializeToString(), who.user, who.revision)
+        return self._server.header(result.revision) + result.body
+
+
+def _may_see(table: AuthTable, who: Identity, prefix: bytes) -> bool:
+    """Usage reveals something about all keys of the prefix, so it needs a permission for all of them."""
+    low, high = prefix_bounds(prefix)
+    keys = (low or b"\0", high or b"\0")
+    return table.refuse_read(who, *keys) is None or table.refuse_write(who, *keys) is None

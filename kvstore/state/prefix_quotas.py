@@ -1,0 +1,132 @@
+"""Refuses a request that would take a prefix above its quota, before the request changes anything.
+
+Only the net effect counts, and only where it is growth. So a txn may replace one key by another in a full prefix, and
+a prefix that is above its quota can always shrink.
+"""
+
+from collections.abc import Iterable
+from typing import Final, NamedTuple, final
+
+from kvstore import errors
+from kvstore.errors import KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.meter import Allowance
+from kvstore.mvcc.overlay import add_interval, covers
+from kvstore.mvcc.quotas import QuotaChanges, stored_bytes
+from kvstore.mvcc.transaction import WriteGroup
+
+_CHUNK: Final = 256
+
+
+class Put(NamedTuple):
+    key: bytes
+    value_bytes: int
+
+
+class Delete(NamedTuple):
+    low: bytes
+    high: bytes | None
+
+
+@final
+class _Growth:
+    """What a request adds to the usage of one prefix."""
+
+    def __init__(self, quotas: QuotaChanges, prefix: bytes) -> None:
+        self._quota = quotas.quota(prefix)
+        self.keys = 0
+        self.size = 0
+
+    def exceeded(self) -> str:
+        """Return the limit that this growth exceeds, such as "100 keys", or "" if there is none."""
+        quota = self._quota
+        if self.keys > 0 and 0 < quota.max_keys < quota.used_keys + self.keys:
+            return f"{quota.max_keys} keys"
+        if self.size > 0 and 0 < quota.max_bytes < quota.used_bytes + self.size:
+            return f"{quota.max_bytes} bytes"
+        return ""
+
+
+def prefix_bounds(prefix: bytes) -> tuple[bytes, bytes | None]:
+    """Return the interval [low, high) of the keys that begin with `prefix`."""
+    return prefix, schema.after(prefix) if prefix.rstrip(b"\xff") else None
+
+
+def check_put(group: WriteGroup, key: bytes, value_bytes: int) -> None:
+    """Check a request that only puts one key. Raises KvError."""
+    quotas = group.quotas
+    if quotas is not None:
+        for prefix, growth in _growth_by_puts(group, quotas, {key: value_bytes}).items():
+            _check(quotas, prefix, growth)
+
+
+async def check_writes(group: WriteGroup, writes: list[Put | Delete], allowance: Allowance) -> None:
+    """Check the writes of a txn, given in their order. Deleted keys that are read are charged. Raises KvError."""
+    quotas = group.quotas
+    if quotas is None:
+        return
+    puts: dict[bytes, int] = {}  # those that no later write undoes
+    deleted: list[bytes] = []  # intervals (mvcc/overlay.py)
+    for write in reversed(writes):
+        if isinstance(write, Delete):
+            add_interval(deleted, *schema.latest_rows(write.low, write.high))
+        elif not covers(deleted, schema.LATEST + write.key):
+            puts.setdefault(write.key, write.value_bytes)
+    for prefix, growth in _growth_by_puts(group, quotas, puts).items():
+        if growth.exceeded():
+            await _subtract_deleted(group, growth, _within(deleted, prefix), puts, allowance)
+            _check(quotas, prefix, growth)
+
+
+def _growth_by_puts(group: WriteGroup, quotas: QuotaChanges, puts: dict[bytes, int]) -> dict[bytes, _Growth]:
+    found: dict[bytes, _Growth] = {}
+    for key, value_bytes in puts.items():
+        prefixes = quotas.covering(key)
+        if not prefixes:
+            continue
+        prev = group.get_latest(key)
+        size = len(key) + value_bytes - (0 if prev is None else stored_bytes(prev))
+        for prefix in prefixes:
+            if prefix not in found:
+                found[prefix] = _Growth(quotas, prefix)
+            found[prefix].keys += 1 if prev is None else 0
+            found[prefix].size += size
+    return found
+
+
+def _within(intervals: list[bytes], prefix: bytes) -> Iterable[tuple[bytes, bytes | None]]:
+    """Yield the parts of the intervals that lie under a prefix, as bounds of keys."""
+    first, end = schema.latest_rows(*prefix_bounds(prefix))
+    for at in range(0, len(intervals), 2):
+        low, high = max(intervals[at], first), min(intervals[at + 1], end)
+        if low < high:
+            yield low[1:], high[1:] if high.startswith(schema.LATEST) else None
+
+
+async def _subtract_deleted(
+    group: WriteGroup,
+    growth: _Growth,
+    intervals: Iterable[tuple[bytes, bytes | None]],
+    puts: dict[bytes, int],
+    allowance: Allowance,
+) -> None:
+    """Subtract the keys that the request deletes, but read no more of them than it takes to pass."""
+    budget = group.budget()
+    for low, high in intervals:
+        scan = group.scan_latest(low, high)
+        while not scan.done:
+            for row, kv in scan.rows(_CHUNK):
+                allowance.charge(1, len(kv))  # key by key, since members may cut a scan into different chunks
+                if row[1:] not in puts:
+                    growth.keys -= 1
+                    growth.size -= stored_bytes(kv)
+                    if not growth.exceeded():
+                        return
+            await budget.pause_if_spent()
+
+
+def _check(quotas: QuotaChanges, prefix: bytes, growth: _Growth) -> None:
+    limit = growth.exceeded()
+    if limit:
+        quotas.count_refusal(prefix)
+        raise errors.quota_exceeded(f'prefix "{prefix.decode(errors="backslashreplace")}" may hold {limit}')

@@ -1,0 +1,119 @@
+"""Applies the requests that set and remove quotas, and those that count the existing keys of a prefix.
+
+Setting a quota counts the first keys of its prefix. If there are more, the leader proposes further steps
+(server/maintenance/quota_usage.py), so no entry takes long. Until the last step the usage is too low, never too high.
+The limits are therefore enforced from the start, and refuse no write that the complete usage would allow.
+"""
+
+from typing import Final
+
+from kvstore import errors
+from kvstore.errors import Code, KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.quotas import QuotaChanges, stored_bytes
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb.quota_pb2 import (
+    PrefixQuota,
+    QuotaCommand,
+    RemoveQuotaRequest,
+    RemoveQuotaResponse,
+    SetQuotaResponse,
+    UserQuota,
+)
+from kvstore.state.prefix_quotas import prefix_bounds
+from kvstore.state.txn import AppliedResult
+
+EVERYONE: Final = "*"  # the name of the default quota
+QUOTAS_MAX: Final = 1000  # of prefixes, and as many of users
+PREFIX_BYTES_MAX: Final = 256
+# One step of a count ends at either limit. It takes about 2 ms.
+STEP_KEYS: Final = 1000
+STEP_BYTES: Final = 2 << 20
+
+NO_SUBJECT: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: a quota needs a prefix or a user")
+PREFIX_TOO_LONG: Final = KvError(
+    Code.INVALID_ARGUMENT, f"kvstore: the prefix of a quota may have at most {PREFIX_BYTES_MAX} bytes"
+)
+TOO_MANY_QUOTAS: Final = KvError(
+    Code.FAILED_PRECONDITION, f"kvstore: at most {QUOTAS_MAX} prefixes and {QUOTAS_MAX} users may have a quota"
+)
+NO_LEVEL: Final = KvError(Code.FAILED_PRECONDITION, f"kvstore: quotas need feature level {schema.LEVEL_WRITES}")
+
+_CHUNK: Final = 16  # few, since values may be large
+
+
+async def apply_quota(group: WriteGroup, command: QuotaCommand) -> AppliedResult:
+    """The result's body is the response without its header. Raises KvError, and then nothing is changed."""
+    if group.feature_level < schema.LEVEL_WRITES:
+        raise NO_LEVEL.fresh()
+    quotas, body = group.open_quotas(), b""
+    if command.set.HasField("prefix"):
+        body = SetQuotaResponse(prefix=await _set_prefix(group, quotas, command.set.prefix)).SerializeToString()
+    elif command.set.HasField("user"):
+        body = SetQuotaResponse(user=_set_user(group, quotas, command.set.user)).SerializeToString()
+    elif command.remove.HasField("subject"):  # type: ignore[arg-type]
+        body = RemoveQuotaResponse(removed=_remove(quotas, command.remove)).SerializeToString()
+    elif not command.HasField("count"):
+        raise NO_SUBJECT.fresh()
+    elif command.count in quotas.prefixes:
+        await _count_more(group, quotas.edit(command.count))
+    return AppliedResult(group.current_revision, body)
+
+
+async def _set_prefix(group: WriteGroup, quotas: QuotaChanges, wanted: PrefixQuota) -> PrefixQuota:
+    if len(wanted.prefix) > PREFIX_BYTES_MAX:
+        raise PREFIX_TOO_LONG.fresh()
+    if wanted.prefix not in quotas.prefixes:
+        if len(quotas.prefixes) >= QUOTAS_MAX:
+            raise TOO_MANY_QUOTAS.fresh()
+        quotas.add_prefix(wanted.prefix)
+    quota = quotas.edit(wanted.prefix)
+    if wanted.HasField("max_bytes"):
+        quota.max_bytes = wanted.max_bytes
+    if wanted.HasField("max_keys"):
+        quota.max_keys = wanted.max_keys
+    await _count_more(group, quota)
+    return quota
+
+
+def _set_user(group: WriteGroup, quotas: QuotaChanges, wanted: UserQuota) -> UserQuota:
+    quota = UserQuota(user=wanted.user)
+    if wanted.user in quotas.users:
+        quota.CopyFrom(quotas.users[wanted.user])
+    elif wanted.user != EVERYONE and wanted.user not in group.auth.table.users:
+        raise errors.USER_NOT_FOUND.fresh()
+    elif len(quotas.users) >= QUOTAS_MAX:
+        raise TOO_MANY_QUOTAS.fresh()
+    if wanted.HasField("max_requests_per_second"):
+        quota.max_requests_per_second = wanted.max_requests_per_second
+    if wanted.HasField("max_watches"):
+        quota.max_watches = wanted.max_watches
+    quotas.set_user(quota)
+    return quota
+
+
+def _remove(quotas: QuotaChanges, wanted: RemoveQuotaRequest) -> bool:
+    if wanted.HasField("prefix") and wanted.prefix in quotas.prefixes:
+        quotas.remove_prefix(wanted.prefix)
+    elif wanted.HasField("user") and wanted.user in quotas.users:
+        quotas.remove_user(wanted.user)
+    else:
+        return False
+    return True
+
+
+async def _count_more(group: WriteGroup, quota: PrefixQuota) -> None:
+    """Add the next uncounted keys to the usage. Where the step ends depends only on the live keys."""
+    if not quota.HasField("uncounted"):
+        return
+    budget, scan = group.budget(), group.scan_latest(quota.uncounted, prefix_bounds(quota.prefix)[1])
+    keys_end, bytes_end = quota.used_keys + STEP_KEYS, quota.used_bytes + STEP_BYTES
+    while not scan.done:
+        for row, kv in scan.rows(_CHUNK):
+            if quota.used_keys >= keys_end or quota.used_bytes >= bytes_end:
+                quota.uncounted = row[1:]
+                return
+            quota.used_keys += 1
+            quota.used_bytes += stored_bytes(kv)
+        await budget.pause_if_spent()
+    quota.ClearField("uncounted")
