@@ -64,6 +64,10 @@ class Call(Protocol):
     @abstractmethod
     def fail(self, error: KvError) -> None: ...
 
+    def slow_down(self) -> None:
+        """Read the caller's connection slowly for a while, if the implementation can."""
+        return
+
 
 @final
 class WatchedCall(Call):
@@ -146,6 +150,10 @@ class Stream(Protocol):
     @abstractmethod
     def send(self, messages: list[bytes]) -> None:
         """Queue messages in order. This never blocks, so the service must watch `queued_bytes`."""
+
+    def slow_down(self) -> None:
+        """See `Call.slow_down`."""
+        return
 
     def hurry(self) -> None:
         """Write queued messages now, because the service sends no more in this event loop iteration."""

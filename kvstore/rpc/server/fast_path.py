@@ -184,6 +184,10 @@ class UnaryCall(ServerStream):
             session.outbox.end(self._stream_id, failure(error))
             session.touch()
 
+    def slow_down(self) -> None:
+        if self._session is not None:
+            self._session.slow_down()
+
     def _leave(self) -> None:
         session = self._session
         assert session is not None
@@ -242,6 +246,7 @@ class FastPathStream(ServerStream):
         "_has_head",
         "_head",
         "_is_ended",
+        "_rules",
         "_session",
         "_stream_id",
     )
@@ -259,6 +264,9 @@ class FastPathStream(ServerStream):
         self._grain = 0
         if head.timeout != NO_TIMEOUT:
             self._grain = session.shared.deadlines.add(self, head.deadline(session.shared.loop))
+        self._rules = method.rules
+        if self._rules.limiter is not None:
+            self._rules.limiter.received(self, 1)  # opening streams is a way to flood, too
         self._handler = method.factory(self)
 
     # ServerStream
@@ -274,6 +282,9 @@ class FastPathStream(ServerStream):
                 session.hold(self._stream_id, self._deframer.memory_bytes)
             if messages:
                 self._counts.received += len(messages)
+                limiter = self._rules.limiter
+                if limiter is not None:
+                    limiter.received(self, len(messages))
                 self._handler.received(messages)
             if is_last and not self._is_ended:
                 if self._deframer.is_between_messages:
@@ -360,6 +371,10 @@ class FastPathStream(ServerStream):
         session.watch_queue(stream_id, self)
         session.touch()
 
+    def slow_down(self) -> None:
+        if self._session is not None:
+            self._session.slow_down()
+
     def hurry(self) -> None:
         if self._session is not None:
             self._session.hurry()
@@ -407,6 +422,7 @@ class StreamMethod(Method):
         self.bytes_max = bytes_max
         self.counts = counts
         self.factory = gate.opening(factory)
+        self.rules = gate.rules
         self._gate = gate
 
     def open(self, session: ServerSession, stream_id: int, request: Request) -> ServerStream:

@@ -1,4 +1,4 @@
-"""Admission checks for each method: availability, leader requirement and permissions."""
+"""Admission checks for each method: availability, rate, leader requirement and permissions."""
 
 from collections.abc import Callable
 from typing import Protocol
@@ -18,6 +18,7 @@ from kvstore.rpc.server.base import (
     WatchedCall,
 )
 from kvstore.rpc.server.counts import MethodCounts
+from kvstore.rpc.server.rate_limits import RateLimiter
 
 log = structlog.get_logger(__name__)
 
@@ -52,6 +53,9 @@ class Rules:
     # None means that every caller has every permission. Set this before the server starts.
     guard: Guard | None = None
 
+    # None while no client has a limited rate. It may change at any time.
+    limiter: RateLimiter | None = None
+
     # Wraps calls for tracing. Set this before the server starts.
     watched: Callable[[str, list[Call]], list[Call]] | None = None
 
@@ -80,9 +84,14 @@ class Gate:
         return open_
 
 
-def deliver(calls: list[Call], handler: CallHandler, gate: Gate, counts: MethodCounts) -> None:
-    """Pass a batch of calls through a method's gate to its handler."""
+def deliver(calls: list[Call], handler: CallHandler, gate: Gate, counts: MethodCounts, is_inner: bool = False) -> None:
+    """Pass a batch of calls through a method's gate to its handler. For `is_inner`, see `Origin`."""
     counts.started += len(calls)
+    limiter = gate.rules.limiter
+    if limiter is not None and not is_inner:
+        calls = limiter.admit(gate.method, calls)
+        if not calls:
+            return
     if counts.seconds is not None:
         answered = _measuring(counts.seconds)
         calls = [WatchedCall(call, answered) for call in calls]

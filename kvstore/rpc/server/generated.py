@@ -117,6 +117,9 @@ class GeneratedMethod:
         self._counts.ended()
 
     async def _check(self, request: bytes, context: Any) -> None:
+        limiter = self._gate.rules.limiter
+        if limiter is not None:
+            await limiter.check(self._path, ContextCaller(context), context.time_remaining())
         refused = self._gate.refusal()
         if refused is not None:
             raise refused.fresh()
@@ -180,6 +183,14 @@ class ContextCaller:
     @property
     def common_name(self) -> str:
         return common_name(self._context.auth_context())
+
+    @property
+    def peer(self) -> str:
+        return str(self._context.peer())
+
+    def slow_down(self) -> None:
+        if hasattr(self._context, "slow_down"):  # only the native server can
+            self._context.slow_down()
 
 
 def common_name(auth_context: Mapping[str, Any]) -> str:

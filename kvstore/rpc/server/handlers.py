@@ -19,7 +19,7 @@ from kvstore.errors import Code, KvError
 from kvstore.rpc.http2.outbox import OK, RESPONSE
 from kvstore.rpc.server.base import DEADLINE_EXCEEDED
 from kvstore.rpc.server.certificates import auth_context
-from kvstore.rpc.server.request_parsing import CUT_MESSAGE, NO_MESSAGE, NO_TIMEOUT, SECOND_MESSAGE, Request
+from kvstore.rpc.server.request_parsing import CUT_MESSAGE, NO_MESSAGE, NO_TIMEOUT, SECOND_MESSAGE, Request, failure
 from kvstore.rpc.server.session import Method, ServerSession, ServerStream
 from kvstore.rpc.wire import metadata
 from kvstore.rpc.wire.framing import Deframer, frame, head_of
@@ -181,8 +181,11 @@ class HandlerStream(ServerStream):
         if self.is_gone:
             return
         session, stream_id = self.session, self._stream_id
-        status = (*(OK if error is None else metadata.status_headers(error)), *trailing)
-        session.outbox.end(stream_id, status if self.has_head else (*RESPONSE, *status))
+        if self.has_head:
+            status = OK if error is None else tuple(metadata.status_headers(error))
+        else:
+            status = (*RESPONSE, *OK) if error is None else failure(error)
+        session.outbox.end(stream_id, (*status, *trailing))
         session.touch()
 
     def _leave(self) -> None:
@@ -274,6 +277,10 @@ class ServicerContext:
         If `taker` returns False, the message is read as usual.
         """
         self._stream.taker = taker
+
+    def slow_down(self) -> None:
+        """See `Call.slow_down`. This is an extension of grpc.aio."""
+        self._stream.session.slow_down()
 
     # About the call
 

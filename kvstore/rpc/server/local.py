@@ -39,6 +39,8 @@ class Origin:
     # From the certificate of a gRPC client. The gateway sets none, since a proxy may have presented it
     # (CVE-2018-16886).
     common_name: str = ""
+    # The member makes the call as part of one that it has admitted, so the caller's rate does not apply again.
+    is_inner: bool = False
 
 
 class _Clock:
@@ -249,7 +251,7 @@ class _Calls(_Method):
 
     async def call(self, request: bytes, origin: Origin) -> bytes:
         call = LocalCall(request, origin)
-        deliver([call], self._handler, self._gate, self._counts)
+        deliver([call], self._handler, self._gate, self._counts, origin.is_inner)
         code = Code.CANCELLED
         try:
             answer = await call.answer

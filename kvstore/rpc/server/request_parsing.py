@@ -14,7 +14,7 @@ import asyncio
 from typing import Final
 
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
-from kvstore.errors import INVALID_CLIENT_API_VERSION, Code, KvError
+from kvstore.errors import INVALID_CLIENT_API_VERSION, Code, KvError, retry_after
 from kvstore.rpc.http2.headers import KEY, Fields
 from kvstore.rpc.http2.outbox import RESPONSE
 from kvstore.rpc.wire import metadata
@@ -59,7 +59,10 @@ class Request:
 
 def failure(error: KvError) -> Headers:
     """Return the trailers-only response for a failed call."""
-    return (*RESPONSE, *metadata.status_headers(error))
+    headers = (*RESPONSE, *metadata.status_headers(error))
+    seconds = retry_after(error.message)
+    # gRPC's libraries wait this long if their retry policy covers the status (gRFC A6).
+    return headers if seconds is None else (*headers, (b"grpc-retry-pushback-ms", b"%d" % round(1000 * seconds)))
 
 
 def is_grpc(fields: Fields) -> bool:

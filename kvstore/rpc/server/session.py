@@ -23,6 +23,7 @@ from kvstore.rpc.server.certificates import auth_context
 from kvstore.rpc.server.generated import common_name
 from kvstore.rpc.server.interface import Http1
 from kvstore.rpc.server.request_parsing import API_VERSION, Request, failure, is_grpc, refusal
+from kvstore.rpc.server.slow_reading import SlowReader, Turns
 from kvstore.rpc.server.tcp_liveness import POLL_SECONDS, TcpLiveness
 from kvstore.rpc.wire.deadlines import Deadlines
 from kvstore.rpc.wire.headers import Headers
@@ -82,6 +83,7 @@ class Shared:
         self.loop = asyncio.get_running_loop()
         self.flusher = Flusher(self.loop)
         self.deadlines = Deadlines(self.loop)
+        self.slow_turns = Turns(self.loop)
         self.http1: Http1 | None = None
         self.asgi: Method | None = None  # serves non-gRPC requests over TLS
         self.calls_open = 0  # calls in progress
@@ -146,11 +148,12 @@ class ServerSession(Session):
         self._liveness = TcpLiveness()
         self._settled_bytes = -1  # `sent_bytes` when the client had last acknowledged everything
         self._is_draining = False
+        self._slow: SlowReader | None = None  # from the client's first flood on
 
     # For Session
 
     def receive(self, data: bytes) -> None:
-        if self.is_closed:
+        if self.is_closed or (self._slow is not None and self._slow.defers(data)):
             return
         try:
             self.connection.receive(data, self)
@@ -290,6 +293,13 @@ class ServerSession(Session):
         if self._common_name is None:
             self._common_name = common_name(auth_context(self._transport))
         return self._common_name
+
+    def slow_down(self) -> None:
+        """Read this connection slowly for a while, because its client floods the server."""
+        if self._slow is None and self._transport is not None:
+            self._slow = SlowReader(self.shared.slow_turns, self._transport, self.receive)
+        if self._slow is not None:
+            self._slow.slow_down()
 
     def answered(self, stream_id: int) -> None:
         """Called when the response of a fast-path unary call is in the outbox."""
