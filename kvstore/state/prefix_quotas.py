@@ -5,27 +5,18 @@ a prefix that is above its quota can always shrink.
 """
 
 from collections.abc import Iterable
-from typing import Final, NamedTuple, final
+from typing import Final, final
 
 from kvstore import errors
-from kvstore.errors import KvError
+from kvstore.common.key_ranges import range_bounds
 from kvstore.mvcc import schema
 from kvstore.mvcc.meter import Allowance
 from kvstore.mvcc.overlay import add_interval, covers
 from kvstore.mvcc.quotas import QuotaChanges, stored_bytes
 from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb.rpc_pb2 import RequestOp
 
 _CHUNK: Final = 256
-
-
-class Put(NamedTuple):
-    key: bytes
-    value_bytes: int
-
-
-class Delete(NamedTuple):
-    low: bytes
-    high: bytes | None
 
 
 @final
@@ -60,18 +51,21 @@ def check_put(group: WriteGroup, key: bytes, value_bytes: int) -> None:
             _check(quotas, prefix, growth)
 
 
-async def check_writes(group: WriteGroup, writes: list[Put | Delete], allowance: Allowance) -> None:
-    """Check the writes of a txn, given in their order. Deleted keys that are read are charged. Raises KvError."""
+async def check_txn(group: WriteGroup, ops: Iterable[RequestOp], allowance: Allowance) -> None:
+    """Check the operations that a txn will run. Deleted keys that have to be read are charged. Raises KvError."""
     quotas = group.quotas
     if quotas is None:
         return
     puts: dict[bytes, int] = {}  # those that no later write undoes
     deleted: list[bytes] = []  # intervals (mvcc/overlay.py)
-    for write in reversed(writes):
-        if isinstance(write, Delete):
-            add_interval(deleted, *schema.latest_rows(write.low, write.high))
-        elif not covers(deleted, schema.LATEST + write.key):
-            puts.setdefault(write.key, write.value_bytes)
+    for op in reversed(list(ops)):
+        if op.HasField("request_delete_range"):
+            delete = op.request_delete_range
+            add_interval(deleted, *schema.latest_rows(*range_bounds(delete.key, delete.range_end)))
+        elif op.HasField("request_put"):
+            put = op.request_put
+            if not put.ignore_value and not covers(deleted, schema.LATEST + put.key):
+                puts[put.key] = len(put.value)
     for prefix, growth in _growth_by_puts(group, quotas, puts).items():
         if growth.exceeded():
             await _subtract_deleted(group, growth, _within(deleted, prefix), puts, allowance)
