@@ -18,6 +18,7 @@ from kvstore.auth.table import ROOT, STATE_ROW, AuthTable, role_row, user_row
 from kvstore.backup import schema
 from kvstore.backup.bbolt.reader import BboltError, BboltReader
 from kvstore.backup.file import OnProgress
+from kvstore.backup.quotas import quota_rows
 from kvstore.mvcc import schema as rows
 from kvstore.mvcc.encoding import ERASED_TAIL, delete_event, key_value, put_event
 from kvstore.mvcc.leases import LeaseRow, lease_of
@@ -27,6 +28,7 @@ from kvstore.pb.auth_pb2 import Role, User
 from kvstore.pb.command_pb2 import EntryRecord, HistoryState
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.lease_pb2 import Lease
+from kvstore.pb.quota_pb2 import ListQuotasResponse
 from kvstore.pb.rpc_pb2 import AlarmMember, AlarmType
 from kvstore.state.alarms import alarm_row
 from kvstore.state.queues.assignment import Ledger
@@ -88,6 +90,8 @@ class _Loading:
         self._load_leases()
         self._load_tasks()
         self._load_feature_level(meta)
+        for row, value in quota_rows(_parsed(ListQuotasResponse, schema.QUOTAS, meta.get(schema.QUOTAS, b""))):
+            self._put(row, value)
         self._load_history(meta, compact)
         self._load_keys(compact)
         self._load_messages(meta, compact)

@@ -26,6 +26,7 @@ import structlog
 from kvstore.backup import schema
 from kvstore.backup.bbolt.writer import HEAD_BYTES, BboltWriter
 from kvstore.backup.messages import Messages
+from kvstore.backup.quotas import encode_quotas
 from kvstore.backup.revisions import Survivors
 from kvstore.common.histogram import SNAPSHOT_FILES
 from kvstore.common.room import DISK_RESERVE_BYTES, require_disk
@@ -92,6 +93,7 @@ class Pinned:
         self.budget = self.view.big_write_budget()  # the work takes seconds and is not urgent
         self.state = store.state
         self.auth = store.auth
+        self.quotas = encode_quotas(store.quotas)
         self.feature_level = store.feature_level
         self.history = store.history.SerializeToString(deterministic=True)
         self._survivors = Survivors(self.view)
@@ -132,6 +134,8 @@ class Pinned:
             found[schema.STORAGE_VERSION] = self.storage_version.encode()
         if self.has_tasks and self.feature_level:
             found[schema.FEATURE_LEVEL] = schema.pack_u64(self.feature_level)
+        if self.quotas:
+            found |= {schema.QUOTAS: self.quotas, schema.FEATURE_LEVEL: schema.pack_u64(self.feature_level)}
         if self.history:
             found[schema.HISTORY] = self.history
         if self.has_messages:

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from kvstore.client.history import CaughtUp, Difference, Differences, HistoryBudget, HistoryRetention, PastKeys
     from kvstore.client.lease import KeepAlive
     from kvstore.client.lock import Lock
+    from kvstore.client.quotas import PrefixQuota, Quotas, UserQuota
     from kvstore.client.session import Session
     from kvstore.client.sync import SyncClient
     from kvstore.client.types import (
@@ -93,12 +94,15 @@ __all__ = [
     "PeerList",
     "ClusterTime",
     "MemberClock",
+    "PrefixQuota",
     "PutResult",
+    "Quotas",
     "Session",
     "SnapshotPart",
     "Status",
     "SyncClient",
     "TxnResult",
+    "UserQuota",
     "Watch",
     "WatchResponse",
     "errors",
@@ -123,8 +127,11 @@ _MODULES = {
     "Lock": "lock",
     "MessagesPruned": "errors",
     "PastKeys": "history",
+    "PrefixQuota": "quotas",
+    "Quotas": "quotas",
     "Session": "session",
     "SyncClient": "sync",
+    "UserQuota": "quotas",
     "Watch": "watch",
 }
 

@@ -18,7 +18,7 @@ import grpc.aio
 from kvstore.client.credentials import Credentials, TokenChannel, error_of
 from kvstore.client.errors import ClientError, NotConnected, Unavailable, from_status
 from kvstore.errors import AUTH_OLD_REVISION, Code, KvError
-from kvstore.pb import history_pb2_grpc, keys_pb2_grpc, peer_pb2_grpc, rpc_pb2_grpc, tasks_pb2_grpc
+from kvstore.pb import history_pb2_grpc, keys_pb2_grpc, peer_pb2_grpc, quota_pb2_grpc, rpc_pb2_grpc, tasks_pb2_grpc
 
 T = TypeVar("T")
 
@@ -84,6 +84,10 @@ class Endpoint:
     @cached_property
     def tasks(self) -> "tasks_pb2_grpc.TasksAsyncStub":
         return tasks_pb2_grpc.TasksStub(self.channel)
+
+    @cached_property
+    def quotas(self) -> "quota_pb2_grpc.QuotasAsyncStub":
+        return quota_pb2_grpc.QuotasStub(self.channel)
 
     @cached_property
     def peers(self) -> "peer_pb2_grpc.PeersAsyncStub":

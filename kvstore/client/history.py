@@ -18,8 +18,8 @@ from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar, final
 
 from kvstore.client.calls import Calls, Stream
 from kvstore.client.endpoints import Endpoint
-from kvstore.client.erasure import ErasureClient
 from kvstore.client.errors import Unavailable, Unimplemented
+from kvstore.client.quotas import QuotaClient
 from kvstore.client.types import Bytes, Change, KeyValue, key_range, to_bytes
 from kvstore.pb import history_pb2 as pb
 
@@ -166,7 +166,7 @@ class Differences:
         return aiter(self.items)
 
 
-class HistoryClient(ErasureClient):
+class HistoryClient(QuotaClient):
     """The history calls, which `Client` inherits."""
 
     def history(

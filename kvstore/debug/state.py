@@ -27,6 +27,7 @@ KINDS: Final = {  # by the first byte of a row
     schema.TTL: "TTLs of keys",
     schema.DEADLINE: "deadlines of keys",
     schema.RECEIPT: "idempotency keys",
+    schema.QUOTA: "quotas",
     schema.META: "meta",
 }
 _CHUNK: Final = 4096

@@ -10,7 +10,7 @@ from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from kvstore.pb import history_pb2, peer_pb2, rpc_pb2, tasks_pb2, v3election_pb2, v3lock_pb2
+from kvstore.pb import history_pb2, peer_pb2, quota_pb2, rpc_pb2, tasks_pb2, v3election_pb2, v3lock_pb2
 
 _PATHS: Final = {
     "etcdserverpb.KV": {
@@ -81,6 +81,7 @@ _PATHS: Final = {
         "Time": "/v3/cluster/time",
         "CorrectTime": "/v3/cluster/time/correct",
     },
+    "kvstore.v1.Quotas": {"List": "/v3/quotas", "Set": "/v3/quotas/set", "Remove": "/v3/quotas/remove"},
     "kvstore.v1.History": {
         "Read": "/v3/history/read",
         "StateAt": "/v3/history/state",
@@ -138,7 +139,7 @@ def _route(method: MethodDescriptor) -> Route:
 def _routes() -> dict[str, Route]:
     services = {
         service.full_name: service
-        for module in (rpc_pb2, v3lock_pb2, v3election_pb2, history_pb2, peer_pb2, tasks_pb2)
+        for module in (rpc_pb2, v3lock_pb2, v3election_pb2, history_pb2, peer_pb2, quota_pb2, tasks_pb2)
         for service in module.DESCRIPTOR.services_by_name.values()
     }
     return {

@@ -12,6 +12,7 @@ The body of an error has the fields of etcd 3.5 (`error` and `message`) and of 3
 
 import asyncio
 import json
+import math
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Mapping, MutableMapping
 from contextlib import aclosing
 from functools import partial
@@ -20,7 +21,7 @@ from typing import Any, Final, final
 
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.common.memory_budget import ResponseBudget
-from kvstore.errors import UPLOAD_DROPPED, Code, KvError
+from kvstore.errors import UPLOAD_DROPPED, Code, KvError, retry_after
 from kvstore.gateway.documents import Documents
 from kvstore.gateway.mapping import MappingError, message_of
 from kvstore.gateway.responses import Converter, Dropped, send_counted
@@ -107,7 +108,7 @@ class Gateway:
             await _while_connected(serve(route, body, origin, send), body)
         except KvError as error:
             _free_frames(error)
-            await _respond(send, HTTP_STATUS[error.code], error_document(error))
+            await _respond(send, HTTP_STATUS[error.code], error_document(error), *_retry_headers(error))
         except _Disconnected:
             pass
 
@@ -127,11 +128,11 @@ class Gateway:
                         await send({"type": "http.response.start", "status": 200, "headers": [JSON, FROM_GRPC]})
                     await send({"type": "http.response.body", "body": document + b"\n", "more_body": True})
         except KvError as error:
-            last, status = stream_error_document(error), HTTP_STATUS[error.code]
+            last, status, more = stream_error_document(error), HTTP_STATUS[error.code], _retry_headers(error)
         else:
-            last, status = b"", 200
+            last, status, more = b"", 200, []
         if not has_begun:
-            await send({"type": "http.response.start", "status": status, "headers": [JSON]})
+            await send({"type": "http.response.start", "status": status, "headers": [JSON, *more]})
         await send({"type": "http.response.body", "body": last})
 
     # For POST and WebSocket
@@ -375,6 +376,11 @@ def _seconds(timeout: str) -> float:
 
 def too_large(size: int, most: int) -> KvError:
     return KvError(Code.RESOURCE_EXHAUSTED, f"grpc: received message larger than max ({size} vs. {most})")
+
+
+def _retry_headers(error: KvError) -> list[tuple[bytes, bytes]]:
+    seconds = retry_after(error.message)
+    return [] if seconds is None else [(b"retry-after", b"%d" % math.ceil(seconds))]
 
 
 def error_document(error: KvError) -> bytes:

@@ -87,6 +87,7 @@ MODULES: Final = {
         "role grant-permission",
         "role revoke-permission",
     ),
+    "quota": ("quota set", "quota list", "quota remove"),
     "debug": ("debug log", "debug state", "debug trace"),
     "completion": ("completion show", "completion install"),
     "version": ("version",),
@@ -113,6 +114,7 @@ GROUPS: Final = {
     "auth": "Enable or disable authentication.",
     "user": "Manage users, their passwords and their roles.",
     "role": "Manage roles and their permissions (RBAC).",
+    "quota": "Limit the size of prefixes, and the request rate and watches of users.",
     "debug": "Inspect a member's files and Raft traces.",
     "completion": "Set up tab completion for bash, zsh or fish.",
 }

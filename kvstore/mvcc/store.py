@@ -22,7 +22,7 @@ from rocksdict import RdictIter, WriteBatch
 
 from kvstore.auth.table import AuthTable
 from kvstore.common.memory_budget import ResponseBudget
-from kvstore.mvcc import schema
+from kvstore.mvcc import quotas, schema
 from kvstore.mvcc.counts import COUNTS_MAX, WALKED_MIN, KeyCounts
 from kvstore.mvcc.encoding import ERASED_TAIL
 from kvstore.mvcc.engine import Engine, StoreCorrupt, StoreError, StoreInUse, UnknownStoreFormat, open_read_only
@@ -289,6 +289,7 @@ class MvccStore(EngineReader):
         # Must not raise.
         self.on_swap: list[Callable[[], None]] = []
         self.totals = Totals()
+        self.quotas = quotas.QuotaTable()
         self.task_bytes = 0  # the size of what clients have written into tasks (kvstore/state/queues/)
         self.receipt_bytes = 0  # the size of what is remembered for idempotency keys (receipts.py)
         self._counts: list[KeyCounts] = []  # newest first
@@ -329,6 +330,7 @@ class MvccStore(EngineReader):
             self.ended = load_ended(engine)
             self.live = load_live(engine)
             self.auth = load_auth(engine)
+            self.quotas.load(engine.scan(*quotas.ROWS))
             self.load_history()
         except (StructError, DecodeError, UnicodeDecodeError) as error:
             raise engine.unreadable(error) from error
@@ -450,6 +452,7 @@ class MvccStore(EngineReader):
         self.ended = other.ended
         self.live = other.live
         self.auth = other.auth
+        self.quotas.replace(other.quotas.prefixes, other.quotas.users)
         self.load_history()
         self._show(other.state)
         for reload in self.on_swap:

@@ -29,6 +29,7 @@ from kvstore.mvcc.leases import LeaseOverlay, lease_of
 from kvstore.mvcc.live import KEY_BYTES, LEASE_BYTES, mark_at, rows_bytes
 from kvstore.mvcc.meter import Allowance, Meter, unmetered
 from kvstore.mvcc.overlay import OverlayScan, add_interval, covers
+from kvstore.mvcc.quotas import QuotaChanges
 from kvstore.mvcc.scans import Scan
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore, Reader, StateRow, Totals, history_state
@@ -78,6 +79,7 @@ class WriteGroup(Reader):
         self._permanent_bytes = 0
         self.leases = LeaseOverlay(store)
         self.auth = AuthChanges(store.auth)
+        self.quotas = QuotaChanges(store.quotas) if store.quotas.prefixes else None  # None: writes need no counting
         self.ended = store.ended
         self._cluster: dict[bytes, bytes | None] = {}  # changed rows of the member table; None: deleted
         self.tasks: dict[bytes, bytes | None] = {}  # changed rows of tasks; None: deleted
@@ -210,6 +212,8 @@ class WriteGroup(Reader):
                 self.leases.bind(before.lease, key, False)
         if lease:
             self.leases.bind(lease, key, True)
+        if self.quotas is not None:
+            self.quotas.put(key, value, prev)
         event = put_event(kv)
         revision, sub = self.current_revision + 1, self._sub
         self._versions.append(schema.version_key(key, revision, sub))
@@ -238,6 +242,8 @@ class WriteGroup(Reader):
             self._live_keys += len(kv) - len(prev)
             if before.lease:
                 self.leases.bind(before.lease, key, False)
+        if self.quotas is not None:
+            self.quotas.put(key, value, prev)
         event = put_event(kv)
         self._versions.append(schema.version_key(key, revision, 0))
         row = schema.event_row(revision, 0)
@@ -264,6 +270,8 @@ class WriteGroup(Reader):
         self._rows.put(schema.version_key(key, revision, sub), schema.TOMBSTONE)
         self._rows.put(schema.event_row(revision, sub), event)
         self._live_keys -= len(kv) + KEY_BYTES
+        if self.quotas is not None:
+            self.quotas.delete(key, kv)
         self._sub = sub + 1
         return event
 
@@ -413,6 +421,12 @@ class WriteGroup(Reader):
         self._live_keys += size
         self._permanent_bytes += size
 
+    def open_quotas(self) -> QuotaChanges:
+        """Return the quotas, to set or remove one."""
+        if self.quotas is None:
+            self.quotas = QuotaChanges(self._store.quotas)
+        return self.quotas
+
     def delete_cluster_row(self, row: bytes) -> None:
         self._cluster[row] = None
 
@@ -512,6 +526,8 @@ class WriteGroup(Reader):
                 put(b"l" + key, kv if len(kv) < large_bytes else self._large[key])
         self._put_format(batch)
         self.leases.write(batch)
+        if self.quotas is not None:
+            self.quotas.write(batch)
         if self.write_receipts is not None:
             self.write_receipts(batch)
         auth_rows = [(schema.AUTH + row, value) for row, value in self.auth.rows.items()]
@@ -542,6 +558,8 @@ class WriteGroup(Reader):
         else:
             self._store.update_counts(self._born, self._died)
         self.leases.committed()
+        if self.quotas is not None:
+            self.quotas.committed()
         if schema.HISTORY in self._cluster or schema.ERASURES in self._cluster:
             self._store.load_history()
         self._store.live = live

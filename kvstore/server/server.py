@@ -50,6 +50,7 @@ from kvstore.server.maintenance.defragment import Defragmenter
 from kvstore.server.maintenance.erasure import Eraser
 from kvstore.server.maintenance.history_retention import HistoryPruner
 from kvstore.server.maintenance.quota import Quota
+from kvstore.server.maintenance.quota_usage import count_usage
 from kvstore.server.maintenance.reclaim import Reclaimer
 from kvstore.server.members.admission import Admission
 from kvstore.server.members.autopilot_loop import AutopilotLoop
@@ -70,6 +71,7 @@ from kvstore.server.requests.linger import BatchLinger
 from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.server.requests.reads import ReadBarrier
 from kvstore.server.state_machine import Housekeeper, Machine, read_configuration
+from kvstore.server.user_quotas import UserQuotas
 from kvstore.settings.config import ServerConfig
 from kvstore.state.applier import AppliedResult, Applier, Result
 from kvstore.state.cluster import OTHER_INSTANCE
@@ -163,6 +165,7 @@ class KvServer:
         self.history = HistoryPruner(self, self.features)
         self.leases = Leases(self, calls)
         self.auth = Auth(self, config.auth)
+        self.user_quotas = UserQuotas(self.store, self.auth, lambda: len(self.leases.lessor), self.now)
         self._hard_commit = member.loaded.hard_state.commit
 
         self._batcher = self._make_batcher(member.bootstraps_with_features)
@@ -360,6 +363,7 @@ class KvServer:
         self._spawn(self.housekeeper.run(self.shipper))  # which compacts the log as far as it is shipped
         self._spawn(self.housekeeper.run_compaction())
         self._spawn(self.history.run())
+        self._spawn(count_usage(self))
         self._spawn(self.eraser.run_rows(self.hub))
         self._spawn(self.eraser.run_files(self.compactor, self.shipper))
         self._spawn(Reclaimer(self, self.quota).run())

@@ -6,6 +6,7 @@ from typing import Any, final
 from kvstore.auth.methods import METHODS
 from kvstore.errors import NOT_SUPPORTED_FOR_LEARNER, KvError
 from kvstore.pb import history_pb2_grpc, peer_pb2_grpc, rpc_pb2_grpc, v3election_pb2_grpc, v3lock_pb2_grpc
+from kvstore.pb.quota_pb2_grpc import add_QuotasServicer_to_server
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.server import KvServer
 from kvstore.services import health
@@ -25,6 +26,7 @@ from kvstore.services.queues.gaps import GapService
 from kvstore.services.queues.jobs import MemberJobs
 from kvstore.services.queues.subscriptions import SubscriptionService
 from kvstore.services.queues.tasks import TaskService
+from kvstore.services.quotas import QuotaService
 from kvstore.services.range_stream import RangeStreamService
 from kvstore.services.watch import WatchService
 
@@ -75,6 +77,7 @@ def register(rpc: RpcServer, server: KvServer) -> Services:
     rpc.is_leaderless = lambda: not server.has_leader
     rpc.declares = METHODS.__contains__
     rpc.guard = server.auth
+    server.user_quotas.guard(rpc)
     kv = KvService(server)
     kv.register(rpc)
     RangeStreamService(server).register(rpc)
@@ -92,6 +95,7 @@ def register(rpc: RpcServer, server: KvServer) -> Services:
     rpc.add_servicer(peer_pb2_grpc.add_PeersServicer_to_server, _make(PeersService, server))
     rpc.add_servicer(history_pb2_grpc.add_HistoryServicer_to_server, _make(HistoryService, server))
     rpc.add_servicer(rpc_pb2_grpc.add_AuthServicer_to_server, _make(AuthService, server))
+    rpc.add_servicer(add_QuotasServicer_to_server, _make(QuotaService, server))
     waiters = Waiters()
     rpc.add_servicer(v3lock_pb2_grpc.add_LockServicer_to_server, _make(LockService, rpc.local, server.auth, waiters))
     rpc.add_servicer(

@@ -48,7 +48,7 @@ def origin_of(context: Any) -> Origin:
     metadata = {str(key).lower(): value for key, value in context.invocation_metadata() or ()}
     metadata.pop(LEADER_WANTED, None)
     metadata.pop(IDEMPOTENCY_KEY, None)  # it names one request, and there are several inner ones
-    return Origin(metadata, context.peer(), common_name=ContextCaller(context).common_name)
+    return Origin(metadata, context.peer(), common_name=ContextCaller(context).common_name, is_inner=True)
 
 
 @final

@@ -28,6 +28,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import field
 from kvstore.mvcc.events import RevisionEvents
 from kvstore.mvcc.leases import LeaseChange
+from kvstore.mvcc.quotas import QuotaChanges
 from kvstore.mvcc.store import READ_AHEAD, MvccStore
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
@@ -41,6 +42,7 @@ from kvstore.state.queues import attempts
 from kvstore.state.queues.fast_path import try_task
 from kvstore.state.queues.permissions import refuse_guarded
 from kvstore.state.queues.tasks import Tasks
+from kvstore.state.quota_commands import apply_quota
 from kvstore.state.receipts import Receipts
 from kvstore.state.response_size import are_small, reads_of
 from kvstore.state.txn import AppliedResult, delete_range, is_plain, put, refuse_put, try_compare_and_set, txn
@@ -191,7 +193,7 @@ class Applier:
 
     async def _apply_command(self, group: WriteGroup, entry: LogEntry) -> list[tuple[int, Result]]:
         runs = [] if self._alarms or group.auth.table.enabled else runs_of(entry.data)
-        if runs and _are_new(group, runs):
+        if runs and _are_new(group, runs) and (group.quotas is None or not _has_quota(group.quotas, runs)):
             self._begin_entry(group, time_of(entry.data))
             claims = [claim for run in runs for claim in run.claims.values()]
             if not claims:
@@ -376,6 +378,11 @@ def _are_new(group: WriteGroup, runs: list[Run]) -> bool:
     return True
 
 
+def _has_quota(quotas: QuotaChanges, runs: list[Run]) -> bool:
+    """Whether a quota could refuse any of these puts."""
+    return any(quotas.covering(key) for run in runs for key in run.keys)
+
+
 async def _apply_op(group: WriteGroup, request: Request, term: int, answer: bool) -> Result:
     op = request.WhichOneof("op")
     try:
@@ -388,6 +395,8 @@ async def _apply_op(group: WriteGroup, request: Request, term: int, answer: bool
             check_delete_range(request.delete_range)
             body = await delete_range(group, request.delete_range, answer)
             return AppliedResult(group.latest_revision, body)
+        if op == "quota":
+            return await apply_quota(group, request.quota)
         if op in _SHORT_OPS:
             return _SHORT_OPS[op](group, request, term)
     except KvError as error:
@@ -402,7 +411,7 @@ def _try_fast_path(group: WriteGroup, tasks: Tasks, request: Request, answer: bo
     """
     if request.HasField("put"):
         plain = request.put
-        if not is_plain(plain):
+        if not is_plain(plain) or (group.quotas is not None and group.quotas.covering(plain.key)):
             return None
         revision = group.put_plain(plain.key, plain.value)
         return AppliedResult(revision, b"") if answer else _NO_RESULT

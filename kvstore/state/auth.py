@@ -51,6 +51,10 @@ def _time(table: AuthTable, who: Identity, request: Request) -> KvError | None:
     return table.refuse_root(who) if request.time.HasField("correct_to") else None  # the leader moves schedules
 
 
+def _quota(table: AuthTable, who: Identity, request: Request) -> KvError | None:
+    return None if request.quota.HasField("count") else table.refuse_root(who)  # the leader has keys counted
+
+
 def _lease_revoke(table: AuthTable, who: Identity, request: Request) -> KvError | None:
     return None if request.lease_revoke.term else table.refuse_user(who)
 
@@ -98,6 +102,7 @@ _RULES: Final[dict[str, Rule]] = {
     "ack": _user,  # state/queues/attempts.py checks the queues
     "history": _history,
     "time": _time,
+    "quota": _quota,
     "authenticate": _members,  # a member has checked the password; the user has no identity yet
 }
 

@@ -30,6 +30,7 @@ from kvstore.mvcc.store import Reader
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
+from kvstore.state import prefix_quotas
 from kvstore.state.checks import check_op
 from raft.varint import varint
 
@@ -102,6 +103,8 @@ def _charge_put(reader: Reader, request: PutRequest, cost: EntryCost) -> None:
 
 def put(group: WriteGroup, request: PutRequest, answer: bool) -> bytes:
     """Put, and return the response body. `check_put` and `refuse_put` must have passed the request. Raises KvError."""
+    if group.quotas is not None and not request.ignore_value:
+        prefix_quotas.check_put(group, request.key, len(request.value))
     if not (request.prev_kv or request.ignore_value or request.ignore_lease):
         _put(group, request)
         return b""
@@ -295,6 +298,8 @@ async def txn(group: WriteGroup, request: TxnRequest, answer: bool) -> TxnOutcom
     refused = refuse_txn(group, request, path)
     if refused is not None:
         raise refused.fresh()
+    if group.quotas is not None:
+        await prefix_quotas.check_txn(group, _on_path(request, iter(path)), cost.compares)
     group.txns += 1
     group.txn_succeeded = path[0]
     run = _Run(group, group.meter(cost.ranges) if answer else None)
@@ -345,7 +350,7 @@ def try_compare_and_set(group: WriteGroup, request: TxnRequest, answer: bool) ->
             succeeded = _holds_for_none(compare) if kv is None else _compares(compare, KeyValue.FromString(kv))
     taken, other = (success, failure) if succeeded else (failure, success)
     wants = taken[0].request_put if taken else None  # an empty PutRequest if it is another operation
-    if wants is not None and not is_plain(wants):
+    if wants is not None and (not is_plain(wants) or (group.quotas is not None and group.quotas.covering(wants.key))):
         return None
     if other:
         if other[0].HasField("request_txn"):

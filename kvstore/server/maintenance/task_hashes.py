@@ -1,4 +1,4 @@
-"""Hashes of the task rows for corruption checks, since HashKV covers only keys.
+"""Hashes of the rows of tasks and quotas for corruption checks, since HashKV covers only keys.
 
 Tasks have no revision that could identify the moment of a hash. So the comparing member proposes a mark, and each
 member hashes its state immediately after that entry.
@@ -31,11 +31,12 @@ _HASH: Final = Struct(">I")
 
 async def hash_tasks(view: ReadView) -> int:
     budget, value = view.budget(), 0
-    scan = view.scan(schema.TASK, schema.after(schema.TASK))
-    while rows := scan.rows(_CHUNK):
-        for row, content in rows:
-            value = crc32(content, crc32(row, value))
-        await budget.pause_if_spent()
+    for kind in (schema.TASK, schema.QUOTA):
+        scan = view.scan(kind, schema.after(kind))
+        while rows := scan.rows(_CHUNK):
+            for row, content in rows:
+                value = crc32(content, crc32(row, value))
+            await budget.pause_if_spent()
     return value
 
 
