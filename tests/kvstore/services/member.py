@@ -27,6 +27,7 @@ from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.members.versions import ClusterVersions
 from kvstore.server.queues.timers import TaskClock
 from kvstore.server.requests.proposal import Proposal
+from kvstore.server.user_quotas import UserQuotas
 from kvstore.services import register
 from kvstore.state.applier import AppliedResult, Applier, Result
 from kvstore.state.cluster import Member
@@ -110,6 +111,7 @@ class FakeServer:
         self.history = HistoryPruner(self, self.features)  # type: ignore[arg-type]
         self.leases.role_changed(True, self.raft_term)
         self.auth = Auth(self, auth)  # type: ignore[arg-type]
+        self.user_quotas = UserQuotas(self.store, self.auth, lambda: len(self.leases.lessor), self.now)
         self._applier = Applier(
             self.store, self.member_id, 1, self, lease_sink=self.leases.changed, token_sink=self.auth.changed
         )

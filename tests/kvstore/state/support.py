@@ -16,6 +16,7 @@ from kvstore.mvcc.scans import LARGE, large_kv
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import ClusterVersion, FeatureLevel, HistoryCommand, LeaseCheckpoints, LeaseRevoke
+from kvstore.pb.quota_pb2 import QuotaCommand
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteManyRequest
 from kvstore.state.applier import AppliedResult, Applier, LogEntry, Result
 from kvstore.state.command import Op, encode_batch, encode_request
@@ -37,6 +38,7 @@ OPS: dict[type[Message], Op] = {
     TaskCommand: Op.TASK,
     TaskCompleteManyRequest: Op.ACK,
     HistoryCommand: Op.HISTORY,
+    QuotaCommand: Op.QUOTA,
 }
 RESPONSES: dict[type[Message], type[Message]] = {
     pb.PutRequest: pb.PutResponse,
