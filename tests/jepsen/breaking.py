@@ -31,11 +31,11 @@ class Breaking:
     def __post_init__(self) -> None:
         self.told: list[Told] = []
 
-    def run(self, able: list[str], seconds: float) -> None:
-        """Until the time is over; each fault in turn before any comes again."""
+    def run(self, able: list[str], seconds: float, is_finished: Callable[[], bool] = lambda: False) -> None:
+        """Inject faults until the time is over or the clients have finished. Each has its turn before any repeats."""
         end = time.monotonic() + seconds
         waiting: list[str] = []
-        while (left := end - time.monotonic()) > 0:
+        while (left := end - time.monotonic()) > 0 and not is_finished():
             self.alive()
             time.sleep(min(left, self.rng.uniform(*QUIET_SECONDS)))
             if able:

@@ -17,6 +17,7 @@ f, value    what is asked, then what came of it:
     add                      the element
     txn                      a list of ["append", key, element] and ["r", key, list], in this order; `key` is empty
     increment                the amount, then the sum
+    put-ttl                  the TTL in seconds
     enqueue                  the element
     peek, dequeue            [element, create_revision]
     grant                    the TTL that is asked for, then the one that is given

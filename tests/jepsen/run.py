@@ -34,11 +34,13 @@ from tests.jepsen.probe import missing, probe
 from tests.jepsen.record import Call, Writer, calls, read
 from tests.jepsen.report import by_class, commit, operations, unavailability, write
 from tests.jepsen.verdicts import FAIL, Verdict, availability_verdict, verdict_of, verdicts_of
+from tests.jepsen.workloads import NEWER_THAN_ETCD
 from tests.support.cluster import Cluster, clean_environment
 from tests.support.consistency.agreement import fill_tables
 from tests.support.consistency.history import CALL_SECONDS
 
 WORKER_SECONDS_MAX = 90.0  # of the last reads
+FINISHED = "clients.finished"  # the file that the clients create when they have done all their operations
 RECOVERY_SECONDS = 2.0  # after the last fault, as the others have until the next one
 FLAGS = [  # flushes, new segments of the log and members that need a snapshot come often
     "--snapshot-count=200",
@@ -69,6 +71,7 @@ class Options:
     code: str = ""  # the directory whose code the members run; "": this one
     server: str = "kvstore"
     fault_seconds: tuple[float, float] = FAULT_SECONDS
+    operations: int = 0  # the run ends after this many, all of which must be acknowledged; 0: no limit
 
     @property
     def command(self) -> str:
@@ -77,8 +80,8 @@ class Options:
         least, most = self.fault_seconds
         more = [f"--fault-seconds={least:g},{most:g}"] * (self.fault_seconds != FAULT_SECONDS)
         more += [
-            f"--{name}={getattr(self, name):g}"
-            for name in ("members", "clients", "rate")
+            f"--{name}={getattr(self, name):.15g}"
+            for name in ("members", "clients", "rate", "operations")
             if getattr(self, name) != getattr(Options, name)
         ]
         return (
@@ -180,10 +183,9 @@ class Run:
                 name: "only for members of kvstore" for name in able if NEMESES[name].ours or not NEMESES[name].layer
             }
             able = [name for name in able if name not in self.skipped]
-        if self.options.workload in ("tasks", "topics"):
-            self.skipped |= {
-                name: "no older build knows tasks" for name in able if "older build" in NEMESES[name].needs
-            }
+        if self.options.workload in NEWER_THAN_ETCD:
+            reason = "no older build can run this workload"
+            self.skipped |= {name: reason for name in able if "older build" in NEMESES[name].needs}
             able = [name for name in able if name not in self.skipped]
         for name, why in self.skipped.items():
             print(f"SKIPPED   {name:<20} {why}")
@@ -256,7 +258,7 @@ class Run:
         lines = [line for part in parts for line in read(part)]
         lines.sort(key=lambda line: line["time_ns"])
         (self.path / "history.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
-        for part in parts:
+        for part in (*parts, self.path / FINISHED):
             part.unlink(missing_ok=True)
         self.lines, self.calls = lines, calls(lines)
 
@@ -268,6 +270,8 @@ class Run:
             "seed": options.seed,
             "clients": options.clients,
             "rate": options.rate,
+            "operations": options.operations,
+            "finished": str(self.path / FINISHED),
             "history": str(self.path / "clients.jsonl"),
         }
         with (self.path / "clients.log").open("wb") as log:
@@ -289,7 +293,7 @@ class Run:
         breaking = Breaking(system, self.rng, writer, alive, self.options.fault_seconds)
         self.told = breaking.told
         try:
-            breaking.run(able, self.options.seconds)
+            breaking.run(able, self.options.seconds, (self.path / FINISHED).exists)
         except NotHealedError as error:
             raise HarnessError(str(error)) from error
 
@@ -309,7 +313,7 @@ class Run:
         options = self.options
         for member in system.cluster.members:
             member.wait_ready()
-        enough = int(options.rate * options.seconds / 20)
+        enough = options.operations or int(options.rate * options.seconds / 20)
         cluster = system.cluster if options.server == "kvstore" else None  # what etcd holds is not asked
         for verdict in verdicts_of(options.workload, self.calls, self.lines, cluster, enough):
             self._add(verdict)

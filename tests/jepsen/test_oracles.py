@@ -8,6 +8,7 @@ from kvstore.pb import kv_pb2, rpc_pb2
 from raft.storage.dump import LogImage
 from raft.types import HardState
 from tests.jepsen.checkers.counter import check_counter
+from tests.jepsen.checkers.increments import check_increments
 from tests.jepsen.checkers.lease import SECOND, check_lease
 from tests.jepsen.checkers.lock import check_bare, check_exclusion, check_fenced, lost_bare
 from tests.jepsen.checkers.queue import check_queue
@@ -15,6 +16,7 @@ from tests.jepsen.checkers.reads import check_reads
 from tests.jepsen.checkers.resources import Use, compare
 from tests.jepsen.checkers.tasks import check_tasks
 from tests.jepsen.checkers.topics import check_topics
+from tests.jepsen.checkers.ttl import check_ttl
 from tests.jepsen.checkers.votes import Voter, check_votes
 from tests.jepsen.checkers.watch import check_watch, request_of, response_of
 from tests.jepsen.record import NEVER, Call
@@ -407,3 +409,45 @@ def test_topics(kind: str, read: str, held: str, why: str) -> None:
     effects = {kind: [[number, int(number), read.count(number)] for number in dict.fromkeys(read)]}
     found += [call("holders", "", None, 1, 2, "ok", list(held)), call("effects", "", None, 2, 3, "ok", effects)]
     assert_complaint(check_topics(found), why)
+
+
+# Exactly-once increments
+
+
+@pytest.mark.parametrize(
+    ("calls", "why"),
+    [
+        ([add(1, 2, 0, 3), add(1, 1, 1, 2), count(2, 4, 5)], ""),
+        ([add(1, 1, 0, 1), add(1, 1, 2, 3, "info"), count(1, 4, 5)], "an error reached the caller"),
+        ([add(1, 1, 0, 1), add(1, 1, 2, 3, "fail"), count(1, 4, 5)], "an error reached the caller"),
+        ([add(1, 1, 0, 3), add(1, 1, 1, 2), count(2, 4, 5)], "1 was returned 2 times"),
+        ([add(1, 1, 0, 1), count(2, 4, 5)], "the sum is 2 after 1 increments"),
+        ([add(1, 1, 0, 1), add(1, 2, 2, 3), count(1, 4, 5)], "the sum is 1 after 2 increments"),
+        ([add(1, 2, 0, 1), add(1, 1, 2, 3), count(2, 4, 5)], "had been told before"),
+        ([add(1, 1, 0, 1)], "never read"),
+    ],
+)
+def test_increments(calls: list[Call], why: str) -> None:
+    assert_complaint(check_increments(calls), why)
+
+
+# Keys with a TTL
+
+
+@pytest.mark.parametrize(
+    ("put", "read_at", "is_found", "why"),
+    [
+        ("ok", 0, False, ""),
+        ("ok", 3, True, ""),
+        ("ok", 3, False, "gone early"),
+        ("ok", 11, False, ""),
+        ("ok", 11, True, ""),
+        ("ok", 20, False, ""),
+        ("ok", 20, True, "returned late"),
+        ("info", 3, False, "an error reached the caller"),
+    ],
+)
+def test_ttl(put: str, read_at: int, is_found: bool, why: str) -> None:
+    """The put takes from second 0 to second 2, and has a TTL of 10 s."""
+    read = call("read", "k", None, read_at * SECOND, read_at * SECOND + 1, value="v" if is_found else None)
+    assert_complaint(check_ttl([call("put-ttl", "k", 10, 0, 2 * SECOND, put), read]), why)

@@ -18,6 +18,8 @@ SLICES = {
     "register": ("isolate", "one-way", "kill-leader", "pause-leader"),
     "append": ("halves", "ring", "kill-majority"),
     "set": ("bridge-reject", "flaky", "pause-majority"),
+    "increments": ("kill-leader", "pause-leader", "isolate-leader"),
+    "ttl": ("kill-leader", "pause-leader", "isolate-leader"),
 }
 
 

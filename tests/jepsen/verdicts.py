@@ -10,6 +10,7 @@ import grpc
 from kvstore.settings.config import ServerConfig
 from tests.jepsen.checkers.append import check_append
 from tests.jepsen.checkers.counter import check_counter
+from tests.jepsen.checkers.increments import check_increments, waits
 from tests.jepsen.checkers.lease import check_lease
 from tests.jepsen.checkers.lock import check_bare, check_exclusion, check_fenced, lost_bare
 from tests.jepsen.checkers.queue import check_queue
@@ -17,6 +18,7 @@ from tests.jepsen.checkers.reads import check_reads
 from tests.jepsen.checkers.set import check_set
 from tests.jepsen.checkers.tasks import check_tasks
 from tests.jepsen.checkers.topics import check_topics
+from tests.jepsen.checkers.ttl import check_ttl
 from tests.jepsen.checkers.watch import check_watch
 from tests.jepsen.faults import NEMESES
 from tests.jepsen.faults.clocks import SPEEDS
@@ -78,6 +80,11 @@ class Evidence:
         return max(SPEEDS) if sped else 1.0
 
     @property
+    def has_wrong_clocks(self) -> bool:
+        """Whether a fault changed members' clocks, by which keys with a TTL expire."""
+        return any(line["process"] == "nemesis" and line["f"].startswith("clock-") for line in self.lines)
+
+    @property
     def compacting(self) -> int:
         """When the first fault began that compacts: by its name, or as a part of a scenario."""
         faults = [line for line in self.lines if line["process"] == "nemesis"]
@@ -106,6 +113,15 @@ CHECKS: dict[str, dict[str, tuple[About, Check]]] = {
     },
     "tasks": {"tasks": ("each done once, with its key", lambda e: check_tasks(e.calls))},
     "topics": {"topics": ("each read once, in order, by one holder", lambda e: check_topics(e.calls))},
+    "increments": {
+        "exactly once": (lambda e: f"no error, an exact sum; {waits(e.calls)}", lambda e: check_increments(e.calls))
+    },
+    "ttl": {
+        "expiry": (
+            lambda e: "not checked: clocks were wrong" if e.has_wrong_clocks else "never early, never late",
+            lambda e: [] if e.has_wrong_clocks else check_ttl(e.calls),
+        )
+    },
     "watch": {"watches": ("nine properties of each watch", lambda e: check_watch(e.lines, e.calls, e.truth))},
     "reads": {
         "refusals": (

@@ -23,6 +23,7 @@ from tests.support.consistency.history import Endpoint
 
 async def run(spec: dict[str, Any]) -> int:
     workload = WORKLOADS[spec["workload"]]()
+    workload.operations_max = spec["operations"] or workload.operations_max
     endpoints = [Endpoint(name, target) for name, target in spec["members"].items()]
     stopping = asyncio.Event()
     count = spec["clients"] * workload.patient
@@ -36,12 +37,14 @@ async def run(spec: dict[str, Any]) -> int:
             )
             for number, client in enumerate(clients)
         ]
+        finished = asyncio.gather(*working)
+        finished.add_done_callback(lambda _: Path(spec["finished"]).touch())
         others = [loop.create_task(one) for one in workload.others(endpoints, writer, spec["seed"])]
         line = await loop.run_in_executor(None, sys.stdin.readline)
         if not line:
             return 1
         stopping.set()
-        await asyncio.gather(*working)
+        await finished
         deadline = time.monotonic() + FINAL_SECONDS
         done = False
         while not done and time.monotonic() < deadline:

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from tests.jepsen.workloads.append import Append
 from tests.jepsen.workloads.base import Workload
 from tests.jepsen.workloads.counter import Counter
+from tests.jepsen.workloads.increments import Increments
 from tests.jepsen.workloads.lease import Lease
 from tests.jepsen.workloads.lock import Lock
 from tests.jepsen.workloads.queue import Queue
@@ -13,6 +14,7 @@ from tests.jepsen.workloads.register import Register
 from tests.jepsen.workloads.set import Set
 from tests.jepsen.workloads.tasks import Tasks
 from tests.jepsen.workloads.topics import Topics
+from tests.jepsen.workloads.ttl import Ttl
 from tests.jepsen.workloads.watch import Watch
 
 WORKLOADS: dict[str, Callable[[], Workload]] = {
@@ -27,4 +29,7 @@ WORKLOADS: dict[str, Callable[[], Workload]] = {
     "watch": Watch,
     "tasks": Tasks,
     "topics": Topics,
+    "increments": Increments,
+    "ttl": Ttl,
 }
+NEWER_THAN_ETCD = ("tasks", "topics", "increments", "ttl")  # neither etcd nor an older build can run these

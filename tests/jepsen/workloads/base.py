@@ -23,6 +23,9 @@ from tests.support.consistency.history import CALL_SECONDS, DEFINITE_FAILURES, E
 KEYS = 4  # of one epoch
 EPOCH = 400  # operations; some 100 a key
 FINAL_SECONDS = 30.0
+RETRYING_SECONDS = (
+    60.0  # the deadline of a write that is retried; no fault leaves the cluster without a majority so long
+)
 READS = frozenset({"read", "stale", "at", "peek", "holders"})  # one that failed is as good as one never asked
 HIGHER = "0"  # follows "/", so that [x/, x0) is everything below x/
 
@@ -62,18 +65,14 @@ class Client:
         self.writer = writer
         self._count = count
         first = number % len(endpoints)
-        self._targets = [one.target for one in (*endpoints[first:], *endpoints[:first])]
-        self._ours: OurClient | None = None
-
-    @property
-    def ours(self) -> OurClient:
-        if self._ours is None:
-            self._ours = OurClient(self._targets, timeout=CALL_SECONDS)
-        return self._ours
+        targets = [one.target for one in (*endpoints[first:], *endpoints[:first])]
+        # Neither connects before its first call. `ours` sends a write once, and so checks the plain etcd API.
+        self.ours = OurClient(targets, timeout=CALL_SECONDS, retry_writes=False)
+        self.retrying = OurClient(targets, timeout=RETRYING_SECONDS, dial_timeout=RETRYING_SECONDS)
 
     async def close(self) -> None:
-        if self._ours is not None:
-            await self._ours.close()
+        await self.ours.close()
+        await self.retrying.close()
 
     async def record(self, f: str, key: str, value: Any, action: Awaitable[tuple[Any, int, dict[str, Any]]]) -> Any:
         """Do it between two lines of the history. The value when it was ok, else None.
@@ -117,6 +116,7 @@ class Workload:
 
     def __init__(self) -> None:
         self.begun = 0
+        self.operations_max = float("inf")
         self.values = itertools.count(1)
 
     @property
@@ -127,8 +127,8 @@ class Workload:
         return f"{self.prefix}{self.epoch:04}/{rng.randrange(KEYS)}"
 
     async def work(self, client: Client, rng: random.Random, pause: float, stopping: asyncio.Event) -> None:
-        """Until it shall stop: an operation about every `pause` seconds."""
-        while not stopping.is_set():
+        """Do an operation about every `pause` seconds, until the run stops or has all its operations."""
+        while not stopping.is_set() and self.begun < self.operations_max:
             due = time.monotonic() + pause * rng.uniform(0.5, 1.5)
             self.begun += 1
             await self.one(client, rng)

@@ -61,7 +61,7 @@ class Topics(Workload):
     ) -> None:
         """Run one consumer after another. Some close cleanly, and the others lose their connections."""
         while not self._is_over:
-            async with OurClient(rng.sample(targets, len(targets)), timeout=CALL_SECONDS) as client:
+            async with OurClient(rng.sample(targets, len(targets)), timeout=CALL_SECONDS, retry_writes=False) as client:
                 reading = asyncio.create_task(read(client))
                 if (await asyncio.wait([reading], timeout=rng.uniform(*LIFE_SECONDS)))[0]:
                     assert isinstance(reading.exception(), ClientError), reading
