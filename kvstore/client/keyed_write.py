@@ -167,7 +167,7 @@ class KeyedWrite(Write[Q, R]):
                 return None
         elif status == KEY_OUT_OF_TIME and not self._own_key:
             self._keys.forget()  # the machine was suspended, or the log time has jumped; the next attempt has a new key
-        else:
+        elif status != table.NOT_SUPPORTED_FOR_LEARNER or len(self._pool.endpoints) == 1:
             return super()._wait_after(error, endpoint)
         if not self._left or self._pool.is_closed:
             return None

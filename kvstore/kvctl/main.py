@@ -65,6 +65,7 @@ MODULES: Final = {
     ),
     "peers": ("peers",),
     "time": ("time",),
+    "feature_level": ("feature-level",),
     "endpoint": ("endpoint status", "endpoint health", "endpoint hashkv"),
     "backup": ("backup create", "backup verify", "backup list"),
     "snapshot": ("snapshot save", "snapshot status"),

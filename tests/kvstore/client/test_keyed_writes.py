@@ -1,0 +1,270 @@
+"""Writes with idempotency keys, and rate limits: what scripted members receive, and what the program sees."""
+
+import asyncio
+import time
+from typing import Any
+
+import pytest
+
+from kvstore import errors as table
+from kvstore.client import Client, errors, keyed_write
+from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_OUT_OF_TIME, RETENTION_MS
+from kvstore.errors import KvError
+from kvstore.pb import rpc_pb2
+from kvstore.pb.peer_pb2 import FeaturesResponse
+from kvstore.pb.peer_pb2_grpc import PeersServicer, add_PeersServicer_to_server
+from kvstore.pb.rpc_pb2_grpc import (
+    AuthServicer,
+    ClusterServicer,
+    add_AuthServicer_to_server,
+    add_ClusterServicer_to_server,
+)
+from kvstore.rpc.client.status import STATUS
+from tests.kvstore.client.fake import FakeMember, Script, answer, die, hang, refuse
+from tests.support.waiting import until
+
+LOG_TIME_MS = 0x10_0000_0000
+
+
+def fail(error: KvError) -> Script:
+    return refuse(STATUS[error.code], error.message)
+
+
+LEADER_CHANGED = fail(table.LEADER_CHANGED)
+
+
+class Member(FakeMember, PeersServicer, AuthServicer, ClusterServicer):
+    """Follows one script for each request, and the last one from then on."""
+
+    def __init__(self, *scripts: Script, level: int = 3, cluster_id: int = 1) -> None:
+        super().__init__(self._next)
+        self._scripts = list(scripts or [answer])
+        self.features = FeaturesResponse(log_time_ms=LOG_TIME_MS, retention_ms=RETENTION_MS * (level >= 3))
+        self.features.header.cluster_id = cluster_id
+        self.queries = 0
+        self.open_calls = 0
+        self.keys: list[str | None] = []
+        self.tokens: list[str | None] = []
+        self.logins: list[Script] = []  # scripts for the next logins, which otherwise succeed
+        add_PeersServicer_to_server(self, self.server)
+        add_AuthServicer_to_server(self, self.server)
+        add_ClusterServicer_to_server(self, self.server)
+
+    async def _next(self, member: FakeMember, request: Any, context: Any) -> Any:
+        metadata = dict(context.invocation_metadata())
+        self.keys.append(metadata.get(IDEMPOTENCY_KEY))
+        self.tokens.append(metadata.get("token"))
+        script = self._scripts.pop(0) if len(self._scripts) > 1 else self._scripts[0]
+        self.open_calls += 1
+        try:
+            return await script(member, request, context)
+        finally:
+            self.open_calls -= 1
+
+    async def Features(self, request: Any, context: Any) -> FeaturesResponse:
+        self.queries += 1
+        return self.features
+
+    async def Authenticate(self, request: Any, context: Any) -> Any:
+        if self.logins:
+            await self.logins.pop(0)(self, request, context)
+        return rpc_pb2.AuthenticateResponse(token=f"token{len(self.tokens)}")
+
+    MemberAdd = FakeMember._unary
+
+
+@pytest.fixture(autouse=True)
+def short_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keyed_write, "RETRY_SECONDS_MAX", 0.01)
+
+
+@pytest.fixture
+def quick_hedges(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keyed_write, "ATTEMPT_SECONDS", 0.05)
+
+
+def connect(*members: FakeMember, **options: Any) -> Client:
+    return Client([member.url for member in members], **{"timeout": 30, "dial_timeout": 30} | options)
+
+
+async def error_of(call: Any) -> errors.ClientError:
+    with pytest.raises(errors.ClientError) as caught:
+        await call
+    return caught.value
+
+
+@pytest.mark.parametrize("script", [die, LEADER_CHANGED, hang], ids=["killed", "leader changed", "paused"])
+@pytest.mark.usefixtures("quick_hedges")
+async def test_a_write_moves_to_the_next_member_with_the_same_key(script: Script) -> None:
+    async with Member(script) as first, Member() as second, connect(first, second) as client:
+        await client.put("k", "v")
+        await until(lambda: first.keys, "the first attempt")
+        assert (first.arrived[0], first.keys[0]) == (second.arrived[0], second.keys[0])
+        assert first.keys[0].startswith("@00100000")
+
+
+async def test_each_write_has_its_own_key_and_the_cluster_is_asked_once() -> None:
+    async with Member() as member, connect(member) as client:
+        for _ in range(3):
+            await client.put("k", "v")
+        await client.get("k")
+        assert len(set(member.keys[:3]) - {None}) == 3
+        assert (member.keys[3], member.queries) == (None, 1)
+
+
+@pytest.mark.usefixtures("quick_hedges")
+async def test_a_slow_attempt_may_still_succeed_and_no_member_gets_a_second() -> None:
+    release = asyncio.Event()
+
+    async def slow(*arguments: Any) -> Any:
+        await release.wait()
+        return await answer(*arguments)
+
+    first, second, third = Member(slow), Member(hang), Member(LEADER_CHANGED)
+    async with first, second, third, connect(first, second, third) as client:
+        put = asyncio.create_task(client.put("k", "v"))
+        await until(lambda: len(third.arrived) > 3, "retries at the third member")
+        release.set()
+        await put
+        assert len(first.arrived) == 1
+        assert len(second.arrived) == 1
+        await until(lambda: not second.open_calls, "the end of the other attempt")
+
+
+@pytest.mark.usefixtures("quick_hedges")
+async def test_a_cancelled_write_is_not_retried_in_the_background() -> None:
+    async with Member(hang) as first, Member(hang) as second, connect(first, second) as client:
+        put = asyncio.create_task(client.put("k", "v"))
+        await until(lambda: first.arrived and second.arrived, "both attempts")
+        put.cancel()
+        await until(lambda: not first.open_calls + second.open_calls, "the end of all attempts")
+        assert put.cancelled()
+
+
+@pytest.mark.parametrize("script", [LEADER_CHANGED, hang, die], ids=["no leader", "paused", "killed"])
+@pytest.mark.load_sensitive
+async def test_without_a_majority_the_outcome_is_unknown_at_the_deadline(script: Script) -> None:
+    async with Member(answer, script) as first, Member(script) as second:
+        async with connect(first, second) as client:
+            await client.put("k", "v")
+            started = time.monotonic()
+            error = await error_of(client.put("k", "v", timeout=0.3))
+        assert time.monotonic() - started >= 0.3
+        assert error.outcome_unknown
+        assert isinstance(error, errors.Unavailable)
+        assert not isinstance(error, errors.NotConnected)
+
+
+@pytest.mark.parametrize(
+    ("refusal", "is_unknown"),
+    [
+        (table.LEASE_NOT_FOUND, False),
+        (table.PERMISSION_DENIED, True),
+        (table.USER_EMPTY, True),
+        (table.NO_SPACE, True),
+        (table.quota_exceeded("full"), True),
+        (table.rate_limited("too many", 60_000), True),
+        (KEY_OUT_OF_TIME, True),
+    ],
+    ids=str,
+)
+async def test_only_a_remembered_error_settles_an_earlier_attempt(refusal: KvError, is_unknown: bool) -> None:
+    async with Member(LEADER_CHANGED, fail(refusal)) as member, connect(member) as client:
+        error = await error_of(client.put("k", "v"))
+        assert (error.message, error.outcome_unknown, len(member.arrived)) == (refusal.message, is_unknown, 2)
+
+
+@pytest.mark.parametrize("refusal", [table.TOO_MANY_REQUESTS, table.NOT_SUPPORTED_FOR_LEARNER], ids=str)
+async def test_a_passing_refusal_is_raised_unless_an_attempt_is_in_doubt(refusal: KvError) -> None:
+    async with Member(fail(refusal), LEADER_CHANGED, fail(refusal), answer) as member, connect(member) as client:
+        assert not (await error_of(client.put("k", "v"))).outcome_unknown
+        await client.put("k", "v")
+
+
+async def test_a_write_moves_on_from_a_learner() -> None:
+    async with Member(fail(table.NOT_SUPPORTED_FOR_LEARNER)) as learner, Member() as voter:
+        async with connect(learner, voter) as client:
+            await client.put("k", "v")
+        assert (len(learner.arrived), len(voter.arrived)) == (1, 1)
+
+
+async def test_a_write_that_was_applied_without_its_response_is_not_repeated() -> None:
+    applied = table.applied_without_response(7, table.RESPONSE_DROPPED)
+    async with Member(fail(applied)) as member, connect(member) as client:
+        assert (await error_of(client.put("k", "v"))).revision == 7
+        assert len(member.arrived) == 1
+
+
+async def test_a_key_with_a_wrong_time_is_replaced_if_nothing_was_applied() -> None:
+    async with Member(answer, fail(KEY_OUT_OF_TIME), answer) as member, connect(member) as client:
+        await client.put("k", "v")
+        member.features.log_time_ms *= 2
+        await client.put("k", "v")
+        assert [key[:5] for key in member.keys] == ["@0010", "@0010", "@0020"]
+
+
+@pytest.mark.parametrize(("level", "retry_writes"), [(2, True), (3, False)])
+async def test_without_the_feature_a_write_is_sent_once(level: int, retry_writes: bool) -> None:
+    async with Member(LEADER_CHANGED, level=level) as first, Member() as second:
+        async with connect(first, second, retry_writes=retry_writes) as client:
+            assert (await error_of(client.put("k", "v"))).outcome_unknown
+        assert (first.keys, second.keys) == ([None], [])
+
+
+async def test_a_call_that_ignores_keys_is_sent_once() -> None:
+    async with Member(LEADER_CHANGED) as member, connect(member) as client:
+        assert (await error_of(client.member_add(["http://127.0.0.1:1"]))).outcome_unknown
+        assert member.keys == [None]
+
+
+@pytest.mark.parametrize("other", [{"level": 2}, {"cluster_id": 2}], ids=["older", "restored"])
+@pytest.mark.load_sensitive
+async def test_a_write_is_not_repeated_at_a_cluster_that_may_not_know_its_key(other: dict[str, int]) -> None:
+    async with Member(die) as first, Member(**other) as second, connect(first, second) as client:
+        assert (await error_of(client.put("k", "v", timeout=0.5))).outcome_unknown
+        assert second.queries
+        assert not second.arrived
+
+
+async def test_the_key_outlasts_a_token() -> None:
+    async with Member(LEADER_CHANGED, fail(table.INVALID_AUTH_TOKEN), answer) as member:
+        async with connect(member, user="ann", password="secret") as client:
+            await client.put("k", "v")
+        assert (member.tokens, len(set(member.keys))) == (["token0", "token0", "token2"], 1)
+
+
+@pytest.mark.usefixtures("quick_hedges")
+async def test_a_login_at_a_partitioned_member_does_not_hold_up_the_write() -> None:
+    first, second = Member(answer, fail(table.INVALID_AUTH_TOKEN)), Member()
+    async with first, second, connect(first, second, user="ann", password="secret") as client:
+        await client.put("k", "v")
+        first.logins.append(hang)
+        await client.put("k", "v")
+
+
+async def test_a_write_is_not_repeated_as_another_user() -> None:
+    """Keys are per user, and authentication is enabled between the attempts."""
+    async with Member(LEADER_CHANGED, fail(table.USER_EMPTY), answer) as member:
+        member.logins.append(fail(table.AUTH_NOT_ENABLED))
+        async with connect(member, user="ann", password="secret") as client:
+            assert (await error_of(client.put("k", "v"))).outcome_unknown
+        assert member.tokens == [None, None]
+
+
+@pytest.mark.parametrize("call", ["get", "put"])
+@pytest.mark.parametrize("level", [2, 3])
+async def test_a_rate_limit_is_waited_out_at_the_same_member(call: str, level: int) -> None:
+    limited = fail(table.rate_limited("too many", 50))
+    async with Member(limited, answer, level=level) as first, Member() as second, connect(first, second) as client:
+        started = time.monotonic()
+        await getattr(client, call)("k")
+        assert time.monotonic() - started >= 0.049
+        assert (len(first.arrived), len(second.arrived)) == (2, 0)
+
+
+async def test_a_wait_beyond_the_deadline_and_a_full_quota_are_raised_at_once() -> None:
+    refusals = fail(table.rate_limited("too many", 60_000)), fail(table.quota_exceeded("full"))
+    async with Member(*refusals) as member, connect(member) as client:
+        limited, full = await error_of(client.put("k", "v")), await error_of(client.put("k", "v"))
+        assert (type(limited), limited.retry_after, limited.outcome_unknown) == (errors.RateLimited, 60, False)
+        assert (type(full), full.outcome_unknown, len(member.arrived)) == (errors.QuotaExceeded, False, 2)
