@@ -52,6 +52,14 @@ class Calls:
         write.is_idempotent = True
         return await write.run()
 
+    async def repeat_without_key(
+        self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
+    ) -> R:
+        """Like `repeat`, for frequent writes that the cluster recognises by their own ids."""
+        write = Write(self._pool, method, request, timeout or self.timeout, self._dial_timeout)
+        write.is_idempotent = True
+        return await write.run()
+
     def _write(
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None, key: str | None
     ) -> Write[Q, R]:
