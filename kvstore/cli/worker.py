@@ -72,12 +72,13 @@ def worker(
     """
     from functools import partial
 
-    from kvstore.cli import worker_log, worker_process
+    from kvstore.cli import worker_log, worker_process, worker_tasks
     from kvstore.cli.reload import Sources
     from kvstore.tasks import Worker
 
     set_up_log = partial(worker_log.set_up, log_level, app.partition(":")[0].partition(".")[0])
     standard_log = set_up_log()
+    worker_tasks.isolate()
     sources = Sources() if reload else None
     found = _find(app) if sources is None else sources.restart_on_error(partial(_find, app))
     worker_log.enable()

@@ -17,12 +17,24 @@ LOGGER: Final = "kvstore.tasks.worker"
 
 def set_up(level: str, package: str) -> object:
     """Set up logging in a worker or a child. `package` is the app's. Returns a value for `fast_logger`."""
+    _buffer_lines("stdout")
+    _buffer_lines("stderr")
     logs.set_up(level, "auto")
-    if isinstance(sys.stdout, io.TextIOWrapper):  # or what a task prints would be late, and lost if it is killed
-        sys.stdout.reconfigure(line_buffering=True)
     if level == "debug":  # the root logger stays at info, because libraries log secrets at this level
         logging.getLogger(package).setLevel(logging.DEBUG)
     return _configuration()
+
+
+def _buffer_lines(name: str) -> None:
+    """With more buffering, output is late, and lost if a task is killed. With none, threads split their lines."""
+    stream = getattr(sys, name)
+    if not isinstance(stream, io.TextIOWrapper):
+        return
+    if isinstance(stream.buffer, io.FileIO):  # as with PYTHONUNBUFFERED
+        stream = open(stream.fileno(), "w", encoding=stream.encoding, errors=stream.errors, closefd=False)  # noqa: SIM115
+        setattr(sys, name, stream)
+        setattr(sys, f"__{name}__", stream)
+    stream.reconfigure(line_buffering=True)
 
 
 def enable() -> None:

@@ -73,7 +73,7 @@ def _end(code: int) -> NoReturn:
 
 def _exit_code(working: "asyncio.Task[None]") -> int:
     if working.cancelled():
-        print("kvstore: a task or hook cancelled the worker's own asyncio tasks; use isolated=True", file=sys.stderr)
+        print("kvstore: a hook or library cancelled the worker's own asyncio tasks", file=sys.stderr)
         return 1
     error = working.exception()
     if isinstance(error, ClientError):

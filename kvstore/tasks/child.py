@@ -9,7 +9,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any, Final, final
 
@@ -18,6 +18,7 @@ from kvstore.tasks import guard
 from kvstore.tasks.app import App
 from kvstore.tasks.call import Call
 from kvstore.tasks.child_main import LENGTH, Finished, Load, Outage, Run, Setup, encode
+from kvstore.tasks.child_output import ChildOutput
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.outcome import Failure, Outcome, Success
 
@@ -38,10 +39,14 @@ class Child:
         self._socket.setblocking(False)
         self._unsent = encode(setup)
         arguments = [str(os.getpid()), str(theirs.fileno()), *map(str, sys.path)]
-        with theirs:
+        self._output = ChildOutput()
+        with theirs, closing(self._output):
+            self._output.open()
             self._guard = subprocess.Popen(
                 [sys.executable, "-P", guard.__file__, *arguments],
                 stdin=subprocess.DEVNULL,
+                stdout=self._output.stdout,
+                stderr=self._output.stderr,
                 pass_fds=[theirs.fileno()],
                 start_new_session=True,  # a signal to the worker's process group must not end the attempt
             )
@@ -90,6 +95,10 @@ class Child:
             self.kill()
             self._socket.close()
         await self._exit_code()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(EXIT_SECONDS):
+                while not self._output.is_drained:  # noqa: ASYNC110 (asyncio cannot wait for a thread)
+                    await asyncio.sleep(POLL_SECONDS)
 
     def kill(self) -> None:
         self._guard.send_signal(guard.KILL_SIGNAL)

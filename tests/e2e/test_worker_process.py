@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import signal
+import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
@@ -37,9 +38,11 @@ asyncio.run(Worker(app, ttl=4).run())
 """
 CARELESS = """
 import asyncio, logging.config, time
+from asyncio import all_tasks
 from kvstore.tasks import App
 logging.config.dictConfig({"version": 1})
 app = App()
+go = asyncio.Event()
 app.around_process(lambda: logging.config.dictConfig({"version": 1}))
 
 @app.task
@@ -51,9 +54,25 @@ async def hang():
     return await asyncio.to_thread(abs, -1)
 
 @app.task
+async def neighbour():
+    await asyncio.create_task(go.wait())
+
+@app.task
+async def cancel_others():
+    own = asyncio.create_task(asyncio.sleep(3600))
+    async with app.client.watch("key"):
+        others = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in others:
+            task.cancel()
+        await asyncio.gather(*others, return_exceptions=True)
+    go.set()
+    return others == {own}
+
+@app.task
 async def cancel_all():
-    for task in asyncio.all_tasks():
+    for task in all_tasks():
         task.cancel()
+    await asyncio.sleep(1)
 """
 LINGERING = """
 import threading
@@ -73,6 +92,21 @@ def say_and_die(text):
     os._exit(1)
 
 app.task(name="say", isolated=True)(functools.partial(say_and_die, "last words"))
+"""
+VERBOSE = """
+import logging, os, pathlib, time
+from kvstore.tasks import App
+app = App()
+
+def shout(name):
+    pathlib.Path(f"ready-{name}").touch()
+    while len(list(pathlib.Path().glob("ready-*"))) < 3:
+        time.sleep(0.01)
+    for _ in range(20):
+        logging.warning(name * 100_000)
+
+app.task(name="child", isolated=True)(shout)
+app.task(name="thread")(shout)
 """
 RELOADED = "from kvstore.tasks import App\napp = App()\napp.task(name='version')(lambda: {})\n"
 
@@ -133,8 +167,12 @@ async def test_a_careless_app_keeps_its_threads_and_its_log(app: App, start: Sta
     start("careless:app", f"--endpoints={app.endpoints}", "--queues=other, default")
     (id_,) = (await app.client.tasks.submit([Task(name="hang")])).ids
     assert await app.handle(id_).result(60) == 1
-    await app.client.tasks.submit([Task(name="cancel_all")])
-    await until(lambda: "cancelled the worker's own asyncio tasks" in (tmp_path / "log").read_text())
+    tasks = [Task(name=name, retries=0) for name in ("cancel_all", "neighbour", "cancel_others")]
+    careless, neighbour, tidy = map(app.handle, (await app.client.tasks.submit(tasks)).ids)
+    with pytest.raises(TaskFailed, match="CancelledError"):
+        await careless.result(60)
+    assert await tidy.result(60), "a task sees only the asyncio tasks of its own attempt"
+    await neighbour.result(60)
     assert all(line in (tmp_path / "log").read_text() for line in ("worker started", "task started"))
 
 
@@ -147,6 +185,24 @@ async def test_what_an_isolated_partial_prints_outlives_its_process(
     with pytest.raises(TaskFailed):
         await app.handle(id_).result(60)
     assert "last words" in capfd.readouterr().out
+
+
+async def test_long_lines_of_the_worker_and_its_children_stay_whole_in_a_pipe(app: App, tmp_path: Path) -> None:
+    (tmp_path / "verbose.py").write_text(VERBOSE)
+    runs = {"a": "child", "b": "child", "c": "thread"}
+    tasks = [Task(name=name, payload=json.dumps([[letter], {}]).encode()) for letter, name in runs.items()]
+    ids = (await app.client.tasks.submit(tasks)).ids
+    command = [sys.executable, "-m", "kvstore", "worker", "verbose:app", f"--endpoints={app.endpoints}"]
+    environment = {**clean_environment(), "PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1"}
+    worker = await asyncio.create_subprocess_exec(*command, cwd=tmp_path, env=environment, stderr=subprocess.PIPE)
+    output = asyncio.create_task(worker.communicate())
+    try:
+        for id_ in ids:
+            await app.handle(id_).result(60)
+    finally:
+        worker.terminate()
+    messages = [json.loads(line)["msg"] for line in (await output)[1].splitlines()]
+    assert [messages.count(letter * 100_000) for letter in runs] == [20, 20, 20]
 
 
 async def test_a_thread_that_a_task_has_left_does_not_prevent_the_exit(app: App, start: Start, tmp_path: Path) -> None:

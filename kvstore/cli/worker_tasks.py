@@ -1,0 +1,43 @@
+"""Limits `asyncio.all_tasks()`, when a task function calls it, to the asyncio tasks of that attempt.
+
+Cancelling all tasks and waiting for them is a common way to clean up. It assumes that the code has the event loop to
+itself, and would otherwise end the worker and the other attempts.
+"""
+
+import asyncio
+import asyncio.tasks
+import gc
+from contextvars import Context
+from typing import Any
+
+from kvstore.tasks.change import running
+
+
+def isolate() -> None:
+    """Call this before the app is imported, which may import the function by its name."""
+    asyncio.all_tasks = _all_tasks
+
+
+def _all_tasks(loop: asyncio.AbstractEventLoop | None = None) -> "set[asyncio.Task[Any]]":
+    tasks, attempt = asyncio.tasks.all_tasks(loop), running.get(None)
+    if attempt is None:
+        return tasks
+    current = asyncio.current_task(loop)
+    return {
+        task for task in tasks if task is current or (_context(task).get(running) is attempt and not _is_ours(task))
+    }
+
+
+def _context(task: "asyncio.Task[Any]") -> Context:
+    if hasattr(task, "get_context"):  # from Python 3.12 on
+        context: Context = task.get_context()
+        return context
+    return next((one for one in gc.get_referents(task) if isinstance(one, Context)), Context())
+
+
+def _is_ours(task: "asyncio.Task[Any]") -> bool:
+    """The client starts tasks on demand. They inherit an attempt's context, but serve all attempts."""
+    coroutine = task.get_coro()
+    frame = getattr(coroutine, "cr_frame", None)
+    module = type(coroutine).__module__ if frame is None else frame.f_globals.get("__name__", "")
+    return module.partition(".")[0] in ("kvstore", "grpc")
