@@ -4,7 +4,6 @@ import inspect
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
-from copy import copy
 from datetime import timedelta
 from types import TracebackType
 from typing import Any, Final, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, final, overload
@@ -18,6 +17,7 @@ from kvstore.tasks.change import Change
 from kvstore.tasks.connections import Connections
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 from kvstore.tasks.function import BY_KEYWORD, TaskFunction, given, given_function
+from kvstore.tasks.group_ids import enroll, group_task_id
 from kvstore.tasks.handle import Handle
 from kvstore.tasks.hooks import Hook, Hooks, is_async
 from kvstore.tasks.options import TaskOptions
@@ -42,11 +42,6 @@ R = TypeVar("R")
 H = TypeVar("H", bound=Hook)
 
 GROUP_TASKS: Final = PART_TASKS  # tasks of a group per request
-
-
-def group_task_id(last_id: str, number: int) -> str:
-    """Return the id of a task in a group. The ids sort in submission order and start with the final task's id."""
-    return f"{last_id}/{number:06}"
 
 
 class ClientOptions(TypedDict, total=False):
@@ -196,15 +191,11 @@ class App:
 
         The function finds their results, in order, in `current().results`. If one of the tasks is dead-lettered, the
         final task fails too; retrying the dead-lettered task resumes the group. The group is submitted whole or not at
-        all, even if this program dies during the call.
+        all, even if this program dies during the call. A task keeps an id that was given with `using`.
         """
         tasks, function = given("tasks", tasks, kwargs), given_function(function, kwargs)
-        last, members = function.task(*args, **kwargs), []
-        for number, task in enumerate(tasks):
-            if not isinstance(task, Task):
-                raise InvalidOption(f"a group consists of tasks, such as thumbnail.task(name), not {task!r:.200}")
-            task.id, task.then = group_task_id(last.id, number), last.id
-            members.append(copy(task))  # the same task may be listed twice
+        last = function.task(*args, **kwargs)
+        members = enroll(tasks, last)
         id_ = await self.client.tasks.submit_group(members, last, part_tasks=GROUP_TASKS)
         return self._handle(id_, last, function)
 

@@ -54,7 +54,8 @@ class Signature:
         self._called.bind(*range(positional), **dict.fromkeys(keywords))
 
     def decode_arguments(self, payload: bytes) -> tuple[list[Any], dict[str, Any]]:
-        args, kwargs = json.loads(payload or b"[[], {}]")
+        call = json.loads(payload or b"[[], {}]")
+        args, kwargs = call[:2] if len(call) == 3 and isinstance(call[2], dict) else call  # see group_ids.py
         return (args, kwargs) if self._is_plain else self._convert(codec.decode, args, kwargs)
 
     def encode_result(self, result: object) -> bytes:

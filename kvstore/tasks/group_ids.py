@@ -1,0 +1,62 @@
+"""The ids of a group's tasks, by which the worker of the final task finds their results in order.
+
+A task gets an id that is derived from the final task's, unless its submitter has chosen one. If any has, the final
+task's payload has a third element after the arguments: the chosen ids by their position in the group.
+"""
+
+import json
+import re
+import time
+from collections.abc import Iterable
+from copy import copy
+from typing import Final
+
+from kvstore.client.durations import InvalidOption
+from kvstore.common.task_ids import asked_id
+from kvstore.pb.tasks_pb2 import Task
+
+_GENERATED: Final = re.compile(r"([0-9a-f]{14})[0-9a-f]{18}")  # by `new_id`
+_GENERATED_NS_MAX: Final = 3600 * 10**9  # an older id is kept, which does no harm
+
+
+def group_task_id(last_id: str, number: int) -> str:
+    """Return the id of a task in a group. The ids sort in submission order and start with the final task's id."""
+    return f"{last_id}/{number:06}"
+
+
+def enroll(tasks: Iterable[Task], last: Task) -> list[Task]:
+    """Give the tasks their ids in the group of `last`, and return copies, since a task may be listed twice."""
+    members, chosen = [], {}
+    for number, task in enumerate(tasks):
+        if not isinstance(task, Task):
+            raise InvalidOption(f"a group consists of tasks, such as thumbnail.task(name), not {task!r:.200}")
+        if _has_chosen_id(task):
+            chosen[number] = task.id
+        else:
+            task.id = group_task_id(last.id, number)
+        task.then = last.id
+        members.append(copy(task))
+    if chosen:
+        last.payload = b"%b,%b]" % (last.payload[:-1], json.dumps(chosen).encode())
+    return members
+
+
+def chosen_ids(last: Task) -> dict[int, str]:
+    """Return the ids that the submitter of a group has chosen, by position."""
+    try:
+        _, _, chosen = json.loads(last.payload)
+        return {int(number): str(id_) for number, id_ in chosen.items()}
+    except (ValueError, TypeError, AttributeError):
+        return {}
+
+
+def member_ids(last: Task, chosen: dict[int, str]) -> list[str]:
+    group = asked_id(last.id)
+    return [chosen.get(number) or group_task_id(group, number) for number in range(last.waits_for)]
+
+
+def _has_chosen_id(task: Task) -> bool:
+    if not task.id or (task.then and re.fullmatch(rf"{re.escape(task.then)}/\d{{6}}", task.id)):
+        return False
+    found = _GENERATED.fullmatch(task.id)
+    return found is None or abs(time.time_ns() - (int(found[1], 16) << 8)) > _GENERATED_NS_MAX
