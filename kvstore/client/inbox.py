@@ -15,7 +15,7 @@ from kvstore.client.errors import NotFound, PreconditionFailed, SessionExpired, 
 from kvstore.client.failures import error_text
 from kvstore.client.gaps import OnGap, PendingGap, gap_in
 from kvstore.client.kv import KvClient
-from kvstore.client.session import Session
+from kvstore.client.subscription_session import SubscriptionSession
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.types import Change, Message
 from kvstore.client.work import WorkStream, must_confirm
@@ -36,8 +36,9 @@ class Inbox:
         self._prefetch = prefetch
         self._ttl = ttl
         self._on_gap = on_gap
-        self._session = Session(client, ttl, outlasts_outages=True)
+        self._session = SubscriptionSession(client, ttl)
         self._is_opened = False
+        self._is_closed = False
         self._stream: WorkStream | None = None
         self._reading: asyncio.Task[None] | None = None
         self._assigned: dict[int, str] = {}  # task ids of unsettled messages, by fencing token
@@ -53,10 +54,10 @@ class Inbox:
         loop = asyncio.get_running_loop()
         end = loop.time() + timeout
         while True:
-            self._session = Session(self._client, self._ttl, outlasts_outages=True)
+            self._session = SubscriptionSession(self._client, self._ttl)
             try:
                 await self._session.__aenter__()
-                self._is_opened = True
+                self._is_opened, self._is_closed = True, False
                 return
             except Unavailable:  # if a lease was granted, it will expire
                 if loop.time() >= end or self._session._is_client_closed:
@@ -65,6 +66,8 @@ class Inbox:
 
     async def close(self, failure: str) -> None:
         """Release all messages. If there is a `failure`, the message that was being handled fails with it instead."""
+        self._is_closed = True
+        self._changed.set()
         async with AsyncExitStack() as stack:
             stack.push_async_callback(lambda: self._session.__aexit__(None, None, None))
             if self._reading is not None:
@@ -83,7 +86,7 @@ class Inbox:
     def poll(self) -> Message | None:
         """Return the next message if it can start without waiting. The thread of a blocking loop may call this."""
         self._current = 0
-        while not (self._is_stalled or self._error):
+        while not (self._is_stalled or self._error or self._session.needs_pause):
             try:
                 attempt, message = self._buffer.popleft()
             except IndexError:
@@ -96,12 +99,18 @@ class Inbox:
                 return message
         return None
 
-    async def next(self) -> Message | PendingGap:
-        """Wait for the next message, and start it. A gap comes in the same way, but no failure is blamed on it."""
+    async def next(self) -> Message | PendingGap | None:
+        """Wait for the next message, and start it. A gap comes in the same way, but no failure is blamed on it.
+
+        Returns None once the consumer's block has ended.
+        """
         self._current = 0
         if not self._is_opened:
             raise RuntimeError("the consumer has not been entered; use it in a `with` block")
-        while True:
+        while not self._is_closed:
+            if self._session.needs_pause:
+                await self._session.pause()
+                continue
             self.check_client()
             self.check()
             if self._reading is None or self._reading.done():
@@ -109,17 +118,26 @@ class Inbox:
             if self._is_stalled and self._stream is not None:
                 self._is_stalled = False
                 self._stream.set_capacity(self._prefetch)
-            if not self._buffer:
+            try:
+                attempt, message = first = self._buffer.popleft()  # other threads or tasks may share the consumer
+            except IndexError:
+                first = None
+            if first is None:
                 self._changed.clear()
                 await self._changed.wait()
                 continue
-            attempt, message = self._buffer[0]  # it stays there in case this call is cancelled
-            is_started = self.has(attempt.token) and self._stream is not None and await self._stream.start(attempt)
-            self._buffer.popleft()
+            try:
+                is_started = self.has(attempt.token) and self._stream is not None and await self._stream.start(attempt)
+            except asyncio.CancelledError:
+                self._buffer.appendleft(first)
+                self._changed.set()
+                raise
             if is_started and self.has(attempt.token):
+                self._session.run_timeout = attempt.task.run_timeout_ms / 1000
                 if isinstance(message, Message):
                     self._current, self.is_start_stored = message.token, must_confirm(attempt)
                 return message
+        return None
 
     def check(self) -> None:
         """Raise the error that has occurred in the background, if there is one."""

@@ -49,7 +49,8 @@ class Subscriber:
         self._has_gone_back = not is_first  # so the handler may hold changes that are yet to be delivered again
         self._dead: Offset | None = None  # of the newest dead letter
         self._floor = NO_OFFSET if is_first else turn.offset  # changes up to here belong to an earlier turn
-        self._run_timeout = self._source.run_timeout_ms / 1000
+        self._run_timeout = turn.session.run_timeout = self._source.run_timeout_ms / 1000
+        turn.is_paused = self._source.queue.paused
         self._timer: asyncio.Task[None] | None = None
         self._expiring: asyncio.Task[None] | None = None  # the timer, once it has fired
         self._background = [asyncio.create_task(turn.watch())]
@@ -93,7 +94,7 @@ class Subscriber:
         reader = self._reader
         if reader is None or not reader.pending or self.turn.is_over or self._redelivery.waiting is not None:
             return None
-        if self._run_timeout or not self._attempts.is_idle:
+        if self._run_timeout or not self._attempts.is_idle or self.turn.is_paused or self.turn.session.needs_pause:
             return None
         return self._deliver(reader.pending.popleft())
 
@@ -121,7 +122,11 @@ class Subscriber:
             self.turn.changed.clear()
             if self._reader is None:
                 self._reader = ChangeReader(self._calls, self._request, self._delivered, self.turn.changed)
-            if self._redelivery.waiting is not None:
+            if self.turn.session.needs_pause:
+                await self.turn.session.pause()
+            elif self.turn.is_paused or self.turn.session.is_lost:  # `watch` is about to end the turn of a lost lease
+                await self.turn.changed.wait()
+            elif self._redelivery.waiting is not None:
                 self._handling = await self._redelivery.take()
             elif self._reader.pending:
                 await self._prepare(self._reader)
@@ -160,7 +165,7 @@ class Subscriber:
         if failure is not None and (backoff := self._attempts.backoff(failure)):
             await asyncio.wait(self._background[:1], timeout=backoff)  # or the turn's end
         await self._attempts.start(_offset(change))
-        if not self.turn.is_over and reader is self._reader and reader.pending[0] is change:
+        if not self.turn.is_over and reader is self._reader and reader.pending and reader.pending[0] is change:
             self._deliver(reader.pending.popleft())
             if self._run_timeout:
                 self._timer = asyncio.create_task(self._time_out(change))

@@ -10,6 +10,7 @@ if subscribers crash. A lock keeps one subscriber active at a time, and fences a
 This module registers the subscription and takes turns with the lock. subscriber.py is what happens during a turn.
 """
 
+import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -23,10 +24,11 @@ from kvstore.client.errors import MessagesPruned, NotFound, SessionExpired, Unav
 from kvstore.client.failures import error_text, failure_of
 from kvstore.client.gaps import OnGap, PendingGap, check_on_gap
 from kvstore.client.history import HistoryClient, Time
-from kvstore.client.session import Session
 from kvstore.client.subscriber import UNREGISTERED, Subscriber
+from kvstore.client.subscription_loops import LoopGuard
 from kvstore.client.subscription_options import RetryOptions, subscription_request
-from kvstore.client.subscription_turn import NO_OFFSET, Turn
+from kvstore.client.subscription_session import SubscriptionSession
+from kvstore.client.subscription_turn import NO_OFFSET, RETRY_SECONDS, Turn
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.types import Bytes, Change, key_range
 from kvstore.common.offsets import END_OF_REVISION, Offset
@@ -46,9 +48,9 @@ Place = Offset  # the former name
 class Subscription:
     """An ordered subscription, returned by `Client.subscribe`.
 
-    Entering it waits until this subscriber is the active one. Iterate over it once to receive each `Change`. Iteration
-    raises `SessionExpired` if another subscriber may have taken over, and `NotFound` if the subscription is deleted.
-    After a seek, it continues at the new offset.
+    Entering it waits until this subscriber is the active one. Iterate over it, in one thread or task at a time, to
+    receive each `Change`. Iteration waits through outages. It raises `SessionExpired` if another subscriber has taken
+    over, and `NotFound` if the subscription is deleted. After a seek, it continues at the new offset.
     """
 
     def __init__(
@@ -93,12 +95,16 @@ class Subscription:
         self._tasks = task_calls
         self._name = name
         self._on_gap = on_gap
-        self._session = Session(client, ttl)
+        self._ttl = ttl
+        self._session = SubscriptionSession(client, ttl)
+        self._loops = LoopGuard()
+        self._is_left = False
         self._is_registered = False
         self._active: Subscriber | None = None
 
     async def __aenter__(self) -> Self:
         await self._register()
+        self._session, self._is_left = SubscriptionSession(self._session.client, self._ttl), False
         await self._session.__aenter__()
         try:
             await self._take_turn()
@@ -117,6 +123,7 @@ class Subscription:
             raise refused
 
     async def _leave(self, failure: str) -> None:
+        self._is_left = True
         try:
             if self._active is not None:
                 await self._active.close(failure)
@@ -155,14 +162,36 @@ class Subscription:
             return None
         return response.subscription if response.HasField("subscription") else None
 
+    async def _wait_for_turn(self) -> Turn:
+        """Wait for the lock, with a new lease if the present one has expired."""
+        while True:
+            turn = Turn(self._session, self._tasks, self._name)
+            try:
+                await turn.begin()
+                return turn
+            except (SessionExpired, NotFound):
+                self._session._check_client()
+                if self._is_left or not await turn.is_lease_lost():
+                    await self._stored()  # deleting a subscription also removes its standby subscribers
+                    raise
+            await self._renew_session()
+
+    async def _renew_session(self) -> None:
+        await self._session.__aexit__(None, None, None)
+        while True:
+            self._session._check_client()
+            session = SubscriptionSession(self._session.client, self._ttl)
+            with suppress(Unavailable):
+                self._session = await session.__aenter__()
+                break
+            await asyncio.sleep(RETRY_SECONDS)
+        if self._is_left:  # in another thread or task
+            await session.__aexit__(None, None, None)
+
     async def _take_turn(self) -> None:
         """Wait for the lock, and then read the subscription, which may have changed meanwhile."""
-        turn, request, is_first = Turn(self._session, self._tasks, self._name), self._request, self._active is None
-        try:
-            await turn.begin()
-        except SessionExpired:
-            await self._stored()  # deleting a subscription also removes its standby subscribers
-            raise
+        request, is_first = self._request, self._active is None
+        turn = await self._wait_for_turn()
         if (source := await self._session.retry(self._stored)) is not None:
             request = pb.TaskSetSubscriptionRequest()
             request.CopyFrom(self._request)
@@ -190,11 +219,13 @@ class Subscription:
         """Whether the changes that existed when iteration began have been delivered."""
         return self._active is not None and self._active.is_caught_up
 
-    async def __aiter__(self) -> AsyncIterator[Change]:
-        """Yield the changes after the offset. Raises `SessionExpired` if another subscriber may have taken over."""
+    def __aiter__(self) -> AsyncIterator[Change]:
+        """Yield the changes after the offset. Raises `RuntimeError` while another task is iterating."""
+        return self._loops.admit(self._changes(), asyncio.current_task())
+
+    async def _changes(self) -> AsyncIterator[Change]:
         await self._restart()
-        while True:
-            item = self._next_ready() or await self._next()
+        while (item := self._next_ready() or await self._next()) is not None:
             if isinstance(item, PendingGap):
                 await item.report()
             else:
@@ -208,8 +239,11 @@ class Subscription:
     def _next_ready(self) -> Change | None:
         return None if self._active is None else self._active.next_ready()
 
-    async def _next(self) -> Change | PendingGap:
-        while (item := await self._subscriber.next()) is None:
+    async def _next(self) -> Change | PendingGap | None:
+        """Returns None if the block has ended, which another thread or task may do."""
+        while (item := await self._subscriber.next()) is None or self._is_left:
+            if self._is_left:
+                return None
             self._raise_error()
             await self._subscriber.close()
             await self._take_turn()
@@ -232,8 +266,9 @@ class Subscription:
 
         compares: additional conditions for the transaction.
 
-        Returns False and commits nothing if a condition is false, or if a seek or `run_timeout` has withdrawn the
-        change. Use `has` to tell these cases apart. Raises `SessionExpired` if another subscriber has taken over.
+        Returns False and commits nothing if a condition is false, or if a seek, `run_timeout` or an expired lease has
+        withdrawn the change. Use `has` to tell these cases apart.
+        Raises `SessionExpired` if another subscriber has taken over.
 
         Repeating the call for the latest change does nothing. For an earlier change, passing operations or tasks raises
         `ValueError`.

@@ -1,16 +1,19 @@
 """The options that both kinds of subscription share, and the request that sets them."""
 
+import math
 import secrets
-from typing import TypedDict
+from typing import Final, TypedDict
 
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.history import Time, nanoseconds
 from kvstore.client.types import Bytes, key_range
 from kvstore.pb import tasks_pb2 as pb
 
+UNLIMITED_RETRIES: Final = 2**32 - 1
+
 
 class RetryOptions(TypedDict, total=False):
-    retries: int | None
+    retries: float | None  # a whole number, or `math.inf`
     backoff: Duration | None
     run_timeout: Duration | None
 
@@ -35,16 +38,17 @@ def subscription_request(
     from_revision: int | None = None,
     from_time: Time | None = None,
     only_new: bool = False,
-    retries: int | None = None,
+    retries: float | None = None,
     backoff: Duration | None = None,
     run_timeout: Duration | None = None,
 ) -> pb.TaskSetSubscriptionRequest:
     """Build a request that sets a subscription. With `keep`, an existing subscription is left unchanged."""
+    retries = UNLIMITED_RETRIES if retries == math.inf else retries
     for option, value, end_of_range in (("retries", retries, 2**32), ("from_revision", from_revision, 2**63)):
         if value is not None and not (isinstance(value, int) and 0 <= value < end_of_range):
             raise InvalidOption(f"{option} must be a whole number from 0 to {end_of_range - 1}, not {value!r}")
-    if not isinstance(name, str | bytes):
-        raise InvalidOption(f"the name of a subscription must be text, not {name!r}")
+    if not isinstance(name, str | bytes) or not name:
+        raise InvalidOption(f"the name of a subscription must be text that is not empty, not {name!r}")
     if not isinstance(topic, str | bytes):
         raise InvalidOption(f"topic must be one name or one pattern with * and ?, not {topic!r}")
     if topic and key:
@@ -57,8 +61,8 @@ def subscription_request(
         pattern=topic,
         key=first,
         range_end=end,
-        retries=retries,
-        backoff_ms=None if backoff is None else duration_ms("backoff", backoff),
+        retries=None if retries is None else int(retries),
+        backoff_ms=None if backoff is None else max(duration_ms("backoff", backoff), 1),  # 0 means the default
         run_timeout_ms=None if run_timeout is None else duration_ms("run_timeout", run_timeout),
     )
     return pb.TaskSetSubscriptionRequest(

@@ -1,7 +1,7 @@
 """Delivers the dead letters of an ordered subscription that someone has retried.
 
 They are tasks in the subscription's queue, so the active subscriber is a worker of that queue. The offset has passed
-them, and they arrive between the other changes.
+them, and they arrive between the other changes. The same stream tells the subscriber when its queue is paused.
 """
 
 import asyncio
@@ -40,6 +40,9 @@ class Redelivery:
         while True:
             with suppress(ClientError):  # the other changes do not depend on this stream
                 async for response in self._stream:
+                    if response.HasField("is_paused"):
+                        self._turn.is_paused = response.is_paused
+                        self._turn.changed.set()
                     for attempt in response.attempts:
                         if attempt.token != self._attempt.token:  # assignments are resent after a reconnect
                             self.waiting = attempt

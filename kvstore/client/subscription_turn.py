@@ -1,24 +1,29 @@
 """A turn: the time during which one subscriber holds the lock of an ordered subscription and may move its offset.
 
 Every commit compares the lock key, so nothing is committed after the turn. It ends with the subscriber's lease, or when
-the cluster deletes the key because the subscription was changed. In that case the subscriber takes another turn.
+the cluster deletes the key because the subscription was changed. The subscriber then takes another turn,
+unless it has lost its lease and another subscriber has taken over.
 """
 
 import asyncio
 import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Final, final
+from typing import Final, TypeVar, final
 
 from kvstore.client import txn
 from kvstore.client.errors import ClientError, NoSpace, Overloaded, PreconditionFailed, SessionExpired, Unavailable
-from kvstore.client.lock_queue import Claim, wait_deleted
-from kvstore.client.session import CLIENT_CLOSED, Session
+from kvstore.client.lock_queue import Claim, first, wait_deleted
+from kvstore.client.session import CLIENT_CLOSED
+from kvstore.client.subscription_session import SubscriptionSession
 from kvstore.client.tasks import TaskCalls
 from kvstore.common.offsets import Offset, decode_offset, encode_offset, offset_key
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task
+
+T = TypeVar("T")
 
 RETRY_SECONDS: Final = 0.2
 NO_OFFSET: Final[Offset] = (0, 0)
@@ -26,11 +31,12 @@ NO_OFFSET: Final[Offset] = (0, 0)
 
 @final
 class Turn:
-    def __init__(self, session: Session, tasks: TaskCalls, name: str) -> None:
+    def __init__(self, session: SubscriptionSession, tasks: TaskCalls, name: str) -> None:
         self.session = session
         self.offset = NO_OFFSET  # as it is stored
         self.first_revision = 0  # the cluster's revision when the turn began
         self.is_over = False
+        self.is_paused = False
         self.error: Exception | None = None  # why the subscriber cannot go on; iteration raises it
         self.changed = asyncio.Event()  # set when the turn ends, and by whatever else the subscriber waits for
         self._client = session.client
@@ -38,6 +44,7 @@ class Turn:
         self._key = offset_key(name)
         self._claim = Claim(session, self._key)
         self._stored: bytes | None = None  # the value of the offset's key
+        self._unsure: Offset | None = None  # of the last commit that was sent, which may have been applied
         self._committing = asyncio.Lock()  # each commit starts from the offset of the previous one
         self._acked: Offset | None = None  # the newest acknowledged change that is not being committed yet
         self._flushing: asyncio.Task[None] | None = None
@@ -54,11 +61,9 @@ class Turn:
         error: ClientError | None = None
         try:
             while revision := await self._check():
-                await self.session.run(
-                    self.session.retry(partial(wait_deleted, self._client, self._claim.key, revision))
-                )
-        except SessionExpired:
-            error = SessionExpired("the subscriber's lease has expired")
+                deleted = partial(wait_deleted, self._client, self._claim.key, revision)
+                with suppress(SessionExpired):  # the next check finds out what that means
+                    await self.session.run(self.session.retry(deleted))
         except ClientError as failure:
             error = failure
         finally:
@@ -77,19 +82,41 @@ class Turn:
             self._flushing.cancel()
         await self._claim.delete()
 
+    async def _persist(self, call: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a call through an outage. Unlike `Session.retry`, this goes on if the lease is lost."""
+        while True:
+            self.session._check_client()
+            with suppress(Unavailable):
+                return await call()
+            await asyncio.sleep(RETRY_SECONDS)
+
     async def _check(self) -> int:
         """Return a revision at which the lock was still held, or end the turn and return 0. Raises SessionExpired."""
-        found = await self.session.retry(partial(self._client.get, self._claim.key))
-        if found.kvs and found.kvs[0].create_revision == self._claim.revision:
+        found = await self._persist(partial(self._client.get, self._claim.key))
+        if found.kvs and found.kvs[0].create_revision == self._claim.revision and not self.session.is_lost:
             return found.header.revision
-        if (await self.session.retry(partial(self._client.lease_time_to_live, self.session.lease))).ttl < 0:
-            raise SessionExpired("the subscriber has lost the subscription's lock")
+        if await self.is_lease_lost():
+            await self._check_not_replaced()
         self.end()
         return 0
 
+    async def is_lease_lost(self) -> bool:
+        ask = partial(self._client.lease_time_to_live, self.session.lease)
+        return self.session.is_lost or (await self._persist(ask)).ttl < 0
+
+    async def _check_not_replaced(self) -> None:
+        """Raise SessionExpired if another subscriber holds the lock, or has moved the offset."""
+        holders = (await self._persist(partial(first, self._client, self._key))).kvs
+        stored = (await self._persist(partial(self._client.get, self._key))).value
+        is_held = bool(holders) and holders[0].key != self._claim.key
+        if not is_held and self._unsure is not None and stored == encode_offset(self._unsure):
+            self._stored, self.offset = stored, self._unsure
+        if is_held or stored != self._stored:
+            raise SessionExpired("the subscriber's lease has expired, and another subscriber has taken over")
+
     async def _reload(self) -> None:
         """Read the stored offset, unless the turn is over and someone else may have changed it."""
-        stored = (await self.session.retry(partial(self._client.get, self._key))).value
+        stored = (await self._persist(partial(self._client.get, self._key))).value
         offset = NO_OFFSET if stored is None else decode_offset(stored)
         if offset is None:
             raise PreconditionFailed(f"the key {self._key.decode()} does not hold an offset; seek the subscription")
@@ -103,7 +130,7 @@ class Turn:
 
     async def write(self, operation: txn.Request) -> bool:
         """Apply an idempotent write. Returns False if the turn is over."""
-        done = await self.session.retry(partial(self._client.txn, [self.is_held], [operation]))
+        done = await self._persist(partial(self._client.txn, [self.is_held], [operation]))
         return done.succeeded or bool(await self._check())
 
     def ack(self, offset: Offset) -> None:
@@ -142,11 +169,12 @@ class Turn:
             if offset < self.offset and (operations or tasks):
                 raise ValueError(f"subscription offset has already advanced past the change at revision {offset[0]}")
             while self.offset < offset:
+                self._unsure = offset
                 try:
                     if not await self._commit(offset, operations, compares, tasks):
                         return False
                 except ClientError as error:
-                    if not error.outcome_unknown:
+                    if not (error.outcome_unknown or isinstance(error, Unavailable)):
                         raise
                     await asyncio.sleep(RETRY_SECONDS)
                     await self._reload()
@@ -172,5 +200,6 @@ class Turn:
         if succeeded:
             self._stored, self.offset = value, offset
         else:
+            self._unsure = None
             await self._reload()
         return self.offset != before

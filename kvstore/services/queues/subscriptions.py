@@ -111,7 +111,15 @@ class SubscriptionService:
         check_early(server.store, server.tasks.ledger, command, self._tasks.identify(call))
         [result] = await self._propose(call, command)
         await self._wait_cleared(wanted.name)
-        call.reply(server.header(result.revision) + result.body)
+        call.reply(server.header(result.revision) + result.body + (self._pause_of(wanted.name) if result.body else b""))
+
+    def _pause_of(self, name: str) -> bytes:
+        """Return the part of a response that keeps a new subscriber from starting while its queue is paused."""
+        queue = self._server.tasks.ledger.queues.get(SUBSCRIPTION_QUEUE + name)
+        if queue is None or not queue.row.paused:
+            return b""
+        paused = Subscription(queue=pb.TaskQueue(paused=True))
+        return pb.TaskSetSubscriptionResponse(subscription=paused).SerializeToString()
 
     @property
     def _has_level(self) -> bool:

@@ -1,5 +1,6 @@
 """A failing or slow key with a backlog does not hold up the other keys of a consumer group."""
 
+import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -66,6 +67,27 @@ async def test_other_keys_pass_and_every_key_keeps_its_order(member: RunningMemb
         assert received == {"healthy": [0, 1, 2]} | {key: list(range(45)) for key in busy}
         await until(lambda: not source(member).deferred, "the keys rejoin the group")
         assert [one.waiting for one in await client.tasks.subscriptions()] == [0]
+
+
+async def test_other_keys_pass_more_stuck_keys_than_can_be_deferred(
+    member: RunningMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dispatch, "DEFERRED_MAX", 4)
+    received: dict[bytes, list[int]] = defaultdict(list)
+    async with asyncio.timeout(20), Client(member.url) as client:
+        for number in range(5):
+            await client.txn(then=[txn.message("orders", str(number), key=key) for key in "abcdef"])
+        await publish(client, "healthy", range(1))
+        async with client.consume("mail", topic="orders") as messages:
+            held = []
+            async for message in messages:
+                received[message.key].append(int(message.value))
+                held.append(message)
+                while b"healthy" in received and held:
+                    await messages.done(held.pop())
+                if sum(map(len, received.values())) == 31:
+                    break
+    assert received == {b"healthy": [0]} | {key.encode(): list(range(5)) for key in "abcdef"}
 
 
 async def test_a_stream_that_fails_is_deferred_as_one_key_and_survives_a_new_dispatcher(member: RunningMember) -> None:

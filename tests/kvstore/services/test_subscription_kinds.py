@@ -174,7 +174,11 @@ async def test_a_deleted_subscription_stops_its_subscribers(client: Client) -> N
         with pytest.raises(NotFound, match="deleted"):
             await anext(changes)
     assert (await client.get("kvstore/subscriptions/", prefix=True)).kvs == ()
-    assert await client.tasks.subscriptions() == [one async for one in client.dead_letters("mail")] == []
+    assert (
+        await client.tasks.subscriptions() == (await client.tasks.find("kvstore/subscription/mail", "failed"))[0] == []
+    )
+    with pytest.raises(NotFound, match="no subscription named 'mail'"):
+        await anext(client.dead_letters("mail"))
 
 
 async def test_an_offset_that_an_older_client_stored_is_listed_sought_and_continued(client: Client) -> None:

@@ -1,0 +1,40 @@
+"""Keeps two threads or asyncio tasks from iterating over one ordered subscription at the same time.
+
+They would receive the same changes, and since there is one offset, each would acknowledge the other's unfinished work.
+"""
+
+import asyncio
+import threading
+import weakref
+from collections.abc import Callable
+from typing import Any, Final, TypeVar, final
+
+G = TypeVar("G")
+
+SHARED: Final = (
+    "another thread or task is iterating over this ordered subscription, which delivers one change at a time; "
+    "to share messages, use a consumer group"
+)
+
+
+@final
+class LoopGuard:
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._owner: asyncio.Task[Any] | threading.Thread | None = None
+        self._loop: Callable[[], object] = lambda: None  # a weak reference, which ends when a `for` loop is left
+
+    def admit(self, loop: G, task: "asyncio.Task[Any] | None" = None) -> G:
+        """Return `loop`, a new generator of `task` or else of this thread. Raises RuntimeError if another one reads."""
+        owner = task or threading.current_thread()
+        with self._lock:
+            if owner is not self._owner and self._is_reading():
+                raise RuntimeError(SHARED)
+            self._owner, self._loop = owner, weakref.ref(loop)
+        return loop
+
+    def _is_reading(self) -> bool:
+        loop, owner = self._loop(), self._owner
+        if owner is None or not (getattr(loop, "gi_frame", None) or getattr(loop, "ag_frame", None)):
+            return False
+        return owner.is_alive() if isinstance(owner, threading.Thread) else not owner.done()
