@@ -141,7 +141,7 @@ def table(found: list[Line], *, targets: bool = True) -> str:
         name = "" if row.other == "etcd" else f" ({row.other})"
         cells = [row.name, row.what, value(other, row.unit) + name, value(ours, row.unit), number(line.ratio, "{:.2f}")]
         if targets:
-            cells += [number(row.must, "{:g}"), number(row.aim, "{:g}"), line.met]
+            cells += [number(row.must, "{:.3g}"), number(row.aim, "{:.3g}"), line.met]
         cells += [pair(other.p99_ms, ours.p99_ms, "{:.1f}"), pair(other.cpu_us, ours.cpu_us, "{:.0f}")]
         spreads = [one.spread if one.rounds > 1 else None for one in (other, ours)]
         cells += [pair(spreads[0], spreads[1], "{:.0%}")]

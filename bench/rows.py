@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from bench import external, fsyncs, leader_change, measure, streams
+from bench import external, fsyncs, go_client, leader_change, measure, streams
 from bench.load import Operation
 from bench.measure import Numbers, Scene
 from bench.messages import Keys
@@ -26,12 +26,18 @@ Run = Callable[[Scene], Awaitable[Numbers]]
 class Stage:
     """How the cluster is prepared."""
 
+    size: int = 3
     tls: bool = False
     seeded: bool = False  # with some keys
     first: str = ""  # the measurement that must come first, since the others need its keys
 
 
 STAGES: Final = {  # in this order
+    "go": Stage(seeded=True),
+    "go-kubernetes": Stage(),
+    "go-reads": Stage(),
+    "go-delete": Stage(),
+    "objects": Stage(size=1),
     "idle": Stage(),
     "small": Stage(seeded=True),
     "tls": Stage(tls=True, seeded=True),
@@ -95,7 +101,18 @@ def closed(
     return partial(measure.closed, pick=pick, connections=connections, each=each, follower=follower, large=large)
 
 
+def go(workload: str, clients: int, share: float = 0.0) -> Run:
+    return partial(go_client.load, workload=workload, clients=clients, share=share)
+
+
 _MEASURES: Final = [
+    Measure("go-put-1", "go", go("put", 1)),
+    Measure("go-put-50", "go", go("put", 50)),
+    Measure("go-get-50", "go", go("get", 50, 0.01)),
+    Measure("go-kubernetes", "go-kubernetes", go("kubernetes", go_client.CALLERS, 0.01)),
+    Measure("go-big-reads", "go-reads", go("big-reads", 1, 0.02)),
+    Measure("go-big-delete", "go-delete", go("big-delete", 1, 0.3)),
+    Measure("objects", "objects", go_client.large_store, once=True),
     Measure("rss-idle", "idle", measure.idle),
     Measure("fsync", "idle", fsyncs.count, once=True),
     Measure("put-1", "small", closed(PUT, 1)),
@@ -175,6 +192,19 @@ def _topics(name: str, other: str, must: float | None, mode: str = "") -> list[R
 
 
 ROWS: Final = [
+    Row("go-put-1", "Go client: put, 1 client", "go-put-1", 1.1, 1.4),
+    Row("go-put-50", "Go client: put, 50 connections", "go-put-50", 2.2, 2.7),
+    Row("go-get-50", "Go client: get linearizable, 50 connections", "go-get-50", 1.7, 2.0),
+    Row("go-kubernetes", "Go client: updates as Kubernetes makes them", "go-kubernetes", 1.7, 2.5),
+    Row("go-big-reads", "Go client: p99 of a put beside big reads", "go-big-reads", 1.0, 0.5, "p99_ms", "ms", True),
+    Row(
+        "go-big-delete", "Go client: longest put in a big delete", "go-big-delete", 0.5, 0.05, "slowest_ms", "ms", True
+    ),
+    Row("objects-update", "150,000 pods on one member: updates", "objects", 1.5),
+    Row("objects-list", "150,000 pods: a full list", "objects", 1.0, None, "list_s", "s", lower=True),
+    Row("objects-memory", "150,000 pods: RSS", "objects", 1 / 3, None, "rss_mb", "MB", lower=True),
+    Row("objects-disk", "150,000 pods: disk", "objects", 1 / 3, None, "disk_mb", "MB", lower=True),
+    Row("objects-restart", "150,000 pods: restart", "objects", metric="restart_s", unit="s", lower=True),
     Row("put-1", "put, 1 client", "put-1", 1.0, 1.3, p99=1.0),
     Row("put-50", "put, 50 clients", "put-50", 2.0, 3.0, p99=1.0),
     Row("put-1000", "put, 100 connections x 10", "put-1000", 3.0, 4.0, p99=1.0),

@@ -76,7 +76,8 @@ class Runner:
             async with AsyncExitStack() as running:
                 async with self._turn:
                     self._progress.begin(system, f"starting ({name})")
-                    scene = Scene(*await running.enter_async_context(cluster(system, tls=stage.tls)), self._effort)
+                    members = cluster(system, size=stage.size, tls=stage.tls)
+                    scene = Scene(*await running.enter_async_context(members), self._effort)
                     if stage.seeded:
                         await seed(scene, self._effort.seed)
                 for one in todo:

@@ -40,15 +40,15 @@ class Missing(Exception):
 
 def program(client: str) -> list[str]:
     """The command that starts it, built if need be."""
-    built = str(_built(client)) if client in BUILD else ""
-    return [word.format(built=built) for word in RUN[client]]
+    folder = built(client, HERE / client) if client in BUILD else ""
+    return [word.format(built=folder) for word in RUN[client]]
 
 
-def _built(client: str) -> Path:
+def built(client: str, sources: Path) -> Path:
+    """The folder in which the sources have been built with the tools of this client's language."""
     command = BUILD[client]
     if shutil.which(command[0]) is None:
         raise Missing(f"no {command[0]} on this machine: its client is not tried")
-    sources = HERE / client
     digest = hashlib.sha256()
     for file in sorted(file for file in sources.iterdir() if file.is_file()):
         digest.update(f"{file.name} {file.stat().st_size} ".encode() + file.read_bytes())

@@ -1,0 +1,118 @@
+// Workloads of plain puts, gets and deletes. All clients connect to the leader.
+package main
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"sync/atomic"
+	"time"
+
+	etcd "go.etcd.io/etcd/client/v3"
+)
+
+const (
+	smallBytes   = 256
+	listedBytes  = 2000 // of each value in the big reads
+	bigReaders   = 4
+	putsPerTxn   = 100
+	afterSeconds = 2.0 // a store may finish a delete after it has responded
+)
+
+var noise = func() string {
+	bytes := make([]byte, 16<<20)
+	rand.NewChaCha8([32]byte{}).Read(bytes)
+	return string(bytes)
+}()
+
+// incompressible returns a value that depends only on its arguments.
+func incompressible(number, size int) string {
+	start := number * 8209 % (len(noise) - size)
+	return noise[start : start+size]
+}
+
+func keyOf(prefix string, number int) string {
+	return fmt.Sprintf("%s%08d", prefix, number)
+}
+
+// fill creates keys under a new prefix, and returns that.
+func fill(client *etcd.Client, count, size int) string {
+	prefix := newPrefix()
+	forEach((count+putsPerTxn-1)/putsPerTxn, 8, func(batch int) {
+		var operations []etcd.Op
+		for number := batch * putsPerTxn; number < min(count, (batch+1)*putsPerTxn); number++ {
+			operations = append(operations, etcd.OpPut(keyOf(prefix, number), incompressible(number, size)))
+		}
+		call(func(ctx context.Context) (*etcd.TxnResponse, error) {
+			return client.Txn(ctx).Then(operations...).Commit()
+		})
+	})
+	return prefix
+}
+
+// measurePuts puts new keys during `window`, in which others create `otherRevisions` revisions.
+func measurePuts(task Task, window func(), otherRevisions int64) Figures {
+	clients, prefix := connect(task.Members[0], task.Clients), "/puts"+newPrefix()
+	before := revision(clients[0])
+	var next atomic.Int64
+	figures, total := measure(task, task.Clients, func(caller int) {
+		number := int(next.Add(1))
+		put(clients[caller], keyOf(prefix, number), incompressible(number, smallBytes))
+	}, window)
+	moved := revision(clients[0]) - before - otherRevisions
+	require(moved == total, "the revision moved by %d where %d puts were answered", moved, total)
+	return figures
+}
+
+func puts(task Task) Figures {
+	return measurePuts(task, task.wait, 0)
+}
+
+func gets(task Task) Figures {
+	clients := connect(task.Members[0], task.Clients)
+	prefix := fill(clients[0], task.Keys, smallBytes)
+	figures, _ := measure(task, task.Clients, func(caller int) {
+		number := rand.IntN(task.Keys)
+		found := get(clients[caller], keyOf(prefix, number)).Kvs
+		require(len(found) == 1 && string(found[0].Value) == incompressible(number, smallBytes), "a get found a wrong value")
+	}, task.wait)
+	return figures
+}
+
+func putsBesideBigReads(task Task) Figures {
+	readers := connect(task.Members[0], bigReaders)
+	prefix := fill(readers[0], task.Keys, listedBytes)
+	var reads atomic.Int64
+	for _, reader := range readers {
+		defer inBackground(func() {
+			found := len(get(reader, prefix, etcd.WithPrefix()).Kvs)
+			require(found == task.Keys, "a range returned %d of %d keys", found, task.Keys)
+			reads.Add(1)
+		})()
+	}
+	var during int64
+	figures := measurePuts(task, func() {
+		before := reads.Load()
+		task.wait()
+		during = reads.Load() - before
+	}, 0)
+	figures["big_reads"] = float64(during) / task.Seconds
+	return figures
+}
+
+func putsBesideBigDelete(task Task) Figures {
+	client := connect(task.Members[0], 1)[0]
+	prefix := fill(client, task.Keys, smallBytes)
+	var took time.Duration
+	figures := measurePuts(task, func() {
+		began := time.Now()
+		deleted := call(func(ctx context.Context) (*etcd.DeleteResponse, error) {
+			return client.Delete(ctx, prefix, etcd.WithPrefix())
+		}).Deleted
+		took = time.Since(began)
+		require(deleted == int64(task.Keys), "%d of %d keys were deleted", deleted, task.Keys)
+		sleep(afterSeconds)
+	}, 1)
+	figures["delete_ms"] = took.Seconds() * 1000
+	return figures
+}

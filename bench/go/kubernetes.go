@@ -1,0 +1,152 @@
+// Workloads that use a store as the API server of Kubernetes does.
+package main
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"sync/atomic"
+	"time"
+
+	etcd "go.etcd.io/etcd/client/v3"
+)
+
+const (
+	pageKeys    = 500
+	pageSeconds = 0.1
+)
+
+type objects struct {
+	prefix    string
+	revisions []atomic.Int64 // the mod_revision of each object, as last seen
+	value     func(number int) string
+	written   atomic.Int64
+}
+
+func createObjects(client *etcd.Client, task Task, value func(number int) string) *objects {
+	all := &objects{prefix: newPrefix(), revisions: make([]atomic.Int64, task.Keys), value: value}
+	forEach(task.Keys, task.Clients, func(number int) { all.update(client, number) })
+	return all
+}
+
+// update writes an object if it has not changed since it was last seen, and reads it otherwise.
+func (all *objects) update(client *etcd.Client, number int) {
+	key, known := keyOf(all.prefix, number), &all.revisions[number]
+	unchanged := etcd.Compare(etcd.ModRevision(key), "=", known.Load())
+	response := call(func(ctx context.Context) (*etcd.TxnResponse, error) {
+		return client.Txn(ctx).If(unchanged).Then(etcd.OpPut(key, all.value(number))).Else(etcd.OpGet(key)).Commit()
+	})
+	if response.Succeeded {
+		known.Store(response.Header.Revision)
+		all.written.Add(1)
+	} else {
+		known.Store(response.Responses[0].GetResponseRange().Kvs[0].ModRevision)
+	}
+}
+
+// page reads the objects from `first` on at a revision.
+func (all *objects) page(client *etcd.Client, first int, revision int64) {
+	end := etcd.WithRange(etcd.GetPrefixRangeEnd(all.prefix))
+	found := len(get(client, keyOf(all.prefix, first), end, etcd.WithLimit(pageKeys), etcd.WithRev(revision)).Kvs)
+	require(found == min(pageKeys, len(all.revisions)-first), "the page at %d has %d objects", first, found)
+}
+
+// watch checks that the changes from `first` on arrive in order, and returns the revision of the last one so far.
+func (all *objects) watch(client *etcd.Client, first int64) *atomic.Int64 {
+	var last atomic.Int64
+	last.Store(first - 1)
+	responses := client.Watch(context.Background(), all.prefix, etcd.WithPrefix(), etcd.WithPrevKV(), etcd.WithRev(first))
+	go func() {
+		for response := range responses {
+			check(response.Err())
+			for _, event := range response.Events {
+				require(event.Kv.ModRevision == last.Add(1) && event.PrevKv != nil, "a watch missed a change")
+			}
+		}
+	}()
+	return &last
+}
+
+// kubernetes updates objects through all members, while each member serves a watch and one lists the objects. The window
+// ends when every watch has caught up with it, so a store cannot gain by delaying its events.
+func kubernetes(task Task) Figures {
+	var clients []*etcd.Client
+	for _, url := range task.Members {
+		clients = append(clients, connect(url, 1)...)
+	}
+	all := createObjects(clients[0], task, func(number int) string {
+		return incompressible(rand.IntN(1<<20), 2048+number*7919%6145)
+	})
+	created := revision(clients[0])
+	var watched []*atomic.Int64
+	for _, client := range clients {
+		watched = append(watched, all.watch(client, created+1))
+	}
+	first, listed := 0, created
+	defer inBackground(func() {
+		if first == 0 {
+			listed = revision(clients[0])
+		}
+		began := time.Now()
+		all.page(clients[0], first, listed)
+		if first += pageKeys; first >= task.Keys {
+			first = 0
+		}
+		sleep(pageSeconds - time.Since(began).Seconds())
+	})()
+	figures, _ := measure(task, task.Clients, func(caller int) {
+		all.update(clients[caller%len(clients)], rand.IntN(task.Keys))
+	}, task.wait)
+	last, stopped := revision(clients[0]), time.Now()
+	require(last-created == all.written.Load()-int64(task.Keys), "the revision does not match the number of updates")
+	for _, seen := range watched {
+		for ; seen.Load() < last; sleep(0.001) {
+			require(time.Since(stopped) < callTimeout, "a watch stopped at revision %d of %d", seen.Load(), last)
+		}
+	}
+	figures["seconds"] += time.Since(stopped).Seconds()
+	figures["rate"] = figures["done"] / figures["seconds"]
+	return figures
+}
+
+// largeStore creates pods, updates each several times with a compaction after each pass, and then lists them all.
+func largeStore(task Task) Figures {
+	client := connect(task.Members[0], 1)[0]
+	all := createObjects(client, task, pod)
+	times, meter := make([]time.Duration, task.Keys*task.Updates), startMeter(task)
+	for pass := range task.Updates {
+		order := rand.Perm(task.Keys)
+		forEach(task.Keys, task.Clients, func(number int) {
+			began := time.Now()
+			all.update(client, order[number])
+			times[pass*task.Keys+number] = time.Since(began)
+		})
+		call(func(ctx context.Context) (*etcd.CompactResponse, error) { return client.Compact(ctx, revision(client)) })
+	}
+	figures := meter(times)
+	require(all.written.Load() == int64(task.Keys+len(times)), "an update found a wrong revision")
+	began, listed := time.Now(), revision(client)
+	for first := 0; first < task.Keys; first += pageKeys {
+		all.page(client, first, listed)
+	}
+	figures["list_s"] = time.Since(began).Seconds()
+	return figures
+}
+
+// pod returns 15 kB of JSON like that of a pod: containers whose fields are the same everywhere, but have random ids.
+func pod(number int) string {
+	text := fmt.Appendf(make([]byte, 0, 16<<10), `{"kind":"Pod","name":"app-%d","containers":[`, number)
+	for len(text) < 15_000 {
+		text = fmt.Appendf(text, container, rand.IntN(1000), rand.Uint64(), rand.Uint64(), rand.Uint64(), rand.Uint64(),
+			rand.IntN(4000), rand.IntN(8192), rand.IntN(65536), rand.Uint64(), rand.Uint64(), rand.IntN(24), rand.IntN(60))
+	}
+	return string(text[:len(text)-1]) + "]}"
+}
+
+const container = `{"name":"service-%d","image":"registry.example/team/service@sha256:%016x%016x%016x%016x",` +
+	`"resources":{"limits":{"cpu":"%dm","memory":"%dMi"}},"ports":[{"containerPort":%d,"protocol":"TCP"}],` +
+	`"containerID":"containerd://%016x%016x","state":{"running":{"startedAt":"2026-01-01T%02d:%02d:00Z"}},` +
+	`"imagePullPolicy":"IfNotPresent","terminationMessagePath":"/dev/termination-log","volumeMounts":[{"name":` +
+	`"kube-api-access","readOnly":true,"mountPath":"/var/run/secrets/kubernetes.io/serviceaccount"}],` +
+	`"managedFields":{"f:image":{},"f:imagePullPolicy":{},"f:name":{},"f:resources":{".":{},"f:limits":{".":{},` +
+	`"f:cpu":{},"f:memory":{}}},"f:terminationMessagePath":{},"f:terminationMessagePolicy":{}}},`

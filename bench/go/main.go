@@ -1,0 +1,95 @@
+// The benchmark's load through etcd's own Go client. bench/go_client.py runs it.
+//
+// The only argument is a Task as JSON, and the output is one line of JSON with the figures. Every call has a deadline.
+// A call that fails or returns the wrong content ends the program with exit code 1.
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"os"
+	"time"
+
+	etcd "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+)
+
+const callTimeout = 60 * time.Second
+
+type Task struct {
+	Workload string
+	Members  []string // client URLs, the leader's first
+	Pids     []int    // of the members, whose CPU time is reported
+	Clients  int
+	Keys     int // how many keys the workload creates before it measures
+	Updates  int // of each object
+	Seconds  float64
+	WarmUp   float64
+}
+
+type Figures map[string]float64
+
+var workloads = map[string]func(Task) Figures{
+	"put":        puts,
+	"get":        gets,
+	"big-reads":  putsBesideBigReads,
+	"big-delete": putsBesideBigDelete,
+	"kubernetes": kubernetes,
+	"objects":    largeStore,
+}
+
+func main() {
+	var task Task
+	check(json.Unmarshal([]byte(os.Args[1]), &task))
+	check(json.NewEncoder(os.Stdout).Encode(workloads[task.Workload](task)))
+}
+
+func check(err error) {
+	require(err == nil, "%v", err)
+}
+
+func require(condition bool, format string, arguments ...any) {
+	if !condition {
+		fmt.Fprintf(os.Stderr, format+"\n", arguments...)
+		os.Exit(1)
+	}
+}
+
+// call makes one call with a deadline.
+func call[T any](method func(context.Context) (T, error)) T {
+	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
+	defer cancel()
+	response, err := method(ctx)
+	check(err)
+	return response
+}
+
+// connect opens one connection for each client.
+func connect(url string, count int) []*etcd.Client {
+	clients := make([]*etcd.Client, count)
+	for i := range clients {
+		client, err := etcd.New(etcd.Config{Endpoints: []string{url}, Logger: zap.NewNop()})
+		check(err)
+		get(client, "connected")
+		clients[i] = client
+	}
+	return clients
+}
+
+func get(client *etcd.Client, key string, options ...etcd.OpOption) *etcd.GetResponse {
+	return call(func(ctx context.Context) (*etcd.GetResponse, error) { return client.Get(ctx, key, options...) })
+}
+
+func put(client *etcd.Client, key, value string) {
+	call(func(ctx context.Context) (*etcd.PutResponse, error) { return client.Put(ctx, key, value) })
+}
+
+func revision(client *etcd.Client) int64 {
+	return get(client, "connected").Header.Revision
+}
+
+// newPrefix returns a prefix that no earlier run on the same cluster has used.
+func newPrefix() string {
+	return fmt.Sprintf("/go/%x/", time.Now().UnixMilli())
+}

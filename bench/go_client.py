@@ -1,0 +1,53 @@
+"""Measurements with etcd's own Go client. The load program is in bench/go."""
+
+import asyncio
+import json
+from pathlib import Path
+from typing import Final
+
+from bench import measure
+from bench.external import NotInstalledError, run
+from bench.measure import Numbers, RefusedError, Scene
+from tests.compat.clients.programs import Missing, built
+
+SOURCES: Final = Path(__file__).with_name("go")
+SECONDS_MAX: Final = 3600.0
+CALLERS: Final = 100  # of the workloads that imitate Kubernetes
+SETTLE_SECONDS: Final = 20.0  # for the work that follows the last compaction, before the disk is measured
+
+
+async def load(scene: Scene, workload: str, clients: int, share: float = 0.0, **task: int) -> Numbers:
+    """`share` is the number of keys that the workload creates first, as a share of the million."""
+    try:
+        program = await asyncio.to_thread(built, "go", SOURCES) / "checker"
+    except Missing as error:
+        raise NotInstalledError(str(error)) from None
+    urls, effort = scene.members.urls, scene.effort
+    described = {
+        "Workload": workload,
+        "Members": urls[scene.leader :] + urls[: scene.leader],
+        "Pids": scene.members.pids,
+        "Clients": clients,
+        "Keys": round(share * effort.keys),
+        "Seconds": effort.seconds,
+        "WarmUp": effort.warm_up,
+        **task,
+    }
+    before = await scene.state()
+    code, output = await run(str(program), json.dumps(described), seconds=SECONDS_MAX)
+    if code:
+        raise RefusedError(output[-2000:])
+    numbers: Numbers = json.loads(output)
+    if (term := (await scene.state()).term) != before.term:
+        numbers["note"] = f"an election (term {before.term} -> {term})"
+        scene.leader = await scene.members.settled()
+    return numbers
+
+
+async def large_store(scene: Scene) -> Numbers:
+    """Updates and lists 150,000 pods, and then measures the member's memory, disk space and restart."""
+    await measure.seed(scene, 100)  # the restart reads one of these
+    numbers = await load(scene, "objects", CALLERS, 0.15, Updates=scene.effort.updates)
+    await asyncio.sleep(min(SETTLE_SECONDS, numbers["seconds"]))
+    sizes = await measure.sizes(scene)
+    return {**numbers, **await measure.restart(scene), **sizes}
