@@ -182,7 +182,7 @@ class Client(TopicClient):
         key, range_end, prefix, topic: what to read, as for `consume`. A new subscription needs a topic or keys.
         from_revision, from_time, only_new: seek. Each message from there on is delivered once, also to running
             consumers. Raises `RevisionError` if the point is in the future or has been pruned.
-        retries, backoff, run_timeout: as for `consume`. A `backoff` or `run_timeout` of 0 restores its default.
+        retries, backoff, run_timeout: as for `consume`. A `run_timeout` of 0 and `retries=math.inf` remove the limit.
         """
         request = subscription_request(name, key, keep=False, **options)
         if ordered:
@@ -193,7 +193,7 @@ class Client(TopicClient):
     def dead_letters(self, name: str) -> AsyncGenerator[DeadLetter, None]:
         """Iterate over the dead-lettered messages of a subscription of either kind.
 
-        name: the name of the subscription.
+        name: the name of the subscription. Raises `NotFound` if it does not exist.
         """
         return dead_letters(self, self.tasks, name)
 

@@ -22,7 +22,9 @@ from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import (
     ClientError,
     DataLoss,
+    NotFound,
     Overloaded,
+    PermissionDenied,
     PreconditionFailed,
     ResponseDropped,
     RevisionError,
@@ -63,9 +65,10 @@ class DeadLetter:
 
 
 async def dead_letters(client: TopicClient, tasks: TaskCalls, name: str) -> AsyncGenerator[DeadLetter, None]:
-    after = ""
+    after, is_empty = "", True
     while True:
         page, after = await tasks.find(QUEUE + name, "failed", after=after)
+        is_empty = is_empty and not page
         for one in page:
             revision, _, sub = one.id.rpartition("/")[2].partition(".")
             found = None
@@ -74,7 +77,10 @@ async def dead_letters(client: TopicClient, tasks: TaskCalls, name: str) -> Asyn
                     found = Message.of(change) if change.sub == int(sub) and not change.event.kv.erased else found
             yield DeadLetter(one.id, one.payload, one.attempt, one.error, found)
         if not after:
-            return
+            break
+    with suppress(PermissionDenied):  # a user may read dead letters without being allowed to list subscriptions
+        if is_empty and all(known.name != name for known in await tasks.subscriptions()):
+            raise NotFound(f"there is no subscription named {name!r}")
 
 
 Parked = DeadLetter  # the former name
@@ -127,8 +133,7 @@ class Consumer:
             self._inbox.check()
 
     async def __aiter__(self) -> AsyncIterator[Message]:
-        while True:
-            item = self._poll() or await self._next()
+        while (item := self._poll() or await self._next()) is not None:
             if isinstance(item, PendingGap):
                 await item.report()
             else:
@@ -137,7 +142,7 @@ class Consumer:
     def _poll(self) -> Message | None:
         return self._inbox.poll()
 
-    async def _next(self) -> Message | PendingGap:
+    async def _next(self) -> Message | PendingGap | None:
         message = await self._inbox.next()
         # If this message kills the process, the ones before it must not be blamed.
         if self._flushing is not None and self._inbox.is_start_stored:

@@ -52,7 +52,10 @@ class KvClient:
         make_channel: Callable[[str], Any] | None = None,
         retry_writes: bool = True,
     ) -> None:
+        # A client for another event loop. A caller's own channels may not work there.
+        self._connect_again: Callable[[], KvClient] | None = None
         if make_channel is None:
+            self._connect_again = partial(KvClient, endpoints, tls=tls, user=user, password=password)
             # grpcio cannot be told to accept any certificate.
             front = "native" if tls is not None and not tls.verify else None
             make_channel = partial(rpc.make_channel, options=rpc.ChannelOptions(tls=tls), front=front)

@@ -258,11 +258,14 @@ class SyncSubscription(BlockingContext[Subscription]):
     failed = blocking(Subscription.failed)
 
     def __iter__(self) -> Iterator[Change]:
+        """Raises `RuntimeError` while another thread is iterating."""
+        return self._reach()[1]._loops.admit(self._changes())
+
+    def _changes(self) -> Iterator[Change]:
         """Nothing is read ahead here, because the subscription must know which change is being handled."""
         thread, target = self._reach()
         thread.run(target._restart())
-        while True:
-            item = target._next_ready() or thread.run(target._next())
+        while (item := target._next_ready() or thread.run(target._next())) is not None:
             if isinstance(item, PendingGap):
                 item.report_blocking(thread.run)
             else:
@@ -287,8 +290,8 @@ class SyncConsumer(BlockingContext[Consumer]):
 
     def __iter__(self) -> Iterator[Message]:
         thread, consumer = self._reach()
-        while True:  # without reading ahead, because a message starts when it is taken
-            item = consumer._poll() or thread.run(consumer._next())
+        # Nothing is read ahead, because a message starts when it is taken.
+        while (item := consumer._poll() or thread.run(consumer._next())) is not None:
             if isinstance(item, PendingGap):
                 item.report_blocking(thread.run)
             else:

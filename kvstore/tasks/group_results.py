@@ -1,34 +1,53 @@
 """Reads the results of a group for its final task."""
 
+import asyncio
 from contextlib import suppress
-from itertools import count
 from typing import Final
 
 from kvstore.client.errors import NotFound, PermissionDenied
-from kvstore.client.tasks import TaskCalls
+from kvstore.client.tasks import TaskCalls, TaskInfo
 from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.common.task_ids import asked_id
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.tasks.app import group_task_id
+from kvstore.tasks.group_ids import chosen_ids, member_ids
 
 RESULTS_MAX: Final = 1000  # per request
+READS_MAX: Final = 50  # tasks with chosen ids that are read at the same time
 
 
 async def group_results(tasks: TaskCalls, last: Task) -> list[tuple[str, bytes]]:
     """Return the name and the encoded result of each task that `last` has waited for, in submission order."""
-    group = asked_id(last.id)
+    chosen = chosen_ids(last)
+    ids = member_ids(last, chosen)
+    prefix_of_derived, wanted = f"{asked_id(last.id)}/", set(chosen.values())
     found: dict[str, tuple[str, bytes]] = {}
-    for prefix in (f"{group}/", QUALIFIED_ID):  # the second prefix covers ids that were taken in other queues
+
+    def take(page: list[TaskInfo]) -> None:
+        for one in page:
+            id_ = asked_id(one.id)
+            if one.then == last.id and (id_ in wanted or id_.startswith(prefix_of_derived)):
+                found[id_] = one.name, one.result
+
+    unread = list(chosen.values())
+    while unread:
+        take([one for one in await asyncio.gather(*[_get(tasks, id_) for id_ in unread[:READS_MAX]]) if one])
+        del unread[:READS_MAX]
+    for prefix in (prefix_of_derived, QUALIFIED_ID):  # the second one covers ids that were taken in other queues
         after = prefix if len(found) < last.waits_for else ""
         while after:
             page, after = await tasks.find(prefix=prefix, after=after, limit=RESULTS_MAX)
-            ours = [one for one in page if one.then == last.id and asked_id(one.id).startswith(f"{group}/")]
-            found |= {asked_id(one.id): (one.name, one.result) for one in ours}
+            take(page)
     if len(found) < last.waits_for:
-        # A list omits tasks that the user may not read. NotFound means that the group's tasks have custom ids.
-        missing = next(id_ for number in count() if (id_ := group_task_id(group, number)) not in found)
+        missing = next(id_ for id_ in ids if id_ not in found)
+        # A list omits tasks that the user may not read. NotFound means that the low-level API has submitted the group.
         with suppress(NotFound):
             with suppress(PermissionDenied):
                 await tasks.get(missing)
             raise PermissionError(f"the group's result {missing} is in a queue that this worker may not read")
-    return [found[id_] for id_ in sorted(found)]
+    return [found[id_] for id_ in (ids if chosen else sorted(found)) if id_ in found]
+
+
+async def _get(tasks: TaskCalls, id_: str) -> TaskInfo | None:
+    with suppress(NotFound, PermissionDenied):
+        return await tasks.get(id_)
+    return None

@@ -33,6 +33,7 @@ class TaskOptions(TypedDict, total=False):
 
 
 _DURATIONS: Final = ("delay", "backoff", "backoff_max", "run_timeout", "heartbeat_timeout", "start_timeout", "keep")
+_DEFAULTED: Final = ("backoff", "backoff_max", "keep")  # in a request, 0 selects their default
 _COUNTS_MAX: Final = {"priority": 255, "retries": 2**32 - 1}
 _RESERVED: Final = {"queue": SUBSCRIPTION_QUEUE, "id": QUALIFIED_ID}
 
@@ -44,7 +45,7 @@ def task_template(name: str, options: Mapping[str, Any]) -> Task:
     task = Task(name=name)
     for option, value in options.items():
         if option in _DURATIONS:
-            setattr(task, f"{option}_ms", duration_ms(option, value))
+            setattr(task, f"{option}_ms", max(duration_ms(option, value), int(option in _DEFAULTED)))
         elif option == "start_time":
             task.start_time_ms = time_ms(option, value)
         elif option in _COUNTS_MAX:
@@ -54,6 +55,8 @@ def task_template(name: str, options: Mapping[str, Any]) -> Task:
         else:
             similar = get_close_matches(option, TaskOptions.__annotations__, 1)
             raise InvalidOption(f"there is no option {option}" + (f"; did you mean {similar[0]}?" if similar else ""))
+    if "backoff" in options and not duration_ms("backoff", options["backoff"]):
+        task.backoff_max_ms = 1  # or the millisecond would double with each retry
     return task
 
 

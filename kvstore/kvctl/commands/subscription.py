@@ -1,13 +1,13 @@
 """`kvctl subscription`: manage subscriptions of both kinds, and their dead letters."""
 
+import math
 import os
-from contextlib import suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from kvstore.client.errors import NotFound, PermissionDenied
+from kvstore.client.errors import NotFound
 from kvstore.kvctl.arguments import Prefix
 from kvstore.kvctl.changes import point, text_of, when
 from kvstore.kvctl.commands.topic import message_json, message_line
@@ -92,6 +92,9 @@ async def subscription_set(
             "A new group has 3, and a new ordered subscription has no limit.",
         ),
     ] = None,
+    unlimited_retries: Annotated[
+        bool, typer.Option("--unlimited-retries", help="Remove the limit on retries, so that no message is skipped.")
+    ] = False,
     backoff: Annotated[
         float | None,
         typer.Option(min=0, help="Seconds before the first retry, at first 1. The delay doubles with each retry."),
@@ -122,6 +125,8 @@ async def subscription_set(
     session.simple_or_json("subscription set")
     if (key and topic) or (prefix and not key):
         raise usage("subscription set: give either a KEY or --topic")
+    if unlimited_retries and retries is not None:
+        raise usage("subscription set: give either --retries or --unlimited-retries")
     if from_ and only_new:
         raise usage("subscription set: give either --from or --only-new")
     begin: dict[str, Any] = point("from_", from_)
@@ -135,7 +140,7 @@ async def subscription_set(
                 topic=topic,
                 **begin,
                 only_new=only_new,
-                retries=retries,
+                retries=math.inf if unlimited_retries else retries,
                 backoff=backoff,
                 run_timeout=run_timeout,
             )
@@ -166,9 +171,6 @@ async def subscription_dead_letters(
     if retry and discard:
         raise usage("subscription dead-letters: give either --retry or --discard")
     async with session.client() as client:
-        with suppress(PermissionDenied):  # a user may read dead letters without being allowed to list subscriptions
-            if all(known.name != name for known in await client.tasks.subscriptions()):
-                raise NotFound(f"there is no subscription named {name!r}")
         async for one in client.dead_letters(name):
             if ids and one.id not in ids:
                 continue

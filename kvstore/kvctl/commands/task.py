@@ -135,8 +135,8 @@ async def task_submit(
     backoff: Annotated[
         str,
         typer.Option(help="Delay before the first retry. Later delays grow.", show_default="1s"),
-    ] = "0",
-    backoff_max: Annotated[str, typer.Option(help="Maximum delay before a retry.", show_default="10m")] = "0",
+    ] = "",
+    backoff_max: Annotated[str, typer.Option(help="Maximum delay before a retry.", show_default="10m")] = "",
     run_timeout: Annotated[str, typer.Option(help="Time limit for each attempt; 0 means no limit.")] = "0",
     heartbeat_timeout: Annotated[
         str,
@@ -152,7 +152,7 @@ async def task_submit(
         typer.Option(
             help="How long to retain the task and its result after it completes.", show_default="24h; failed: 168h"
         ),
-    ] = "0",
+    ] = "",
     id_: Annotated[
         str, typer.Option("--id", help="The task ID. If a task with this ID exists, no new task is created.")
     ] = "",
@@ -177,15 +177,18 @@ async def task_submit(
         priority=priority,
         unique_key=unique_key,
         delay=seconds(delay, "--delay"),
-        backoff=seconds(backoff, "--backoff"),
-        backoff_max=seconds(backoff_max, "--backoff-max"),
         run_timeout=seconds(run_timeout, "--run-timeout"),
         heartbeat_timeout=seconds(heartbeat_timeout, "--heartbeat-timeout"),
         start_timeout=seconds(start_timeout, "--start-timeout"),
-        keep=seconds(keep, "--keep"),
     )
     if retries is not None:
         options["retries"] = retries
+    if backoff:
+        options["backoff"] = seconds(backoff, "--backoff")
+    if backoff_max:
+        options["backoff_max"] = seconds(backoff_max, "--backoff-max")
+    if keep:
+        options["keep"] = seconds(keep, "--keep")
     task = make_task(name, positional, named, options)
     task.id = id_ or task.id
     async with session.client() as client:
