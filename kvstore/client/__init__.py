@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from kvstore.client.consumer import DeadLetter
     from kvstore.client.election import Election
     from kvstore.client.erasure import EraseResult, Erasure, ErasureProgress, Erasures
-    from kvstore.client.errors import ClientError, MessagesPruned
+    from kvstore.client.errors import ClientError, MessagesPruned, NotANumber, OutOfBounds
     from kvstore.client.history import CaughtUp, Difference, Differences, HistoryBudget, HistoryRetention, PastKeys
     from kvstore.client.lease import KeepAlive
     from kvstore.client.lock import Lock
@@ -28,9 +28,11 @@ if TYPE_CHECKING:
         DeleteResult,
         Downgrade,
         Event,
+        ExpireResult,
         GetResult,
         HashKv,
         Header,
+        IncrementResult,
         KeyValue,
         LeaseGrant,
         LeaseKept,
@@ -47,6 +49,7 @@ if TYPE_CHECKING:
         PutResult,
         SnapshotPart,
         Status,
+        TtlResult,
         TxnResult,
         WatchResponse,
     )
@@ -71,11 +74,13 @@ __all__ = [
     "ErasureProgress",
     "Erasures",
     "Event",
+    "ExpireResult",
     "GetResult",
     "HashKv",
     "Header",
     "HistoryBudget",
     "HistoryRetention",
+    "IncrementResult",
     "KeepAlive",
     "KeyValue",
     "LeaseGrant",
@@ -88,6 +93,8 @@ __all__ = [
     "MemberList",
     "Message",
     "MessagesPruned",
+    "NotANumber",
+    "OutOfBounds",
     "PastKeys",
     "Peer",
     "PeerLink",
@@ -101,6 +108,7 @@ __all__ = [
     "SnapshotPart",
     "Status",
     "SyncClient",
+    "TtlResult",
     "TxnResult",
     "UserQuota",
     "Watch",
@@ -126,6 +134,8 @@ _MODULES = {
     "KeepAlive": "lease",
     "Lock": "lock",
     "MessagesPruned": "errors",
+    "NotANumber": "errors",
+    "OutOfBounds": "errors",
     "PastKeys": "history",
     "PrefixQuota": "quotas",
     "Quotas": "quotas",

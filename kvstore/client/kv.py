@@ -1,16 +1,17 @@
 """Keys, watches and leases: the base class of Client, on which locks and elections are built."""
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Self, Unpack
+from typing import Any, Final, Self, TypeVar, Unpack
 
 from kvstore import rpc
 from kvstore.client import txn as ops
 from kvstore.client.calls import Calls, with_header
 from kvstore.client.credentials import Credentials
+from kvstore.client.durations import Duration
 from kvstore.client.endpoints import EndpointPool
-from kvstore.client.errors import NotFound, Unavailable
+from kvstore.client.errors import NotFound, Unavailable, Unimplemented
 from kvstore.client.lease import KeepAlive, LeaseHub, keep_alive_once
 from kvstore.client.txn import DeleteOptions, GetOptions, PutOptions
 from kvstore.client.types import (
@@ -26,15 +27,29 @@ from kvstore.client.types import (
     LeaseRevoked,
     LeaseTtl,
     PutResult,
+    TtlResult,
     TxnResult,
 )
 from kvstore.client.watch import Watch, WatchHub, WatchOptions, watch_request
 from kvstore.errors import LEASE_NOT_FOUND
-from kvstore.pb import rpc_pb2
+from kvstore.pb import keys_pb2, rpc_pb2
 
 TIMEOUT_SECONDS: Final = 5.0
 DIAL_TIMEOUT_SECONDS: Final = 2.0
 STALENESS_SECONDS_MAX: Final = 1e9
+
+T = TypeVar("T")
+
+
+async def _of_keys_service(call: Awaitable[T]) -> T:
+    """Await a call that etcd and earlier versions do not have, and say so if that is why it fails."""
+    try:
+        return await call
+    except Unimplemented as error:
+        raise Unimplemented(
+            f"TTLs on keys and increments need a newer kvstore on all members; etcd has neither ({error.message})",
+            outcome_unknown=error.outcome_unknown,
+        ) from None
 
 
 class KvClient:
@@ -119,17 +134,27 @@ class KvClient:
         return GetResult.of(await self._calls.read(lambda e: with_header(e.kv.Range, bound), request, timeout))
 
     async def put(
-        self, key: Bytes, value: Bytes = b"", *, timeout: float | None = None, **options: Unpack[PutOptions]
+        self,
+        key: Bytes,
+        value: Bytes = b"",
+        *,
+        ttl: Duration | None = None,
+        timeout: float | None = None,
+        **options: Unpack[PutOptions],
     ) -> PutResult:
         """Write a key.
 
         key, value: bytes, or a `str`, which is encoded as UTF-8.
+        ttl: delete the key after this many seconds, or this `timedelta`. A put without it removes the key's TTL.
         lease: the id of a lease whose expiry deletes the key. Raises `NotFound` if there is no such lease.
         prev_kv: return the key's previous state in `prev_kv`.
         ignore_value, ignore_lease: keep the current value or lease. Raises `KeyNotFound` if the key does not exist.
 
         After an error with `outcome_unknown`, the key may have been written.
         """
+        if ttl is not None:
+            expiring = ops.put(key, value, ttl=ttl, **options)
+            return PutResult.of(await _of_keys_service(self._calls.mutate(lambda e: e.keys.Put, expiring, timeout)))
         request = ops.put(key, value, **options)
         return PutResult.of(await self._calls.mutate(lambda e: e.kv.Put, request, timeout))
 
@@ -151,11 +176,50 @@ class KvClient:
         request = ops.delete(key, range_end, **options)
         return DeleteResult.of(await self._calls.mutate(lambda e: e.kv.DeleteRange, request, timeout))
 
+    async def increment(
+        self,
+        key: Bytes,
+        by: int = 1,
+        *,
+        minimum: int | None = None,
+        maximum: int | None = None,
+        ttl: Duration | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Add to the decimal number in a key's value, atomically, and return the new number.
+
+        key: the counter. A missing key counts as 0. The key keeps its TTL and its lease.
+        by: the amount to add, which may be negative.
+        minimum, maximum: raise `OutOfBounds`, and change nothing, if the new number would be outside these bounds.
+        ttl: the TTL that the key gets if this call creates it, in seconds or as a `timedelta`.
+
+        Raises `OutOfBounds` if the number would overflow 64 bits, and `NotANumber` if the key has any other value.
+        """
+        request = ops.increment(key, by, minimum=minimum, maximum=maximum, ttl=ttl)
+        return (await _of_keys_service(self._calls.mutate(lambda e: e.keys.Increment, request, timeout))).value
+
+    async def ttl(self, key: Bytes, *, timeout: float | None = None) -> float | None:
+        """Return the seconds until a key expires, or None if it has no TTL or does not exist.
+
+        key: the key. Its lease, if it has one, is not considered.
+        """
+        response = await _of_keys_service(self._calls.read(lambda e: e.keys.TimeToLive, ops.ttl(key), timeout))
+        return TtlResult.of(response).ttl
+
+    async def expire(self, key: Bytes, ttl: Duration | None, *, timeout: float | None = None) -> bool:
+        """Set or renew the TTL of a key, and return whether the key exists. Watchers see no change.
+
+        key: the key.
+        ttl: the seconds from now, or a `timedelta`, after which the key is deleted. None removes the TTL.
+        """
+        request = ops.expire(key, ttl)
+        return (await _of_keys_service(self._calls.mutate(lambda e: e.keys.Expire, request, timeout))).exists
+
     async def txn(
         self,
         when: Sequence[rpc_pb2.Compare] = (),
-        then: Sequence[ops.Request] = (),
-        otherwise: Sequence[ops.Request] = (),
+        then: Sequence[ops.AnyRequest] = (),
+        otherwise: Sequence[ops.AnyRequest] = (),
         *,
         timeout: float | None = None,
     ) -> TxnResult:
@@ -171,6 +235,8 @@ class KvClient:
         """
         request = ops.txn(when, then, otherwise)
         call = self._calls.read if ops.reads_only(request) else self._calls.mutate
+        if isinstance(request, keys_pb2.KeysTxnRequest):
+            return TxnResult.of(await _of_keys_service(call(lambda e: e.keys.Txn, request, timeout)))
         return TxnResult.of(await call(lambda e: e.kv.Txn, request, timeout))
 
     async def compact(self, revision: int, *, physical: bool = False, timeout: float | None = None) -> CompactResult:

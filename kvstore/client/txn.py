@@ -13,15 +13,26 @@ Transactions can be nested. All changes of a transaction have the same revision.
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final, Literal, TypeAlias, TypedDict
+from numbers import Integral
+from typing import Final, Literal, TypeAlias, TypedDict, Unpack, overload
 
-from kvstore.client.durations import InvalidOption
+from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.types import Bytes, key_range, to_bytes
 from kvstore.common import topics
-from kvstore.pb import rpc_pb2
+from kvstore.pb import keys_pb2, rpc_pb2
 
 Request: TypeAlias = rpc_pb2.RangeRequest | rpc_pb2.PutRequest | rpc_pb2.DeleteRangeRequest | rpc_pb2.TxnRequest
+# With the operations on TTLs and counters, which etcd and the transactions of tasks do not have.
+AnyRequest: TypeAlias = (
+    Request
+    | keys_pb2.KeysPutRequest
+    | keys_pb2.IncrementRequest
+    | keys_pb2.ExpireRequest
+    | keys_pb2.TimeToLiveRequest
+    | keys_pb2.KeysTxnRequest
+)
 SortBy: TypeAlias = Literal["key", "version", "create", "mod", "value"]
 Order: TypeAlias = Literal["none", "ascend", "descend"]
 
@@ -92,6 +103,10 @@ def get(
     )
 
 
+@overload
+def put(key: Bytes, value: Bytes = b"", *, ttl: None = None, **options: Unpack[PutOptions]) -> rpc_pb2.PutRequest: ...
+@overload
+def put(key: Bytes, value: Bytes = b"", *, ttl: Duration, **options: Unpack[PutOptions]) -> keys_pb2.KeysPutRequest: ...
 def put(
     key: Bytes,
     value: Bytes = b"",
@@ -100,9 +115,10 @@ def put(
     prev_kv: bool = False,
     ignore_value: bool = False,
     ignore_lease: bool = False,
-) -> rpc_pb2.PutRequest:
+    ttl: Duration | None = None,
+) -> rpc_pb2.PutRequest | keys_pb2.KeysPutRequest:
     """Build an operation that writes a key. The arguments are those of `Client.put`."""
-    return rpc_pb2.PutRequest(
+    request = (rpc_pb2.PutRequest if ttl is None else keys_pb2.KeysPutRequest)(
         key=to_bytes(key),
         value=to_bytes(value),
         lease=lease,
@@ -110,6 +126,47 @@ def put(
         ignore_value=ignore_value,
         ignore_lease=ignore_lease,
     )
+    if isinstance(request, keys_pb2.KeysPutRequest):
+        request.ttl_ms = _ttl_ms(ttl)
+    return request
+
+
+def increment(
+    key: Bytes, by: int = 1, *, minimum: int | None = None, maximum: int | None = None, ttl: Duration | None = None
+) -> keys_pb2.IncrementRequest:
+    """Build an operation that adds to a counter. The arguments are those of `Client.increment`."""
+    return keys_pb2.IncrementRequest(
+        key=to_bytes(key),
+        by=_int64("by", by),
+        minimum=None if minimum is None else _int64("minimum", minimum),
+        maximum=None if maximum is None else _int64("maximum", maximum),
+        ttl_ms=_ttl_ms(ttl),
+    )
+
+
+def expire(key: Bytes, ttl: Duration | None) -> keys_pb2.ExpireRequest:
+    """Build an operation that sets, renews or removes a key's TTL. The arguments are those of `Client.expire`."""
+    return keys_pb2.ExpireRequest(key=to_bytes(key), ttl_ms=_ttl_ms(ttl), persist=ttl is None)
+
+
+def ttl(key: Bytes) -> keys_pb2.TimeToLiveRequest:
+    """Build an operation that reads the time that a key has left."""
+    return keys_pb2.TimeToLiveRequest(key=to_bytes(key))
+
+
+def _ttl_ms(ttl: Duration | None) -> int:
+    if ttl is None:
+        return 0
+    with suppress(InvalidOption):
+        if milliseconds := duration_ms("ttl", ttl):
+            return milliseconds
+    raise InvalidOption(f"ttl must be a number of seconds or a timedelta, above 0 and up to 100 years, not {ttl!r}")
+
+
+def _int64(option: str, number: object) -> int:
+    if isinstance(number, bool) or not isinstance(number, Integral) or not -(2**63) <= int(number) < 2**63:
+        raise InvalidOption(f"{option} must be an integer of at most 64 bits, not {number!r}")
+    return int(number)
 
 
 def message(
@@ -145,32 +202,66 @@ def delete(
     return rpc_pb2.DeleteRangeRequest(key=first, range_end=end, prev_kv=prev_kv)
 
 
+@overload
 def txn(
     when: Sequence[rpc_pb2.Compare] = (), then: Sequence[Request] = (), otherwise: Sequence[Request] = ()
-) -> rpc_pb2.TxnRequest:
+) -> rpc_pb2.TxnRequest: ...
+@overload
+def txn(
+    when: Sequence[rpc_pb2.Compare] = (), then: Sequence[AnyRequest] = (), otherwise: Sequence[AnyRequest] = ()
+) -> rpc_pb2.TxnRequest | keys_pb2.KeysTxnRequest: ...
+def txn(
+    when: Sequence[rpc_pb2.Compare] = (), then: Sequence[AnyRequest] = (), otherwise: Sequence[AnyRequest] = ()
+) -> rpc_pb2.TxnRequest | keys_pb2.KeysTxnRequest:
     """Build a nested transaction. The arguments are those of `Client.txn`."""
-    return rpc_pb2.TxnRequest(
-        compare=when, success=[_operation(op) for op in then], failure=[_operation(op) for op in otherwise]
-    )
+    then, otherwise = list(then), list(otherwise)
+    is_etcds = all(isinstance(op, Request) for op in (*then, *otherwise))
+    request = (rpc_pb2.TxnRequest if is_etcds else keys_pb2.KeysTxnRequest)(compare=when)
+    for branch, operations in ((request.success, then), (request.failure, otherwise)):
+        for operation in operations:
+            _set_operation(branch.add(), operation)
+    return request
 
 
-def reads_only(request: rpc_pb2.TxnRequest) -> bool:
+def _set_operation(op: rpc_pb2.RequestOp | keys_pb2.KeysOp, operation: AnyRequest) -> None:
+    if type(operation) not in _FIELDS:
+        raise InvalidOption(f"a {type(operation).__name__} is not an operation of a transaction")
+    field = getattr(op, _FIELDS[type(operation)])
+    field.SetInParent()
+    if field.DESCRIPTOR is operation.DESCRIPTOR:
+        field.CopyFrom(operation)
+    else:  # one of etcd's messages has the same encoding as its counterpart in the Keys service
+        field.MergeFromString(operation.SerializeToString())
+
+
+def for_tasks(request: rpc_pb2.TxnRequest | keys_pb2.KeysTxnRequest | None) -> rpc_pb2.TxnRequest | None:
+    """Return a transaction that is to be committed with tasks. Raises `InvalidOption` if that is not possible."""
+    if isinstance(request, keys_pb2.KeysTxnRequest):
+        raise InvalidOption("a transaction that submits or completes tasks cannot have TTLs or increments")
+    return request
+
+
+def reads_only(request: rpc_pb2.TxnRequest | keys_pb2.KeysTxnRequest) -> bool:
     """Return whether a transaction is read-only in all its branches, including nested ones."""
     return all(
-        op.HasField("request_range") or (op.HasField("request_txn") and reads_only(op.request_txn))
-        for op in (*request.success, *request.failure)
+        op.WhichOneof("request") in ("request_range", "request_time_to_live")
+        or (op.HasField("request_txn") and reads_only(op.request_txn))
+        for branch in (request.success, request.failure)
+        for op in branch
     )
 
 
-def _operation(request: Request) -> rpc_pb2.RequestOp:
-    if isinstance(request, rpc_pb2.RangeRequest):
-        return rpc_pb2.RequestOp(request_range=request)
-    if isinstance(request, rpc_pb2.PutRequest):
-        return rpc_pb2.RequestOp(request_put=request)
-    if isinstance(request, rpc_pb2.DeleteRangeRequest):
-        return rpc_pb2.RequestOp(request_delete_range=request)
-    return rpc_pb2.RequestOp(request_txn=request)
-
+_FIELDS: Final[dict[type, str]] = {
+    rpc_pb2.RangeRequest: "request_range",
+    rpc_pb2.PutRequest: "request_put",
+    rpc_pb2.DeleteRangeRequest: "request_delete_range",
+    rpc_pb2.TxnRequest: "request_txn",
+    keys_pb2.KeysPutRequest: "request_put",
+    keys_pb2.KeysTxnRequest: "request_txn",
+    keys_pb2.IncrementRequest: "request_increment",
+    keys_pb2.ExpireRequest: "request_expire",
+    keys_pb2.TimeToLiveRequest: "request_time_to_live",
+}
 
 _NumberField: TypeAlias = Literal["version", "create_revision", "mod_revision", "lease"]
 _TARGETS: Final[dict[_NumberField, "rpc_pb2.Compare.CompareTarget.ValueType"]] = {

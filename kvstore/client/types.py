@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 from kvstore.common import topics
 
 if TYPE_CHECKING:
     # Only for annotations: kvctl uses this module and must start fast, without protobuf.
-    from kvstore.pb import history_pb2, kv_pb2, peer_pb2, rpc_pb2
+    from kvstore.pb import history_pb2, keys_pb2, kv_pb2, peer_pb2, rpc_pb2
 
 Bytes: TypeAlias = str | bytes  # str is encoded as UTF-8
 
@@ -121,6 +122,43 @@ class DeleteResult:
 
 
 @dataclass(frozen=True, slots=True)
+class IncrementResult:
+    """The result of `txn.increment`."""
+
+    header: Header
+    value: int  # the new number
+
+    @classmethod
+    def of(cls, message: keys_pb2.IncrementResponse) -> IncrementResult:
+        return cls(Header.of(message.header), message.value)
+
+
+@dataclass(frozen=True, slots=True)
+class ExpireResult:
+    """The result of `txn.expire`."""
+
+    header: Header
+    exists: bool
+
+    @classmethod
+    def of(cls, message: keys_pb2.ExpireResponse) -> ExpireResult:
+        return cls(Header.of(message.header), message.exists)
+
+
+@dataclass(frozen=True, slots=True)
+class TtlResult:
+    """The result of `txn.ttl`."""
+
+    header: Header
+    exists: bool
+    ttl: float | None  # the seconds left, or None if the key has no TTL or does not exist
+
+    @classmethod
+    def of(cls, message: keys_pb2.TimeToLiveResponse) -> TtlResult:
+        return cls(Header.of(message.header), message.exists, message.ttl_ms / 1000 or None)
+
+
+@dataclass(frozen=True, slots=True)
 class TxnResult:
     """The result of `Client.txn`."""
 
@@ -129,22 +167,26 @@ class TxnResult:
     responses: tuple[OpResult, ...]  # the results of the executed operations, in order
 
     @classmethod
-    def of(cls, message: rpc_pb2.TxnResponse) -> TxnResult:
+    def of(cls, message: rpc_pb2.TxnResponse | keys_pb2.KeysTxnResponse) -> TxnResult:
         return cls(Header.of(message.header), message.succeeded, tuple(_op_result(op) for op in message.responses))
 
 
-OpResult: TypeAlias = GetResult | PutResult | DeleteResult | TxnResult
+OpResult: TypeAlias = GetResult | PutResult | DeleteResult | TxnResult | IncrementResult | ExpireResult | TtlResult
+
+_OP_RESULTS: Final[dict[str, Callable[[Any], OpResult]]] = {
+    "response_range": GetResult.of,
+    "response_put": PutResult.of,
+    "response_delete_range": DeleteResult.of,
+    "response_txn": TxnResult.of,
+    "response_increment": IncrementResult.of,
+    "response_expire": ExpireResult.of,
+    "response_time_to_live": TtlResult.of,
+}
 
 
-def _op_result(message: rpc_pb2.ResponseOp) -> OpResult:
-    kind = message.WhichOneof("response")
-    if kind == "response_range":
-        return GetResult.of(message.response_range)
-    if kind == "response_put":
-        return PutResult.of(message.response_put)
-    if kind == "response_delete_range":
-        return DeleteResult.of(message.response_delete_range)
-    return TxnResult.of(message.response_txn)
+def _op_result(message: rpc_pb2.ResponseOp | keys_pb2.KeysResponseOp) -> OpResult:
+    kind = message.WhichOneof("response") or "response_txn"
+    return _OP_RESULTS[kind](getattr(message, kind))
 
 
 @dataclass(frozen=True, slots=True)

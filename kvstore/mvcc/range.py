@@ -18,7 +18,7 @@ from typing import Any, Final, final
 from kvstore import errors
 from kvstore.common.key_ranges import range_bounds
 from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import without_value
+from kvstore.mvcc.encoding import key_of, without_value
 from kvstore.mvcc.events import stored_kv
 from kvstore.mvcc.meter import Meter, unmetered
 from kvstore.mvcc.slices import Budget
@@ -58,7 +58,7 @@ def check_revision(reader: Reader, revision: int) -> None:
 
 def range_point(store: Reader, key: bytes) -> RangeResult:
     """One key at the newest revision, without options."""
-    kv = store.get_latest(key)
+    kv = store.get_unexpired(key)
     return RangeResult([], 0, False) if kv is None else RangeResult([kv], 1, False)
 
 
@@ -68,10 +68,10 @@ def range_small(store: MvccStore, request: RangeRequest) -> RangeResult | None:
         return None
     if not request.range_end:
         result = range_point(store, request.key)
+    elif store.ended or store.may_have_expired(*_interval(request)):
+        return None
     elif request.count_only and (count := store.count_latest(*_interval(request))) is not None:
         return RangeResult([], count, False)
-    elif store.ended:
-        return None
     else:
         page = _small_page(store, request)
         if page is None:
@@ -288,8 +288,31 @@ class _Latest(Source):
         return passed
 
 
+@final
+class Unexpired(Source):
+    """Leaves out the keys that have expired but are not deleted yet."""
+
+    def __init__(self, source: Source, reader: Reader) -> None:
+        self._source = source
+        self._reader = reader
+        self._until = reader.expired_until()
+
+    def kvs(self, count: int) -> list[bytes]:
+        found = self._source.kvs(count)
+        kvs = [kv for kv in found if self._reader.deadline_of(key_of(kv), kv) > self._until]
+        self.ended, self.passed_over = self._source.ended, self._source.passed_over + len(found) - len(kvs)
+        return kvs
+
+    def count(self, count: int) -> int:
+        kvs = self.kvs(count)
+        self.counted_bytes = sum(map(len, kvs))
+        return len(kvs)
+
+
 def source_of(reader: Reader, low: bytes, high: bytes | None, revision: int) -> Source:
-    """The keys of [low, high) at `revision`, which must be readable; 0 is the newest."""
+    """The keys of [low, high) at `revision`, which must be readable; 0 is the newest, without expired keys."""
+    if revision <= 0 and reader.may_have_expired(low, high):
+        return Unexpired(_Latest(reader, low, high), reader)
     if revision <= 0 or revision == reader.latest_revision:
         return _Latest(reader, low, high)
     return _AtRevision(reader, low, high, revision)

@@ -14,7 +14,7 @@ from kvstore.common.memory_budget import SMALL_BYTES, Backlog
 from kvstore.errors import STREAM_DROPPED, Code, KvError
 from kvstore.mvcc.encoding import key_of, without_value
 from kvstore.mvcc.meter import Meter
-from kvstore.mvcc.range import Source, check_revision, has_filters, range_, source_of
+from kvstore.mvcc.range import Source, Unexpired, check_revision, has_filters, range_, source_of
 from kvstore.mvcc.store import MvccStore, Reader
 from kvstore.pb.rpc_pb2 import RangeRequest
 
@@ -68,6 +68,8 @@ async def range_stream(store: MvccStore, request: RangeRequest, bytes_max: int) 
         with store.view() as view:
             check_revision(view, revision)
             source = source_of(view, low, high, revision)
+            if request.revision <= 0 and view.may_have_expired(low, high):
+                source = Unexpired(source, view)
             wanted = min(keys, request.limit - sent) if request.limit > 0 else keys
             kvs, fitted = await _read(view, source, wanted, bytes_max, request.keys_only)
             sent += len(kvs)

@@ -40,6 +40,7 @@ from kvstore.mvcc.slices import (
     Budget,
     Clock,
 )
+from kvstore.mvcc.ttls import Deadlines, deadline_in
 from kvstore.pb.command_pb2 import HistoryState
 from kvstore.pb.history_pb2 import HistoryBudget
 
@@ -59,6 +60,9 @@ __all__ = [
 REVISION_EMPTY: Final = 1  # of a store that nothing was ever written to, as at etcd
 READ_AHEAD: Final = 256  # keys that are worth reading together
 PAGE_BYTES: Final = 4096
+# Keys expire by the time of the last entry, which is the same on all members. If no entry follows a deadline for this
+# long, as in an outage, reads go by the member's own estimate of the log time.
+EXPIRY_GRACE_NS: Final = 1_000_000_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -103,6 +107,10 @@ class Totals:
         self.deletes = 0  # delete requests and operations, whatever their number of keys; for a revoked lease, its keys
         self.txns = 0
         self.rows_bytes = 0  # of versions and events
+
+
+def _no_estimate() -> int:
+    return 0
 
 
 def history_state(row: bytes | None) -> HistoryState:
@@ -151,6 +159,32 @@ class Reader(ABC):
     @abstractmethod
     def budget(self) -> Budget: ...
 
+    @abstractmethod
+    def log_time(self) -> int:
+        """The log time now. Within a write it is the time of the entry."""
+
+    @abstractmethod
+    def expired_until(self) -> int:
+        """The latest deadline that counts as passed, or 0 if no key has such a deadline."""
+
+    @abstractmethod
+    def get_ttl(self, key: bytes) -> bytes | None:
+        """The value of a key's row `x` (ttls.py)."""
+
+    def deadline_of(self, key: bytes, kv: bytes) -> int:
+        """Return when a live key expires, or NEVER. `kv` is what get_latest(key) returns."""
+        return deadline_in(self.get_ttl(key), kv)
+
+    def get_unexpired(self, key: bytes) -> bytes | None:
+        """Like `get_latest`, but as clients see it: a key that has expired is absent before it is deleted."""
+        kv = self.get_latest(key)
+        until = 0 if kv is None else self.expired_until()
+        return None if until and kv is not None and self.deadline_of(key, kv) <= until else kv
+
+    def may_have_expired(self, low: bytes, high: bytes | None) -> bool:
+        """Return False if it is certain that no live key of [low, high) has expired."""
+        return self.expired_until() > 0
+
     def count_latest(self, low: bytes, high: bytes | None) -> int | None:
         """Return the number of live keys in [low, high), or None if that would need a long scan."""
         return None
@@ -185,6 +219,16 @@ class EngineReader(Reader):
 
     def has_lease(self, lease: int) -> bool:
         return self._engine.get(schema.lease_row(lease)) is not None
+
+    def get_ttl(self, key: bytes) -> bytes | None:
+        return self._engine.get(schema.TTL + key)
+
+    def may_have_expired(self, low: bytes, high: bytes | None) -> bool:
+        if not self.expired_until():
+            return False
+        return bool(
+            self.scan(schema.TTL + low, schema.after(schema.TTL) if high is None else schema.TTL + high).keys(1)
+        )
 
     def get(self, row: bytes) -> bytes | None:
         return self._engine.get(row)
@@ -228,7 +272,20 @@ class ReadView(EngineReader):
         self.erasures = store.erasures
         self._store = store
         self._writes = store.writes
+        self._expired_until = store.expired_until()
         self._iterator: RdictIter | None = engine.iterator()
+
+    def log_time(self) -> int:
+        return self._store.log_time()
+
+    def expired_until(self) -> int:
+        return self._expired_until
+
+    def get_ttl(self, key: bytes) -> bytes | None:
+        if self._store.writes == self._writes:
+            return super().get_ttl(key)
+        assert self._iterator is not None, "a closed view was read"
+        return value_in(self._iterator, schema.TTL + key)
 
     def get_latest(self, key: bytes) -> bytes | None:
         if self._store.writes == self._writes:
@@ -290,6 +347,7 @@ class MvccStore(EngineReader):
         self.on_swap: list[Callable[[], None]] = []
         self.totals = Totals()
         self.quotas = quotas.QuotaTable()
+        self.estimate_time: Callable[[], int] = _no_estimate  # of the log time; the member sets it
         self.task_bytes = 0  # the size of what clients have written into tasks (kvstore/state/queues/)
         self.receipt_bytes = 0  # the size of what is remembered for idempotency keys (receipts.py)
         self._counts: list[KeyCounts] = []  # newest first
@@ -329,6 +387,7 @@ class MvccStore(EngineReader):
             self.seen = self._load_seen()
             self.ended = load_ended(engine)
             self.live = load_live(engine)
+            self.deadlines = Deadlines(engine)
             self.auth = load_auth(engine)
             self.quotas.load(engine.scan(*quotas.ROWS))
             self.load_history()
@@ -371,6 +430,22 @@ class MvccStore(EngineReader):
                 if row is None or row[0] != LARGE:
                     found[keys[at]] = row
         return found
+
+    def read_unexpired(self, keys: list[bytes]) -> dict[bytes, bytes | None]:
+        """Like `read_ahead`, for `get_unexpired`."""
+        found, until = self.read_ahead(keys), self.expired_until()
+        if not until:
+            return found
+        return {key: None if kv is None or self.deadline_of(key, kv) <= until else kv for key, kv in found.items()}
+
+    def log_time(self) -> int:
+        return max(self.last_entry_time, self.estimate_time())
+
+    def expired_until(self) -> int:
+        if not self.deadlines.is_used:
+            return 0
+        until = max(self.last_entry_time, self.estimate_time() - EXPIRY_GRACE_NS)
+        return until if self.deadlines.earliest(until) <= until else 0
 
     def view(self) -> ReadView:
         return ReadView(self, self.engine, self.options)
@@ -451,6 +526,7 @@ class MvccStore(EngineReader):
         self.seen = other.seen
         self.ended = other.ended
         self.live = other.live
+        self.deadlines = other.deadlines
         self.auth = other.auth
         self.quotas.replace(other.quotas.prefixes, other.quotas.users)
         self.load_history()

@@ -33,6 +33,7 @@ from kvstore.mvcc.quotas import QuotaChanges
 from kvstore.mvcc.scans import Scan
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore, Reader, StateRow, Totals, history_state
+from kvstore.mvcc.ttls import TtlChanges, deadline_in
 from kvstore.pb.kv_pb2 import KeyValue
 from raft.varint import varint
 
@@ -78,6 +79,8 @@ class WriteGroup(Reader):
         self._written = store.live.written
         self._permanent_bytes = 0
         self.leases = LeaseOverlay(store)
+        self.ttls = TtlChanges(store.engine, store.deadlines)
+        self._expired_until = 0
         self.auth = AuthChanges(store.auth)
         self.quotas = QuotaChanges(store.quotas) if store.quotas.prefixes else None  # None: writes need no counting
         self.ended = store.ended
@@ -135,6 +138,15 @@ class WriteGroup(Reader):
     def has_lease(self, lease: int) -> bool:
         return self.leases.get(lease) is not None
 
+    def log_time(self) -> int:
+        return self.entry_time
+
+    def expired_until(self) -> int:
+        return self._expired_until
+
+    def get_ttl(self, key: bytes) -> bytes | None:
+        return self.ttls.get(key)
+
     def _written_keys(self) -> list[bytes]:
         if self._sorted is None:
             self._sorted = sorted([key for key, kv in self._overlay.items() if kv is not None])
@@ -158,6 +170,7 @@ class WriteGroup(Reader):
     def begin_entry(self, time: int) -> None:
         """Start the requests of another entry. `time` is that entry's time, in nanoseconds since 1970."""
         self.entry_time = max(self.entry_time, time)
+        self._expired_until = self.entry_time if self.ttls.may_be_due(self.entry_time) else 0
         self._cost = None
 
     def begin_metered_request(self) -> EntryCost:
@@ -230,6 +243,10 @@ class WriteGroup(Reader):
         """The fast path for a plain put: get_latest, put and end_request in one step. Returns the revision."""
         overlay = self._overlay
         prev = overlay[key] if key in overlay else self._get_stored(key)
+        if self._expired_until and prev is not None and self.delete_if_expired(key):
+            self.put(key, value, 0, None)
+            self.end_request()
+            return self.current_revision
         mod = self._mod
         revision = self.current_revision + 1
         if prev is None:
@@ -286,6 +303,16 @@ class WriteGroup(Reader):
             self.leases.bind(lease, key, False)
         if self._emit_events:
             self._add_event(key, event, True, prev)
+
+    def delete_if_expired(self, key: bytes) -> bool:
+        """Call it before a put, so that watchers see the key's expiry and the put creates the key anew."""
+        ttl = self.ttls.get(key) if self._expired_until else None
+        kv = None if ttl is None else self.get_latest(key)
+        if kv is None or deadline_in(ttl, kv) > self._expired_until:
+            return False
+        self.delete(key, kv)
+        self.ttls.remove(key, ttl)
+        return True
 
     async def delete_range(self, low: bytes, high: bytes | None, found: Callable[[list[bytes]], None] | None) -> int:
         """Delete the live keys of [low, high), in slices. Returns how many there were.
@@ -530,6 +557,9 @@ class WriteGroup(Reader):
             self.quotas.write(batch)
         if self.write_receipts is not None:
             self.write_receipts(batch)
+        self.ttls.write(batch)
+        self._written += self.ttls.added_bytes
+        self._live_keys += self.ttls.added_bytes - self.ttls.removed_bytes
         auth_rows = [(schema.AUTH + row, value) for row, value in self.auth.rows.items()]
         for row, value in (*self._cluster.items(), *auth_rows, *self.tasks.items()):
             if value is None:
@@ -560,6 +590,7 @@ class WriteGroup(Reader):
         self.leases.committed()
         if self.quotas is not None:
             self.quotas.committed()
+        self.ttls.committed()
         if schema.HISTORY in self._cluster or schema.ERASURES in self._cluster:
             self._store.load_history()
         self._store.live = live

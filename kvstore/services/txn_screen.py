@@ -5,7 +5,7 @@ and apply enforces the same limits (mvcc/entry_cost.py).
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final, TypeVar, final
 
 import structlog
@@ -14,10 +14,10 @@ from kvstore.auth.requests import refuse_txn
 from kvstore.errors import NOT_APPLIED, RESPONSE_MEMORY_FULL, KvError, not_applied
 from kvstore.mvcc.entry_cost import EntryCost
 from kvstore.mvcc.meter import Meter
-from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.rpc.server.base import UNEXPECTED, Call
 from kvstore.server.background import Background
 from kvstore.server.server import KvServer
+from kvstore.state.checks import AnyTxn
 from kvstore.state.txn import measure_txn
 
 log = structlog.get_logger(__name__)
@@ -37,7 +37,7 @@ class TxnScreen:
     def admit(
         self,
         calls: list[tuple[Call, Message]],
-        costly: Callable[[Message], list[TxnRequest]],
+        costly: Callable[[Message], Sequence[AnyTxn]],
         later: Callable[[list[tuple[Call, Message]]], None],
     ) -> list[tuple[Call, Message]]:
         """Return the calls that need no measuring. Each other one is refused, or passed to `later` once it is measured.
@@ -54,7 +54,7 @@ class TxnScreen:
         return cheap
 
     async def _screen(
-        self, call: Call, request: Message, txns: list[TxnRequest], later: Callable[[list[tuple[Call, Message]]], None]
+        self, call: Call, request: Message, txns: Sequence[AnyTxn], later: Callable[[list[tuple[Call, Message]]], None]
     ) -> None:
         try:
             async with self._slots:
@@ -70,7 +70,7 @@ class TxnScreen:
             log.exception("could not measure a transaction")
             call.fail(UNEXPECTED)
 
-    async def _measure(self, call: Call, txns: list[TxnRequest]) -> EntryCost:
+    async def _measure(self, call: Call, txns: Sequence[AnyTxn]) -> EntryCost:
         """Raises KvError."""
         store, cost = self._server.store, EntryCost()
         if call.cancelled:

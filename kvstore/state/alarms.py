@@ -17,7 +17,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.pb.rpc_pb2 import AlarmMember, AlarmRequest, AlarmResponse, AlarmType
-from kvstore.state.quota import task_cost, txn_cost
+from kvstore.state.quota import op_cost, task_cost, txn_cost
 from kvstore.state.txn import AppliedResult
 
 Raised = frozenset[int]  # the types of all active alarms
@@ -30,7 +30,19 @@ _ROWS_END: Final = schema.CLUSTER + b"alarm0"
 _ROW: Final = Struct(">iQ")
 
 _WRITES: Final = frozenset(
-    ("put", "delete_range", "txn", "compaction", "lease_grant", "lease_revoke", "task", "ack", "history")
+    (
+        "put",
+        "delete_range",
+        "txn",
+        "compaction",
+        "lease_grant",
+        "lease_revoke",
+        "task",
+        "ack",
+        "history",
+        "keys",
+        "keys_expiry",
+    )
 )
 
 
@@ -92,6 +104,8 @@ def refusal(alarms: Raised, request: Request) -> KvError | None:
     if op == "lease_grant" and request.request_id == WORKER_LEASE:  # members propose this from LEVEL_DELIVERY on
         return None
     if AlarmType.NOSPACE in alarms and (op in ("put", "lease_grant") or (op == "txn" and txn_cost(request.txn) > 0)):
+        return errors.NO_SPACE
+    if AlarmType.NOSPACE in alarms and op == "keys" and op_cost(request.keys) > 0:
         return errors.NO_SPACE
     if AlarmType.NOSPACE in alarms and op == "task" and task_cost(request.task) > 0:
         return errors.NO_SPACE

@@ -18,6 +18,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.leases import lease_of
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
+from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.state.queues.assignment import Ledger
 from kvstore.state.queues.permissions import refuse_worker
@@ -77,6 +78,8 @@ _RULES: Final[dict[str, Rule]] = {
     "put": lambda table, who, request: requests.refuse_put(table, who, request.put),
     "delete_range": lambda table, who, request: requests.refuse_delete_range(table, who, request.delete_range),
     "txn": lambda table, who, request: requests.refuse_txn(table, who, request.txn),
+    "keys": lambda table, who, request: requests.refuse_op(table, who, request.keys),
+    "keys_expiry": _members,
     "compaction": _root,
     "lease_grant": _user,
     "lease_revoke": _lease_revoke,
@@ -137,6 +140,8 @@ def _leases(request: Request, op: str | None) -> Iterator[int]:
         yield request.put.lease
     elif op == "txn":
         yield from dict.fromkeys(requests.leases_of(request.txn))
+    elif op == "keys":
+        yield from dict.fromkeys(requests.leases_of(KeysTxnRequest(success=[request.keys])))
     elif op == "task":
         wanted = _txn_of_task(request)
         yield from dict.fromkeys(requests.leases_of(wanted) if wanted is not None else ())

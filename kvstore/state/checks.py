@@ -8,11 +8,13 @@ and apply must not depend on settings.
 """
 
 from bisect import bisect_right
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Iterable, Sequence
+from typing import Final, TypeAlias
 
 from kvstore import errors
 from kvstore.common.urls import url_problem
+from kvstore.errors import Code, KvError
+from kvstore.pb.keys_pb2 import IncrementRequest, KeysOp, KeysPutRequest, KeysTxnRequest
 from kvstore.pb.rpc_pb2 import (
     CompactionRequest,
     DeleteRangeRequest,
@@ -22,10 +24,20 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 
+# The messages of the Keys service have all fields of etcd's, under the same names.
+AnyPut: TypeAlias = PutRequest | KeysPutRequest
+AnyOp: TypeAlias = RequestOp | KeysOp
+AnyTxn: TypeAlias = TxnRequest | KeysTxnRequest
+
+KEY_TTL_MS_MAX: Final = 100 * 365 * 86_400_000
 LEASE_TTL_MAX: Final = 9_000_000_000  # seconds; etcd's
 ALL_OPS_MAX: Final = 20_000  # in one request, unless --max-txn-ops allows more in a txn without nesting
 PEER_URLS_MAX: Final = 64  # of one member
 URL_LENGTH_MAX: Final = 1024
+
+BAD_TTL: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: ttl_ms must be from 1 ms to 100 years")
+TTL_AND_PERSIST: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: give either ttl_ms or persist")
+BAD_BOUNDS: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: the minimum of an increment is above its maximum")
 
 _MANY_READS: Final = 8  # reads of stored values, each of which may be as large as a request
 _SORT_ORDERS: Final = frozenset(RangeRequest.SortOrder.values())
@@ -49,7 +61,7 @@ def check_range(request: RangeRequest) -> None:
         raise errors.INVALID_SORT_OPTION.fresh()
 
 
-def check_put(request: PutRequest) -> None:
+def check_put(request: AnyPut) -> None:
     if not request.key:
         raise errors.KEY_NOT_PROVIDED.fresh()
     if request.ignore_value and request.value:
@@ -68,12 +80,13 @@ def check_compaction(request: CompactionRequest) -> None:
     del request
 
 
-def check_txn(request: TxnRequest, max_ops: int | None) -> bool:
+def check_txn(request: AnyTxn, max_ops: int | None) -> bool:
     """Returns whether applying the txn may read much, so that it should be measured before it is proposed.
 
     max_ops: --max-txn-ops, which all levels of nesting share; None for no limit.
     """
-    success, failure = list(request.success), list(request.failure)
+    success: list[AnyOp] = list(request.success)
+    failure: list[AnyOp] = list(request.failure)
     # Most branches have only one operation, which cannot conflict with another one.
     compound = [ops for ops in (success, failure) if len(ops) > 1 or (ops and ops[0].HasField("request_txn"))]
     if compound and max_ops is not None:
@@ -84,13 +97,13 @@ def check_txn(request: TxnRequest, max_ops: int | None) -> bool:
     return reads >= _MANY_READS
 
 
-def check_all_ops(txns: list[TxnRequest], max_ops: int) -> None:
+def check_all_ops(txns: Sequence[AnyTxn], max_ops: int) -> None:
     """Check the number of compares and operations in all txns of one request, at all levels and in all branches.
 
     max_ops limits only each path, so nesting would allow a request that takes seconds just to be checked.
     """
     left = max(ALL_OPS_MAX, 3 * max_ops)
-    unseen = txns[:]
+    unseen = list(txns)
     while unseen:
         txn = unseen.pop()
         left -= len(txn.compare) + len(txn.success) + len(txn.failure)
@@ -99,7 +112,7 @@ def check_all_ops(txns: list[TxnRequest], max_ops: int) -> None:
         unseen += [op.request_txn for ops in (txn.success, txn.failure) for op in ops if op.HasField("request_txn")]
 
 
-def _check_txn(request: TxnRequest, success: list[RequestOp], failure: list[RequestOp], max_ops: int | None) -> int:
+def _check_txn(request: AnyTxn, success: list[AnyOp], failure: list[AnyOp], max_ops: int | None) -> int:
     """Check each operation by itself, at all levels, and count the reads as `check_op` does.
 
     The caller passes the branches, since reading them again would be slow.
@@ -122,7 +135,7 @@ def _check_txn(request: TxnRequest, success: list[RequestOp], failure: list[Requ
     return reads
 
 
-def check_op(op: RequestOp, left: int | None) -> int:
+def check_op(op: AnyOp, left: int | None) -> int:
     """Check one operation of a txn. Returns how many stored values it reads; _MANY_READS if that is unknown.
 
     left: how many operations a nested txn may have; None for no limit.
@@ -130,6 +143,8 @@ def check_op(op: RequestOp, left: int | None) -> int:
     kind = op.WhichOneof("request")
     if kind == "request_put":
         put = op.request_put
+        if isinstance(put, KeysPutRequest) and put.ttl_ms:
+            check_ttl(put.ttl_ms)
         if put.key and not (put.ignore_value or put.ignore_lease):
             return 1 if put.prev_kv else 0
         check_put(put)
@@ -144,7 +159,39 @@ def check_op(op: RequestOp, left: int | None) -> int:
     if kind == "request_txn":
         nested = op.request_txn
         return _check_txn(nested, list(nested.success), list(nested.failure), left)
+    if kind is not None and isinstance(op, KeysOp):
+        _check_keys_op(op, kind)
+        return 1
     raise errors.KEY_NOT_FOUND.fresh()
+
+
+def check_ttl(ttl_ms: int) -> None:
+    if not 0 < ttl_ms <= KEY_TTL_MS_MAX:
+        raise BAD_TTL.fresh()
+
+
+def single_key(op: KeysOp) -> bytes:
+    """Return the key of an operation that etcd does not have, or b"" for any other."""
+    return op.request_increment.key or op.request_expire.key or op.request_time_to_live.key
+
+
+def _check_keys_op(op: KeysOp, kind: str) -> None:
+    if not single_key(op):
+        raise errors.KEY_NOT_PROVIDED.fresh()
+    if kind == "request_increment":
+        _check_increment(op.request_increment)
+    elif kind == "request_expire":
+        if op.request_expire.persist == bool(op.request_expire.ttl_ms):
+            raise TTL_AND_PERSIST.fresh()
+        if op.request_expire.ttl_ms:
+            check_ttl(op.request_expire.ttl_ms)
+
+
+def _check_increment(request: IncrementRequest) -> None:
+    if request.ttl_ms:
+        check_ttl(request.ttl_ms)
+    if request.HasField("minimum") and request.HasField("maximum") and request.minimum > request.maximum:
+        raise BAD_BOUNDS.fresh()
 
 
 class _Intervals:
@@ -166,7 +213,7 @@ class _Intervals:
         return at >= 0 and key < self.merged[at][1]
 
 
-def _check_branch(ops: list[RequestOp]) -> tuple[set[bytes], _Intervals]:
+def _check_branch(ops: list[AnyOp]) -> tuple[set[bytes], _Intervals]:
     """Check that no key is put twice, or both put and deleted. Returns the keys that the branch puts and deletes.
 
     The order is that of etcd's checkIntervals: first the deletes of this level, then the nested txns one by one, then
@@ -190,9 +237,9 @@ def _check_branch(ops: list[RequestOp]) -> tuple[set[bytes], _Intervals]:
         if then_deletes.merged or else_deletes.merged:
             deletes = _Intervals(deletes.merged + then_deletes.merged + else_deletes.merged)
     for op in ops:
-        if not op.HasField("request_put"):
+        key = op.request_put.key or (op.request_increment.key if isinstance(op, KeysOp) else b"")
+        if not key:
             continue
-        key = op.request_put.key
         if key in puts or key in deletes:
             raise errors.DUPLICATE_KEY.fresh()
         puts.add(key)

@@ -14,7 +14,8 @@ from kvstore.mvcc.meter import Allowance
 from kvstore.mvcc.overlay import add_interval, covers
 from kvstore.mvcc.quotas import QuotaChanges, stored_bytes
 from kvstore.mvcc.transaction import WriteGroup
-from kvstore.pb.rpc_pb2 import RequestOp
+from kvstore.pb.keys_pb2 import KeysOp
+from kvstore.state.checks import AnyOp
 
 _CHUNK: Final = 256
 
@@ -51,8 +52,13 @@ def check_put(group: WriteGroup, key: bytes, value_bytes: int) -> None:
             _check(quotas, prefix, growth)
 
 
-async def check_txn(group: WriteGroup, ops: Iterable[RequestOp], allowance: Allowance) -> None:
-    """Check the operations that a txn will run. Deleted keys that have to be read are charged. Raises KvError."""
+async def check_txn(
+    group: WriteGroup, ops: Iterable[AnyOp], counters: dict[bytes, bytes], allowance: Allowance
+) -> None:
+    """Check the operations that a txn will run. Deleted keys that have to be read are charged. Raises KvError.
+
+    counters: the values that its increments will write, by key.
+    """
     quotas = group.quotas
     if quotas is None:
         return
@@ -66,6 +72,8 @@ async def check_txn(group: WriteGroup, ops: Iterable[RequestOp], allowance: Allo
             put = op.request_put
             if not put.ignore_value and not covers(deleted, schema.LATEST + put.key):
                 puts[put.key] = len(put.value)
+        elif isinstance(op, KeysOp) and (key := op.request_increment.key) and not covers(deleted, schema.LATEST + key):
+            puts[key] = len(counters[key])
     for prefix, growth in _growth_by_puts(group, quotas, puts).items():
         if growth.exceeded():
             await _subtract_deleted(group, growth, _within(deleted, prefix), puts, allowance)

@@ -19,41 +19,37 @@ from kvstore import errors
 from kvstore.common.key_ranges import range_bounds
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import KVS_TAG, PREV_KVS_TAG, RESPONSES_TAG, field, range_response
+from kvstore.mvcc.encoding import KVS_TAG, PREV_KVS_TAG, RESPONSES_TAG, field, key_of, range_response
 from kvstore.mvcc.entry_cost import SHARE_BYTES, EntryCost
 from kvstore.mvcc.latest import latest_scan
-from kvstore.mvcc.meter import Allowance, Meter
+from kvstore.mvcc.meter import Meter
 from kvstore.mvcc.overlay import add_interval
 from kvstore.mvcc.range import range_
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import Reader
 from kvstore.mvcc.transaction import WriteGroup
+from kvstore.mvcc.ttls import MILLISECOND
+from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest, KeysTxnRequest
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from kvstore.state import prefix_quotas
-from kvstore.state.checks import check_op
+from kvstore.state.checks import AnyOp, AnyPut, AnyTxn, check_op, single_key
+from kvstore.state.compares import choose_path, compares, holds_for_none
+from kvstore.state.counters import increment, new_values
+from kvstore.state.expiry import expire, time_to_live
 from raft.varint import varint
 
 _CHUNK: Final = 256
-_ZERO: Final = KeyValue()
 _EMPTY_HEADER: Final = b"\x0a\x00"
-
-# Looking these up on the message class takes longer than the comparison itself.
-_VALUE: Final = Compare.VALUE
-_VERSION: Final = Compare.VERSION
-_CREATE: Final = Compare.CREATE
-_MOD: Final = Compare.MOD
-_LEASE: Final = Compare.LEASE
-_EQUAL: Final = Compare.EQUAL
-_NOT_EQUAL: Final = Compare.NOT_EQUAL
-_GREATER: Final = Compare.GREATER
-_LESS: Final = Compare.LESS
 
 # Tags of ResponseOp.response
 _RESPONSE_RANGE: Final = b"\x0a"
 _RESPONSE_PUT: Final = b"\x12"
 _RESPONSE_DELETE: Final = b"\x1a"
 _RESPONSE_TXN: Final = b"\x22"
+_RESPONSE_INCREMENT: Final = b"\x2a"
+_RESPONSE_EXPIRE: Final = b"\x32"
+_RESPONSE_TIME_TO_LIVE: Final = b"\x3a"
 
 
 @final
@@ -84,16 +80,16 @@ def is_plain(request: PutRequest) -> bool:
     return not (request.lease or request.prev_kv or request.ignore_value or request.ignore_lease) and bool(request.key)
 
 
-def refuse_put(reader: Reader, request: PutRequest) -> KvError | None:
+def refuse_put(reader: Reader, request: AnyPut) -> KvError | None:
     """The checks of a put that need the state. As in etcd, the lease comes before the key."""
     if request.lease and not reader.has_lease(request.lease):
         return errors.LEASE_NOT_FOUND
-    if (request.ignore_value or request.ignore_lease) and reader.get_latest(request.key) is None:
+    if (request.ignore_value or request.ignore_lease) and reader.get_unexpired(request.key) is None:
         return errors.KEY_NOT_FOUND
     return None
 
 
-def _charge_put(reader: Reader, request: PutRequest, cost: EntryCost) -> None:
+def _charge_put(reader: Reader, request: AnyPut, cost: EntryCost) -> None:
     """Charge for the stored value that ignore_value copies, or that ignore_lease has to read. Raises KvError."""
     if request.ignore_value:
         cost.copies.charge(0, len(reader.get_latest(request.key) or b""))
@@ -101,7 +97,7 @@ def _charge_put(reader: Reader, request: PutRequest, cost: EntryCost) -> None:
         cost.compares.charge(0, len(reader.get_latest(request.key) or b""))
 
 
-def put(group: WriteGroup, request: PutRequest, answer: bool) -> bytes:
+def put(group: WriteGroup, request: AnyPut, answer: bool) -> bytes:
     """Put, and return the response body. `check_put` and `refuse_put` must have passed the request. Raises KvError."""
     if group.quotas is not None and not request.ignore_value:
         prefix_quotas.check_put(group, request.key, len(request.value))
@@ -115,9 +111,10 @@ def put(group: WriteGroup, request: PutRequest, answer: bool) -> bytes:
     return run.checked(run.put(group, request))
 
 
-def _put(group: WriteGroup, request: PutRequest) -> bytes | None:
+def _put(group: WriteGroup, request: AnyPut) -> bytes | None:
     """Put, and return the previous KeyValue."""
     key = request.key
+    group.delete_if_expired(key)
     prev = group.get_latest(key)
     value, lease = request.value, request.lease
     if request.ignore_value or request.ignore_lease:
@@ -126,6 +123,8 @@ def _put(group: WriteGroup, request: PutRequest) -> bytes | None:
         value = before.value if request.ignore_value else value
         lease = before.lease if request.ignore_lease else lease
     group.put(key, value, lease, prev)
+    if isinstance(request, KeysPutRequest) and request.ttl_ms:
+        group.ttls.set(key, group.entry_time + request.ttl_ms * MILLISECOND, group.latest_revision)
     return prev
 
 
@@ -149,85 +148,16 @@ def _repeated(tag: bytes, kvs: list[bytes], front: bytes = b"") -> bytes:
 # -- txn ---------------------------------------------------------------------------------------------
 
 
-def is_read_only(request: TxnRequest) -> bool:
-    """Whether both branches have only range operations. A nested txn always goes through the log."""
+def is_read_only(request: AnyTxn) -> bool:
+    """Whether both branches only read keys and TTLs. A nested txn always goes through the log."""
     for branch in (request.success, request.failure):
         for op in branch:
-            if not op.HasField("request_range"):
+            if op.WhichOneof("request") not in ("request_range", "request_time_to_live"):
                 return False
     return True
 
 
-async def _choose_path(reader: Reader, request: TxnRequest, allowance: Allowance | None, budget: Budget) -> list[bool]:
-    """Whether each txn on the path succeeds, depth first. Raises KvError if the allowance is exceeded."""
-    path = [True]
-    for compare in request.compare:
-        if not await _holds(reader, compare, allowance, budget):
-            path[0] = False
-            break
-    for op in request.success if path[0] else request.failure:
-        if op.HasField("request_txn"):
-            path += await _choose_path(reader, op.request_txn, allowance, budget)
-    return path
-
-
-async def _holds(reader: Reader, compare: Compare, allowance: Allowance | None, budget: Budget) -> bool:
-    """Whether the comparison holds for every key of its range (etcd applyCompare)."""
-    await budget.pause_if_spent()
-    if not compare.range_end:
-        kv = reader.get_latest(compare.key)
-        if kv is None:
-            return _holds_for_none(compare)
-        if allowance is not None:
-            allowance.charge(0, len(kv))  # the size of the entry bounds the number of such keys
-        return _compares(compare, KeyValue.FromString(kv))
-    scan = reader.scan_latest(*range_bounds(compare.key, compare.range_end))
-    found, count = False, 1
-    while not scan.done:
-        for _, kv in scan.rows(count):
-            found = True
-            if allowance is not None:
-                allowance.charge(1, len(kv))  # key by key, since members may cut a scan into different chunks
-            if not _compares(compare, KeyValue.FromString(kv)):
-                return False
-        count = min(2 * count, _CHUNK)  # so that little is read beyond the key that decides
-        await budget.pause_if_spent()
-    return found or _holds_for_none(compare)
-
-
-def _holds_for_none(compare: Compare) -> bool:
-    # A missing key compares like one whose numbers are all 0, but it has no value, not even an empty one.
-    return compare.target != _VALUE and _compares(compare, _ZERO)
-
-
-def _compares(compare: Compare, kv: KeyValue) -> bool:
-    """Compare one key. An operand that is not given counts as 0 or empty."""
-    target, order = compare.target, 0
-    if target == _VALUE:
-        order = _order(kv.value, compare.value)
-    elif target == _VERSION:
-        order = _order(kv.version, compare.version)
-    elif target == _CREATE:
-        order = _order(kv.create_revision, compare.create_revision)
-    elif target == _MOD:
-        order = _order(kv.mod_revision, compare.mod_revision)
-    elif target == _LEASE:
-        order = _order(kv.lease, compare.lease)
-    result = compare.result
-    if result == _EQUAL:
-        return order == 0
-    if result == _NOT_EQUAL:
-        return order != 0
-    if result == _GREATER:
-        return order > 0
-    return order < 0 if result == _LESS else True
-
-
-def _order(left: bytes | int, right: bytes | int) -> int:
-    return (left > right) - (left < right)  # type: ignore[operator]
-
-
-def _on_path(request: TxnRequest, path: Iterator[bool]) -> Iterator[RequestOp]:
+def _on_path(request: AnyTxn, path: Iterator[bool]) -> Iterator[AnyOp]:
     """The operations that will run, nested ones included."""
     for op in request.success if next(path) else request.failure:
         if op.HasField("request_txn"):
@@ -236,7 +166,7 @@ def _on_path(request: TxnRequest, path: Iterator[bool]) -> Iterator[RequestOp]:
             yield op
 
 
-def refuse_txn(reader: Reader, request: TxnRequest, path: list[bool]) -> KvError | None:
+def refuse_txn(reader: Reader, request: AnyTxn, path: list[bool]) -> KvError | None:
     """The first error on the chosen path, found before anything is changed (etcd checkTxn).
 
     The check for duplicate keys allows a put after a delete with an open end (checks.py). With ignore_value or
@@ -279,27 +209,30 @@ class TxnOutcome(NamedTuple):
     result: AppliedResult | KvError  # an error if this member cannot send the response; must not affect the state
 
 
-async def _plan(reader: Reader, request: TxnRequest, cost: EntryCost | None) -> list[bool]:
+async def _plan(reader: Reader, request: AnyTxn, cost: EntryCost | None) -> list[bool]:
     """Choose the path, and charge for what every member has to read on it. Raises KvError."""
     budget = reader.budget()
-    path = await _choose_path(reader, request, None if cost is None else cost.compares, budget)
+    path = await choose_path(reader, request, None if cost is None else cost.compares, budget)
     if cost is not None:
         for op in _on_path(request, iter(path)):
             if op.HasField("request_put"):
                 _charge_put(reader, op.request_put, cost)
-                await budget.pause_if_spent()
+            elif isinstance(op, KeysOp) and (key := single_key(op)):
+                cost.compares.charge(0, len(reader.get_latest(key) or b""))
+            await budget.pause_if_spent()
     return path
 
 
-async def txn(group: WriteGroup, request: TxnRequest, answer: bool) -> TxnOutcome:
+async def txn(group: WriteGroup, request: AnyTxn, answer: bool) -> TxnOutcome:
     """Carry out a txn that `check_txn` has passed. Raises KvError if it is refused, and then nothing is changed."""
     cost = group.begin_metered_request()
     path = await _plan(group, request, cost if group.feature_level >= schema.LEVEL_GUARDED else None)
     refused = refuse_txn(group, request, path)
     if refused is not None:
         raise refused.fresh()
+    counters = new_values(group, _on_path(request, iter(path))) if isinstance(request, KeysTxnRequest) else {}
     if group.quotas is not None:
-        await prefix_quotas.check_txn(group, _on_path(request, iter(path)), cost.compares)
+        await prefix_quotas.check_txn(group, _on_path(request, iter(path)), counters, cost.compares)
     group.txns += 1
     group.txn_succeeded = path[0]
     run = _Run(group, group.meter(cost.ranges) if answer else None)
@@ -310,7 +243,7 @@ async def txn(group: WriteGroup, request: TxnRequest, answer: bool) -> TxnOutcom
     return TxnOutcome(path[0], AppliedResult(group.latest_revision, b"".join(parts) if answer else b""))
 
 
-async def measure_txn(reader: Reader, request: TxnRequest, cost: EntryCost, meter: Meter) -> None:
+async def measure_txn(reader: Reader, request: AnyTxn, cost: EntryCost, meter: Meter) -> None:
     """Read what applying the txn to this state would read, and change nothing. Raises KvError if it is too costly."""
     budget = reader.budget()
     deleted: list[bytes] = []  # intervals: a key that several deletes name is returned only once
@@ -341,13 +274,13 @@ def try_compare_and_set(group: WriteGroup, request: TxnRequest, answer: bool) ->
     succeeded, size = True, 0
     for compare in request.compare:
         key = compare.key
-        kv = group.get_latest(key) if succeeded else None
+        kv = group.get_unexpired(key) if succeeded else None
         if kv is not None:
             size += len(kv)
         if not key or compare.range_end or size > SHARE_BYTES:
             return None
         if succeeded:
-            succeeded = _holds_for_none(compare) if kv is None else _compares(compare, KeyValue.FromString(kv))
+            succeeded = holds_for_none(compare) if kv is None else compares(compare, KeyValue.FromString(kv))
     taken, other = (success, failure) if succeeded else (failure, success)
     wants = taken[0].request_put if taken else None  # an empty PutRequest if it is another operation
     if wants is not None and (not is_plain(wants) or (group.quotas is not None and group.quotas.covering(wants.key))):
@@ -367,7 +300,7 @@ def try_compare_and_set(group: WriteGroup, request: TxnRequest, answer: bool) ->
     return AppliedResult(revision, body)
 
 
-async def read_txn(reader: Reader, request: TxnRequest, meter: Meter) -> AppliedResult:
+async def read_txn(reader: Reader, request: AnyTxn, meter: Meter) -> AppliedResult:
     """Carry out a read-only txn on a view. Raises KvError."""
     assert is_read_only(request)
     path = await _plan(reader, request, None)
@@ -409,7 +342,7 @@ class _Run:
             raise errors.applied_without_response(self._reader.latest_revision, self.error)
         return body
 
-    def put(self, group: WriteGroup, request: PutRequest) -> bytes:
+    def put(self, group: WriteGroup, request: AnyPut) -> bytes:
         prev = _put(group, request)
         prevs: list[bytes] = []
         if request.prev_kv and prev is not None:
@@ -421,15 +354,31 @@ class _Run:
         group.deletes += 1
         if request.range_end:
             low, high = range_bounds(request.key, request.range_end)
-            deleted = await group.delete_range(low, high, partial(self._keep, prevs) if request.prev_kv else None)
+            deleted = await self._delete_range(group, low, high, prevs if request.prev_kv else None)
         else:
-            prev = group.get_latest(request.key)
+            prev = group.get_unexpired(request.key)
             deleted = 0 if prev is None else 1
             if prev is not None:
                 group.delete(request.key, prev)
                 if request.prev_kv:
                     self._keep(prevs, [prev])
         return _repeated(PREV_KVS_TAG, prevs, b"\x10" + varint(deleted) if deleted else b"")
+
+    async def _delete_range(self, group: WriteGroup, low: bytes, high: bytes | None, prevs: list[bytes] | None) -> int:
+        """Keys that have expired are deleted with the others, but the response neither counts nor returns them."""
+        until = group.expired_until()
+        if not until:
+            return await group.delete_range(low, high, None if prevs is None else partial(self._keep, prevs))
+        counts: list[int] = []
+
+        def found(kvs: list[bytes]) -> None:
+            unexpired = [kv for kv in kvs if group.deadline_of(key_of(kv), kv) > until]
+            counts.append(len(unexpired))
+            if prevs is not None:
+                self._keep(prevs, unexpired)
+
+        await group.delete_range(low, high, found)
+        return sum(counts)
 
     async def _range(self, group: WriteGroup | None, request: RangeRequest) -> bytes:
         if self._meter is None:
@@ -444,7 +393,7 @@ class _Run:
         return range_response(b"", result.kvs, result.count, result.more)
 
     async def txn(
-        self, group: WriteGroup | None, request: TxnRequest, path: Iterator[bool], budget: Budget | None = None
+        self, group: WriteGroup | None, request: AnyTxn, path: Iterator[bool], budget: Budget | None = None
     ) -> list[bytes]:
         """Carry out one level of a txn. Returns its TxnResponse without the header, in parts to avoid copies."""
         budget = budget or self._reader.budget()
@@ -455,10 +404,16 @@ class _Run:
                 tag, body = _RESPONSE_TXN, await self.txn(group, op.request_txn, path, budget)
             elif op.HasField("request_range"):
                 tag, body = _RESPONSE_RANGE, [await self._range(group, op.request_range)]
+            elif isinstance(op, KeysOp) and op.HasField("request_time_to_live"):
+                tag, body = _RESPONSE_TIME_TO_LIVE, [time_to_live(self._reader, op.request_time_to_live.key)]
             else:
                 assert group is not None, "a txn that writes runs in a group"
                 if op.HasField("request_put"):
                     tag, body = _RESPONSE_PUT, [self.put(group, op.request_put)]
+                elif isinstance(op, KeysOp) and op.HasField("request_increment"):
+                    tag, body = _RESPONSE_INCREMENT, [increment(group, op.request_increment)]
+                elif isinstance(op, KeysOp) and op.HasField("request_expire"):
+                    tag, body = _RESPONSE_EXPIRE, [expire(group, op.request_expire)]
                 else:
                     tag, body = _RESPONSE_DELETE, [await self.delete(group, op.request_delete_range)]
             if self._meter is None:

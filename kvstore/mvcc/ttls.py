@@ -1,0 +1,147 @@
+"""The rows of TTLs on keys. A deadline is a log time in nanoseconds.
+
+    x KEY          -> deadline, mod revision
+    t DEADLINE KEY -> ""
+
+A TTL counts only while its key has that mod revision. So every put or delete cancels it without touching these rows.
+The two rows are always written and removed together, and a key has at most one pair.
+"""
+
+from collections.abc import Iterator
+from heapq import merge
+from typing import Final, final
+
+from rocksdict import WriteBatch
+
+from kvstore.mvcc import schema
+from kvstore.mvcc.engine import Engine
+from kvstore.pb.kv_pb2 import KeyValue
+
+MILLISECOND: Final = 1_000_000
+NEVER: Final = 1 << 63  # later than every deadline
+LOOK_AHEAD_NS: Final = 1_000_000_000
+ROWS_BYTES: Final = 64  # what the quota counts for a TTL, beside two copies of its key
+_KEY_AT: Final = 9
+_CHUNK: Final = 64
+
+
+def deadline_row(deadline: int, key: bytes = b"") -> bytes:
+    return schema.DEADLINE + schema.pack_u64(deadline) + key
+
+
+def split_deadline(row: bytes) -> tuple[int, bytes]:
+    return schema.unpack_u64(row[1:_KEY_AT]), row[_KEY_AT:]
+
+
+def deadline_in(ttl: bytes | None, kv: bytes) -> int:
+    """Return when the encoded KeyValue expires, or NEVER. `ttl` is the value of its key's row `x`."""
+    if ttl is None:
+        return NEVER
+    deadline, revision = schema.unpack_pair(ttl)
+    return deadline if revision == KeyValue.FromString(kv).mod_revision else NEVER
+
+
+@final
+class Deadlines:
+    """Knows where the stored deadlines begin, so that requests look for TTLs only while one of them is due.
+
+    It only saves time: no result depends on it. It also keeps scans from stepping over the same deleted rows again.
+    """
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        first = engine.scan(schema.DEADLINE, schema.after(schema.DEADLINE)).keys(1)
+        self.is_used = bool(first)  # if not, the store has no TTL
+        self.floor = first[0] if first else deadline_row(NEVER)  # no row `t` is before this one
+        self._earliest = split_deadline(self.floor)[0]
+        self._is_exact = True  # `floor` is a stored row, or there is none
+
+    def earliest(self, now: int) -> int:
+        """Return the earliest deadline if it has passed, and otherwise a time after `now` that is not later than it."""
+        if self._earliest <= now and not self._is_exact:
+            end = deadline_row(now + LOOK_AHEAD_NS)
+            first = self._engine.scan(self.floor, end).keys(1)
+            self._move(first[0] if first else end, bool(first))
+        return self._earliest
+
+    def _move(self, floor: bytes, is_exact: bool) -> None:
+        self.floor, self._earliest, self._is_exact = floor, split_deadline(floor)[0], is_exact
+
+    def changed(self, rows: dict[bytes, bool]) -> None:
+        """A commit has added (True) or removed these rows `t`."""
+        for row, is_added in rows.items():
+            if is_added and row < self.floor:
+                self.is_used = True
+                self._move(row, True)
+            elif row == self.floor:
+                self._is_exact = is_added
+
+
+@final
+class TtlChanges:
+    """The TTLs as a write group sees and changes them."""
+
+    def __init__(self, engine: Engine, stored: Deadlines) -> None:
+        self._engine = engine
+        self._stored = stored
+        self._ttls: dict[bytes, bytes | None] = {}  # by key: the new value of its row `x`
+        self._deadlines: dict[bytes, bool] = {}  # rows `t` that were added (True) or removed
+        self._earliest = NEVER  # of the added deadlines
+        self.added_bytes = 0
+        self.removed_bytes = 0
+
+    def get(self, key: bytes) -> bytes | None:
+        if key in self._ttls:
+            return self._ttls[key]
+        return self._engine.get(schema.TTL + key) if self._stored.is_used else None
+
+    def may_be_due(self, now: int) -> bool:
+        return self._earliest <= now or self._stored.earliest(now) <= now
+
+    def set(self, key: bytes, deadline: int, revision: int) -> None:
+        """Have the key expire at `deadline`, unless its mod revision differs from `revision` by then."""
+        old = self.get(key)
+        before = NEVER if old is None else schema.unpack_pair(old)[0]
+        self._ttls[key] = schema.pack_pair(deadline, revision)
+        if before == deadline:
+            return
+        if old is None:
+            self.added_bytes += ROWS_BYTES + 2 * len(key)
+        else:
+            self._deadlines[deadline_row(before, key)] = False
+        self._deadlines[deadline_row(deadline, key)] = True
+        self._earliest = min(self._earliest, deadline)
+
+    def remove(self, key: bytes, ttl: bytes | None) -> None:
+        """Remove the rows of a key's TTL, if it has any. `ttl` is what get(key) returns now."""
+        if ttl is not None:
+            self._ttls[key] = None
+            self._deadlines[deadline_row(schema.unpack_pair(ttl)[0], key)] = False
+            self.removed_bytes += ROWS_BYTES + 2 * len(key)
+
+    def due(self, now: int) -> Iterator[bytes]:
+        """Yield the keys whose deadline has passed, the earliest first. Their TTLs may have been cancelled."""
+        end = deadline_row(now + 1)
+        added = sorted([row for row, is_added in self._deadlines.items() if is_added and row < end])
+        for row in merge(added, self._unchanged(end)):
+            yield row[_KEY_AT:]
+
+    def _unchanged(self, end: bytes) -> Iterator[bytes]:
+        scan = self._engine.scan(self._stored.floor, end)
+        while rows := scan.keys(_CHUNK):
+            yield from [row for row in rows if row not in self._deadlines]
+
+    def write(self, batch: WriteBatch) -> None:
+        for key, ttl in self._ttls.items():
+            if ttl is None:
+                batch.delete(schema.TTL + key)
+            else:
+                batch.put(schema.TTL + key, ttl)
+        for row, is_added in self._deadlines.items():
+            if is_added:
+                batch.put(row, b"")
+            else:
+                batch.delete(row)
+
+    def committed(self) -> None:
+        self._stored.changed(self._deadlines)

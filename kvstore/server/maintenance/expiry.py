@@ -1,0 +1,103 @@
+"""The leader has expired keys deleted, and the rows of cancelled TTLs removed.
+
+No request waits for this, since an expired key is absent for all of them. So the work is done in small entries, with
+rests between them, and other writes keep their latency however many keys expire at once.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final, final
+
+from kvstore.errors import KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.ttls import NEVER, deadline_row, split_deadline
+from kvstore.pb.keys_pb2 import KeysExpiry
+from kvstore.server.replica import Replica
+from kvstore.state.command import Op
+from kvstore.state.expiry import EXPIRED_KEYS_MAX
+
+SECOND: Final = 1_000_000_000
+POLL_SECONDS: Final = 0.1
+GATHER_SECONDS: Final = 0.02  # between entries while expiry keeps up, so that not every key has an entry of its own
+REFUSED_SECONDS: Final = 1.0
+KEYS_PER_SECOND: Final = 20_000  # the rate at which a backlog is deleted, as far as the members can
+BATCH_KEYS: Final = 64  # the least in an entry of a backlog; more if entries take too long for the rate
+
+SWEEP_KEYS: Final = 128
+SWEEP_BYTES: Final = 64 << 10
+SWEEP_SECONDS: Final = 0.1  # between the steps of a sweep
+SWEEP_REST_SECONDS: Final = 60.0  # between sweeps
+SWEEP_AFTER_NS: Final = 600 * SECOND  # earlier deadlines are not swept, since their rows are removed when they pass
+
+
+@final
+class KeyExpiry:
+    def __init__(self, replica: Replica, knows_time: Callable[[], bool]) -> None:
+        self._replica = replica
+        self._store = replica.store
+        self._knows_time = knows_time
+
+    def _is_in_charge(self) -> bool:
+        return self._store.deadlines.is_used and self._replica.leads and self._knows_time()
+
+    def _seconds_until_due(self) -> float:
+        if not self._is_in_charge():
+            return POLL_SECONDS
+        now = self._replica.log_time()
+        return min((self._store.deadlines.earliest(now) - now) / SECOND, POLL_SECONDS)
+
+    async def run(self) -> None:
+        limit = BATCH_KEYS
+        while True:
+            wait = self._seconds_until_due()
+            if wait > 0:
+                limit = BATCH_KEYS
+                await asyncio.sleep(max(wait, GATHER_SECONDS))
+                continue
+            began = self._replica.now()
+            if not await self._propose(KeysExpiry(limit=limit)):
+                continue
+            took = self._replica.now() - began
+            applied_time = self._store.last_entry_time
+            if self._store.deadlines.earliest(applied_time) > applied_time:
+                await asyncio.sleep(GATHER_SECONDS)
+                continue
+            await asyncio.sleep(max(limit / KEYS_PER_SECOND - took, 0))
+            limit = min(max(int(took * KEYS_PER_SECOND), BATCH_KEYS), 2 * limit, EXPIRED_KEYS_MAX)
+
+    async def _propose(self, request: KeysExpiry) -> bool:
+        """Returns whether the request was applied. If not, the rows are still there and will be found again."""
+        try:
+            await self._replica.propose_one(Op.KEYS_EXPIRY, request.SerializeToString())
+        except KvError:
+            await asyncio.sleep(REFUSED_SECONDS)
+            return False
+        return True
+
+    async def run_sweeps(self) -> None:
+        while True:
+            await asyncio.sleep(SWEEP_REST_SECONDS)
+            await self.sweep()
+
+    async def sweep(self) -> None:
+        """Remove the rows of cancelled TTLs whose deadline is far away, since they count towards the quota."""
+        at = deadline_row(self._replica.log_time() + SWEEP_AFTER_NS)
+        while at and self._is_in_charge():
+            cancelled, at = self._find_cancelled(at)
+            if cancelled:
+                await self._propose(KeysExpiry(limit=len(cancelled), cancelled=cancelled))
+            await asyncio.sleep(GATHER_SECONDS if len(cancelled) > SWEEP_KEYS // 2 else SWEEP_SECONDS)
+
+    def _find_cancelled(self, first: bytes) -> tuple[list[bytes], bytes]:
+        """Examine some deadlines from the row `first` on. Also returns where to continue, or b"" at the end."""
+        store, size, at = self._store, 0, b""
+        cancelled = []
+        for row in store.scan(first, schema.after(schema.DEADLINE)).keys(SWEEP_KEYS):
+            key, at = split_deadline(row)[1], row + b"\0"
+            kv = store.get_latest(key)
+            if kv is None or store.deadline_of(key, kv) == NEVER:
+                cancelled.append(key)
+            size += len(kv or key)
+            if size > SWEEP_BYTES:
+                break
+        return cancelled, at

@@ -1,0 +1,96 @@
+"""Evaluates the compares of a txn, which choose its path. A key that has expired compares like a missing one."""
+
+from typing import Final
+
+from kvstore.common.key_ranges import range_bounds
+from kvstore.mvcc.meter import Allowance
+from kvstore.mvcc.slices import Budget
+from kvstore.mvcc.store import Reader
+from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.pb.rpc_pb2 import Compare
+from kvstore.state.checks import AnyTxn
+
+_CHUNK: Final = 256
+_ZERO: Final = KeyValue()
+
+# Looking these up on the message class takes longer than the comparison itself.
+_VALUE: Final = Compare.VALUE
+_VERSION: Final = Compare.VERSION
+_CREATE: Final = Compare.CREATE
+_MOD: Final = Compare.MOD
+_LEASE: Final = Compare.LEASE
+_EQUAL: Final = Compare.EQUAL
+_NOT_EQUAL: Final = Compare.NOT_EQUAL
+_GREATER: Final = Compare.GREATER
+_LESS: Final = Compare.LESS
+
+
+async def choose_path(reader: Reader, request: AnyTxn, allowance: Allowance | None, budget: Budget) -> list[bool]:
+    """Whether each txn on the path succeeds, depth first. Raises KvError if the allowance is exceeded."""
+    path = [True]
+    for compare in request.compare:
+        if not await _holds(reader, compare, allowance, budget):
+            path[0] = False
+            break
+    for op in request.success if path[0] else request.failure:
+        if op.HasField("request_txn"):
+            path += await choose_path(reader, op.request_txn, allowance, budget)
+    return path
+
+
+async def _holds(reader: Reader, compare: Compare, allowance: Allowance | None, budget: Budget) -> bool:
+    """Whether the comparison holds for every key of its range (etcd applyCompare)."""
+    await budget.pause_if_spent()
+    if not compare.range_end:
+        kv = reader.get_unexpired(compare.key)
+        if kv is None:
+            return holds_for_none(compare)
+        if allowance is not None:
+            allowance.charge(0, len(kv))  # the size of the entry bounds the number of such keys
+        return compares(compare, KeyValue.FromString(kv))
+    scan = reader.scan_latest(*range_bounds(compare.key, compare.range_end))
+    found, count, until = False, 1, reader.expired_until()
+    while not scan.done:
+        for row, kv in scan.rows(count):
+            if allowance is not None:
+                allowance.charge(1, len(kv))  # key by key, since members may cut a scan into different chunks
+            if until and reader.deadline_of(row[1:], kv) <= until:
+                continue
+            found = True
+            if not compares(compare, KeyValue.FromString(kv)):
+                return False
+        count = min(2 * count, _CHUNK)  # so that little is read beyond the key that decides
+        await budget.pause_if_spent()
+    return found or holds_for_none(compare)
+
+
+def holds_for_none(compare: Compare) -> bool:
+    # A missing key compares like one whose numbers are all 0, but it has no value, not even an empty one.
+    return compare.target != _VALUE and compares(compare, _ZERO)
+
+
+def compares(compare: Compare, kv: KeyValue) -> bool:
+    """Compare one key. An operand that is not given counts as 0 or empty."""
+    target, order = compare.target, 0
+    if target == _VALUE:
+        order = _order(kv.value, compare.value)
+    elif target == _VERSION:
+        order = _order(kv.version, compare.version)
+    elif target == _CREATE:
+        order = _order(kv.create_revision, compare.create_revision)
+    elif target == _MOD:
+        order = _order(kv.mod_revision, compare.mod_revision)
+    elif target == _LEASE:
+        order = _order(kv.lease, compare.lease)
+    result = compare.result
+    if result == _EQUAL:
+        return order == 0
+    if result == _NOT_EQUAL:
+        return order != 0
+    if result == _GREATER:
+        return order > 0
+    return order < 0 if result == _LESS else True
+
+
+def _order(left: bytes | int, right: bytes | int) -> int:
+    return (left > right) - (left < right)  # type: ignore[operator]

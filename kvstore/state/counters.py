@@ -1,0 +1,83 @@
+"""Increments. A counter is an ordinary key whose value is a decimal integer, so any client of etcd can read it."""
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from kvstore import errors
+from kvstore.errors import Code, KvError
+from kvstore.mvcc.store import Reader
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.mvcc.ttls import MILLISECOND, NEVER
+from kvstore.pb.keys_pb2 import IncrementRequest, KeysOp
+from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.state import prefix_quotas
+from kvstore.state.checks import AnyOp
+from raft.varint import varint
+
+_SIGN_BIT: Final = 1 << 63
+_UNSIGNED: Final = (1 << 64) - 1
+_NUMBER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
+_SHOWN_BYTES: Final = 100  # of a key in an error
+
+
+def _refusal(kind: str, key: bytes, problem: str) -> KvError:
+    """The text never has the key's value, since it may be kept for a repeat of the request after an erasure."""
+    return KvError(Code.FAILED_PRECONDITION, f"{kind}the value of {repr(key[:_SHOWN_BYTES])[1:]} {problem}")
+
+
+def _next_number(request: IncrementRequest, kv: bytes | None) -> int:
+    """Return what the increment makes of the encoded KeyValue, or of a missing key. Raises KvError."""
+    value = b"0" if kv is None else KeyValue.FromString(kv).value
+    number = int(value) if _NUMBER.fullmatch(value) else _SIGN_BIT
+    if not -_SIGN_BIT <= number < _SIGN_BIT:
+        raise _refusal(errors.NOT_A_NUMBER, request.key, "is not a decimal integer of 64 bits")
+    number += request.by if request.HasField("by") else 1
+    if request.HasField("maximum") and number > request.maximum:
+        raise _refusal(errors.OUT_OF_BOUNDS, request.key, f"would be above the maximum of {request.maximum}")
+    if request.HasField("minimum") and number < request.minimum:
+        raise _refusal(errors.OUT_OF_BOUNDS, request.key, f"would be below the minimum of {request.minimum}")
+    if not -_SIGN_BIT <= number < _SIGN_BIT:
+        raise _refusal(errors.OUT_OF_BOUNDS, request.key, "would overflow 64 bits")
+    return number
+
+
+def new_values(reader: Reader, ops: Iterable[AnyOp]) -> dict[bytes, bytes]:
+    """Return what the increments among a txn's operations will write, by key. Raises KvError if one is refused.
+
+    The only write that may precede the increment of its key is a delete with an open end (checks.py).
+    """
+    values: dict[bytes, bytes] = {}
+    deleted_from: bytes | None = None
+    for op in ops:
+        delete = op.request_delete_range
+        if delete.range_end == b"\0":
+            deleted_from = delete.key if deleted_from is None else min(deleted_from, delete.key)
+        elif isinstance(op, KeysOp) and (key := op.request_increment.key):
+            is_deleted = deleted_from is not None and key >= deleted_from
+            values[key] = b"%d" % _next_number(op.request_increment, None if is_deleted else reader.get_unexpired(key))
+    return values
+
+
+def apply_increment(group: WriteGroup, request: IncrementRequest) -> bytes:
+    """Apply an increment that is a request by itself. Raises KvError if it is refused, and then nothing is changed."""
+    if group.quotas is not None:
+        number = _next_number(request, group.get_unexpired(request.key))
+        prefix_quotas.check_put(group, request.key, len(str(number)))
+    return increment(group, request)
+
+
+def increment(group: WriteGroup, request: IncrementRequest) -> bytes:
+    """Increment, and return the response body. Raises KvError if that is refused, and then nothing is changed."""
+    key = request.key
+    prev = group.get_unexpired(key)
+    number = _next_number(request, prev)
+    if prev is None:
+        group.delete_if_expired(key)
+        lease, deadline = 0, group.entry_time + request.ttl_ms * MILLISECOND if request.ttl_ms else NEVER
+    else:
+        lease, deadline = KeyValue.FromString(prev).lease, group.deadline_of(key, prev)
+    group.put(key, b"%d" % number, lease, prev)
+    if deadline != NEVER:
+        group.ttls.set(key, deadline, group.latest_revision)
+    return b"\x10" + varint(number & _UNSIGNED)

@@ -1,0 +1,60 @@
+"""Reads and renews TTLs, and deletes the keys that have expired. The functions return response bodies."""
+
+from typing import Final
+
+from kvstore.mvcc.store import Reader
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.mvcc.ttls import MILLISECOND, NEVER, deadline_in
+from kvstore.pb.keys_pb2 import ExpireRequest, KeysExpiry
+from kvstore.pb.kv_pb2 import KeyValue
+from raft.varint import varint
+
+# What one request of the leader may do, whatever it asks for.
+EXPIRED_KEYS_MAX: Final = 1000
+EXPIRED_BYTES_MAX: Final = 4 << 20
+
+_EXISTS: Final = b"\x10\x01"
+
+
+def expire(group: WriteGroup, request: ExpireRequest) -> bytes:
+    """Set or remove a TTL. The key itself is not changed, so renewals fill neither watches nor the history."""
+    key = request.key
+    kv = group.get_unexpired(key)
+    if kv is None:
+        return b""
+    if request.persist:
+        group.ttls.remove(key, group.ttls.get(key))
+    else:
+        group.ttls.set(key, group.entry_time + request.ttl_ms * MILLISECOND, KeyValue.FromString(kv).mod_revision)
+    return _EXISTS
+
+
+def time_to_live(reader: Reader, key: bytes) -> bytes:
+    kv = reader.get_unexpired(key)
+    if kv is None:
+        return b""
+    deadline = reader.deadline_of(key, kv)
+    if deadline == NEVER:
+        return _EXISTS
+    return _EXISTS + b"\x18" + varint(max((deadline - reader.log_time()) // MILLISECOND, 1))
+
+
+def delete_expired(group: WriteGroup, request: KeysExpiry) -> None:
+    """Delete the keys with the earliest deadlines, if these have passed, and remove the rows of cancelled TTLs."""
+    keys_left, bytes_left = min(request.limit, EXPIRED_KEYS_MAX), EXPIRED_BYTES_MAX
+    for key in group.ttls.due(group.entry_time):
+        if keys_left <= 0 or bytes_left <= 0:
+            break
+        kv, ttl = group.get_latest(key), group.ttls.get(key)
+        if kv is not None and deadline_in(ttl, kv) != NEVER:
+            group.delete(key, kv)
+            group.deletes += 1
+        group.ttls.remove(key, ttl)
+        keys_left, bytes_left = keys_left - 1, bytes_left - len(kv or key)
+    for key in request.cancelled[:keys_left]:
+        if bytes_left <= 0:
+            break
+        kv, ttl = group.get_latest(key), group.ttls.get(key)
+        if kv is None or deadline_in(ttl, kv) == NEVER:
+            group.ttls.remove(key, ttl)
+        bytes_left -= len(kv or key)
