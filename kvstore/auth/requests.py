@@ -52,14 +52,16 @@ def refuse_op(table: AuthTable, who: Identity, op: RequestOp | KeysOp) -> KvErro
         return refuse_delete_range(table, who, op.request_delete_range)
     if kind == "request_txn":
         return refuse_txn(table, who, op.request_txn)
-    if isinstance(op, KeysOp) and kind == "request_increment":
+    return _refuse_keys_op(table, who, op) if isinstance(op, KeysOp) else None
+
+
+def _refuse_keys_op(table: AuthTable, who: Identity, op: KeysOp) -> KvError | None:
+    if op.HasField("request_increment"):
         key = op.request_increment.key
         return table.refuse_write(who, key) or table.refuse_read(who, key)
-    if isinstance(op, KeysOp) and kind == "request_expire":
+    if op.HasField("request_expire"):
         return table.refuse_write(who, op.request_expire.key)
-    if isinstance(op, KeysOp) and kind == "request_time_to_live":
-        return table.refuse_read(who, op.request_time_to_live.key)
-    return None  # an empty operation, which is refused elsewhere
+    return table.refuse_read(who, op.request_time_to_live.key)
 
 
 def leases_of(request: TxnRequest | KeysTxnRequest) -> Iterator[int]:

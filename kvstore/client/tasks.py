@@ -18,6 +18,7 @@ from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.endpoints import EndpointPool
 from kvstore.client.errors import PreconditionFailed, Unimplemented
 from kvstore.client.task_groups import PART_TASKS, submit_in_parts
+from kvstore.client.txn import for_tasks
 from kvstore.client.types import TxnResult
 from kvstore.client.work import WorkStream
 from kvstore.pb import tasks_pb2 as pb
@@ -229,7 +230,7 @@ class TaskCalls:
         """
         for task in tasks:
             task.id = task.id or new_id()
-        request = pb.TaskSubmitRequest(tasks=tasks, txn=txn)
+        request = pb.TaskSubmitRequest(tasks=tasks, txn=for_tasks(txn))
         response = await self._write(lambda e: e.tasks.Submit, request, timeout)
         return Submitted(tuple(response.ids), response.repeated, _txn(response))
 
@@ -266,7 +267,7 @@ class TaskCalls:
         """
         for task in tasks:
             task.id = task.id or new_id()
-        request = pb.TaskCompleteRequest(id=id_, token=token, result=result, txn=txn, tasks=tasks)
+        request = pb.TaskCompleteRequest(id=id_, token=token, result=result, txn=for_tasks(txn), tasks=tasks)
         response = await self._completions.complete(request, timeout)
         return Completed(response.completed, _txn(response))
 

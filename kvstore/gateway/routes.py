@@ -10,7 +10,7 @@ from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from kvstore.pb import history_pb2, peer_pb2, quota_pb2, rpc_pb2, tasks_pb2, v3election_pb2, v3lock_pb2
+from kvstore.pb import history_pb2, keys_pb2, peer_pb2, quota_pb2, rpc_pb2, tasks_pb2, v3election_pb2, v3lock_pb2
 
 _PATHS: Final = {
     "etcdserverpb.KV": {
@@ -71,6 +71,13 @@ _PATHS: Final = {
         "Leader": "/v3/election/leader",
         "Observe": "/v3/election/observe",
         "Resign": "/v3/election/resign",
+    },
+    "kvstore.v1.Keys": {
+        "Put": "/v3/keys/put",
+        "Increment": "/v3/keys/increment",
+        "Expire": "/v3/keys/expire",
+        "TimeToLive": "/v3/keys/ttl",
+        "Txn": "/v3/keys/txn",
     },
     "kvstore.v1.Peers": {
         "List": "/v3/cluster/peers",
@@ -139,7 +146,7 @@ def _route(method: MethodDescriptor) -> Route:
 def _routes() -> dict[str, Route]:
     services = {
         service.full_name: service
-        for module in (rpc_pb2, v3lock_pb2, v3election_pb2, history_pb2, peer_pb2, quota_pb2, tasks_pb2)
+        for module in (rpc_pb2, v3lock_pb2, v3election_pb2, history_pb2, keys_pb2, peer_pb2, quota_pb2, tasks_pb2)
         for service in module.DESCRIPTOR.services_by_name.values()
     }
     return {

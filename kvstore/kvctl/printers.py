@@ -3,17 +3,21 @@
 The JSON uses the field names and order of etcd's Go structs, and omits empty fields. The table of keys is kvctl's own.
 """
 
+import json
 from typing import Any
 
 from kvstore.client.types import (
     Change,
     DeleteResult,
     Event,
+    ExpireResult,
     GetResult,
     Header,
+    IncrementResult,
     KeyValue,
     OpResult,
     PutResult,
+    TtlResult,
     TxnResult,
     WatchResponse,
 )
@@ -53,6 +57,8 @@ def result_json(result: OpResult) -> dict[str, Any]:
         return header | present(prev_kv=kv_json(result.prev_kv))
     if isinstance(result, DeleteResult):
         return header | present(deleted=result.deleted, prev_kvs=[kv_json(kv) for kv in result.prev_kvs])
+    if not isinstance(result, TxnResult):
+        return header | _key_fields(result)
     responses = [{"Response": {_FIELDS[type(op)]: result_json(op)}} for op in result.responses]
     return header | present(succeeded=result.succeeded, responses=responses)
 
@@ -62,7 +68,26 @@ _FIELDS: dict[type[OpResult], str] = {
     PutResult: "response_put",
     DeleteResult: "response_delete_range",
     TxnResult: "response_txn",
+    IncrementResult: "response_increment",
+    ExpireResult: "response_expire",
+    TtlResult: "response_time_to_live",
 }
+
+
+def _key_fields(result: IncrementResult | ExpireResult | TtlResult) -> dict[str, Any]:
+    if isinstance(result, IncrementResult):
+        return {"value": result.value}
+    return {"exists": result.exists} | ({"ttl": result.ttl} if isinstance(result, TtlResult) else {})
+
+
+def _key_line(result: IncrementResult | ExpireResult | TtlResult) -> str:
+    if isinstance(result, IncrementResult):
+        return str(result.value)
+    if not result.exists:
+        return "no such key"
+    if isinstance(result, ExpireResult):
+        return "OK"
+    return "no TTL" if result.ttl is None else str(result.ttl)
 
 
 def header_fields(header: Header) -> None:
@@ -95,6 +120,9 @@ def result_fields(result: OpResult) -> None:
         write(f'"Deleted" : {result.deleted}')
         for kv in result.prev_kvs:
             kv_fields(kv, "Prev")
+    elif not isinstance(result, TxnResult):
+        for name, value in _key_fields(result).items():
+            write(f'"{"TTL" if name == "ttl" else name.title()}" : {json.dumps(value)}')
     else:
         write(f'"Succeeded" : {_bool(result.succeeded)}')
         for op in result.responses:
@@ -113,6 +141,8 @@ def result_simple(result: OpResult) -> None:
         write(str(result.deleted))
         for kv in result.prev_kvs:
             kv_simple(kv)
+    elif not isinstance(result, TxnResult):
+        write(_key_line(result))
     else:
         write("SUCCESS" if result.succeeded else "FAILURE")
         for op in result.responses:

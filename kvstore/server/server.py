@@ -48,6 +48,7 @@ from kvstore.server.maintenance.alarms import Alarms
 from kvstore.server.maintenance.corruption import Corruption
 from kvstore.server.maintenance.defragment import Defragmenter
 from kvstore.server.maintenance.erasure import Eraser
+from kvstore.server.maintenance.expiry import KeyExpiry
 from kvstore.server.maintenance.history_retention import HistoryPruner
 from kvstore.server.maintenance.quota import Quota
 from kvstore.server.maintenance.quota_usage import count_usage
@@ -223,6 +224,7 @@ class KvServer:
         """Subscribe to the store, the node and the transport."""
         self.tasks.on_mark.append(self.corruption.tasks.marked)
         self.store.on_swap.append(self._swapped)
+        self.store.estimate_time = self.clocks.expiry_time
         self.catching_up = CatchUp(self, self.leader_calls, self.peers)
         self.node.depute(self.catching_up.depute)
         self.node.on_change.append(self._changed)
@@ -359,6 +361,9 @@ class KvServer:
         self._spawn(self.clocks.run())
         self._spawn(TaskClock(self, self.tasks, self.clocks.is_ready).run())
         self._spawn(schedule_check.run(self))
+        expiry = KeyExpiry(self, self.clocks.is_ready)
+        self._spawn(expiry.run())
+        self._spawn(expiry.run_sweeps())
         self.shipper.start()
         self._spawn(self.housekeeper.run(self.shipper))  # which compacts the log as far as it is shipped
         self._spawn(self.housekeeper.run_compaction())

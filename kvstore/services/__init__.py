@@ -14,6 +14,7 @@ from kvstore.services.auth import AuthService
 from kvstore.services.cluster import ClusterService
 from kvstore.services.election import ElectionService
 from kvstore.services.history.service import HistoryService
+from kvstore.services.keys import KeysService
 from kvstore.services.kv import KvService
 from kvstore.services.lease import LeaseService
 from kvstore.services.lock import LockService
@@ -38,6 +39,7 @@ class Services:
     def __init__(
         self,
         kv: KvService,
+        keys: KeysService,
         watch: WatchService,
         lease: LeaseService,
         tasks: TaskService,
@@ -47,6 +49,7 @@ class Services:
     ) -> None:
         self._waiters = waiters
         self._kv = kv
+        self._keys = keys
         self._watch = watch
         self._lease = lease
         self._tasks = tasks
@@ -68,6 +71,7 @@ class Services:
         await self._lease.stop()
         await self._dispatchers.stop()
         await self._tasks.stop()
+        await self._keys.stop()
         await self._kv.stop()
 
 
@@ -80,6 +84,8 @@ def register(rpc: RpcServer, server: KvServer) -> Services:
     server.user_quotas.guard(rpc)
     kv = KvService(server)
     kv.register(rpc)
+    keys = KeysService(server, kv.propose)
+    keys.register(rpc)
     RangeStreamService(server).register(rpc)
     watch = WatchService(server)
     watch.register(rpc)
@@ -106,7 +112,7 @@ def register(rpc: RpcServer, server: KvServer) -> Services:
         from kvstore.services import reflection
 
         reflection.register(rpc)
-    return Services(kv, watch, lease, tasks, subscriptions.dispatchers, MemberJobs(server), waiters)
+    return Services(kv, keys, watch, lease, tasks, subscriptions.dispatchers, MemberJobs(server), waiters)
 
 
 # What every learner answers: reads that may be stale, and questions about itself. Range also checks the request.

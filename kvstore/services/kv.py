@@ -298,7 +298,7 @@ class KvService:
         for at, (call, request) in enumerate(reads):
             if at == upto:
                 upto += READ_AHEAD if at else FIRST_READS
-                ahead = store.read_ahead([key for _, key in reads[at:upto] if isinstance(key, bytes)])
+                ahead = store.read_unexpired([key for _, key in reads[at:upto] if isinstance(key, bytes)])
             if call.cancelled:
                 together -= 1
                 continue
@@ -407,7 +407,7 @@ class KvService:
 def _small_response(store: MvccStore, header: bytes, request: Read) -> bytes | None:
     """Return the response if it can be read in one step."""
     if isinstance(request, bytes):
-        return point_response(header, store.get_latest(request))
+        return point_response(header, store.get_unexpired(request))
     found = range_small(store, request) if isinstance(request, RangeRequest) else None
     return None if found is None else range_response(header, found.kvs, found.count, found.more)
 

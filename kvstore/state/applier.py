@@ -36,6 +36,7 @@ from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.state import alarms, auth, cluster, features, history_retention, versions
 from kvstore.state.checks import check_delete_range, check_put, check_txn
 from kvstore.state.command import UnknownRequest, parse_batch
+from kvstore.state.keys import apply_expiry, apply_single_key, try_single_key
 from kvstore.state.leases import apply_checkpoint, apply_grant, leases_to_revoke
 from kvstore.state.plain_puts import Run, runs_of, time_of
 from kvstore.state.queues import attempts
@@ -383,14 +384,17 @@ def _has_quota(quotas: QuotaChanges, runs: list[Run]) -> bool:
     return any(quotas.covering(key) for run in runs for key in run.keys)
 
 
-async def _apply_op(group: WriteGroup, request: Request, term: int, answer: bool) -> Result:
+async def _apply_op(group: WriteGroup, request: Request, term: int, answer: bool) -> Result:  # noqa: PLR0911
     op = request.WhichOneof("op")
     try:
         if op == "put":
             return _apply_put_with_options(group, request.put, answer)
-        if op == "txn":
-            check_txn(request.txn, None)
-            return (await txn(group, request.txn, answer)).result
+        if op == "txn" or request.keys.HasField("request_txn"):
+            wanted = request.txn if op == "txn" else request.keys.request_txn
+            check_txn(wanted, None)
+            return (await txn(group, wanted, answer)).result
+        if op == "keys":
+            return apply_single_key(group, request.keys, answer)
         if op == "delete_range":
             check_delete_range(request.delete_range)
             body = await delete_range(group, request.delete_range, answer)
@@ -405,7 +409,7 @@ async def _apply_op(group: WriteGroup, request: Request, term: int, answer: bool
 
 
 def _try_fast_path(group: WriteGroup, tasks: Tasks, request: Request, answer: bool) -> Result | None:
-    """The fast path for the most common requests: a plain put, a compare-and-set, or a plain task command.
+    """The fast path for common requests: a plain put, a compare-and-set, a counter, a TTL or a plain task command.
 
     It also closes the request's revision. Returns None, and changes nothing, for any other request.
     """
@@ -417,10 +421,10 @@ def _try_fast_path(group: WriteGroup, tasks: Tasks, request: Request, answer: bo
         return AppliedResult(revision, b"") if answer else _NO_RESULT
     if request.HasField("task"):
         return try_task(tasks.lifecycle, group, request.task)
-    if not request.HasField("txn"):
-        return None
     try:
-        return try_compare_and_set(group, request.txn, answer)
+        if request.HasField("txn"):
+            return try_compare_and_set(group, request.txn, answer)
+        return try_single_key(group, request.keys, answer) if request.HasField("keys") else None
     except KvError as error:
         return error.with_traceback(None)
 
@@ -447,6 +451,7 @@ def _apply_compaction(group: WriteGroup, revision: int) -> Result:
 # Requests that take one short step. The last argument is the entry's term.
 _SHORT_OPS: Final[dict[str, Callable[[WriteGroup, Request, int], Result]]] = {
     "compaction": lambda group, request, _: _apply_compaction(group, request.compaction.revision),
+    "keys_expiry": lambda group, request, _: apply_expiry(group, request.keys_expiry),
     "lease_grant": lambda group, request, _: apply_grant(group, request),
     "lease_checkpoint": lambda group, request, term: apply_checkpoint(group, request.lease_checkpoint, term),
     "alarm": lambda group, request, _: alarms.apply_alarm(group, request.alarm),

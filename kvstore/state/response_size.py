@@ -47,6 +47,8 @@ def _operations(request: Request) -> list[Operation]:
         return [(f"request_{op}", getattr(request, op))]
     if op == "txn":
         return _flattened([*request.txn.success, *request.txn.failure])
+    if op == "keys":
+        return _flattened([request.keys])
     if op == "task":
         txn = request.task.submit.txn if request.task.HasField("submit") else request.task.complete.txn
         return _flattened([*txn.success, *txn.failure])

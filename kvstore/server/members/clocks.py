@@ -102,6 +102,13 @@ class Clocks:
         bounds = None if self._is_set and self._replica.leads else self._bounds(self._offset)
         return self.stamp() if bounds is None else max(self.stamp(), bounds.earliest)
 
+    def expiry_time(self) -> int:
+        """Estimate the log time for TTLs. Unlike `log_time`, it follows a step of the clocks as slowly as entries do.
+
+        A member that has just started goes by the clocks, since it does not know how long the cluster was down.
+        """
+        return self.stamp() if self._is_set else max(self.stamp(), self.agreed_time() + self._offset)
+
     def _steer(self) -> None:
         self.stamp()  # so that the entry clock follows what has been applied
         bounds = self._bounds(self._offset)
