@@ -19,8 +19,8 @@ import grpc
 import pytest
 import yaml
 
+from kvstore.pb import quota_pb2, quota_pb2_grpc, rpc_pb2_grpc, tasks_pb2, tasks_pb2_grpc
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.pb import rpc_pb2_grpc, tasks_pb2, tasks_pb2_grpc
 from tests.docs.test_pages import headings
 from tests.support.certificates import Certificates
 from tests.support.cluster import Cluster, Member
@@ -48,6 +48,8 @@ WRONG = {
     "KvstoreBackupFailed": {"tasks.*dead": "1"},
     "KvstoreSubscriptionGap": {"subscription_gaps": "0+1"},
     "KvstoreSubscriptionHoldsHistory": {"history_unread_bytes": "1500000000"},
+    "KvstorePrefixQuotaNear": {"prefix_quota_used.*keys": "9"},
+    "KvstoreClientRateLimited": {"rate_limited": "0+600"},
     "KvstoreLogShippingLags": {"shipping_lag.*m1": "600"},
     "KvstoreClockSkew": {"clock_skew.*m1": "-5"},
     "KvstoreTimeAhead": {"time_ahead": "86400"},
@@ -84,7 +86,10 @@ def page(tmp_path_factory: pytest.TempPathFactory, certificates: Certificates) -
     with Cluster(2, tmp_path_factory.mktemp("members"), tls=certificates) as cluster:
         channel = cluster.members[0].channel
         maintenance = rpc_pb2_grpc.MaintenanceStub(channel)
+        set_quota = quota_pb2_grpc.QuotasStub(channel).Set
         requests: list[tuple[Any, Any]] = [
+            (set_quota, quota_pb2.SetQuotaRequest(prefix=quota_pb2.PrefixQuota(prefix=b"k", max_keys=10))),
+            (set_quota, quota_pb2.SetQuotaRequest(user=quota_pb2.UserQuota(user="*", max_requests_per_second=1000))),
             (cluster.kv().Put, pb.PutRequest(key=b"k")),
             (tasks_pb2_grpc.TasksStub(channel).Submit, tasks_pb2.TaskSubmitRequest(tasks=[task])),
             (

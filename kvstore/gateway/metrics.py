@@ -31,6 +31,7 @@ from kvstore.gateway.families import (
     short_counters,
     with_short_counters,
 )
+from kvstore.gateway.quota_metrics import prefix_quota_metrics, user_quota_metrics
 from kvstore.gateway.rpc_metrics import rpc_metrics
 from kvstore.gateway.task_metrics import subscription_metrics, task_metrics
 from kvstore.mvcc.history.records import first_known
@@ -85,6 +86,8 @@ class Metrics(Collector):
         yield from self._leases()
         yield from task_metrics(self._server.tasks.ledger, self._server.log_time())
         yield from subscription_metrics(self._subscriptions)
+        yield from prefix_quota_metrics(self._server.store.quotas)
+        yield from user_quota_metrics(self._server.user_quotas)
         yield from self._clocks()
         yield from self._watches()
         yield from self._durations()

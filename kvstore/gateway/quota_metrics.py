@@ -7,6 +7,7 @@ from prometheus_client.metrics_core import Metric
 from kvstore.gateway.families import counters, gauges
 from kvstore.mvcc.quotas import QuotaTable
 from kvstore.server.user_quotas import UserQuotas
+from kvstore.state.quota_commands import EVERYONE
 
 
 def prefix_quota_metrics(table: QuotaTable) -> Iterable[Metric]:
@@ -29,6 +30,8 @@ def prefix_quota_metrics(table: QuotaTable) -> Iterable[Metric]:
 
 def user_quota_metrics(quotas: UserQuotas) -> Iterable[Metric]:
     usage = quotas.usage()
+    # A series that begins at 0 lets `rate` see the first refusals.
+    unrefused = {"" if quota.user == EVERYONE else quota.user: 0 for quota in usage}
     limits: dict[tuple[str, str], float] = {}
     for quota in usage:
         limits[quota.user, "requests_per_second"] = quota.max_requests_per_second
@@ -49,7 +52,7 @@ def user_quota_metrics(quotas: UserQuotas) -> Iterable[Metric]:
         "kvstore_rate_limited_requests_total",
         "Requests refused because of the user's rate. The label is empty for callers without a user.",
         ("user",),
-        {(user,): count for user, count in quotas.rate_limited.items()},
+        {(user,): count for user, count in (unrefused | dict(quotas.rate_limited)).items()},
     )
 
 

@@ -97,8 +97,9 @@ class UserQuotas:
 
     def admit_watch(self, user: str, sender: Sender, watches: Sized) -> None:
         """Check that a stream may add one to its `watches`, which count from now on. Raises KvError."""
-        owner = (user, "" if user else sender.peer)
-        if self._owners.get(id(watches)) != owner:
+        known = self._owners.get(id(watches))
+        owner = known if known is not None and known[0] == user else (user, "" if user else sender.peer)
+        if owner is not known:  # it is the stream's first watch, or authentication was switched on or off
             self.forget_watches(watches)
             self._owners[id(watches)] = owner
             self._watches.setdefault(owner, {})[id(watches)] = watches

@@ -118,18 +118,21 @@ class WatchHandler:
         kind = request.WhichOneof("request_union")
         if kind == "create_request":
             create = request.create_request
-            self._watches.create(create, self._refusal(create) if self._server.store.auth.enabled else "")
+            self._watches.create(create, self._refusal(create))
         elif kind == "cancel_request":
             self._watches.cancel(request.cancel_request.watch_id)
         elif kind == "progress_request":
             self._watches.progress()
 
     def _refusal(self, request: WatchCreateRequest) -> str:
-        """Why the caller may not watch these keys, in the words of etcd's cancel reason; "" if it may."""
+        """Why the caller may not create this watch, in the words of etcd's cancel reason; "" if it may."""
+        server, user = self._server, ""
         try:
-            who = self._server.auth.identify(self.stream)
-            check(self._server.auth.table.refuse_read(who, request.key or b"\0", request.range_end))
-            self._login.identity()
+            if server.store.auth.enabled:
+                who = server.auth.identify(self.stream)
+                check(server.auth.table.refuse_read(who, request.key or b"\0", request.range_end))
+                user = self._login.identity().user
+            server.user_quotas.admit_watch(user, self.stream, self._watches.watchers)
         except KvError as error:
             return _reason(error)
         return ""
@@ -157,6 +160,7 @@ class WatchHandler:
         """The client sends no more requests, but as in etcd it still gets events."""
 
     def closed(self) -> None:
+        self._server.user_quotas.forget_watches(self._watches.watchers)
         self._watches.close()
         self._on_closed(self)
 

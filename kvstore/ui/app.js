@@ -9,11 +9,12 @@ import * as keys from "./keys.js";
 import * as leases from "./leases.js";
 import * as members from "./members.js";
 import * as metrics from "./metrics.js";
+import * as quotas from "./quotas.js";
 import * as schedules from "./schedules.js";
 import * as tasks from "./tasks.js";
 import * as topics from "./topics.js";
 
-const VIEWS = { members, keys, changes, tasks, schedules, topics, leases, metrics };
+const VIEWS = { members, keys, changes, tasks, schedules, topics, leases, metrics, quotas };
 const NAMES = Object.keys(VIEWS);
 const SCHEMES = ["light dark", "light", "dark"]; // the first follows the system setting
 const LOOPBACK = /^(localhost|127\..*|\[::1\])$/;

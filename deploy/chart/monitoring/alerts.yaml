@@ -154,6 +154,24 @@ groups:
           action: "Find it with `kvctl subscription list`, then start its consumers, delete it, or raise `kvctl history retention --unread-size`."
           runbook: docs/operations/monitoring.md#subscriptions-that-fall-behind
 
+      - alert: KvstorePrefixQuotaNear
+        expr: max by (namespace, job, prefix, resource) (kvstore_prefix_quota_used{job=~"kvstore.*"} / kvstore_prefix_quota_limit) > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The prefix {{ $labels.prefix }} of {{ $labels.job }} has used {{ $value | humanizePercentage }} of its quota of {{ $labels.resource }}; at the limit, writes that add to it are refused"
+          action: "Delete keys under the prefix, or raise the limit with `kvctl quota set`."
+          runbook: docs/operations/quotas.md#when-an-alert-fires
+
+      - alert: KvstoreClientRateLimited
+        expr: sum by (namespace, job, user) (rate(kvstore_rate_limited_requests_total{job=~"kvstore.*"}[5m])) > 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} refuses {{ $value | humanize }} requests a second of the user '{{ $labels.user }}', which exceeds its rate"
+          action: "Find the client's address in the members' logs under `a client exceeds its request rate`. Fix the client, or raise the limit with `kvctl quota set`."
+          runbook: docs/operations/quotas.md#when-an-alert-fires
+
       - alert: KvstoreLogShippingLags
         expr: kvstore_log_shipping_lag_seconds{job=~"kvstore.*"} > 60
         for: 5m

@@ -1,0 +1,134 @@
+// The Quotas view: the limits of prefixes and users, with their usage.
+
+import { html, nothing } from "./lit-html.js";
+import { call } from "./api.js";
+import { escaped, fromBase64, toBase64, unescaped, utf8 } from "./bytes.js";
+import { kvctl, quoted, record } from "./commands.js";
+import { count, keyName, shownText, size } from "./format.js";
+import { address, attempt, every } from "./screen.js";
+import { badge, confirmButton, empty, loading, table } from "./widgets.js";
+import { perform } from "./writes.js";
+
+const POLL_MS = 3000;
+const NEARLY_FULL = 0.8; // as in the alert
+const MIB = 1024 * 1024;
+const PREFIX_COLUMNS = { Prefix: "name", Size: "", Keys: "", "": "actions" };
+const USER_COLUMNS = { User: "name", "Requests a second": "", Watches: "", "Rate limited": "number", "": "actions" };
+
+export const title = "Quotas";
+
+let quotas = null;
+
+export async function open(_, signal) {
+  quotas = null;
+  record(kvctl(["quota", "list", "-w", "table"]));
+  await every(POLL_MS, signal, () => read(signal));
+}
+
+async function read(signal) {
+  quotas = await call("quotas", {}, signal);
+}
+
+export function view() {
+  if (quotas === null) return loading();
+  const { prefixes = [], users = [] } = quotas;
+  return html`
+    <h1>Quotas</h1>
+    <div class="bar">
+      <h2>Prefixes</h2>
+      <form class="inline quota" @submit=${setPrefix}>
+        <input name="subject" aria-label="Prefix" placeholder="Prefix" required />
+        ${limitField("mebibytes", "MiB")} ${limitField("keys", "Keys")}
+        <button>Set quota</button>
+      </form>
+    </div>
+    ${prefixes.length ? table(PREFIX_COLUMNS, prefixes.map(prefixCells)) : empty("No prefix has a quota.")}
+    <div class="bar">
+      <h2>Users</h2>
+      <form class="inline quota" @submit=${setUser}>
+        <input name="subject" aria-label="User" placeholder="User or *" required />
+        ${limitField("rate", "Requests/s")} ${limitField("watches", "Watches")}
+        <button>Set quota</button>
+      </form>
+    </div>
+    ${users.length ? table(USER_COLUMNS, users.map(userCells)) : empty("No user has a quota.")}
+    <p class="note">
+      An empty field keeps the limit, and 0 means no limit. Each member limits users by itself, and the usage of users
+      is that of this member.
+    </p>
+  `;
+}
+
+function limitField(name, label) {
+  return html`<input name=${name} type="number" min="0" max="4294967295" aria-label=${label} placeholder=${label} />`;
+}
+
+function prefixCells(quota) {
+  const prefix = fromBase64(quota.prefix);
+  const isCounting = "uncounted" in quota;
+  return [
+    html`<a class="mono" data-row href=${address("keys", { in: prefix })}>${prefix ? keyName(prefix) : "all keys"}</a>
+      ${isCounting ? badge("counting", "active") : nothing}`,
+    usage(quota.used_bytes, quota.max_bytes, size),
+    usage(quota.used_keys, quota.max_keys, count),
+    removeButton(`prefix ${escaped(prefix)}`, { prefix: quota.prefix ?? "" }, ["--prefix", quoted(prefix)]),
+  ];
+}
+
+function userCells({ user, max_requests_per_second: rate = 0, watches, max_watches, rate_limited = 0 }) {
+  return [
+    user === "*" ? html`* <small>everyone else, except root</small>` : shownText(user),
+    rate ? count(rate) : "no limit",
+    usage(watches, max_watches, count),
+    count(rate_limited),
+    removeButton(`user ${user}`, { user }, ["--for-user", quoted(utf8(user))]),
+  ];
+}
+
+function usage(used = 0, limit = 0, show) {
+  if (!Number(limit)) return html`${show(used)} <small>no limit</small>`;
+  const share = Number(used) / Number(limit);
+  const tone = share >= 1 ? "bad" : share > NEARLY_FULL ? "warn" : "";
+  return html`<progress class=${tone} value=${Math.min(1, share)}></progress> ${show(used)} of ${show(limit)}
+    ${share >= 1 ? badge("full", "bad") : nothing}`;
+}
+
+function removeButton(id, request, options) {
+  const remove = () => perform("quotas/remove", request, kvctl(["quota", "remove", ...options]), read);
+  return confirmButton(id, "Remove", "Remove this quota", remove);
+}
+
+function setPrefix(event) {
+  const { subject, mebibytes, keys } = submitted(event);
+  return attempt(() => unescaped(subject)).then((prefix) => {
+    if (prefix === undefined) return undefined;
+    const bytes = mebibytes && String(mebibytes * MIB);
+    const limits = [
+      ["max_bytes", "--max-bytes", bytes],
+      ["max_keys", "--max-keys", keys],
+    ];
+    return set("prefix", toBase64(prefix), ["--prefix", quoted(prefix)], limits);
+  });
+}
+
+function setUser(event) {
+  const { subject, rate, watches } = submitted(event);
+  const limits = [
+    ["max_requests_per_second", "--max-rate", rate],
+    ["max_watches", "--max-watches", watches],
+  ];
+  return set("user", subject, ["--for-user", quoted(utf8(subject))], limits);
+}
+
+function submitted(event) {
+  event.preventDefault();
+  return Object.fromEntries(new FormData(event.target));
+}
+
+/** limits: [field, flag, value] for each limit. Those whose value is empty are left as they are. */
+function set(kind, subject, options, limits) {
+  const given = limits.filter(([, , value]) => value !== "");
+  const quota = { [kind]: subject, ...Object.fromEntries(given.map(([field, , value]) => [field, value])) };
+  const command = kvctl(["quota", "set", ...options, ...given.flatMap(([, flag, value]) => [flag, value])]);
+  return perform("quotas/set", { [kind]: quota }, command, read);
+}
