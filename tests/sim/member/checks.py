@@ -15,6 +15,7 @@ from collections import defaultdict
 from contextlib import suppress
 from typing import Any, Final
 
+from kvstore.common.idempotency import RETENTION_MS
 from kvstore.errors import COMPACTED, FUTURE_REVISION, KvError
 from kvstore.pb import history_pb2, kv_pb2
 from kvstore.pb import rpc_pb2 as pb
@@ -26,6 +27,7 @@ from tests.support.consistency.checkers import _Answers
 from tests.support.consistency.history import Outcome
 
 _WRITES: Final = ("Put", "DeleteRange", "Compact")
+_KEY_AT: Final = 12  # in a claim
 
 
 class Truth:
@@ -41,6 +43,9 @@ class Truth:
         self.requests = 0
         self.repeated = 0
         self.stale_revokes = 0
+        self.repeated_keys = 0
+        self._keys: set[str] = set()
+        self._time = 0
         seen: dict[int, tuple[int, int]] = {}
         indexes = sorted(log)
         missing = [index for index in range(1, len(indexes)) if index not in log]
@@ -48,7 +53,9 @@ class Truth:
             self.complaints.append(f"nobody applied the entries {missing[:5]}")
         for index in indexes:
             if log[index].kind == EntryKind.COMMAND:
-                for request in decode_batch(log[index].data).requests:
+                batch = decode_batch(log[index].data)
+                self._time = max(self._time, batch.time)
+                for request in batch.requests:
                     self._add(request, seen, log[index])
 
     def _add(self, request: Any, seen: dict[int, tuple[int, int]], entry: Entry) -> None:
@@ -58,6 +65,10 @@ class Truth:
             self.repeated += 1
             return
         seen[request.member] = identity
+        key = request.claim[_KEY_AT:].decode()
+        if key and not self._is_new(key):
+            return
+        request_id = request.request_id or key
         op = request.WhichOneof("op")
         if op == "lease_grant":
             self._grant(request.lease_grant)
@@ -71,9 +82,19 @@ class Truth:
             answer = self.model.apply(getattr(request, op))
         except KvError as error:
             answer = error
-        self.done[request.request_id].append(answer)
+        self.done[request_id].append(answer)
         if self.model.revision > before:
-            self.origin[self.model.revision] = request.request_id
+            self.origin[self.model.revision] = request_id
+
+    def _is_new(self, key: str) -> bool:
+        """Whether a request with this idempotency key takes effect. The model never forgets a key."""
+        if key[0] == "@" and abs(int(key[1:13], 16) // RETENTION_MS - self._time // (RETENTION_MS * 1_000_000)) > 1:
+            return False
+        if key in self._keys:
+            self.repeated_keys += 1
+            return False
+        self._keys.add(key)
+        return True
 
     def _grant(self, request: pb.LeaseGrantRequest) -> None:
         with suppress(KvError):

@@ -11,7 +11,8 @@ from raft.testing.sim.rng import SimRng
 from raft.types import Entry, EntryKind
 from tests.sim.member.loop import SECOND
 
-WALL: Final = 1_700_000_000 * SECOND  # the true time at which a run begins
+# The true time at which a run begins: six seconds before a new generation of idempotency keys does.
+WALL: Final = 1_700_000_094 * SECOND
 TOLERANCE: Final = 600 * SECOND  # more than monotonic clocks drift in a run, and less than any wrong offset
 
 

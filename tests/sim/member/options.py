@@ -74,6 +74,7 @@ class Options:
     leases: bool
     tasks: bool
     bounded: bool  # some reads may be a little old
+    retries: bool  # some clients repeat their writes, with an idempotency key
     changes: float  # of membership, per second; 0: none
     vote_after: float  # seconds after which learners ask the autopilot for a vote; 0: never
     replace_after: float  # seconds after which they take that of an unreachable voter; 0: never
@@ -146,6 +147,7 @@ def draw(seed: int, seconds: float) -> Options:
         leases=rng.chance(0.6),
         tasks=SimRng(seed, "member tasks").chance(0.4),
         bounded=SimRng(seed, "member bounded").chance(0.4),
+        retries=SimRng(seed, "member retries").chance(0.5),
         vote_after=SimRng(seed, "member votes").choice([0.0, 0.5, 2.0]),
         replace_after=SimRng(seed, "member replacements").choice([0.0, 0.1]),
         changes=rng.choice([0.0, 0.0, 0.3]),

@@ -31,6 +31,7 @@ from tests.sim.member.loop import SECOND, Stuck
 from tests.sim.member.member import Member
 from tests.sim.member.nemesis import Fault, Nemesis
 from tests.sim.member.records import Asked
+from tests.sim.member.retries import Retrier
 from tests.sim.member.tasks import Crew
 from tests.sim.member.watchers import Watcher
 from tests.sim.member.world import World
@@ -97,6 +98,8 @@ class Phases:
             tasks += self._crew.start()
         if world.options.leases:
             tasks += [asyncio.ensure_future(Holder(world, number).run()) for number in range(1, 4)]
+        if world.options.retries:
+            tasks += [asyncio.ensure_future(Retrier(world, number).run()) for number in range(2)]
         if world.options.bounded:
             tasks.append(asyncio.ensure_future(read_a_little_old(world)))
         if world.options.compactions:
@@ -337,6 +340,7 @@ def _mark_history(world: World, operations: list[Asked], truth: checks.Truth) ->
         if asked.outcome is Outcome.FAILED and truth.done.get(asked.request_id):
             world.mark("refused_in_apply")
     world.marks["repeated"] += truth.repeated
+    world.marks["key_repeated"] += truth.repeated_keys
     world.marks["stale_revoke"] += truth.stale_revokes
     world.marks["lease_expired"] += sum([1 for ends in truth.lease_ends.values() if ends[0][1]])
     commands = sum([1 for entry in world.log.values() if entry.kind == 0])
