@@ -65,6 +65,9 @@ class JsonLines:
         self._second = 0
         self._prefix = ""  # of the lines in that second
 
+    def is_enabled_for(self, level: int) -> bool:
+        return self._logger.isEnabledFor(level)
+
     def info(self, message: str, **fields: object) -> None:
         if not self._logger.isEnabledFor(logging.INFO):
             return

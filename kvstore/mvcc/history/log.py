@@ -71,12 +71,16 @@ async def _indexed(
     rows_max = min(INDEXED_MAX, revisions)
     scan = reader.scan(*schema.version_rows(low, high))
     budget = reader.budget()
-    found: list[bytes] = []
+    chunks: list[list[bytes]] = []
     passed = 0
     while rows := scan.keys(min(_CHUNK, rows_max + 1 - passed)):
         passed += len(rows)
         if passed > rows_max:
             return None
+        chunks.append(rows)
+        await budget.pause_if_spent()
+    found: list[bytes] = []
+    for rows in chunks:  # only now, because the scan of a busy range is usually given up
         found += [schema.event_row(*schema.split_version(row)[1:]) for row in rows]
         await budget.pause_if_spent()
     return sorted(row for row in found if first <= row < end)
