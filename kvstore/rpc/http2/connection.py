@@ -48,6 +48,8 @@ CONTINUATIONS_MAX: Final = 64
 SETTINGS_MAX: Final = 32  # in a frame
 UNREAD_BYTES_MAX: Final = 16 * 1024 * 1024  # of frames that flow control does not hold back
 
+PROBE: Final = bytes([2, 4, 16, 16, 9, 14, 7, 7])  # the payload of the pings with which grpc-go estimates the bandwidth
+
 _ANY: Final = -1
 _USUAL_BYTES: Final = 8 * 1024  # of headers
 _SIZES: Final = {PRIORITY: 5, RST_STREAM: 4, PING: 8, WINDOW_UPDATE: 4}
@@ -72,6 +74,7 @@ class Connection:
         """`touch` is called when there is output that neither the owner nor the client has caused."""
         self.outbox = Outbox(options.responses, self._abort)
         self._touch = touch
+        self.owes_probe = False  # the owner must call `answer_probe` soon
         self.closed: list[int] = []  # closed streams, each listed once; the owner empties the list
         self._now = now
         self._streams_max = options.max_concurrent_streams
@@ -166,6 +169,11 @@ class Connection:
 
     def ping(self, opaque: bytes) -> None:
         self.outbox.send(PING, 0, 0, opaque)
+
+    def answer_probe(self) -> None:
+        if self.owes_probe:
+            self.owes_probe = False
+            self.outbox.send(PING, ACK, 0, PROBE)
 
     def give_notice(self) -> None:
         """Tell the client to open no more streams. Streams that are already in transit are still served."""
@@ -285,7 +293,10 @@ class Connection:
             self._window_update(stream_id, int.from_bytes(payload, "big") & NUMBER_MAX)
             return
         if kind == PING and not flags & ACK:
-            self.outbox.send(PING, ACK, 0, payload)
+            if payload == PROBE and not self.owes_probe:
+                self.owes_probe = True
+            else:
+                self.outbox.send(PING, ACK, 0, payload)
             receiver.on_ping()
             return
         self._wasted(1)

@@ -33,6 +33,9 @@ UNKNOWN: Final = "unknown"
 VERSIONS_MAX: Final = 100  # bounds the API versions that are counted, since clients may send anything
 PING_STRIKES_MAX: Final = 2  # as gRPC's servers
 PONG_BYTES: Final = 17  # the size of a ping acknowledgement
+# grpc-go pings after every response unless its last ping is unanswered. So a prompt acknowledgement would double the
+# system calls of both sides. The pings only size its receive window, which matters once a response has to wait.
+PROBE_SECONDS: Final = 0.2
 STREAM_BYTES: Final = 4096  # the approximate cost of a stream that is open or whose trailers are unread
 QUEUE_CHECK_CALLS: Final = 64  # a connection's queue is checked once in this many calls
 
@@ -144,6 +147,7 @@ class ServerSession(Session):
         self._strikes = 0
         self._pinged = 0.0
         self._pings = 0
+        self._probe_grain = 0  # the deadline for acknowledging a probe
         self._said_bytes = 0  # bytes sent up to the last ping, excluding ping acknowledgements
         self._liveness = TcpLiveness()
         self._settled_bytes = -1  # `sent_bytes` when the client had last acknowledged everything
@@ -169,6 +173,8 @@ class ServerSession(Session):
 
     def send_all(self) -> None:
         connection, outbox = self.connection, self.outbox
+        if outbox.queued_bytes:
+            connection.answer_probe()
         has_room = not self.is_paused
         while has_room and outbox.has_more:
             has_room = self.write(connection.take())
@@ -239,12 +245,16 @@ class ServerSession(Session):
             stream.data(data, is_last)
 
     def on_ping(self) -> None:
-        """Send GOAWAY to a client that pings too often (gRFC A8). The acknowledgement is already queued.
+        """Send GOAWAY to a client that pings too often (gRFC A8), and schedule the acknowledgement of a probe.
 
         A ping is always allowed if we have sent data since the previous one, because clients use pings to measure
         bandwidth.
         """
         now = self._loop.time()
+        if self.outbox.queued_bytes:
+            self.connection.answer_probe()
+        elif self.connection.owes_probe and not self._probe_grain:
+            self._probe_grain = self.shared.deadlines.add(self, now + PROBE_SECONDS)
         # Unsent acknowledgements make this too small, which correctly does not count as new data.
         said = self.sent_bytes - PONG_BYTES * self._pings
         if said > self._said_bytes or now - self._pinged >= self.shared.options.ping_interval_min_ms / 1000:
@@ -256,6 +266,11 @@ class ServerSession(Session):
         self._pinged = now
         if self._strikes > PING_STRIKES_MAX:
             raise Violation("too_many_pings", Reason.ENHANCE_YOUR_CALM)
+
+    def expire(self) -> None:
+        self._probe_grain = 0
+        self.connection.answer_probe()
+        self.touch()
 
     def on_pong(self, opaque: bytes) -> None:
         self.pong(opaque)
