@@ -29,6 +29,7 @@ from kvstore.client.types import (
     PutResult,
     TtlResult,
     TxnResult,
+    key_range,
 )
 from kvstore.client.watch import Watch, WatchHub, WatchOptions, watch_request
 from kvstore.errors import LEASE_NOT_FOUND
@@ -205,6 +206,18 @@ class KvClient:
         """
         response = await _of_keys_service(self._calls.read(lambda e: e.keys.TimeToLive, ops.ttl(key), timeout))
         return TtlResult.of(response).ttl
+
+    async def find_ttl(self, prefix: Bytes, *, timeout: float | None = None) -> bytes | None:
+        """Return the first key under a prefix that has a TTL, or None. Use it before copying keys, which loses TTLs.
+
+        prefix: the prefix, which may be empty. etcd and earlier versions have no TTLs, so the result is None there.
+        """
+        key, range_end = key_range(prefix, None, True, False)
+        request = keys_pb2.FindTtlRequest(key=key, range_end=range_end)
+        try:
+            return (await self._calls.read(lambda e: e.keys.FindTtl, request, timeout)).key or None
+        except Unimplemented:
+            return None
 
     async def expire(self, key: Bytes, ttl: Duration | None, *, timeout: float | None = None) -> bool:
         """Set or renew the TTL of a key, and return whether the key exists. Watchers see no change.

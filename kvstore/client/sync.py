@@ -380,6 +380,7 @@ class SyncClient(Blocking[Client]):
     delete = blocking(Client.delete)
     increment = blocking(Client.increment)
     ttl = blocking(Client.ttl)
+    find_ttl = blocking(Client.find_ttl)
     expire = blocking(Client.expire)
     txn = blocking(Client.txn)
     compact = blocking(Client.compact)

@@ -107,6 +107,10 @@ def get(
 def put(key: Bytes, value: Bytes = b"", *, ttl: None = None, **options: Unpack[PutOptions]) -> rpc_pb2.PutRequest: ...
 @overload
 def put(key: Bytes, value: Bytes = b"", *, ttl: Duration, **options: Unpack[PutOptions]) -> keys_pb2.KeysPutRequest: ...
+@overload
+def put(
+    key: Bytes, value: Bytes = b"", *, ttl: Duration | None, **options: Unpack[PutOptions]
+) -> rpc_pb2.PutRequest | keys_pb2.KeysPutRequest: ...
 def put(
     key: Bytes,
     value: Bytes = b"",

@@ -9,8 +9,8 @@
     get job                     what to do otherwise
 
 A blank line or the end of the input ends each part. A comparison is TARGET("KEY") OPERATOR "VALUE". Targets are value,
-version, create, mod and lease; operators are =, !=, < and >. An operation is put, get or del with its options. Words
-may be quoted: "..." may have escapes, '...' may not.
+version, create, mod and lease; operators are =, !=, < and >. An operation is put, get or del with its options, or
+kvctl's own increment, ttl or expire. Words may be quoted: "..." may have escapes, '...' may not.
 """
 
 import argparse
@@ -21,6 +21,7 @@ from typing import Final, NoReturn
 
 from kvstore.client import txn
 from kvstore.kvctl.arguments import ORDERS, SORT_BY, key_and_range
+from kvstore.kvctl.commands.ttl import new_ttl, parse_ttl
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.pb import rpc_pb2
 
@@ -32,7 +33,7 @@ _LETTERS: Final = {"a": 7, "b": 8, "f": 12, "n": 10, "r": 13, "t": 9, "v": 11, "
 _OPERATORS: Final = {"=": "equals", "!=": "not_equals", "<": "less", ">": "greater"}
 
 
-def parse(lines: Iterable[str]) -> tuple[list[rpc_pb2.Compare], list[txn.Request], list[txn.Request]]:
+def parse(lines: Iterable[str]) -> tuple[list[rpc_pb2.Compare], list[txn.AnyRequest], list[txn.AnyRequest]]:
     """Return the comparisons, success operations and failure operations for Client.txn."""
     source = iter(lines)
     compares = [compare(line) for line in part(source)]
@@ -80,20 +81,25 @@ def _call(target: object, method: str, operand: bytes | int) -> rpc_pb2.Compare:
     return result
 
 
-def operation(line: str) -> txn.Request:
+def operation(line: str) -> txn.AnyRequest:
     subcommand, *arguments = words(line)
     if subcommand not in _PARSERS:
-        raise Failure(f"invalid txn request: {line}; it must begin with put, get or del")
+        raise Failure(
+            f"invalid txn request: {line}; it must begin with put, get or del, or with increment, ttl or expire"
+        )
     options = _PARSERS[subcommand]().parse_args(arguments)
     if subcommand == "put":
         return txn.put(
             os.fsencode(options.key),
             os.fsencode(options.value),
+            ttl=parse_ttl(options.ttl, "put: --ttl"),
             lease=int(options.lease, 16),
             prev_kv=options.prev_kv,
             ignore_value=options.ignore_value,
             ignore_lease=options.ignore_lease,
         )
+    if subcommand in ("increment", "ttl", "expire"):
+        return _key_operation(subcommand, options)
     first, end = key_and_range(subcommand, options.key, options.range_end, None, options.prefix, options.from_key)
     if subcommand == "del":
         return txn.delete(first, end, prev_kv=options.prev_kv)
@@ -112,6 +118,16 @@ def operation(line: str) -> txn.Request:
     )
 
 
+def _key_operation(subcommand: str, options: argparse.Namespace) -> txn.AnyRequest:
+    key = os.fsencode(options.key)
+    if subcommand == "ttl":
+        return txn.ttl(key)
+    if subcommand == "expire":
+        return txn.expire(key, new_ttl(options.ttl, options.persist))
+    ttl = parse_ttl(options.ttl, "increment: --ttl")
+    return txn.increment(key, options.by, minimum=options.minimum, maximum=options.maximum, ttl=ttl)
+
+
 class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         raise Failure(f"invalid txn request: {self.prog}: {message}; see `kvctl {self.prog} --help`")
@@ -122,6 +138,7 @@ def _put_parser() -> _Parser:
     parser.add_argument("key")
     parser.add_argument("value", nargs="?", default="")
     parser.add_argument("--lease", default="0")
+    parser.add_argument("--ttl")
     for flag in ("--prev-kv", "--ignore-value", "--ignore-lease"):
         parser.add_argument(flag, action="store_true")
     return parser
@@ -154,7 +171,36 @@ def _del_parser() -> _Parser:
     return parser
 
 
-_PARSERS: Final[dict[str, Callable[[], _Parser]]] = {"put": _put_parser, "get": _get_parser, "del": _del_parser}
+def _key_parser(subcommand: str) -> _Parser:
+    parser = _Parser(subcommand, add_help=False)
+    parser.add_argument("key")
+    return parser
+
+
+def _increment_parser() -> _Parser:
+    parser = _key_parser("increment")
+    parser.add_argument("--by", type=int, default=1)
+    for name in ("--minimum", "--maximum"):
+        parser.add_argument(name, type=int)
+    parser.add_argument("--ttl")
+    return parser
+
+
+def _expire_parser() -> _Parser:
+    parser = _key_parser("expire")
+    parser.add_argument("ttl", nargs="?")
+    parser.add_argument("--persist", action="store_true")
+    return parser
+
+
+_PARSERS: Final[dict[str, Callable[[], _Parser]]] = {
+    "put": _put_parser,
+    "get": _get_parser,
+    "del": _del_parser,
+    "increment": _increment_parser,
+    "ttl": lambda: _key_parser("ttl"),
+    "expire": _expire_parser,
+}
 
 
 def words(line: str) -> list[str]:

@@ -40,7 +40,7 @@ from kvstore.mvcc.slices import (
     Budget,
     Clock,
 )
-from kvstore.mvcc.ttls import Deadlines, deadline_in
+from kvstore.mvcc.ttls import Deadlines, deadline_in, ttl_rows
 from kvstore.pb.command_pb2 import HistoryState
 from kvstore.pb.history_pb2 import HistoryBudget
 
@@ -224,11 +224,7 @@ class EngineReader(Reader):
         return self._engine.get(schema.TTL + key)
 
     def may_have_expired(self, low: bytes, high: bytes | None) -> bool:
-        if not self.expired_until():
-            return False
-        return bool(
-            self.scan(schema.TTL + low, schema.after(schema.TTL) if high is None else schema.TTL + high).keys(1)
-        )
+        return self.expired_until() > 0 and bool(self.scan(*ttl_rows(low, high)).keys(1))
 
     def get(self, row: bytes) -> bytes | None:
         return self._engine.get(row)

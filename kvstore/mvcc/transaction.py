@@ -537,11 +537,7 @@ class WriteGroup(Reader):
         while self._meters:
             self._meters.pop().release()
 
-    def commit(self, applied_index: int, applied_term: int) -> None:
-        """Make everything visible. Do not use the group afterwards."""
-        batch = self._rows_so_far()
-        self._written += rows_bytes(batch)
-        self._count(self._store.totals)
+    def _put_latest(self, batch: WriteBatch) -> None:
         for at in range(0, len(self._cleared), 2):
             batch.delete_range(self._cleared[at], self._cleared[at + 1])
         # This must follow the range deletions, because the overlay's keys in these intervals are newer.
@@ -551,6 +547,8 @@ class WriteGroup(Reader):
                 batch.delete(b"l" + key)
             else:
                 put(b"l" + key, kv if len(kv) < large_bytes else self._large[key])
+
+    def _put_other_rows(self, batch: WriteBatch) -> None:
         self._put_format(batch)
         self.leases.write(batch)
         if self.quotas is not None:
@@ -558,18 +556,25 @@ class WriteGroup(Reader):
         if self.write_receipts is not None:
             self.write_receipts(batch)
         self.ttls.write(batch)
-        self._written += self.ttls.added_bytes
-        self._live_keys += self.ttls.added_bytes - self.ttls.removed_bytes
         auth_rows = [(schema.AUTH + row, value) for row, value in self.auth.rows.items()]
         for row, value in (*self._cluster.items(), *auth_rows, *self.tasks.items()):
             if value is None:
                 batch.delete(row)
             else:
-                put(row, value)
+                batch.put(row, value)
         for member, (boot, sequence) in self._seen.items():
             batch.put(schema.seen_row(member), schema.pack_pair(boot, sequence))
+
+    def commit(self, applied_index: int, applied_term: int) -> None:
+        """Make everything visible. Do not use the group afterwards."""
+        batch = self._rows_so_far()
+        self._written += rows_bytes(batch)
+        self._count(self._store.totals)
+        self._put_latest(batch)
+        self._put_other_rows(batch)
         granted = LEASE_BYTES * sum([one.granted for one in self.leases.changes])
-        self._written += granted + self._permanent_bytes
+        self._written += granted + self._permanent_bytes + self.ttls.added_bytes
+        self._live_keys += self.ttls.added_bytes - self.ttls.removed_bytes
         self._live_keys += granted - LEASE_BYTES * sum([one.row is None for one in self.leases.changes])
         live = self._live._replace(keys=self._live_keys, written=self._written)
         live.put(batch, self._store.live, self.current_revision)

@@ -20,7 +20,7 @@ from kvstore.pb.kv_pb2 import KeyValue
 MILLISECOND: Final = 1_000_000
 NEVER: Final = 1 << 63  # later than every deadline
 LOOK_AHEAD_NS: Final = 1_000_000_000
-ROWS_BYTES: Final = 64  # what the quota counts for a TTL, beside two copies of its key
+_ROWS_BYTES: Final = 64
 _KEY_AT: Final = 9
 _CHUNK: Final = 64
 
@@ -31,6 +31,16 @@ def deadline_row(deadline: int, key: bytes = b"") -> bytes:
 
 def split_deadline(row: bytes) -> tuple[int, bytes]:
     return schema.unpack_u64(row[1:_KEY_AT]), row[_KEY_AT:]
+
+
+def ttl_rows(low: bytes, high: bytes | None) -> tuple[bytes, bytes]:
+    """Return the bounds of the rows `x` of the keys in [low, high)."""
+    return schema.TTL + low, schema.after(schema.TTL) if high is None else schema.TTL + high
+
+
+def ttl_bytes(key: bytes) -> int:
+    """Return what the quota counts for the rows of a key's TTL."""
+    return _ROWS_BYTES + 2 * len(key)
 
 
 def deadline_in(ttl: bytes | None, kv: bytes) -> int:
@@ -106,7 +116,7 @@ class TtlChanges:
         if before == deadline:
             return
         if old is None:
-            self.added_bytes += ROWS_BYTES + 2 * len(key)
+            self.added_bytes += ttl_bytes(key)
         else:
             self._deadlines[deadline_row(before, key)] = False
         self._deadlines[deadline_row(deadline, key)] = True
@@ -117,7 +127,7 @@ class TtlChanges:
         if ttl is not None:
             self._ttls[key] = None
             self._deadlines[deadline_row(schema.unpack_pair(ttl)[0], key)] = False
-            self.removed_bytes += ROWS_BYTES + 2 * len(key)
+            self.removed_bytes += ttl_bytes(key)
 
     def due(self, now: int) -> Iterator[bytes]:
         """Yield the keys whose deadline has passed, the earliest first. Their TTLs may have been cancelled."""

@@ -36,6 +36,11 @@ class KeysStub:
                 request_serializer=kvstore_dot_v1_dot_keys__pb2.TimeToLiveRequest.SerializeToString,
                 response_deserializer=kvstore_dot_v1_dot_keys__pb2.TimeToLiveResponse.FromString,
                 _registered_method=True)
+        self.FindTtl = channel.unary_unary(
+                '/kvstore.v1.Keys/FindTtl',
+                request_serializer=kvstore_dot_v1_dot_keys__pb2.FindTtlRequest.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_keys__pb2.FindTtlResponse.FromString,
+                _registered_method=True)
         self.Txn = channel.unary_unary(
                 '/kvstore.v1.Keys/Txn',
                 request_serializer=kvstore_dot_v1_dot_keys__pb2.KeysTxnRequest.SerializeToString,
@@ -70,6 +75,12 @@ class KeysServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def FindTtl(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Txn(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -98,6 +109,11 @@ def add_KeysServicer_to_server(servicer, server):
                     servicer.TimeToLive,
                     request_deserializer=kvstore_dot_v1_dot_keys__pb2.TimeToLiveRequest.FromString,
                     response_serializer=kvstore_dot_v1_dot_keys__pb2.TimeToLiveResponse.SerializeToString,
+            ),
+            'FindTtl': grpc.unary_unary_rpc_method_handler(
+                    servicer.FindTtl,
+                    request_deserializer=kvstore_dot_v1_dot_keys__pb2.FindTtlRequest.FromString,
+                    response_serializer=kvstore_dot_v1_dot_keys__pb2.FindTtlResponse.SerializeToString,
             ),
             'Txn': grpc.unary_unary_rpc_method_handler(
                     servicer.Txn,
@@ -213,6 +229,33 @@ class Keys:
             '/kvstore.v1.Keys/TimeToLive',
             kvstore_dot_v1_dot_keys__pb2.TimeToLiveRequest.SerializeToString,
             kvstore_dot_v1_dot_keys__pb2.TimeToLiveResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FindTtl(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.Keys/FindTtl',
+            kvstore_dot_v1_dot_keys__pb2.FindTtlRequest.SerializeToString,
+            kvstore_dot_v1_dot_keys__pb2.FindTtlResponse.FromString,
             options,
             channel_credentials,
             insecure,

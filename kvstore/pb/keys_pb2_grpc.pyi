@@ -38,6 +38,7 @@ class KeysStub:
     Increment: _grpc.UnaryUnaryMultiCallable[_keys_pb2.IncrementRequest, _keys_pb2.IncrementResponse]
     Expire: _grpc.UnaryUnaryMultiCallable[_keys_pb2.ExpireRequest, _keys_pb2.ExpireResponse]
     TimeToLive: _grpc.UnaryUnaryMultiCallable[_keys_pb2.TimeToLiveRequest, _keys_pb2.TimeToLiveResponse]
+    FindTtl: _grpc.UnaryUnaryMultiCallable[_keys_pb2.FindTtlRequest, _keys_pb2.FindTtlResponse]
     Txn: _grpc.UnaryUnaryMultiCallable[_keys_pb2.KeysTxnRequest, _keys_pb2.KeysTxnResponse]
 
 @_typing.type_check_only
@@ -47,6 +48,7 @@ class KeysAsyncStub(KeysStub):
     Increment: _aio.UnaryUnaryMultiCallable[_keys_pb2.IncrementRequest, _keys_pb2.IncrementResponse]  # type: ignore[assignment]
     Expire: _aio.UnaryUnaryMultiCallable[_keys_pb2.ExpireRequest, _keys_pb2.ExpireResponse]  # type: ignore[assignment]
     TimeToLive: _aio.UnaryUnaryMultiCallable[_keys_pb2.TimeToLiveRequest, _keys_pb2.TimeToLiveResponse]  # type: ignore[assignment]
+    FindTtl: _aio.UnaryUnaryMultiCallable[_keys_pb2.FindTtlRequest, _keys_pb2.FindTtlResponse]  # type: ignore[assignment]
     Txn: _aio.UnaryUnaryMultiCallable[_keys_pb2.KeysTxnRequest, _keys_pb2.KeysTxnResponse]  # type: ignore[assignment]
 
 class KeysServicer(metaclass=_abc_1.ABCMeta):
@@ -77,6 +79,13 @@ class KeysServicer(metaclass=_abc_1.ABCMeta):
         request: _keys_pb2.TimeToLiveRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_keys_pb2.TimeToLiveResponse, _abc.Awaitable[_keys_pb2.TimeToLiveResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def FindTtl(
+        self,
+        request: _keys_pb2.FindTtlRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_keys_pb2.FindTtlResponse, _abc.Awaitable[_keys_pb2.FindTtlResponse]]: ...
 
     @_abc_1.abstractmethod
     def Txn(

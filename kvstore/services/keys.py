@@ -4,18 +4,21 @@ Each write goes to the log as one field of a KeysOp, through the same admission 
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, final
 
 import structlog
 
 from kvstore.auth.requests import refuse_txn
-from kvstore.errors import KvError
+from kvstore.auth.table import Identity
+from kvstore.common.key_ranges import range_bounds
+from kvstore.errors import KEY_NOT_PROVIDED, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import field
 from kvstore.mvcc.meter import Meter
-from kvstore.pb.keys_pb2 import KeysOp, KeysTxnRequest
+from kvstore.mvcc.store import ReadView
+from kvstore.pb.keys_pb2 import FindTtlRequest, FindTtlResponse, KeysOp, KeysTxnRequest
 from kvstore.rpc.server.base import UNEXPECTED, Call
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.background import Background
@@ -26,7 +29,7 @@ from kvstore.services.permissions import check
 from kvstore.services.txn_screen import TxnScreen
 from kvstore.state.checks import check_op, check_ttl, check_txn
 from kvstore.state.command import Op
-from kvstore.state.expiry import time_to_live
+from kvstore.state.expiry import first_with_ttl, time_to_live
 from kvstore.state.quota import op_cost
 from kvstore.state.txn import is_read_only, read_txn
 
@@ -40,10 +43,15 @@ _EXPIRE: Final = b"\x32"
 _TIME_TO_LIVE: Final = b"\x3a"
 
 Calls = list[tuple[Call, KeysOp]]
+LongRead = Callable[[ReadView, Identity, Meter], Awaitable[bytes]]  # returns the response's body; raises KvError
 
 
 def _parse(tag: bytes, request: bytes) -> KeysOp:
     return KeysOp.FromString(field(tag, request))
+
+
+def _check_key(request: FindTtlRequest) -> None:
+    check(None if request.key else KEY_NOT_PROVIDED)
 
 
 def _check_single(op: KeysOp) -> None:
@@ -61,13 +69,14 @@ class KeysService:
         self._delete_limit = DeleteLimit(server)
         self._background = Background()
         self._screen = TxnScreen(server, self._background)
-        self._txn_reads = asyncio.Semaphore(LONG_READS_MAX)
+        self._long_reads = asyncio.Semaphore(LONG_READS_MAX)
 
     def register(self, rpc: RpcServer) -> None:
         rpc.add_calls("/kvstore.v1.Keys/Put", partial(self._single, _PUT))
         rpc.add_calls("/kvstore.v1.Keys/Increment", partial(self._single, _INCREMENT))
         rpc.add_calls("/kvstore.v1.Keys/Expire", partial(self._single, _EXPIRE))
         rpc.add_calls("/kvstore.v1.Keys/TimeToLive", self._time_to_live)
+        rpc.add_calls("/kvstore.v1.Keys/FindTtl", self._find_ttl)
         rpc.add_calls("/kvstore.v1.Keys/Txn", self._txn)
 
     async def stop(self) -> None:
@@ -89,7 +98,7 @@ class KeysService:
         writes: Calls = []
         for call, op in parsed(calls, partial(_parse, _TXN), check_and_note):
             if is_read_only(op.request_txn):
-                self._background.start(self._read_txn(call, op.request_txn))
+                self._background.start(self._read(call, partial(_read_txn, op.request_txn)))
             else:
                 writes.append((call, op))
         writes = self._delete_limit.admit(writes, lambda op: deletes_in(op.request_txn))
@@ -134,23 +143,39 @@ class KeysService:
             else:
                 call.reply(server.header(store.current_revision) + time_to_live(store, key))
 
-    async def _read_txn(self, call: Call, request: KeysTxnRequest) -> None:
+    def _find_ttl(self, calls: list[Call]) -> None:
+        for call, request in parsed(calls, FindTtlRequest.FromString, _check_key):
+            self._background.start(self._read(call, partial(_find_ttl, request)))
+
+    async def _read(self, call: Call, read: LongRead) -> None:
+        """Answer a linearizable read that may be long."""
         server = self._server
         meter = Meter(server.store.responses)
         try:
             await server.linearizable()
-            async with self._txn_reads:
+            async with self._long_reads:
                 await asyncio.sleep(0)  # or any number of reads that are too short to pause would run in one turn
                 with server.store.view() as view:
-                    check(refuse_txn(view.auth, server.auth.identify(call), request))
-                    result = await read_txn(view, request, meter)
+                    body = await read(view, server.auth.identify(call), meter)
+                    response = server.header(view.current_revision) + body
         except KvError as error:
             call.fail(error.fresh())
         except Exception:  # nothing above would answer the caller
-            log.exception("could not read a transaction")
+            log.exception("could not read TTLs")
             call.fail(UNEXPECTED)
         else:
             meter.release()  # the RPC server counts the response from now on
-            call.reply(server.header(result.revision) + result.body)
+            call.reply(response)
         finally:
             meter.release()
+
+
+async def _read_txn(request: KeysTxnRequest, view: ReadView, who: Identity, meter: Meter) -> bytes:
+    check(refuse_txn(view.auth, who, request))
+    return (await read_txn(view, request, meter)).body
+
+
+async def _find_ttl(request: FindTtlRequest, view: ReadView, who: Identity, _: Meter) -> bytes:
+    check(view.auth.refuse_read(who, request.key, request.range_end))
+    key = await first_with_ttl(view, *range_bounds(request.key, request.range_end))
+    return FindTtlResponse(key=key).SerializeToString()

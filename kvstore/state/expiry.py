@@ -1,10 +1,10 @@
-"""Reads and renews TTLs, and deletes the keys that have expired. The functions return response bodies."""
+"""Reads and renews TTLs, and deletes the keys that have expired."""
 
 from typing import Final
 
 from kvstore.mvcc.store import Reader
 from kvstore.mvcc.transaction import WriteGroup
-from kvstore.mvcc.ttls import MILLISECOND, NEVER, deadline_in
+from kvstore.mvcc.ttls import MILLISECOND, NEVER, deadline_in, ttl_rows
 from kvstore.pb.keys_pb2 import ExpireRequest, KeysExpiry
 from kvstore.pb.kv_pb2 import KeyValue
 from raft.varint import varint
@@ -13,11 +13,12 @@ from raft.varint import varint
 EXPIRED_KEYS_MAX: Final = 1000
 EXPIRED_BYTES_MAX: Final = 4 << 20
 
+_CHUNK: Final = 64
 _EXISTS: Final = b"\x10\x01"
 
 
 def expire(group: WriteGroup, request: ExpireRequest) -> bytes:
-    """Set or remove a TTL. The key itself is not changed, so renewals fill neither watches nor the history."""
+    """Set or remove a TTL, and return the response body. It makes no revision, so renewals fill no history."""
     key = request.key
     kv = group.get_unexpired(key)
     if kv is None:
@@ -30,6 +31,7 @@ def expire(group: WriteGroup, request: ExpireRequest) -> bytes:
 
 
 def time_to_live(reader: Reader, key: bytes) -> bytes:
+    """Return the body of a TimeToLiveResponse."""
     kv = reader.get_unexpired(key)
     if kv is None:
         return b""
@@ -37,6 +39,18 @@ def time_to_live(reader: Reader, key: bytes) -> bytes:
     if deadline == NEVER:
         return _EXISTS
     return _EXISTS + b"\x18" + varint(max((deadline - reader.log_time()) // MILLISECOND, 1))
+
+
+async def first_with_ttl(reader: Reader, low: bytes, high: bytes | None) -> bytes:
+    """Return the first live key of [low, high) that has a TTL, or b"" if there is none. Works in slices."""
+    budget, scan = reader.budget(), reader.scan(*ttl_rows(low, high))
+    while rows := scan.rows(_CHUNK):
+        for row, ttl in rows:
+            kv = reader.get_latest(row[1:])
+            if kv is not None and deadline_in(ttl, kv) != NEVER:
+                return row[1:]
+            await budget.pause_if_spent()
+    return b""
 
 
 def delete_expired(group: WriteGroup, request: KeysExpiry) -> None:

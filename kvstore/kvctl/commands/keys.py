@@ -23,6 +23,7 @@ from kvstore.kvctl.arguments import (
     lease_id,
     value_bytes,
 )
+from kvstore.kvctl.commands.ttl import parse_ttl
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import flush
 from kvstore.kvctl.printers import write_result
@@ -54,12 +55,17 @@ async def put(
         bool, typer.Option("--ignore-value", help="Keep the current value and change only the lease.")
     ] = False,
     ignore_lease: Annotated[bool, typer.Option("--ignore-lease", help="Keep the key's lease.")] = False,
+    ttl: Annotated[
+        str | None, typer.Option(help="Delete the key after this duration, such as 30s. Without it, a TTL is removed.")
+    ] = None,
 ) -> None:
     """Write a key.
 
     Examples:
 
     kvctl put config/color green
+
+    kvctl put sessions/7 alice --ttl 30m
 
     kvctl put config/logo < logo.png
 
@@ -68,12 +74,13 @@ async def put(
     session.no_table("put")
     if ignore_value and value is not None:
         raise usage("put: give either a value or --ignore-value")
-    bound_to = lease_id(lease)
+    bound_to, ttl_seconds = lease_id(lease), parse_ttl(ttl, "put: --ttl")
     data = b"" if ignore_value else value_bytes(value)
     async with session.client() as client:
         result = await client.put(
             os.fsencode(key),
             data,
+            ttl=ttl_seconds,
             lease=bound_to,
             prev_kv=prev_kv,
             ignore_value=ignore_value,
@@ -231,7 +238,7 @@ async def txn(
     printf 'value("job") = "open"\\n\\nput job "in work"\\n\\nget job\\n\\n' | kvctl txn
 
     A comparison is value, version, create, mod or lease, then ("KEY"), then =, !=, < or >, then "VALUE".
-    An operation is put, get or del with its options.
+    An operation is put, get, del, increment, ttl or expire with its options.
     """
     session.no_table("txn")
     from kvstore.kvctl.txn_language import parse

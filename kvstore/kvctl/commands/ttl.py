@@ -1,0 +1,100 @@
+"""The subcommands for TTLs on keys and for counters: ttl, expire and increment."""
+
+import os
+from dataclasses import replace
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from kvstore.client.types import ExpireResult, TtlResult
+from kvstore.kvctl.failures import Failure, usage
+from kvstore.kvctl.printers import write_result
+from kvstore.kvctl.session import Session
+from kvstore.settings.values import seconds
+
+if TYPE_CHECKING:
+    from kvstore.client.txn import AnyRequest
+
+Key = Annotated[str, typer.Argument(help="The key.")]
+
+
+def parse_ttl(text: str | None, origin: str) -> float | None:
+    if text is None:
+        return None
+    found = seconds(text, origin)
+    if found <= 0:
+        raise usage(f"{origin}: must be more than 0")
+    return found
+
+
+def new_ttl(text: str | None, persist: bool) -> float | None:
+    """Return the TTL that the arguments of `expire` ask for."""
+    if persist == (text is not None):
+        raise usage("expire: give either a duration or --persist")
+    return parse_ttl(text, "expire")
+
+
+async def _run(session: Session, operation: "AnyRequest", key: str) -> None:
+    """Run the operation as a txn, whose result has the header that the JSON output shows."""
+    async with session.client() as client:
+        done = await client.txn(then=[operation])
+    result = replace(done.responses[0], header=done.header)
+    if isinstance(result, ExpireResult | TtlResult) and not result.exists:
+        raise Failure(f"there is no key {key}")
+    write_result(result, session.write_out)
+
+
+async def ttl(session: Session, key: Key) -> None:
+    """Print the seconds until a key expires, or "no TTL". Fails if the key does not exist.
+
+    Example:
+
+    kvctl ttl sessions/7
+    """
+    session.no_table("ttl")
+    from kvstore.client import txn
+
+    await _run(session, txn.ttl(os.fsencode(key)), key)
+
+
+async def expire(
+    session: Session,
+    key: Key,
+    duration: Annotated[str | None, typer.Argument(help="The new TTL, such as 30s or 12h.")] = None,
+    persist: Annotated[bool, typer.Option("--persist", help="Remove the TTL, so that the key stays.")] = False,
+) -> None:
+    """Set, renew or remove the TTL of a key. Fails if the key does not exist.
+
+    Examples:
+
+    kvctl expire sessions/7 30m
+
+    kvctl expire sessions/7 --persist
+    """
+    session.no_table("expire")
+    from kvstore.client import txn
+
+    await _run(session, txn.expire(os.fsencode(key), new_ttl(duration, persist)), key)
+
+
+async def increment(
+    session: Session,
+    key: Key,
+    by: Annotated[int, typer.Option(help="The amount to add, which may be negative.")] = 1,
+    minimum: Annotated[int | None, typer.Option(help="Fail if the new number would be below this.")] = None,
+    maximum: Annotated[int | None, typer.Option(help="Fail if the new number would be above this.")] = None,
+    ttl: Annotated[str | None, typer.Option(help="The key's TTL if this command creates it, such as 1m.")] = None,
+) -> None:
+    """Add to the number in a key, and print the new number. A missing key counts as 0.
+
+    Examples:
+
+    kvctl increment visits
+
+    kvctl increment stock/apples --by -3 --minimum 0
+    """
+    session.no_table("increment")
+    from kvstore.client import txn
+
+    ttl_seconds = parse_ttl(ttl, "increment: --ttl")
+    await _run(session, txn.increment(os.fsencode(key), by, minimum=minimum, maximum=maximum, ttl=ttl_seconds), key)
