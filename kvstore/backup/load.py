@@ -15,7 +15,7 @@ from typing import Final, TypeVar, final
 from google.protobuf.message import DecodeError, Message
 
 from kvstore.auth.table import ROOT, STATE_ROW, AuthTable, role_row, user_row
-from kvstore.backup import schema
+from kvstore.backup import schema, ttls
 from kvstore.backup.bbolt.reader import BboltError, BboltReader
 from kvstore.backup.file import OnProgress
 from kvstore.backup.quotas import quota_rows
@@ -24,6 +24,7 @@ from kvstore.mvcc.encoding import ERASED_TAIL, delete_event, key_value, put_even
 from kvstore.mvcc.leases import LeaseRow, lease_of
 from kvstore.mvcc.live import KEY_BYTES, LEASE_BYTES, LiveBytes
 from kvstore.mvcc.store import MvccStore, StateRow
+from kvstore.mvcc.ttls import ttl_bytes
 from kvstore.pb.auth_pb2 import Role, User
 from kvstore.pb.command_pb2 import EntryRecord, HistoryState
 from kvstore.pb.kv_pb2 import KeyValue
@@ -95,6 +96,7 @@ class _Loading:
         self._load_history(meta, compact)
         self._load_keys(compact)
         self._load_messages(meta, compact)
+        ttls_bytes = self._load_ttls()
         self._write()
         keys, keys_bytes = self._bind_leases()
         revision = max(self._revision, compact)
@@ -102,7 +104,7 @@ class _Loading:
             revision = compact = revision + bump
             if revision > schema.NUMBER_MAX:
                 raise BboltError(f"revision {revision} is too large")
-        self._put_live(keys_bytes, revision, is_compacted=bump > 0)
+        self._put_live(keys_bytes + ttls_bytes, revision, is_compacted=bump > 0)
         # This record tells the history that the authors and times of these revisions are unknown.
         record = EntryRecord(index=INDEX, term=TERM)
         self._batch.put(rows.record_row(revision), record.SerializeToString(deterministic=True))
@@ -177,6 +179,18 @@ class _Loading:
                 Ledger(TaskRows(self._store))  # a member would not start with rows that it cannot read
             except (AssertionError, DecodeError, StructError, UnicodeDecodeError) as error:
                 raise BboltError(f"the rows of tasks are invalid: {error}") from error
+
+    def _load_ttls(self) -> int:
+        """Returns their size for the quota."""
+        size = 0
+        for key, found in ttls.store_rows(value for _, value in self._rows(schema.TTLS)):
+            size += ttl_bytes(key)
+            for row, value in found:
+                self._put(row, value)
+        if size and self._format < rows.FORMAT_WRITES:
+            raise BboltError("it has TTLs, but not the feature level that they need")
+        self._base_bytes += size
+        return size
 
     def _load_feature_level(self, meta: dict[bytes, bytes]) -> None:
         if schema.FEATURE_LEVEL in meta:

@@ -23,7 +23,7 @@ from typing import IO, Final, final
 
 import structlog
 
-from kvstore.backup import schema
+from kvstore.backup import schema, ttls
 from kvstore.backup.bbolt.writer import HEAD_BYTES, BboltWriter
 from kvstore.backup.messages import Messages
 from kvstore.backup.quotas import encode_quotas
@@ -103,6 +103,7 @@ class Pinned:
         self.removed = cluster.removed()
         self.alarms = read_alarms(store)
         self.has_tasks = bool(store.scan(rows.TASK, rows.after(rows.TASK)).keys(1))
+        self.has_ttls = ttls.has_ttls(self.view)
         version = read_versions(store.get).cluster or (0, 0)
         self.storage_version = long(version) if version >= schema.FIRST_WITH_VERSION else ""
 
@@ -132,7 +133,7 @@ class Pinned:
         }
         if self.storage_version:
             found[schema.STORAGE_VERSION] = self.storage_version.encode()
-        if self.has_tasks and self.feature_level:
+        if (self.has_tasks or self.has_ttls) and self.feature_level:
             found[schema.FEATURE_LEVEL] = schema.pack_u64(self.feature_level)
         if self.quotas:
             found |= {schema.QUOTAS: self.quotas, schema.FEATURE_LEVEL: schema.pack_u64(self.feature_level)}
@@ -274,6 +275,8 @@ class SnapshotFiles:
         large = [(schema.LEASE, pinned.lease_rows()), (schema.KEY, pinned.key_rows())]
         if pinned.has_tasks:
             large.append((schema.TASKS, pinned.task_rows()))
+        if pinned.has_ttls:
+            large.append((schema.TTLS, ttls.file_rows(pinned.view)))
         if pinned.has_messages:
             large.append((schema.MESSAGES, pinned.message_rows()))
         for bucket, chunks in large:

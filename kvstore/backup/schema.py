@@ -6,13 +6,14 @@
                      scheduledCompactRev, finishedCompactRev    -> REVISION "_" SUB
                      confState                     -> JSON
                      storageVersion                -> "3.6.0"; an older database has none
-                     kvstoreFeatureLevel           -> u64; only beside tasks, whose rows depend on it
+                     kvstoreFeatureLevel           -> u64; only beside rows that depend on it
                      kvstoreHistory            -> HistoryState: the retention policy, and what it has pruned
                      kvstoreMessagesCompactRev -> u64; the compact revision for which kvstoreMessages was written
     members          id in hexadecimal             -> JSON       members_removed    id in hexadecimal -> "removed"
     alarm            AlarmMember                   -> ""
     kvstoreTasks     our own rows of tasks, as they are in the store
     kvstoreMessages  as in `key`: compacted events that are messages
+    kvstoreTtls      the TTLs of keys (ttls.py)
     auth             authEnabled, authRevision     authUsers, authRoles    NAME -> authpb.User, authpb.Role
 
 The bucket `cluster` would have clusterVersion. It is left empty, so that every etcd from 3.4 on can start with such a
@@ -37,6 +38,7 @@ MEMBERS_REMOVED: Final = b"members_removed"
 META: Final = b"meta"
 TASKS: Final = b"kvstoreTasks"  # present only if tasks have been used; etcd and its tools ignore it
 MESSAGES: Final = b"kvstoreMessages"  # present only if there are any
+TTLS: Final = b"kvstoreTtls"  # likewise
 BUCKETS: Final = (ALARM, AUTH, AUTH_ROLES, AUTH_USERS, CLUSTER, KEY, LEASE, MEMBERS, MEMBERS_REMOVED, META)
 
 CONSISTENT_INDEX: Final = b"consistent_index"

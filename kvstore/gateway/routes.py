@@ -77,6 +77,7 @@ _PATHS: Final = {
         "Increment": "/v3/keys/increment",
         "Expire": "/v3/keys/expire",
         "TimeToLive": "/v3/keys/ttl",
+        "FindTtl": "/v3/keys/ttl/find",
         "Txn": "/v3/keys/txn",
     },
     "kvstore.v1.Peers": {

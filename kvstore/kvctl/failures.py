@@ -47,6 +47,8 @@ _NEXT_STEPS: Final[dict[type[errors.ClientError], str]] = {
     errors.RateLimited: "raise --command-timeout to wait longer, or see `kvctl quota list`",
     errors.QuotaExceeded: "`kvctl quota list` prints the quotas and their usage",
     errors.Unimplemented: "the server does not support it; `kvctl endpoint status` prints its version",
+    errors.OutOfBounds: "nothing was changed",
+    errors.NotANumber: "nothing was changed; `kvctl get KEY` prints the value",
     errors.KeyNotFound: "put the key with a value first",
 }
 

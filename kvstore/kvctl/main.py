@@ -22,6 +22,7 @@ from kvstore.kvctl.session import report, root_options, subcommand
 # The subcommands of each module in commands/, in the order of the help text.
 MODULES: Final = {
     "keys": ("put", "get", "del", "txn", "watch"),
+    "ttl": ("ttl", "expire", "increment"),
     "maintenance": (
         "compact",
         "alarm list",

@@ -3,6 +3,7 @@
 import json
 import os
 import secrets
+import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -36,7 +37,8 @@ async def export(
     """Export the keys under a prefix to a directory (one file per key) or to a JSON Lines file.
 
     All values are read at the same revision. In a directory, a file's path is its key without the prefix. Keys that are
-    not a valid path inside the directory are skipped. They are listed on stderr, and the exit code is 5.
+    not a valid path inside the directory are skipped. They are listed on stderr, and the exit code is 5. TTLs
+    are not exported.
 
     Examples:
 
@@ -49,6 +51,8 @@ async def export(
     async with session.client() as client:
         found = await client.get(raw_prefix, prefix=True, revision=rev, count_only=True)
         revision = rev or found.header.revision
+        if expiring := await client.find_ttl(raw_prefix):
+            print(f"warning: TTLs are not exported, so keys such as {quote(expiring)} will not expire", file=sys.stderr)
         kvs = pages(client, raw_prefix, revision)
         with Progress("export", found.count) as progress:
             if destination.suffix == ".jsonl":

@@ -31,8 +31,8 @@ async def snapshot_save(
 ) -> None:
     """Save a snapshot in etcd's format. For a complete copy of a kvstore cluster, use `kvctl backup create`.
 
-    It has the keys with their revisions since the last compaction, leases, users, tasks, messages and the retention
-    policy. It leaves out older history, and the time and the user of each change.
+    It has the keys with their revisions since the last compaction, TTLs, leases, users, tasks, messages and the
+    retention policy. etcd ignores the TTLs. It leaves out older history, and each change's time and user.
 
     `kvstore restore` or `etcdutl snapshot restore` creates a new cluster from the file. It is named FILE.part until it
     is complete.

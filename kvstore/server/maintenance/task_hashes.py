@@ -1,4 +1,4 @@
-"""Hashes of the rows of tasks and quotas for corruption checks, since HashKV covers only keys.
+"""Hashes of the rows of TTLs, tasks and quotas for corruption checks, since HashKV covers only keys.
 
 Tasks have no revision that could identify the moment of a hash. So the comparing member proposes a mark, and each
 member hashes its state immediately after that entry.
@@ -31,7 +31,7 @@ _HASH: Final = Struct(">I")
 
 async def hash_tasks(view: ReadView) -> int:
     budget, value = view.budget(), 0
-    for kind in (schema.TASK, schema.QUOTA):
+    for kind in (schema.TASK, schema.QUOTA, schema.TTL, schema.DEADLINE):
         scan = view.scan(kind, schema.after(kind))
         while rows := scan.rows(_CHUNK):
             for row, content in rows:

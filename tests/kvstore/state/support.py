@@ -14,8 +14,10 @@ from kvstore.mvcc.leases import lease_of
 from kvstore.mvcc.live import KEY_BYTES, LEASE_BYTES
 from kvstore.mvcc.scans import LARGE, large_kv
 from kvstore.mvcc.store import MvccStore, StoreOptions
+from kvstore.mvcc.ttls import ttl_bytes, ttl_rows
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import ClusterVersion, FeatureLevel, HistoryCommand, LeaseCheckpoints, LeaseRevoke
+from kvstore.pb.keys_pb2 import KeysExpiry, KeysOp
 from kvstore.pb.quota_pb2 import QuotaCommand
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteManyRequest
 from kvstore.state.applier import AppliedResult, Applier, LogEntry, Result
@@ -38,6 +40,8 @@ OPS: dict[type[Message], Op] = {
     TaskCommand: Op.TASK,
     TaskCompleteManyRequest: Op.ACK,
     HistoryCommand: Op.HISTORY,
+    KeysOp: Op.KEYS,
+    KeysExpiry: Op.KEYS_EXPIRY,
     QuotaCommand: Op.QUOTA,
 }
 RESPONSES: dict[type[Message], type[Message]] = {
@@ -193,4 +197,5 @@ def live_bytes(store: MvccStore) -> int:
         for _, kv in store.engine.scan(*schema.latest_rows(b"", None)).rest()
         if not hides(store.ended, kv)
     )
+    total += sum(ttl_bytes(row[1:]) for row, _ in store.engine.scan(*ttl_rows(b"", None)).rest())
     return total + LEASE_BYTES * len(store.engine.scan(schema.LEASE, schema.after(schema.LEASE)).rest())
