@@ -4,7 +4,6 @@ import os
 import shutil
 import subprocess
 import sys
-import tarfile
 import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -93,9 +92,8 @@ def _download(source: Source, destination: Path) -> None:
         options = ["--quiet", "--disable-pip-version-check", "--no-deps", "--no-binary", source.name]
         options += ["--ignore-requires-python", "--dest", scratch]
         _run(sys.executable, "-m", "pip", "download", *options, "-r", pin)
-        with tarfile.open(next(Path(scratch).glob("*.tar.gz"))) as archive:
-            archive.extractall(Path(scratch, "unpacked"), filter="data")
-        next(Path(scratch, "unpacked").iterdir()).rename(destination)
+        destination.mkdir()
+        _run("tar", "-xf", next(Path(scratch).glob("*.tar.gz")), "-C", destination, "--strip-components=1")
 
 
 def _run(*command: str | os.PathLike[str]) -> None:

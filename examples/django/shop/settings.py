@@ -1,0 +1,10 @@
+"""The settings of a shop whose invoices are written in the background."""
+
+DEBUG = True
+SECRET_KEY = "only for this example"
+ROOT_URLCONF = "shop.urls"
+ALLOWED_HOSTS = ["localhost", "127.0.0.1", "testserver"]
+INSTALLED_APPS = ["shop", "kvstore.contrib.django"]
+
+# Without the option "endpoints", the backend uses KVSTORE_ENDPOINTS, or else 127.0.0.1:2379.
+TASKS = {"default": {"BACKEND": "kvstore.contrib.django.KvstoreBackend"}}

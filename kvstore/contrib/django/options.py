@@ -1,0 +1,54 @@
+"""The OPTIONS of a backend, and the connection that they describe."""
+
+import os
+from collections.abc import Mapping
+from typing import Any, Final, cast, final
+
+from django.core.exceptions import ImproperlyConfigured
+
+from kvstore.client.client import Client
+from kvstore.client.durations import duration_ms
+from kvstore.client.errors import ClientError
+from kvstore.contrib.endpoints import check_endpoints
+from kvstore.tasks.app import App, ClientOptions
+from kvstore.tasks.options import TaskOptions, task_template
+
+CLIENT_OPTIONS: Final = tuple(ClientOptions.__annotations__)
+TASK_OPTIONS: Final = ("retries", "backoff", "backoff_max", "run_timeout", "start_timeout", "keep")
+OPTIONS: Final = ("endpoints", *CLIENT_OPTIONS, "prefix", *TASK_OPTIONS)
+FAILED_KEEP_SECONDS: Final = 7 * 86400  # for which the cluster keeps a failed task by default
+
+_APPS: Final[dict[str, App]] = {}  # by their options
+
+
+@final
+class Options:
+    """Raises `ImproperlyConfigured` if an option cannot work."""
+
+    def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
+        where = f"TASKS[{alias!r}]['OPTIONS']"
+        if unknown := [name for name in options if name not in OPTIONS]:
+            raise ImproperlyConfigured(f"{where} has the unknown key {unknown[0]!r}; the keys are {', '.join(OPTIONS)}")
+        given = {name: value for name, value in options.items() if value is not None}
+        endpoints = given.get("endpoints", os.environ.get("KVSTORE_ENDPOINTS") or "127.0.0.1:2379")
+        self.prefix = str(given.get("prefix", "django/tasks/"))
+        self.task = cast(TaskOptions, {name: given[name] for name in TASK_OPTIONS if name in given})
+        self._client = {name: given[name] for name in CLIENT_OPTIONS if name in given}
+        try:
+            self._endpoints = endpoints if isinstance(endpoints, str) else ",".join(endpoints)
+            task_template("", self.task)
+            duration_ms("timeout", given.get("timeout", 0))
+            app = self.new_app()
+            check_endpoints(self._endpoints)
+        except (ClientError, ValueError, TypeError, OSError) as error:
+            raise ImproperlyConfigured(f"{where}: {error}") from None
+        self._app = _APPS.setdefault(repr((self._endpoints, self._client)), app)
+        self.keep_seconds = duration_ms("keep", given.get("keep", 0)) / 1000 or FAILED_KEEP_SECONDS
+
+    def new_app(self) -> App:
+        return App(self._endpoints, **self._client)
+
+    @property
+    def client(self) -> Client:
+        """The running loop's client. Django creates a backend for each thread or request, and these share it."""
+        return self._app.client

@@ -1,0 +1,125 @@
+"""What Django's `TaskResult` shows beyond a kvstore task, and where that is stored.
+
+The payload has an `Enqueued`. Each attempt writes a `Run` to a key of its own, so that an attempt on a lost worker
+cannot overwrite a later one. The completion of a task moves those keys into its result.
+"""
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from typing import Any, Final
+from urllib.parse import quote
+
+from django.conf import settings
+from django.core.exceptions import SuspiciousOperation
+from django.utils.module_loading import import_string
+
+from kvstore.client.types import GetResult
+from kvstore.contrib.django.api import base
+
+# The keyword argument that carries `Enqueued`. The rest of the payload is that of any kvstore task, so that kvctl and
+# schedules can submit Django's tasks too.
+ENQUEUED: Final = "django.tasks"
+TRACEBACKS_MAX: Final = 20  # in the result of a task, which must fit into one request
+
+
+@dataclass(frozen=True, slots=True)
+class Enqueued:
+    """How Django enqueued a task. Times are Unix times, and None stands for the default of the task's function."""
+
+    backend: str
+    time: float | None = None
+    queue: str | None = None
+    priority: int | None = None
+    run_after: float | None = None
+    retries: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Run:
+    """One attempt of a task. The last two fields are empty unless it has failed."""
+
+    worker: str
+    time: float
+    exception_class: str = ""
+    traceback: str = ""
+
+
+def split(alias: str, keywords: Mapping[str, Any]) -> tuple[Enqueued, dict[str, Any]]:
+    """Separate the keyword arguments of a payload. A task that Django did not enqueue belongs to `alias`."""
+    kwargs = dict(keywords)
+    return Enqueued(**kwargs.pop(ENQUEUED, {"backend": alias})), kwargs
+
+
+def find_task(path: str, id_: str) -> "base.Task[..., Any]":
+    """Import a task. Anything but a `Task` is refused, or a queue's writers could call any function."""
+    task = import_string(path)
+    if not isinstance(task, base.Task):
+        raise SuspiciousOperation(f"Task {id_} does not point to a Task ({path})")
+    return task
+
+
+def runs_prefix(prefix: str, id_: str) -> str:
+    return f"{prefix}{quote(id_, safe='')}/"
+
+
+def read_runs(found: GetResult) -> list[Run]:
+    return [Run(**json.loads(kv.value)) for kv in found.kvs]
+
+
+def shortened(runs: Sequence[Run]) -> list[Run]:
+    """Drop the tracebacks of all but the last runs."""
+    return [*(replace(run, traceback="") for run in runs[:-TRACEBACKS_MAX]), *runs[-TRACEBACKS_MAX:]]
+
+
+def as_enqueued(task: "base.Task[..., Any]", enqueued: Enqueued) -> "base.Task[..., Any]":
+    return task.using(
+        backend=enqueued.backend,
+        queue_name=enqueued.queue,
+        priority=enqueued.priority,
+        run_after=to_datetime(enqueued.run_after),
+    )
+
+
+def task_result(
+    task: "base.Task[..., Any]",
+    id_: str,
+    enqueued: Enqueued,
+    args: Sequence[Any],
+    kwargs: dict[str, Any],
+    runs: Sequence[Run] = (),
+    status: str = "READY",
+    finished: float | None = None,
+    value: object = None,
+) -> "base.TaskResult[Any]":
+    # The times come from the clocks of three machines, and none may be before the previous one.
+    times = [max(run.time, enqueued.time or 0) for run in runs]
+    result: base.TaskResult[Any] = base.TaskResult(
+        task=task,
+        id=id_,
+        status=base.TaskResultStatus(status),
+        enqueued_at=to_datetime(enqueued.time),
+        started_at=to_datetime(times[0]) if runs else None,
+        last_attempted_at=to_datetime(max(times)) if runs else None,
+        finished_at=None if finished is None else to_datetime(max([finished, *times])),
+        args=list(args),
+        kwargs=kwargs,
+        backend=enqueued.backend,
+        errors=[
+            base.TaskError(exception_class_path=run.exception_class, traceback=run.traceback)
+            for run in runs
+            if run.exception_class
+        ],
+        worker_ids=[run.worker for run in runs],
+    )
+    object.__setattr__(result, "_return_value", value)  # as Django's own backends do
+    return result
+
+
+def class_path(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
+
+
+def to_datetime(seconds: float | None) -> datetime | None:
+    return None if seconds is None else datetime.fromtimestamp(seconds, UTC if settings.USE_TZ else None)

@@ -1,0 +1,136 @@
+"""Runs Django's tasks on a kvstore worker.
+
+Every task runs in a thread of the worker, a coroutine on an event loop of its own. So each task has its own database
+connections, which the worker checks before it and closes after it.
+"""
+
+import json
+import os
+import socket
+import time
+from collections.abc import Sequence
+from dataclasses import asdict, replace
+from typing import Any, Final, cast, final
+
+import structlog
+
+from kvstore.client import txn
+from kvstore.client.blocking import loop_thread
+from kvstore.client.errors import ClientError
+from kvstore.client.types import GetResult
+from kvstore.contrib.django import records
+from kvstore.contrib.django.api import base, normalize_json, signals
+from kvstore.contrib.django.backend import KvstoreBackend
+from kvstore.contrib.django.options import Options
+from kvstore.contrib.django.records import Run
+from kvstore.tasks import App, Attempt, NonRetryable, TaskFunction, current
+from kvstore.tasks.outcome import Failure
+
+log = structlog.get_logger(__name__)
+
+RETRIES: Final = 3  # the cluster's default
+RUN_SLACK_SECONDS: Final = 86400  # a run's key is written before its task finishes, and must outlast the task
+
+
+def worker_app(backend: KvstoreBackend) -> App:
+    """Return an app with which a `Worker` runs the backend's tasks."""
+    app = backend.settings.new_app()
+    app.functions = _Functions(backend)
+    return app
+
+
+@final
+class _Functions(dict[str, TaskFunction[..., Any]]):
+    """Imports each task when it first arrives, because Django has no registry of tasks."""
+
+    def __init__(self, backend: KvstoreBackend) -> None:
+        super().__init__()
+        self._backend = backend
+
+    def __contains__(self, name: object) -> bool:
+        if isinstance(name, str) and not super().__contains__(name):
+            try:
+                task = records.find_task(name, name)
+            except (Exception, SystemExit) as error:  # the worker puts the task back, for one with newer code
+                log.warning("could not import task", name=name, error=repr(error))
+                return False
+            self[name] = TaskFunction(_Function(self._backend, task).run, name, options={})
+        return super().__contains__(name)
+
+
+@final
+class _Function:
+    def __init__(self, backend: KvstoreBackend, task: "base.Task[..., Any]") -> None:
+        self._backend = backend
+        self._task = task
+
+    def run(self, /, *args: Any, **keywords: Any) -> Any:
+        attempt, sender = current(), type(self._backend)
+        enqueued, kwargs = records.split(self._backend.alias, keywords)
+        task = records.as_enqueued(self._task, enqueued)
+        runs = _Runs(self._backend.settings, attempt)
+
+        def result(status: str, finished: float | None = None, value: object = None) -> "base.TaskResult[Any]":
+            return records.task_result(task, attempt.id, enqueued, args, kwargs, runs.all, status, finished, value)
+
+        started = result("RUNNING")
+        signals.task_started.send_robust(sender, task_result=started)
+        context = [base.TaskContext(task_result=started)] if task.takes_context else []
+        try:
+            value = normalize_json(task.call(*context, *args, **kwargs))
+        except BaseException as error:
+            if attempt.is_cancelled:  # the attempt has another outcome already
+                raise
+            failure = Failure.of(error)
+            runs.fail(error, failure)
+            if not _is_final(failure, attempt, enqueued.retries):
+                raise
+            # Receivers find the exception in `sys.exc_info()`.
+            signals.task_finished.send_robust(sender, task_result=result("FAILED", time.time()))
+            raise NonRetryable(failure.error.rstrip().rpartition("\n")[2]) from error
+        if not attempt.is_cancelled:
+            signals.task_finished.send_robust(sender, task_result=result("SUCCESSFUL", time.time(), value))
+        return {"value": value, "runs": [asdict(run) for run in runs.complete()]}
+
+
+def _is_final(failure: Failure, attempt: Attempt, retries: int | None) -> bool:
+    """Django does not retry a task that raises an exception, so it takes the option `retries`, or `Retry`."""
+    if failure.is_final or (retries is None and not failure.is_requested):
+        return True
+    return attempt.number > (RETRIES if retries is None else retries)
+
+
+@final
+class _Runs:
+    """The runs of a task, the last of which is the current attempt. Creating this object records its start."""
+
+    def __init__(self, options: Options, attempt: Attempt) -> None:
+        self._options = options
+        self._attempt = attempt
+        self._prefix = records.runs_prefix(options.prefix, attempt.id)
+        self._key = f"{self._prefix}{attempt.token:016x}"
+        self._is_saved = False
+        self.all = [Run(f"{socket.gethostname()[:50]}:{os.getpid()}", time.time())]
+        loop_thread().run(self._save())
+
+    def fail(self, error: BaseException, failure: Failure) -> None:
+        self.all[-1] = replace(self.all[-1], exception_class=records.class_path(type(error)), traceback=failure.error)
+        loop_thread().run(self._save())
+
+    def complete(self) -> Sequence[Run]:
+        """Return the runs for the task's result, whose commit deletes their keys."""
+        if self._is_saved:
+            self._attempt.delete(self._prefix, prefix=True)
+        return records.shortened(self.all)
+
+    async def _save(self) -> None:
+        """An error is only logged, because a task must not fail for the sake of its statistics."""
+        ttl = self._options.keep_seconds + RUN_SLACK_SECONDS
+        put = txn.put(self._key, json.dumps(asdict(self.all[-1])), ttl=ttl)
+        try:
+            done = await self._options.client.txn(then=[txn.get(self._prefix, self._key), put])
+        except ClientError as error:
+            log.warning("could not record task attempt", task=self._attempt.id, reason=error.message)
+            return
+        self._is_saved = True
+        self.all[:-1] = records.read_runs(cast(GetResult, done.responses[0]))

@@ -1,0 +1,227 @@
+"""A storage for the `limits` library, and so for Flask-Limiter and slowapi. Importing this module registers it.
+
+    import kvstore.contrib.limits
+
+    limiter = Limiter(get_remote_address, app=app, storage_uri="kvstore://db1:2379,db2:2379,db3:2379")
+
+Every hit is decided by one bounded increment, so concurrent hits are exact and do not have to take turns. Windows end
+when keys expire, so the clocks of the callers do not matter.
+"""
+
+import secrets
+import time
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from dataclasses import dataclass
+from math import floor
+from pathlib import Path
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast
+from urllib.parse import parse_qsl, quote, unquote
+
+from limits import storage
+from limits.aio import storage as aio
+from limits.errors import ConfigurationError
+
+from kvstore.client import Client, ClientError, GetResult, OutOfBounds, TtlResult, txn
+from kvstore.client.blocking import loop_thread
+from kvstore.client.durations import duration_ms
+from kvstore.contrib.endpoints import check_endpoints
+from kvstore.rpc import ChannelTls
+from kvstore.tasks.connections import Connections
+
+__all__ = ["AsyncKvstoreStorage", "KvstoreStorage"]
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+TLS_FILES: Final = ("ca_file", "cert_file", "key_file")
+OPTIONS: Final = ("key_prefix", "timeout", "user", "password", *TLS_FILES)
+
+
+@dataclass(frozen=True, slots=True)
+class _Counter:
+    """One of the two counters of a sliding window."""
+
+    key: str
+    count: int
+    ttl: float
+    revision: int
+
+
+class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindowCounterSupport):
+    """The storage for `limits.aio`. Any event loop can use it.
+
+    uri: `async+kvstore://[USER:PASSWORD@]HOST:PORT[,HOST:PORT...][?OPTION=VALUE...]`, or `async+kvstores://` for TLS.
+    options: `key_prefix`, `timeout`, `user`, `password`, `ca_file`, `cert_file` and `key_file`, also in the URI.
+    """
+
+    STORAGE_SCHEME = ["async+kvstore", "async+kvstores"]  # noqa: RUF012
+
+    def __init__(self, uri: str, wrap_exceptions: bool = False, **options: Any) -> None:
+        super().__init__(uri, wrap_exceptions=wrap_exceptions)
+        try:
+            self._prefix, self._connections = _connect(uri, options)
+        except ValueError as error:
+            raise ConfigurationError(f"invalid kvstore storage: {error}") from None
+
+    @property
+    def base_exceptions(self) -> type[Exception]:
+        return ClientError
+
+    @property
+    def _client(self) -> Client:
+        return self._connections.client()
+
+    def _key(self, key: str, part: str = "") -> str:
+        # Keys contain text from requests. Quoting keeps one limit's key from being a prefix of another's.
+        return f"{self._prefix}{quote(key, safe='/:', errors='surrogatepass')}#{part}"
+
+    async def check(self) -> bool:
+        with suppress(ClientError):
+            await self._client.get(self._key(""))
+            return True
+        return False
+
+    async def reset(self) -> int:
+        return (await self._client.delete(self._prefix, prefix=True)).deleted
+
+    async def clear(self, key: str) -> None:
+        await self._client.delete(self._key(key), prefix=True)
+
+    # A fixed window is a counter that expires.
+
+    async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
+        return await self._client.increment(self._key(key, "fixed"), amount, ttl=expiry)
+
+    async def get(self, key: str) -> int:
+        return int((await self._client.get(self._key(key, "fixed"))).value or 0)
+
+    async def get_expiry(self, key: str) -> float:
+        return (await self._client.ttl(self._key(key, "fixed")) or 0) + time.time()
+
+    # A moving window has a key for each hit, which expires, and a running total of all hits. The total may grow by as
+    # much as was free when the hits were read.
+
+    async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        total_key = self._key(key, "moving")
+        while True:
+            found = (await self._client.get(total_key, prefix=True)).kvs
+            totals = [kv for kv in found[:1] if kv.key == total_key.encode()]
+            total, created = (int(totals[0].value), totals[0].create_revision) if totals else (0, 0)
+            free = limit - sum(int(kv.value) for kv in found[len(totals) :])
+            if amount > free or amount <= 0:
+                return amount <= free
+            hit = [
+                txn.increment(total_key, amount, maximum=total + free),
+                txn.put(f"{total_key}/{time.time():.6f}/{secrets.token_hex(6)}", str(amount), ttl=expiry),
+                txn.expire(total_key, expiry),
+            ]
+            with suppress(OutOfBounds):  # others were faster, but some hits may have expired too
+                if (await self._client.txn([txn.create_revision(total_key).equals(created)], hit)).succeeded:
+                    return True
+
+    async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
+        hits = (await self._client.get(self._key(key, "moving/"), prefix=True)).kvs
+        oldest = float(hits[0].key.split(b"/")[-2]) if hits else time.time()
+        return oldest, sum(int(kv.value) for kv in hits)
+
+    # A sliding window has two counters, which take turns. Each lives for two periods: as the current counter, and then
+    # as the previous one.
+
+    async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        while True:
+            previous, current = await self._counters(key, expiry)
+            maximum = limit - floor(previous.count * previous.ttl / expiry)
+            if current.count + amount > maximum:
+                return False
+            hit = txn.increment(current.key, amount, maximum=maximum, ttl=(previous.ttl or expiry) + expiry)
+            with suppress(OutOfBounds):
+                if (
+                    await self._client.txn([txn.mod_revision(previous.key).equals(previous.revision)], [hit])
+                ).succeeded:
+                    return True
+
+    async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
+        previous, current = await self._counters(key, expiry)
+        return previous.count, previous.ttl, current.count, current.ttl
+
+    async def clear_sliding_window(self, key: str, expiry: int) -> None:
+        await self._client.delete(self._key(key, "sliding"), prefix=True)
+
+    async def _counters(self, key: str, expiry: int) -> tuple[_Counter, _Counter]:
+        """Return the previous and the current counter. One that does not exist has only zeros."""
+        keys = [self._key(key, f"sliding{number}") for number in (0, 1)]
+        found = (await self._client.txn(then=[*map(txn.get, keys), *map(txn.ttl, keys)])).responses
+        counters = [
+            _Counter(name, int(got.value or 0), left.ttl or 0, got.kvs[0].mod_revision if got.kvs else 0)
+            for name, got, left in zip(
+                keys, cast(list[GetResult], found[:2]), cast(list[TtlResult], found[2:]), strict=True
+            )
+        ]
+        shorter, longer = sorted(counters, key=lambda counter: counter.ttl)
+        return (shorter, longer) if longer.ttl > expiry else (longer, shorter)
+
+
+def _blocking(
+    method: Callable[Concatenate[AsyncKvstoreStorage, P], Coroutine[Any, Any, R]],
+) -> Callable[Concatenate["KvstoreStorage", P], R]:
+    def call(self: "KvstoreStorage", /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return loop_thread().run(method(self._storage, *args, **kwargs))
+
+    return call
+
+
+class KvstoreStorage(storage.Storage, storage.MovingWindowSupport, storage.SlidingWindowCounterSupport):
+    """The blocking storage, for `kvstore://` and `kvstores://`. Threads and forked processes can share it.
+
+    The arguments are those of `AsyncKvstoreStorage`.
+    """
+
+    STORAGE_SCHEME = ["kvstore", "kvstores"]  # noqa: RUF012
+
+    def __init__(self, uri: str, wrap_exceptions: bool = False, **options: Any) -> None:
+        super().__init__(uri, wrap_exceptions=wrap_exceptions)
+        self._storage = AsyncKvstoreStorage(uri, **options)
+
+    @property
+    def base_exceptions(self) -> type[Exception]:
+        return ClientError
+
+    check = _blocking(AsyncKvstoreStorage.check)
+    reset = _blocking(AsyncKvstoreStorage.reset)
+    clear = _blocking(AsyncKvstoreStorage.clear)
+    incr = _blocking(AsyncKvstoreStorage.incr)
+    get = _blocking(AsyncKvstoreStorage.get)
+    get_expiry = _blocking(AsyncKvstoreStorage.get_expiry)
+    acquire_entry = _blocking(AsyncKvstoreStorage.acquire_entry)
+    get_moving_window = _blocking(AsyncKvstoreStorage.get_moving_window)
+    acquire_sliding_window_entry = _blocking(AsyncKvstoreStorage.acquire_sliding_window_entry)
+    get_sliding_window = _blocking(AsyncKvstoreStorage.get_sliding_window)
+    clear_sliding_window = _blocking(AsyncKvstoreStorage.clear_sliding_window)
+
+
+def _connect(uri: str, given: dict[str, Any]) -> tuple[str, Connections]:
+    """Return the key prefix and the connections that a URI and options describe. Raises `ValueError`."""
+    scheme, _, rest = uri.partition("://")
+    location, _, query = rest.partition("?")
+    if "@" in query:  # the errors below would quote parts of the password
+        raise ValueError("percent-encode the characters ? and @ in the URI's password and options")
+    credentials, _, hosts = location.rpartition("@")
+    user, _, password = credentials.partition(":")
+    options = {"user": unquote(user), "password": unquote(password), **dict(parse_qsl(query, True)), **given}
+    if unknown := options.keys() - set(OPTIONS):
+        raise ValueError(f"there is no option {min(unknown)}; the options are {', '.join(OPTIONS)}")
+    hosts, _, path = hosts.partition("/")
+    if path:
+        raise ValueError("the URI cannot have a path; use key_prefix to separate applications")
+    if not (prefix := options.pop("key_prefix", "limits/")):
+        raise ValueError("key_prefix cannot be empty, because a reset would delete all keys of the store")
+    files: dict[str, Any] = {name: Path(options.pop(name)) for name in TLS_FILES if name in options}
+    if scheme.lower().endswith("s"):
+        options["tls"] = ChannelTls(**files)
+    elif files:
+        raise ValueError(f"{min(files)} needs the scheme {scheme}s")
+    if "timeout" in options:
+        options["timeout"] = duration_ms("timeout", options["timeout"]) / 1000
+    check_endpoints(hosts)
+    return prefix, Connections(lambda: hosts, options)

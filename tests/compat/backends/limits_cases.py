@@ -1,0 +1,53 @@
+"""Runs the downloaded tests of `limits`, unchanged, on the storage that BACKEND names.
+
+They take a storage as parameters, which fixtures supply here. Every test that takes one is included.
+"""
+
+import os
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+import redis
+from limits.storage import storage_from_string
+
+import kvstore.contrib.limits  # noqa: F401
+import tests
+
+MODULES = ("test_storage", "test_strategy", "aio.test_storage", "aio.test_strategy", "integration.test_concurrency")
+
+tests.__path__.append(str(Path("limits/tests").resolve()))  # their package has the same name as ours
+utils = import_module("tests.utils")
+for name in vars(utils):
+    if name.endswith("_storage"):  # the decorators that list their own storages
+        setattr(utils, name, lambda test: test)
+
+for name in MODULES:
+    for title, case in vars(import_module(f"tests.{name}")).items():
+        if title.startswith("Test") and title not in ("TestBaseStorage", "TestStorageErrors"):  # these use mocks
+            case.pytestmark = [mark for mark in getattr(case, "pytestmark", ()) if mark.name != "parametrize"]
+            globals()[title + ("Async" if name.startswith("aio") else "")] = case
+
+
+@pytest.fixture
+def uri(request) -> str:
+    scheme = "async+" if "Async" in request.node.nodeid else ""
+    if os.environ["BACKEND"] == "kvstore":
+        return f"{scheme}kvstore://{request.getfixturevalue('kvstore')}"
+    redis.Redis.from_url(os.environ["REDIS_URL"]).flushall()
+    return scheme + os.environ["REDIS_URL"]
+
+
+@pytest.fixture
+def args(uri: str) -> dict[str, str]:
+    return {"implementation": "redispy"} if uri.startswith("async+redis") else {}
+
+
+@pytest.fixture
+def expected_instance(uri: str, args: dict[str, str]) -> type:
+    return type(storage_from_string(uri, **args))
+
+
+@pytest.fixture
+def fixture() -> None:
+    """In their own runs, this is the server."""

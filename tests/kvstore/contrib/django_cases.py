@@ -1,0 +1,230 @@
+"""The Django backend with a real store and worker. test_django.py runs these tests, with the example's settings."""
+
+import asyncio
+import os
+import signal
+import sys
+import threading
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from asgiref.sync import sync_to_async
+from django.conf import settings
+from django.core import checks
+from django.core.exceptions import ImproperlyConfigured, SuspiciousOperation
+from django.core.management import CommandError, call_command
+from django.db import connections
+from django.test import override_settings
+from django.utils import timezone
+
+from kvstore.client import SyncClient
+from kvstore.contrib.django import KvstoreBackend
+from kvstore.contrib.django.api import base, exceptions, signals, task_backends
+from kvstore.tasks import NonRetryable, Retry, TaskCancelled, TaskFailed, current
+from kvstore.tasks.function import make_task
+from tests.support.waiting import wait_for
+
+seen = []
+
+
+@base.task
+def note(value=None, **kwargs):
+    seen.append(value)
+    return value
+
+
+@base.task(takes_context=True)
+def fail_until(context, attempt, kind="ValueError"):
+    if context.attempt < attempt:
+        raise {"ValueError": ValueError, "Retry": Retry, "NonRetryable": NonRetryable}[kind](f"no {context.attempt}")
+    return [context.attempt, len(context.task_result.errors)]
+
+
+@base.task(takes_context=True)
+def read_own_result(context):
+    context.task_result.refresh()
+    return [context.task_result.status, context.task_result.started_at is not None]
+
+
+@base.task
+def hang():
+    wait_for(lambda: current().is_cancelled)
+
+
+@base.task
+def stop_worker():
+    os.kill(os.getpid(), signal.SIGTERM)
+    return "finished"
+
+
+@base.task
+def query():
+    with connections["default"].cursor() as cursor:
+        cursor.execute("select 1")
+    seen.append(connections["default"])
+
+
+@base.task
+async def query_async():
+    await sync_to_async(query.func)()
+
+
+@pytest.fixture
+def configure(kvstore):
+    """A function that changes the backend's options."""
+
+    def configure(queues=("default", "mail"), **options):
+        backend = {"BACKEND": "kvstore.contrib.django.KvstoreBackend", "QUEUES": queues}
+        overrides.append(
+            override_settings(TASKS={"default": {**backend, "OPTIONS": {"endpoints": kvstore, **options}}})
+        )
+        overrides[-1].enable()
+
+    overrides = []
+    configure()
+    yield configure
+    for override in reversed(overrides):
+        override.disable()
+
+
+@pytest.fixture(autouse=True)
+def store(kvstore, configure):
+    seen.clear()
+    with SyncClient(kvstore) as client:
+        yield client
+
+
+def work(*results, **options):
+    """Run the worker until the tasks that are due and these results have finished."""
+
+    def drained():
+        call_command("kvstore_worker", batch=True, verbosity=0, **options)
+        for result in results:
+            result.refresh()
+        return all(result.is_finished for result in results)
+
+    wait_for(drained)
+
+
+def test_a_result_follows_its_task_and_leaves_no_key(store):
+    result = note.using(queue_name="mail", priority=-100).enqueue((1, "ü"), self=2, function=3)
+    assert note.get_result(result.id) == result
+    running = read_own_result.enqueue()
+    work(result, running)
+    assert (result.return_value, result.kwargs, result.attempts) == ([1, "ü"], {"self": 2, "function": 3}, 1)
+    assert result.enqueued_at <= result.started_at == result.last_attempted_at <= result.finished_at
+    assert running.return_value == ["RUNNING", True]
+    assert not store.get("django/", prefix=True).kvs
+
+
+def test_priorities_queues_and_run_after():
+    for priority in (0, -100, 100, 1):
+        note.using(priority=priority).enqueue(priority)
+    note.using(queue_name="mail").enqueue("mail")
+    note.using(priority=-50, run_after=datetime(1960, 1, 1, tzinfo=UTC)).enqueue("past")
+    later = [note.using(run_after=when).enqueue() for when in (timedelta(hours=1), timezone.now() + timedelta(hours=1))]
+    work(queues="default", concurrency=1)
+    assert seen == [100, 1, 0, "past", -100]
+    assert [note.get_result(result.id) for result in later] == later
+
+
+def test_naive_times_without_use_tz():
+    with override_settings(USE_TZ=False, TIME_ZONE="Asia/Tokyo"):
+        before = datetime.now()
+        result = note.using(run_after=before + timedelta(milliseconds=30)).enqueue()
+        work(result)
+        assert before <= result.enqueued_at <= result.finished_at < before + timedelta(minutes=10)
+
+
+def test_an_exception_is_retried_only_on_request(configure, store):
+    configure(backoff=0.001)
+    once, asked = fail_until.enqueue(2), fail_until.enqueue(2, "Retry")
+    configure(backoff=0.001, retries=2)
+    enough, too_few, final = fail_until.enqueue(3), fail_until.enqueue(4), fail_until.enqueue(2, "NonRetryable")
+    work(once, asked, enough, too_few, final)
+    assert [(one.status, one.attempts) for one in (once, too_few, final)] == [
+        ("FAILED", 1),
+        ("FAILED", 3),
+        ("FAILED", 1),
+    ]
+    assert (asked.return_value, enough.return_value) == ([2, 1], [3, 2])
+    assert [error.traceback.splitlines()[-1] for error in too_few.errors] == [f"ValueError: no {n}" for n in (1, 2, 3)]
+    assert [error.exception_class for error in enough.errors] == [ValueError, ValueError]
+    assert enough.started_at < enough.last_attempted_at
+    store.tasks.retry(once.id)  # a failed task is a dead letter, and keeps its history
+    work(once)
+    assert once.return_value == [2, 1]
+
+
+def test_signals_are_sent_and_a_broken_receiver_fails_no_task(configure):
+    def receive(signal, sender, task_result, **kwargs):
+        assert sender is KvstoreBackend
+        seen.append((task_result.status, sys.exc_info()[0]))
+        if signal is not signals.task_enqueued:
+            raise RuntimeError("broken")
+
+    for one in (signals.task_enqueued, signals.task_started, signals.task_finished):
+        one.connect(receive)  # until the function is collected
+    configure(backoff=0.001, retries=1)
+    work(failed := fail_until.enqueue(9))
+    work(done := asyncio.run(fail_until.aenqueue(1)))
+    assert (failed.errors[-1].exception_class, done.status) == (ValueError, "SUCCESSFUL")
+    assert [status for status, _ in seen] == ["READY", "RUNNING", "RUNNING", "FAILED", "READY", "RUNNING", "SUCCESSFUL"]
+    assert seen[3][1] is ValueError
+
+
+def test_a_timeout_and_a_cancellation_are_errors(configure, store):
+    configure(run_timeout=0.05, retries=0)
+    late, cancelled = hang.enqueue(), note.enqueue()
+    store.tasks.cancel(cancelled.id)
+    work(late, cancelled)
+    assert [error.exception_class for error in late.errors + cancelled.errors] == [TaskFailed, TaskCancelled]
+    assert (late.status, cancelled.status, cancelled.started_at, seen) == ("FAILED", "FAILED", None, [])
+
+
+def test_database_connections_are_closed_after_each_task(tmp_path, monkeypatch):
+    monkeypatch.setitem(settings.DATABASES["default"], "ENGINE", "django.db.backends.sqlite3")
+    monkeypatch.setitem(settings.DATABASES["default"], "NAME", tmp_path / "db")
+    work(query.enqueue(), query_async.enqueue())
+    assert [one.connection for one in seen] == [None, None]
+
+
+def test_only_tasks_run_and_an_unknown_one_waits_for_a_newer_worker(store, tmp_path):
+    calls = [("os.mkdir", [str(tmp_path / "made")]), ("shop.tasks.newer", []), (note.module_path, ["from kvctl"])]
+    plain, unknown, known = store.tasks.submit([make_task(name, args, {}, {}) for name, args in calls]).ids
+    work()
+    assert not (tmp_path / "made").exists()
+    assert "no task named" in store.tasks.get(unknown).error
+    assert store.tasks.get(unknown).state in ("waiting", "delayed")
+    assert note.get_result(known).return_value == "from kvctl"
+    with pytest.raises(SuspiciousOperation):
+        task_backends["default"].get_result(plain)
+
+
+@pytest.mark.parametrize("id_", ["", "123", "x" * 5000, "\udc80"], ids=["empty", "short", "long", "surrogate"])
+def test_an_unknown_id(id_):
+    with pytest.raises(exceptions.TaskResultDoesNotExist):
+        note.get_result(id_)
+
+
+def test_sigterm_lets_the_running_task_finish():
+    assert threading.current_thread() is threading.main_thread()
+    result, before = stop_worker.enqueue(), signal.getsignal(signal.SIGTERM)
+    call_command("kvstore_worker", verbosity=0)
+    assert stop_worker.get_result(result.id).return_value == "finished"
+    assert signal.getsignal(signal.SIGTERM) == before
+
+
+def test_mistakes_in_the_settings_and_flags_are_named(configure):
+    assert checks.run_checks() == []
+    for flags, text in [({"queues": "male"}, "'male'"), ({"backend": "x"}, "'x'"), ({"concurrency": 0}, "--concur")]:
+        with pytest.raises(CommandError, match=text):
+            work(**flags)
+    for options, text in [({"retires": 1}, "retires"), ({"keep": "long"}, "keep"), ({"endpoints": "db1"}, "host:port")]:
+        configure(**options)
+        assert [(one.id, text in one.msg) for one in checks.run_checks()] == [("kvstore.E002", True)]
+        with pytest.raises(ImproperlyConfigured, match=text):
+            note.enqueue()
+    configure(queues=["x" * 200])
+    with override_settings(INSTALLED_APPS=[]):
+        assert [one.id for one in task_backends["default"].check()] == ["kvstore.E001", "kvstore.E003"]
