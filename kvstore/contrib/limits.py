@@ -111,7 +111,7 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
             free = limit - sum(int(kv.value) for kv in found[len(totals) :])
             if amount > free or amount <= 0:
                 return amount <= free
-            hit = [
+            hit: list[txn.AnyRequest] = [
                 txn.increment(total_key, amount, maximum=total + free),
                 txn.put(f"{total_key}/{time.time():.6f}/{secrets.token_hex(6)}", str(amount), ttl=expiry),
                 txn.expire(total_key, expiry),

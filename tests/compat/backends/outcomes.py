@@ -9,9 +9,10 @@ _outcomes: dict[str, str] = {}
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    test = report.nodeid.removeprefix("::")  # a module outside the root folder has no path in its ids
     # A test has a report for each phase and subtest, and passes only if all of them do.
-    if _outcomes.get(report.nodeid, "passed") == "passed":
-        _outcomes[report.nodeid] = report.outcome
+    if _outcomes.get(test, "passed") == "passed":
+        _outcomes[test] = report.outcome
 
 
 def pytest_sessionfinish() -> None:

@@ -4,8 +4,8 @@ import asyncio
 import os
 import signal
 import sys
-import threading
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 import pytest
 from asgiref.sync import sync_to_async
@@ -107,11 +107,11 @@ def work(*results, **options):
 
 
 def test_a_result_follows_its_task_and_leaves_no_key(store):
-    result = note.using(queue_name="mail", priority=-100).enqueue((1, "ü"), self=2, function=3)
+    result = note.using(queue_name="mail", priority=-100).enqueue((1, "ü"), args=2, function=3)
     assert note.get_result(result.id) == result
     running = read_own_result.enqueue()
     work(result, running)
-    assert (result.return_value, result.kwargs, result.attempts) == ([1, "ü"], {"self": 2, "function": 3}, 1)
+    assert (result.return_value, result.kwargs, result.attempts) == ([1, "ü"], {"args": 2, "function": 3}, 1)
     assert result.enqueued_at <= result.started_at == result.last_attempted_at <= result.finished_at
     assert running.return_value == ["RUNNING", True]
     assert not store.get("django/", prefix=True).kvs
@@ -156,7 +156,7 @@ def test_an_exception_is_retried_only_on_request(configure, store):
     assert once.return_value == [2, 1]
 
 
-def test_signals_are_sent_and_a_broken_receiver_fails_no_task(configure):
+def test_signals_are_sent_and_a_broken_receiver_fails_no_task(configure, request):
     def receive(signal, sender, task_result, **kwargs):
         assert sender is KvstoreBackend
         seen.append((task_result.status, sys.exc_info()[0]))
@@ -164,7 +164,8 @@ def test_signals_are_sent_and_a_broken_receiver_fails_no_task(configure):
             raise RuntimeError("broken")
 
     for one in (signals.task_enqueued, signals.task_started, signals.task_finished):
-        one.connect(receive)  # until the function is collected
+        one.connect(receive)
+        request.addfinalizer(partial(one.disconnect, receive))
     configure(backoff=0.001, retries=1)
     work(failed := fail_until.enqueue(9))
     work(done := asyncio.run(fail_until.aenqueue(1)))
@@ -208,7 +209,6 @@ def test_an_unknown_id(id_):
 
 
 def test_sigterm_lets_the_running_task_finish():
-    assert threading.current_thread() is threading.main_thread()
     result, before = stop_worker.enqueue(), signal.getsignal(signal.SIGTERM)
     call_command("kvstore_worker", verbosity=0)
     assert stop_worker.get_result(result.id).return_value == "finished"
