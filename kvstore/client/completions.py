@@ -1,6 +1,7 @@
 """Batches the completions of attempts, so that a busy worker needs few requests."""
 
 import asyncio
+from collections.abc import Awaitable
 from dataclasses import dataclass
 from typing import Final, final
 
@@ -18,19 +19,19 @@ class CompletionBatcher:
     """Sends the completions of one event loop iteration in a single request."""
 
     def __init__(self, calls: Calls) -> None:
-        self._write = calls.repeat
+        self._write = calls.repeat_without_key  # the fencing token identifies a completion
         self._waiting: list[_Completion] = []
         self._sending: set[asyncio.Task[None]] = set()  # the loop keeps only weak references to tasks
 
-    async def complete(self, request: pb.TaskCompleteRequest, timeout: float | None) -> pb.TaskCompleteResponse:
+    def complete(self, request: pb.TaskCompleteRequest, timeout: float | None) -> Awaitable[pb.TaskCompleteResponse]:
         if timeout is not None or request.ByteSize() > COMPLETION_BYTES_MAX:
-            return await self._write(lambda e: e.tasks.Complete, request, timeout)
+            return self._write(lambda e: e.tasks.Complete, request, timeout)
         loop = asyncio.get_running_loop()
         if not self._waiting:
             loop.call_soon(self._flush)
         one = _Completion(request, loop.create_future())
         self._waiting.append(one)
-        return await one.future
+        return one.future
 
     def _flush(self) -> None:
         waiting, self._waiting = self._waiting, []
@@ -54,13 +55,14 @@ class CompletionBatcher:
         else:
             refused = []
             for one, found in zip(batch, response.attempts, strict=True):
-                if found.error.startswith(APPLIED):  # resending would run its transaction again
-                    one.fail(from_status(Code(found.code), found.error, mutation=True))
-                elif found.code:
-                    refused.append(one)  # a retry or a new login may fix it
-                else:
+                if not found.code:
                     one.succeed(found.response)
-            await asyncio.gather(*[self._send_one(one) for one in refused])
+                elif found.error.startswith(APPLIED):  # resending would run its transaction again
+                    one.fail(from_status(Code(found.code), found.error, mutation=True))
+                else:
+                    refused.append(one)  # a retry or a new login may fix it
+            if refused:
+                await asyncio.gather(*[self._send_one(one) for one in refused])
 
     async def _send_one(self, one: "_Completion") -> None:
         try:
@@ -69,7 +71,7 @@ class CompletionBatcher:
             one.fail(error)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Completion:
     request: pb.TaskCompleteRequest
     future: "asyncio.Future[pb.TaskCompleteResponse]"

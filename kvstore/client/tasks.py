@@ -4,13 +4,13 @@ Every call is idempotent and is retried until its deadline: the cluster deduplic
 token.
 """
 
-import secrets
+import os
 import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, final
+from typing import Any, Final, final
 
 from kvstore.client.calls import Calls
 from kvstore.client.completions import CompletionBatcher
@@ -18,7 +18,6 @@ from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.endpoints import EndpointPool
 from kvstore.client.errors import PreconditionFailed, Unimplemented
 from kvstore.client.task_groups import PART_TASKS, submit_in_parts
-from kvstore.client.txn import for_tasks
 from kvstore.client.types import TxnResult
 from kvstore.client.work import WorkStream
 from kvstore.pb import tasks_pb2 as pb
@@ -198,9 +197,12 @@ class SubscriptionInfo:
         )
 
 
+_COMPLETED: Final = Completed(True, None)
+
+
 def new_id() -> str:
     """Return a new task id. Ids start with the time, so that tasks that are queued together are adjacent on disk."""
-    return f"{time.time_ns() >> 8:014x}{secrets.token_hex(9)}"
+    return f"{time.time_ns() >> 8:014x}{os.urandom(9).hex()}"
 
 
 def state_name(state: "TaskState.ValueType") -> str:
@@ -218,6 +220,7 @@ class TaskCalls:
     def __init__(self, calls: Calls, pool: EndpointPool) -> None:
         self._read = calls.read
         self._write = calls.repeat
+        self._write_without_key = calls.repeat_without_key
         self._pool = pool
         self._completions = CompletionBatcher(calls)
 
@@ -228,11 +231,14 @@ class TaskCalls:
 
         Tasks whose ids are known are skipped. If all are known, the request counts as a retry and `txn` does not run.
         """
+        write = self._write_without_key if txn is None else self._write
         for task in tasks:
-            task.id = task.id or new_id()
-        request = pb.TaskSubmitRequest(tasks=tasks, txn=for_tasks(txn))
-        response = await self._write(lambda e: e.tasks.Submit, request, timeout)
-        return Submitted(tuple(response.ids), response.repeated, _txn(response))
+            if not task.id:
+                task.id = new_id()
+            if task.unique_key or task.keep_ms:  # the cluster may never store its id, or forget it before a repeat
+                write = self._write
+        response = await write(lambda e: e.tasks.Submit, pb.TaskSubmitRequest(tasks=tasks, txn=txn), timeout)
+        return Submitted(tuple(response.ids[:]), response.repeated, None if txn is None else _txn(response))
 
     async def submit_group(
         self, tasks: Sequence[Task], last: Task, *, part_tasks: int = PART_TASKS, timeout: float | None = None
@@ -265,9 +271,12 @@ class TaskCalls:
 
         Raises `PreconditionFailed` if `token` is no longer the task's current fencing token.
         """
+        if txn is None and not tasks:
+            await self._completions.complete(pb.TaskCompleteRequest(id=id_, token=token, result=result), timeout)
+            return _COMPLETED  # only a comparison could have prevented it
         for task in tasks:
             task.id = task.id or new_id()
-        request = pb.TaskCompleteRequest(id=id_, token=token, result=result, txn=for_tasks(txn), tasks=tasks)
+        request = pb.TaskCompleteRequest(id=id_, token=token, result=result, txn=txn, tasks=tasks)
         response = await self._completions.complete(request, timeout)
         return Completed(response.completed, _txn(response))
 
@@ -277,7 +286,7 @@ class TaskCalls:
         for id_, token in attempts:
             request.attempts.add(id=id_, token=token)
         with suppress(Unimplemented):  # the member predates CompleteMany
-            response = await self._write(lambda e: e.tasks.CompleteMany, request, None)
+            response = await self._write_without_key(lambda e: e.tasks.CompleteMany, request, None)
             attempts = [one for one, found in zip(attempts, response.attempts, strict=False) if found.code]
         for id_, token in attempts:
             with suppress(PreconditionFailed):

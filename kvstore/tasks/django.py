@@ -2,8 +2,7 @@
 
 import importlib
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import Any
 
 
@@ -12,13 +11,13 @@ def uses_django() -> bool:
     return "django.db" in sys.modules and bool(importlib.import_module("django.conf").settings.configured)
 
 
-@contextmanager
-def fresh_connections() -> Iterator[None]:
+class fresh_connections:
     """Replace this thread's broken connections before the block, and close those past CONN_MAX_AGE after it."""
-    _close_broken()
-    try:
-        yield
-    finally:
+
+    def __enter__(self) -> None:
+        _close_broken()
+
+    def __exit__(self, *_: object) -> None:
         if uses_django():  # the task may have been the first to import it
             database: Any = sys.modules["django.db"]
             with suppress(Exception):  # the next task finds a connection that could not be closed

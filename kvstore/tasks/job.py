@@ -5,7 +5,7 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
-from kvstore.pb.tasks_pb2 import TaskAttempt
+from kvstore.pb.tasks_pb2 import Task, TaskAttempt
 from kvstore.tasks.outcome import Failure
 
 STOPPED: Final = Failure("the attempt was stopped")
@@ -16,6 +16,7 @@ GIVEN_BACK: Final = Failure("the worker is stopping", is_released=True, is_leavi
 @dataclass(slots=True, eq=False)
 class Job:
     assigned: TaskAttempt
+    task: Task  # that of `assigned`, for which protobuf would make a new object each time
     started_at: float = 0.0  # the monotonic time at which the function was called, or 0 before that
     deadline: float = math.inf  # the monotonic time at which its `run_timeout` ends
     progress: str = ""  # not yet reported
@@ -34,7 +35,7 @@ class Job:
         self.stop(self.timeout_failure())
 
     def timeout_failure(self) -> Failure:
-        error = f"the attempt took longer than {self.assigned.task.run_timeout_ms / 1000:g} s"
+        error = f"the attempt took longer than {self.task.run_timeout_ms / 1000:g} s"
         if self.has_met_outage:
             return Failure(f"{error}, but had to wait for the cluster", is_released=True)
         return Failure(error)

@@ -3,6 +3,7 @@
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final, TypeVar, final
 
 from kvstore.client.errors import ClientError, DataLoss, Overloaded, PreconditionFailed, ResponseDropped, SessionExpired
@@ -51,14 +52,10 @@ class Reporter:
             pass
 
     async def _complete(self, session: Session, job: Job, success: Success) -> Failure | None:
-        id_, token, tasks = job.assigned.task.id, job.assigned.token, self._app.client.tasks
+        id_, tasks = job.task.id, self._app.client.tasks
+        call = partial(tasks.complete, id_, job.assigned.token, success.result, success.txn, success.tasks)
         try:
-            response = await self._insist(
-                session,
-                job,
-                lambda: tasks.complete(id_, token, success.result, success.txn, success.tasks),
-                (Overloaded, DataLoss, ResponseDropped),
-            )
+            response = await self._insist(session, job, call, (Overloaded, DataLoss, ResponseDropped))
         except ClientError as refused:
             return Failure(f"the cluster rejected the task's completion: {refused.message}"[:ERROR_LENGTH_MAX])
         except Exception as error:  # the task has put something into `current()` that cannot be encoded
@@ -70,7 +67,7 @@ class Reporter:
 
     def _conflict(self, job: Job, txn: TxnRequest) -> Failure:
         """A task that has lost a race reads newer values next time. If its conditions stay the same, it has not."""
-        id_ = job.assigned.task.id
+        id_ = job.task.id
         conditions = hash(frozenset(compare.SerializeToString() for compare in txn.compare))
         count, before = self._conflicts.pop(id_, (0, None))
         self._conflicts[id_] = (count + 1, conditions)
@@ -94,7 +91,7 @@ class Reporter:
             session,
             job,
             lambda: self._app.client.tasks.fail(
-                job.assigned.task.id,
+                job.task.id,
                 job.assigned.token,
                 failure.error,
                 is_final=failure.is_final,

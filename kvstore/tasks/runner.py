@@ -4,14 +4,13 @@ import asyncio
 import inspect
 import math
 import signal
-import sys
 import threading
 import time
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
-from contextvars import Context, copy_context
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import copy_context
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, final
 
 from kvstore.client.errors import ClientError
@@ -28,6 +27,7 @@ from kvstore.tasks.keeper import Keeper
 from kvstore.tasks.keeper_main import INTERRUPT_SIGNAL
 from kvstore.tasks.outcome import Failure, Outcome, Success
 from kvstore.tasks.task_log import TaskLog
+from kvstore.tasks.threads import Threads
 
 CANCEL_SECONDS: Final = 3.0  # for a cancelled coroutine to return, before it is abandoned
 
@@ -43,8 +43,7 @@ class Runner:
         self._log = log
         self._slots = asyncio.Semaphore(concurrency)
         self._suspect = asyncio.Lock()  # one at a time, so that the cluster can tell which one kills the worker
-        # The slots bound the running functions. The pool has no bound, so that abandoned threads hold up no task.
-        self._threads = ThreadPoolExecutor(sys.maxsize, "task")
+        self._threads = Threads()
         self._on_loop: dict[Attempt, Job] = {}
         self.in_threads: set[Attempt] = set()
         self.abandoned: set[Attempt] = set()
@@ -63,13 +62,13 @@ class Runner:
             return await self._prepare_and_run(job, function, session, stream)
 
     async def close(self) -> None:
-        self._threads.shutdown(wait=False)
+        self._threads.close()
         await self._children.close()
 
     async def _prepare_and_run(
         self, job: Job, function: TaskFunction[..., Any], session: Session, stream: WorkStream
     ) -> Outcome:
-        assigned, task = job.assigned, job.assigned.task
+        assigned, task = job.assigned, job.task
         attempt = Attempt(
             task.id, assigned.number, job.set_progress, token=assigned.token, app=self._app, on_outage=job.note_outage
         )
@@ -91,7 +90,7 @@ class Runner:
                 self._children.give_back(child)
 
     async def _run_timed(self, job: Job, call: Call, child: Child | None) -> Outcome:
-        task, timer = job.assigned.task, None
+        task, timer = job.task, None
         self._log.started(job)
         job.started_at = time.monotonic()
         if task.run_timeout_ms:  # the cluster enforces it too, but may be unreachable
@@ -131,15 +130,13 @@ class Runner:
             return found if isinstance(found, Success) else replace(job.stopped, traceback=found.traceback)
 
     async def _run_in_thread(self, call: Call) -> Outcome:
-        loop, attempt = asyncio.get_running_loop(), call.attempt
+        loop, attempt, context = asyncio.get_running_loop(), call.attempt, copy_context()
         outcome: asyncio.Future[Outcome] = loop.create_future()
 
-        def run(context: Context) -> None:
-            # An attempt is over before its start if the system had no thread for it, and it must not run later.
+        def run() -> Callable[[], None]:
             found = NOT_STARTED if attempt.is_cancelled else context.run(call.run)
             self.in_threads.discard(attempt)
-            with suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(finish, found)
+            return partial(_call_on_loop, loop, finish, found)
 
         def finish(found: Outcome) -> None:
             self.abandoned.discard(attempt)
@@ -148,7 +145,11 @@ class Runner:
 
         self.in_threads.add(attempt)
         try:
-            self._threads.submit(run, copy_context())
+            self._threads.start(run)
+        except BaseException:
+            self.in_threads.discard(attempt)
+            raise
+        try:
             return await outcome
         except BaseException:
             attempt.is_cancelled = True
@@ -175,3 +176,10 @@ class Runner:
             yield
         finally:
             signal.signal(INTERRUPT_SIGNAL, signal.SIG_DFL)
+
+
+def _call_on_loop(loop: asyncio.AbstractEventLoop, callback: Callable[[Outcome], None], outcome: Outcome) -> None:
+    try:  # noqa: SIM105 -- `suppress` would take three more calls for each task
+        loop.call_soon_threadsafe(callback, outcome)
+    except RuntimeError:  # the loop is closed
+        pass

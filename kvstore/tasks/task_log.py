@@ -2,6 +2,7 @@
 
 import logging
 import time
+from collections.abc import Callable
 from typing import Any, final
 
 import structlog
@@ -16,19 +17,27 @@ log = structlog.get_logger("kvstore.tasks.worker")
 class TaskLog:
     def __init__(self, routine: Any = None) -> None:
         """routine: the structlog logger for starts and successes, which are frequent enough for its speed to matter."""
+        # Whether a line at info level would be written. Collecting its fields costs more than asking.
+        self._is_enabled: Callable[[int], bool] = lambda _: True
         if routine is None and not structlog.is_configured():
             # structlog would print every line to stdout, so leave it to the program's `logging` what is shown.
-            routine = structlog.wrap_logger(
-                logging.getLogger("kvstore.tasks.worker"),
-                [structlog.stdlib.filter_by_level, structlog.processors.KeyValueRenderer(key_order=["event"])],
-            ).bind()
+            logger = logging.getLogger("kvstore.tasks.worker")
+            processors: list[Any] = [
+                structlog.stdlib.filter_by_level,
+                structlog.processors.KeyValueRenderer(key_order=["event"]),
+            ]
+            routine, self._is_enabled = structlog.wrap_logger(logger, processors).bind(), logger.isEnabledFor
+        elif hasattr(type(routine), "is_enabled_for"):
+            self._is_enabled = routine.is_enabled_for
         self._routine = log.bind() if routine is None else routine
 
     def started(self, job: Job) -> None:
-        self._routine.info("task started", **_fields(job))
+        if self._is_enabled(logging.INFO):
+            self._routine.info("task started", **_fields(job))
 
     def succeeded(self, job: Job) -> None:
-        self._routine.info("task succeeded", **_fields(job))
+        if self._is_enabled(logging.INFO):
+            self._routine.info("task succeeded", **_fields(job))
 
     def failed(self, job: Job, failure: Failure) -> None:
         summary = failure.error.rstrip().rpartition("\n")[2]
@@ -51,7 +60,7 @@ class TaskLog:
 
 
 def _fields(job: Job) -> dict[str, Any]:
-    task = job.assigned.task
+    task = job.task
     fields = {"task": task.id, "name": task.name, "queue": task.queue, "attempt": job.assigned.number}
     if job.started_at:
         fields["seconds"] = round(time.monotonic() - job.started_at, 4)

@@ -171,7 +171,7 @@ class Worker:
 
     def _beat_faster(self, stream: WorkStream, job: Job) -> None:
         """Send additional heartbeats while the worker holds a job whose `heartbeat_timeout` needs them."""
-        seconds = job.assigned.task.heartbeat_timeout_ms / 1000 / HEARTBEATS_PER_TIMEOUT
+        seconds = job.task.heartbeat_timeout_ms / 1000 / HEARTBEATS_PER_TIMEOUT
         if 0 < seconds < HEARTBEAT_SECONDS and self._jobs.get(job.assigned.token) is job:
             seconds = max(seconds, HEARTBEAT_SECONDS_MIN)
             if time.monotonic() - self._beaten_at > seconds / 2:  # one heartbeat serves all jobs
@@ -198,13 +198,15 @@ class Worker:
             self._dispatch(session, stream, message)
 
     def _dispatch(self, session: Session, stream: WorkStream, message: TaskWorkResponse) -> None:
+        create_task, stopped = asyncio.get_running_loop().create_task, GIVEN_BACK if self.is_stopping else None
         for assigned in message.attempts:
-            if assigned.token not in self._jobs:  # assignments are resent after a reconnect
-                job = self._jobs[assigned.token] = Job(assigned, stopped=GIVEN_BACK if self.is_stopping else None)
-                task = asyncio.create_task(self._handle(session, stream, job))
+            token = assigned.token
+            if token not in self._jobs:  # assignments are resent after a reconnect
+                job = self._jobs[token] = Job(assigned, assigned.task, stopped=stopped)
+                task = create_task(self._handle(session, stream, job))
                 self._tasks.add(task)
                 task.add_done_callback(self._tasks.discard)
-                if assigned.task.heartbeat_timeout_ms:
+                if job.task.heartbeat_timeout_ms:
                     self._beat_faster(stream, job)
         for token in message.cancelled:
             if held := self._jobs.get(token):
@@ -219,7 +221,7 @@ class Worker:
             del self._jobs[job.assigned.token]
 
     async def _execute(self, session: Session, stream: WorkStream, job: Job) -> Outcome:
-        name, functions = job.assigned.task.name, self._app.functions
+        name, functions = job.task.name, self._app.functions
         if name not in functions:
             known = ", ".join(sorted(functions))
             return put_back(job, f"this worker has no task named {name!r}; registered tasks: {known}")

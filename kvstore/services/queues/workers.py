@@ -16,8 +16,6 @@ from google.protobuf.message import DecodeError
 
 from kvstore.auth.table import Identity
 from kvstore.errors import PERMISSION_DENIED, TOO_MANY_REQUESTS, KvError
-from kvstore.mvcc.encoding import field
-from kvstore.mvcc.history.records import Records
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.rpc.server.base import Stream
@@ -25,18 +23,16 @@ from kvstore.server.auth import LOGGED_OUT, Login
 from kvstore.server.members.features import TASKS
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
+from kvstore.services.queues.attempt_encoder import AttemptEncoder
 from kvstore.services.queues.checks import CAPACITY_MAX, DEFAULT_QUEUE, bad_request, check_early, check_work
 from kvstore.services.queues.worker_cleanup import WorkerCleanup, propose_as_member
 from kvstore.services.watch import MALFORMED_MESSAGE
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
-from kvstore.state.queues.losses import is_suspect
 from kvstore.state.queues.permissions import refuse_task, refuse_work_guarded
-from kvstore.state.queues.reads import read_options, read_raw_task
+from kvstore.state.queues.reads import read_options
 from kvstore.state.queues.rows import TaskRows
-from kvstore.state.queues.subscriptions import is_subscription, read_change
 from kvstore.state.queues.tasks import TaskEvents
-from raft.varint import varint
 
 PROGRESS_LENGTH_MAX: Final = 128
 MESSAGE_BYTES: Final = 1 << 20  # a message ends with the task that fills it; none is made while as much is unread
@@ -68,15 +64,16 @@ class Workers:
             del self._streams[worker]
 
     def _on_events(self, events: TaskEvents) -> None:
-        if not self._streams:
+        if not (self._streams and (events.assigned or events.cancelled)):
             return
+        encoder = AttemptEncoder(self._server.store, self._server.tasks)
         handed: dict[int, list[Delivery]] = {}
         for delivery in events.assigned:
             if delivery.holder in self._streams:
                 handed.setdefault(delivery.holder, []).append(delivery)
         for worker, deliveries in handed.items():
             if worker in self._streams:
-                self._streams[worker].hand_out(deliveries)
+                self._streams[worker].hand_out(deliveries, encoder)
         for worker, token in events.cancelled:
             if worker in self._streams:
                 self._streams[worker].cancel([token])
@@ -264,27 +261,26 @@ class WorkerStream:
 
     # To the worker
 
-    def hand_out(self, deliveries: list[Delivery]) -> None:
+    def hand_out(self, deliveries: list[Delivery], encoder: AttemptEncoder | None = None) -> None:
         self._unsent.extend([delivery.number for delivery in deliveries])
         if len(self._unsent) > 2 * CAPACITY_MAX:  # most of them are over, since the worker does not read
             self._unsent = deque([token for token in self._unsent if token in self._server.tasks.ledger.held])
         self._report_deleted_groups()  # a group may deliver and be deleted between two ticks
-        self._send_unsent()
+        self._send_unsent(encoder)
 
-    def _send_unsent(self) -> None:
-        """One message. If more remain it is a full one, so `drained` follows."""
+    def _send_unsent(self, encoder: AttemptEncoder | None = None) -> None:
+        """Send one message. If more attempts remain, it is a full one, so `drained` follows."""
         if self._unsent and self.stream.queued_bytes < MESSAGE_BYTES:
-            self._send_some()
+            self._send_some(encoder or AttemptEncoder(self._server.store, self._server.tasks))
         if self._is_leaving and not self._unsent:
             self.stream.close()
 
-    def _send_some(self) -> None:
+    def _send_some(self, encoder: AttemptEncoder) -> None:
         store, holder = self._server.store, self._workers.cleanup.holder(self._worker, self._number)
         held = {} if holder is None else holder.held
-        records = Records(store)
         who = self._login.identity()  # it cannot fail, since `check_again` has dropped such a stream
-        queues = holder.queues if holder is not None and store.auth.enabled else ()
-        if refuse_work_guarded(store.auth, queues, who, self._server.tasks.ledger) is not None:
+        queues, ledger = () if holder is None else holder.queues, self._server.tasks.ledger
+        if store.auth.enabled and refuse_work_guarded(store.auth, queues, who, ledger) is not None:
             self._close(PERMISSION_DENIED, is_denied=True)  # a subscription has got other keys since the last tick
             return
         parts = [self._server.header(store.current_revision)]
@@ -297,24 +293,15 @@ class WorkerStream:
             if store.auth.enabled and not self._may_have(who, delivery):
                 self._close(PERMISSION_DENIED, is_denied=True)
                 return
-            task = field(b"\x0a", read_raw_task(store, delivery.item))
-            attempt = b"%b\x10%b\x18%b" % (task, varint(delivery.number), varint(delivery.attempt))
-            change = read_change(store, records, delivery.item) if is_subscription(delivery.queue) else None
-            if change is not None:
-                attempt += field(b"\x22", change)
-            if delivery.awaits_start:
-                attempt += b"\x28\x01"
-            if is_suspect(delivery):
-                attempt += b"\x30\x01"
-            if delivery.task.releases:
-                attempt += b"\x38" + varint(delivery.task.releases)
-            parts.append(field(b"\x12", attempt))
+            attempt = encoder.encode(delivery)
+            parts.append(attempt)
             size += len(attempt)
             if delivery.task.is_cancelled:
                 cancelled.append(delivery.number)
         if size:
             self.stream.send([b"".join(parts)])
-        self.cancel(cancelled)
+        if cancelled:
+            self.cancel(cancelled)
 
     def cancel(self, tokens: list[int]) -> None:
         self._send(pb.TaskWorkResponse(cancelled=tokens))
@@ -322,6 +309,8 @@ class WorkerStream:
     def _report_deleted_groups(self) -> None:
         """This is not an error of the stream, because older clients would take NOT_FOUND for an expired lease."""
         holder, sources = self._workers.cleanup.holder(self._worker, self._number), self._server.tasks.ledger.sources
+        if not (sources or self._groups):
+            return
         before, self._groups = self._groups, set() if holder is None else sources.keys() & holder.queues
         if any(queue not in sources for queue in before):
             self._send(pb.TaskWorkResponse(is_deleted=True))

@@ -8,6 +8,7 @@ from kvstore.mvcc.store import EngineReader
 
 # Larger values are split, because RocksDB would move them to blob files, which this store never garbage-collects.
 PIECE_BYTES: Final = schema.LARGE_BYTES - 96
+RECENT_BYTES: Final = 1 << 20  # the size of one generation of recently written rows, which stay in memory
 _PIECE: Final = b"p"
 _INDEX: Final = Struct(">H")
 
@@ -19,9 +20,30 @@ class TaskRows:
         self.changes: dict[bytes, bytes | None] = {}  # the changes of the current write group; None is a deletion
         self.size_bytes = 0  # the approximate size of `changes`
         self.large_bytes = 0  # the total size of the split values that were read or written
+        # Most rows are read soon after they were written, when a task is assigned or ends. There are two generations.
+        self._recent: dict[bytes, bytes | None] = {}
+        self._older: dict[bytes, bytes | None] = {}
+        self._recent_bytes = 0
+
+    def committed(self) -> None:
+        """Begin the next write group. The changes must be in the store."""
+        self._recent.update(self.changes)
+        self._recent_bytes += self.size_bytes
+        if self._recent_bytes > RECENT_BYTES:
+            self._older = self._recent if self._recent_bytes <= 2 * RECENT_BYTES else {}
+            self._recent, self._recent_bytes = {}, 0
+        self.changes, self.size_bytes = {}, 0
+
+    def reload(self) -> None:
+        """Forget the recent rows, because the store has another state now."""
+        self._recent, self._older, self._recent_bytes = {}, {}, 0
 
     def get(self, row: bytes) -> bytes | None:
-        return self.changes[row] if row in self.changes else self._store.get(schema.TASK + row)
+        if row in self.changes:
+            return self.changes[row]
+        if row in self._recent:
+            return self._recent[row]
+        return self._older[row] if row in self._older else self._store.get(schema.TASK + row)
 
     def put(self, row: bytes, value: bytes | None) -> None:
         """Write a row, or delete it if `value` is None."""
@@ -31,7 +53,7 @@ class TaskRows:
     def drop(self, row: bytes) -> None:
         """Delete a row that was written only once. If this write group wrote it, no tombstone is needed."""
         if self.changes.pop(row, None) is None:
-            self.changes[row] = None
+            self.put(row, None)
 
     def scan(self, low: bytes, high: bytes, count: int) -> list[tuple[bytes, bytes]]:
         """Return the first `count` rows of [low, high)."""

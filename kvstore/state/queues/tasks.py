@@ -35,7 +35,8 @@ from kvstore.state.queues import attempts, dispatch, gaps, submission, timers
 from kvstore.state.queues.lifecycle import Lifecycle
 from kvstore.state.queues.limits import check_room
 from kvstore.state.queues.permissions import refuse, refuse_guarded
-from kvstore.state.queues.rows import TaskRows
+from kvstore.state.queues.reads import TASKS, read_raw_task
+from kvstore.state.queues.rows import PIECE_BYTES, TaskRows
 from kvstore.state.queues.subscription_commands import (
     add_dead_letter,
     check_consumer,
@@ -77,6 +78,7 @@ class Tasks:
         store.on_swap.append(self._reload)
 
     def _reload(self) -> None:
+        self._rows.reload()
         self.ledger.load()
         self.timers_from = TIMERS
         self._count()
@@ -89,6 +91,12 @@ class Tasks:
         self.lifecycle.has_delivery = group.feature_level >= schema.LEVEL_DELIVERY
         if self.lifecycle.is_guarded:
             self.ledger.limit(STARTS_MAX, RUNNING_MAX)
+
+    def definition(self, id_: str) -> bytes:
+        """Return the encoded Task of a stored task that has not finished."""
+        # Large values are read apart from the rows of apply, whose count of them must be the same on all members.
+        found = self._rows.get(TASKS + id_.encode())
+        return found if found is not None and len(found) < PIECE_BYTES else read_raw_task(self._store, id_)
 
     @property
     def changed_bytes(self) -> int:
@@ -111,7 +119,7 @@ class Tasks:
             return
         earlier = [row for row, value in self._rows.changes.items() if value and TIMERS < row < self.timers_from]
         self.timers_from = min(earlier, default=self.timers_from)
-        self._rows.changes, self._rows.size_bytes = {}, 0
+        self._rows.committed()
         self._count()
         # A task that finished in the same write group may have been deleted already.
         held, assigned = self.ledger.held, self.ledger.assigned

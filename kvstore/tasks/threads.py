@@ -1,0 +1,60 @@
+"""The threads in which a worker calls ordinary functions."""
+
+import threading
+from collections import deque
+from collections.abc import Callable
+from queue import Empty, SimpleQueue
+from typing import Final, final
+
+POLL_SECONDS: Final = 1.0  # how often an idle thread checks whether the program is exiting
+
+
+@final
+class Threads:
+    """A pool without a bound, so that functions that hang hold up no others.
+
+    `ThreadPoolExecutor` would do, but its futures and locks cost more than the rest of a short task's run.
+    """
+
+    def __init__(self) -> None:
+        self._calls: SimpleQueue[Callable[[], Callable[[], None]] | None] = SimpleQueue()
+        self._idle: deque[None] = deque()  # one item for each thread that no call has claimed; it needs no lock
+        self._started = 0
+
+    def start(self, call: Callable[[], Callable[[], None]]) -> None:
+        """Run `call` in a thread. Raises RuntimeError if the system has no thread for it.
+
+        The call returns a callback that reports its end, and that runs when the thread is available again.
+        """
+        if not self._claim():
+            threading.Thread(target=self._serve, name=f"task_{self._started}", daemon=False).start()
+            self._started += 1
+        self._calls.put(call)
+
+    def close(self) -> None:
+        """Let all threads exit when their calls have returned."""
+        self._calls.put(None)
+
+    def _claim(self) -> bool:
+        try:
+            self._idle.pop()
+        except IndexError:
+            return False
+        return True
+
+    def _serve(self) -> None:
+        while True:
+            try:
+                call = self._calls.get(timeout=POLL_SECONDS)
+            except Empty:
+                # Python waits for this thread at exit, even if the program never closed the pool.
+                if not threading.main_thread().is_alive() and self._claim():
+                    return
+                continue
+            if call is None:
+                self._calls.put(None)
+                return
+            report = call()
+            self._idle.append(None)
+            report()
+            del call, report  # an idle thread must not keep a task's data alive
