@@ -29,7 +29,7 @@ MODULES: Final = {
     "kvstore/server": "leases lessor members/traffic",
     "kvstore/server/requests": "batcher claims entry_clock headers linger proposal reads",
     "kvstore/services": "kv lease",
-    "kvstore/services/queues": "checks completions tasks workers",
+    "kvstore/services/queues": "attempt_encoder checks completions tasks workers",
     "kvstore/rpc/http2": "connection frames headers hpack outbox",
     "kvstore/rpc/wire": "deadlines framing headers metadata session",
     "kvstore/rpc/server": "fast_path request_parsing session",

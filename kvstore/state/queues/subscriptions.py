@@ -15,9 +15,7 @@ from kvstore.common.offsets import END_OF_REVISION
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import event_key, field, is_erased
-from kvstore.mvcc.history.changes import about
-from kvstore.mvcc.history.records import Records
+from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.store import EngineReader
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import Subscription, Task, TaskSetSubscriptionRequest, TasksFeed
@@ -116,17 +114,6 @@ def message_template(source: Subscription) -> Task:
         run_timeout_ms=source.run_timeout_ms,
         retries=source.retries if source.HasField("retries") else None,
     )
-
-
-def read_change(store: EngineReader, records: Records, id_: str) -> bytes | None:
-    """Return the encoded Change of a message, or None if it was pruned or erased, or the task is not a message."""
-    offset = message_offset(id_)
-    if offset is None:
-        return None
-    event = store.get(schema.event_row(*offset))
-    if event is None or is_erased(event):
-        return None
-    return field(b"\x0a", event) + about(records, *offset).SerializeToString()
 
 
 def message_key(store: EngineReader, task: Task) -> bytes:
