@@ -20,6 +20,12 @@ RangeEnd: TypeAlias = Annotated[
 RangeEndOption: TypeAlias = Annotated[str | None, typer.Option("--range-end", help="The same as the second argument.")]
 Prefix: TypeAlias = Annotated[bool, typer.Option("--prefix", help="Select all keys that begin with KEY.")]
 FromKey: TypeAlias = Annotated[bool, typer.Option("--from-key", help="Select all keys greater than or equal to KEY.")]
+IdempotencyKey: TypeAlias = Annotated[
+    str | None,
+    typer.Option(
+        help="Identifies this write: a repeat within five minutes changes nothing and prints the same result."
+    ),
+]
 SORT_BY: "Final[dict[str, SortBy]]" = {
     "": "key",
     "key": "key",

@@ -99,8 +99,8 @@ class Import:
     async def _with_retries(self, call: Callable[[], Awaitable[R]]) -> R:
         """Retry `call` while the cluster is unavailable or overloaded, or the outcome is unknown.
 
-        The client never retries a write with an unknown outcome. This command can, because its puts are idempotent: the
-        same item always yields the same key and value.
+        The client retries a write only until its deadline, and not at all with etcd. This command can go on, because
+        its puts are idempotent: the same item always yields the same key and value.
         """
         import tenacity
 
