@@ -2,7 +2,7 @@
 
 A client sends the same few headers repeatedly, mostly as identical bytes; only gRPC's timeout and the idempotency key
 differ between calls. These two are therefore split off, and each connection caches the result for the remaining
-headers. If the key comes last and as plain text, as from our own client, the rest of the block is not even decoded.
+headers. If the key comes last and is not indexed, as from our own client, the rest of the block is not even decoded.
 
 Any :authority is accepted, because etcd's clients send "http://host:port" (3.4) or "#initially=[...]" (3.5.0).
 """
@@ -12,7 +12,7 @@ from typing import Final, final
 
 from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_LENGTH_MAX
 from kvstore.rpc.http2.frames import Reason, Violation
-from kvstore.rpc.http2.hpack import Decoder
+from kvstore.rpc.http2.hpack import Decoder, decode_huffman
 from kvstore.rpc.wire.headers import ENTRY_BYTES, Header, Headers, size_of
 
 BYTES_MAX: Final = 1024 * 1024  # more closes the connection, so this is far above the per-call limit
@@ -21,7 +21,10 @@ ANY_LENGTH: Final = -1
 KEY: Final = IDEMPOTENCY_KEY.encode()
 
 _TIMEOUT: Final = b"grpc-timeout"
-_KEY_LITERAL: Final = bytes([0, len(KEY)]) + KEY  # a header that is not indexed; its value's length follows
+# How a header begins that has this name and is not indexed, or never indexed. The name is plain or in Huffman code.
+_KEY_LITERALS: Final = [
+    kind + name for kind in (b"\x00", b"\x10") for name in (b"\x0f" + KEY, bytes.fromhex("8b3485a6b3a4b513d2dd4beb"))
+]
 _NAME: Final = re.compile(rb"[0-9a-z!#$%&'*+.^_`|~-]+")
 _VALUE: Final = re.compile(rb"(?![ \t])[\t\x20-\x7e\x80-\xff]*+(?<![ \t])")
 _PSEUDO: Final = frozenset([b":method", b":scheme", b":path", b":authority"])
@@ -81,7 +84,7 @@ class Heads:
         self._fields: dict[tuple[Header, ...], Fields] = {}
         self._bytes = 0
         self._last = Fields([])
-        self._sends_keys = False
+        self._key_literal = b""  # the one of _KEY_LITERALS that this client uses
         self._timeout_at = 0  # the position of the timeout in the previous header list
 
     def read(self, block: bytes) -> Head:
@@ -89,20 +92,32 @@ class Heads:
         head = self._by_block.get(block)
         if head is not None:
             return head
-        rest, key = _split_key(block) if self._sends_keys else (block, b"")
-        if key and rest in self._by_block:
-            head = self._by_block[rest]
-            return Head(head.fields, head.timeout, key)
+        if self._key_literal:
+            rest, _, value = block.rpartition(self._key_literal)
+            head = self._by_block.get(rest)
+            if rest and head is not None and _is_string(value):
+                return Head(head.fields, head.timeout, decode_huffman(value[1:]) if value[0] & 0x80 else value[1:])
         changes = self._decoder.changes
         head = self._head_of(self._decoder.decode(block))
         if self._decoder.changes != changes:
             self._by_block.clear()
-        elif head.key == key:
-            self._by_block[rest] = Head(head.fields, head.timeout) if key else head
-            self._bytes += len(rest) + ENTRY_BYTES
+        elif head.key:
+            self._remember_without_key(block, head)
+        else:
+            self._by_block[block] = head
+            self._bytes += len(block) + ENTRY_BYTES
         if self._bytes > REMEMBERED_BYTES:
             self._by_block, self._fields, self._bytes = {}, {}, 0
         return head
+
+    def _remember_without_key(self, block: bytes, head: Head) -> None:
+        for literal in _KEY_LITERALS:
+            rest, _, value = block.rpartition(literal)
+            if rest and _is_string(value):
+                self._key_literal = literal
+                self._by_block[rest] = Head(head.fields, head.timeout)
+                self._bytes += len(rest) + ENTRY_BYTES
+                return
 
     def _head_of(self, headers: list[Header]) -> Head:
         timeout, at = None, self._timeout_at
@@ -115,7 +130,6 @@ class Heads:
         key = b""
         if headers != self._last.headers:
             key = _pop_key(headers)
-            self._sends_keys = self._sends_keys or bool(key)
             rest = tuple(headers)
             if rest not in self._fields:
                 self._fields[rest] = Fields(headers)
@@ -124,10 +138,9 @@ class Heads:
         return Head(self._last, timeout, key)
 
 
-def _split_key(block: bytes) -> tuple[bytes, bytes]:
-    """If the block ends with an idempotency key in plain text, return what comes before it, and the key."""
-    rest, literal, value = block.rpartition(_KEY_LITERAL)
-    return (rest, value[1:]) if literal and 1 < len(value) < 128 and value[0] == len(value) - 1 else (block, b"")
+def _is_string(data: bytes) -> bool:
+    """Whether the bytes are exactly one short string of HPACK that is not empty."""
+    return 1 < len(data) < 128 and data[0] & 0x7F == len(data) - 1
 
 
 def _pop_key(headers: list[Header]) -> bytes:

@@ -52,7 +52,7 @@ def _invalid(what: str) -> Violation:
     return Violation(f"a header block has {what}", Reason.COMPRESSION_ERROR)
 
 
-def _plain(coded: bytes) -> bytes:
+def decode_huffman(coded: bytes) -> bytes:
     """Decode a Huffman-coded string, one byte at a time. Raises Violation."""
     state, may_end, parts = 0, True, []
     for byte in coded:
@@ -104,7 +104,7 @@ class Decoder:
                 elif 0x40 < first < 0x7F and 0x80 < block[at + 1] < 0x90:  # a short new value, such as a timeout
                     start = at + 2
                     at = start + block[at + 1] - 0x80
-                    self._insert((table[first - 0x40][0], _plain(block[start:at])), headers)
+                    self._insert((table[first - 0x40][0], decode_huffman(block[start:at])), headers)
                 else:
                     self._at = at
                     self._instruction(block, first, headers)
@@ -157,9 +157,9 @@ class Decoder:
         if not is_coded:
             return raw
         if not _LONG_BYTES <= size <= TABLE_BYTES_MAX:
-            return _plain(raw)
+            return decode_huffman(raw)
         if raw != self._long[0]:
-            self._long = (raw, _plain(raw))
+            self._long = (raw, decode_huffman(raw))
         return self._long[1]
 
     def _integer(self, block: bytes, mask: int) -> int:

@@ -136,6 +136,20 @@ def test_the_same_bytes_mean_another_token_after_the_table_has_changed():
         assert heads.read(b"\xbe").fields.found == {b"token": token}
 
 
+@pytest.mark.parametrize("huffman", [False, True])
+@pytest.mark.parametrize("kind", [hpack.NeverIndexedHeaderTuple, hpack.HeaderTuple])
+def test_idempotency_keys_do_not_defeat_the_cache(kind, huffman):
+    heads, encoder = Heads(), hpack.Encoder()
+    keys = [b"first", b"second", b"@0123456789ab.third", b"x" * 128, b"", b"idempotency-key", b"last"]
+    found = [heads.read(encoder.encode([*REQUEST, kind(b"idempotency-key", key)], huffman)) for key in keys]
+    assert [head.key for head in found] == keys
+    assert all(head.fields is found[0].fields for head in found)
+    assert heads.read(encoder.encode(list(REQUEST), huffman)).key == b""
+    if kind is hpack.NeverIndexedHeaderTuple:
+        heads._decoder = None
+        assert heads.read(encoder.encode([*REQUEST, kind(b"idempotency-key", b"unseen")], huffman)).key == b"unseen"
+
+
 def test_a_connection_remembers_little():
     heads = Heads()
     tracemalloc.start()
