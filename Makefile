@@ -164,6 +164,10 @@ bench-keeping: $(DEV_READY) ## what a long history and 10,000 idle subscriptions
 bench-shipping: $(DEV_READY) ## what shipping the log costs put-50 (ARGS="--every-member")
 	$(BIN)/python -m bench.shipping $(ARGS)
 
+.PHONY: bench-exactly-once
+bench-exactly-once: $(DEV_READY) ## what idempotency keys cost put-50 (ARGS="speed"), and memory (ARGS="memory")
+	$(BIN)/python -m bench.exactly_once $(or $(ARGS),speed)
+
 .PHONY: bench-backup
 bench-backup: $(DEV_READY) ## backup and restore of 2 GB, beside etcd's (ETCD=PROGRAM; ARGS="--gigabytes 0.2 --values text")
 	ETCD="$(ETCD)" $(BIN)/python -m bench.backup $(ARGS)

@@ -209,7 +209,7 @@ class Members:
         return sum(self.rss_each()) / len(self._processes)
 
     def rss_each(self) -> list[int]:
-        return [_resident_bytes(pid) for pid in self.pids]
+        return [resident_bytes(pid) for pid in self.pids]
 
     def disk_bytes(self) -> float:
         """What a data directory takes on the disk, the mean of all."""
@@ -230,7 +230,7 @@ class Members:
         return "\n".join(path.read_text(errors="replace")[-2000:] for path in paths)
 
 
-def _resident_bytes(pid: int) -> int:
+def resident_bytes(pid: int) -> int:
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith("VmRSS:"):
             return int(line.split()[1]) * 1024

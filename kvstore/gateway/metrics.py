@@ -31,6 +31,7 @@ from kvstore.gateway.families import (
     short_counters,
     with_short_counters,
 )
+from kvstore.gateway.idempotency_metrics import idempotency_metrics
 from kvstore.gateway.quota_metrics import prefix_quota_metrics, user_quota_metrics
 from kvstore.gateway.rpc_metrics import rpc_metrics
 from kvstore.gateway.task_metrics import subscription_metrics, task_metrics
@@ -88,6 +89,7 @@ class Metrics(Collector):
         yield from subscription_metrics(self._subscriptions)
         yield from prefix_quota_metrics(self._server.store.quotas)
         yield from user_quota_metrics(self._server.user_quotas)
+        yield from idempotency_metrics(self._server.receipts, self._server.store.receipt_bytes)
         yield from self._clocks()
         yield from self._watches()
         yield from self._durations()

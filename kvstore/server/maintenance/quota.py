@@ -1,7 +1,8 @@
 """This member's space quota. When its store is full, it raises the NOSPACE alarm, which all members obey.
 
 What counts is the size of the tasks, and that of the keys as mvcc/live.py defines it. Old revisions that this member is
-about to compact by itself (reclaim.py) do not count.
+about to compact by itself (reclaim.py) do not count. What is remembered for idempotency keys counts up to a
+sixteenth of the quota: it goes away by itself, and no delete could free it if it filled the store.
 
 The quota is a setting and may differ between members, so apply does not use it. Apply refuses writes because of the
 alarm, which goes through the log (state/alarms.py). Requests are also refused here, before they are proposed, so that
@@ -15,6 +16,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, TypeVar, final
 
+from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.errors import NO_SPACE
 from kvstore.pb.rpc_pb2 import AlarmMember, AlarmType
 from kvstore.rpc.server.base import Call
@@ -48,7 +50,7 @@ class Quota:
 
     @property
     def stored_bytes(self) -> int:
-        return self._replica.store.live.total + self._replica.store.task_bytes
+        return self._replica.store.live.total + self._replica.store.task_bytes + self._receipt_bytes()
 
     @property
     def is_high(self) -> bool:
@@ -57,7 +59,10 @@ class Quota:
     def _counted_bytes(self) -> int:
         store = self._replica.store
         keys = min(store.live.total, store.live.keys + self.slack) if self._reclaims else store.live.total
-        return keys + store.task_bytes
+        return keys + store.task_bytes + self._receipt_bytes()
+
+    def _receipt_bytes(self) -> int:
+        return min(self._replica.store.receipt_bytes, max(self.slack, 0))
 
     def _is_tight(self) -> bool:
         return 0 < self.flag <= self._used + self._margin
@@ -81,11 +86,15 @@ class Quota:
             self._raise(lambda: None)
 
     def admit(self, calls: Calls[Message], cost: Callable[[Message], int]) -> Calls[Message]:
-        """The calls that still fit, when the quota is tight. The others are refused once the alarm is active."""
+        """The calls that still fit, when the quota is tight. The others are refused once the alarm is active.
+
+        From then on, a call with an idempotency key is left to apply, which refuses it unless it is a repeat.
+        """
         fitting = []
+        is_raised = self._alarm in self._alarms.active
         for call, request in calls:
             bytes_ = cost(request)
-            if bytes_ and self._used + bytes_ >= self.flag:
+            if bytes_ and self._used + bytes_ >= self.flag and not (is_raised and call.text(IDEMPOTENCY_KEY)):
                 self._raise(_Refusal(call))
             else:
                 fitting.append((call, request))
