@@ -6,8 +6,8 @@
         async with client.watch("config/", prefix=True) as watch:
             async for response in watch: ...
 
-When a member fails, a call is retried on another member (attempts.py). A write carries an idempotency key, so that it is
-still applied only once (keyed_write.py). A watch resumes after the last revision that it delivered (watch.py).
+When a member fails, a call is retried on another member (attempts.py). A write carries an idempotency key, so that it
+is still applied only once (keyed_write.py). A watch resumes after the last revision that it delivered (watch.py).
 """
 
 import hashlib

@@ -140,6 +140,7 @@ class KvClient:
         value: Bytes = b"",
         *,
         ttl: Duration | None = None,
+        idempotency_key: str | None = None,
         timeout: float | None = None,
         **options: Unpack[PutOptions],
     ) -> PutResult:
@@ -150,20 +151,23 @@ class KvClient:
         lease: the id of a lease whose expiry deletes the key. Raises `NotFound` if there is no such lease.
         prev_kv: return the key's previous state in `prev_kv`.
         ignore_value, ignore_lease: keep the current value or lease. Raises `KeyNotFound` if the key does not exist.
+        idempotency_key: your own name for this write. A repeat within five minutes only returns the first result.
 
         After an error with `outcome_unknown`, the key may have been written.
         """
         if ttl is not None:
             expiring = ops.put(key, value, ttl=ttl, **options)
-            return PutResult.of(await _of_keys_service(self._calls.mutate(lambda e: e.keys.Put, expiring, timeout)))
+            call = self._calls.mutate(lambda e: e.keys.Put, expiring, timeout, idempotency_key)
+            return PutResult.of(await _of_keys_service(call))
         request = ops.put(key, value, **options)
-        return PutResult.of(await self._calls.mutate(lambda e: e.kv.Put, request, timeout))
+        return PutResult.of(await self._calls.mutate(lambda e: e.kv.Put, request, timeout, idempotency_key))
 
     async def delete(
         self,
         key: Bytes,
         range_end: Bytes | None = None,
         *,
+        idempotency_key: str | None = None,
         timeout: float | None = None,
         **options: Unpack[DeleteOptions],
     ) -> DeleteResult:
@@ -171,11 +175,12 @@ class KvClient:
 
         key, range_end, prefix, from_key: the keys to delete, as for `get`.
         prev_kv: return the deleted keys in `prev_kvs`.
+        idempotency_key: your own name for this write. A repeat within five minutes only returns the first result.
 
         After an error with `outcome_unknown`, the keys may have been deleted.
         """
         request = ops.delete(key, range_end, **options)
-        return DeleteResult.of(await self._calls.mutate(lambda e: e.kv.DeleteRange, request, timeout))
+        return DeleteResult.of(await self._calls.mutate(lambda e: e.kv.DeleteRange, request, timeout, idempotency_key))
 
     async def increment(
         self,
@@ -185,6 +190,7 @@ class KvClient:
         minimum: int | None = None,
         maximum: int | None = None,
         ttl: Duration | None = None,
+        idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> int:
         """Add to the decimal number in a key's value, atomically, and return the new number.
@@ -193,11 +199,13 @@ class KvClient:
         by: the amount to add, which may be negative.
         minimum, maximum: raise `OutOfBounds`, and change nothing, if the new number would be outside these bounds.
         ttl: the TTL that the key gets if this call creates it, in seconds or as a `timedelta`.
+        idempotency_key: your own name for this write. A repeat within five minutes only returns the first result.
 
         Raises `OutOfBounds` if the number would overflow 64 bits, and `NotANumber` if the key has any other value.
         """
         request = ops.increment(key, by, minimum=minimum, maximum=maximum, ttl=ttl)
-        return (await _of_keys_service(self._calls.mutate(lambda e: e.keys.Increment, request, timeout))).value
+        call = self._calls.mutate(lambda e: e.keys.Increment, request, timeout, idempotency_key)
+        return (await _of_keys_service(call)).value
 
     async def ttl(self, key: Bytes, *, timeout: float | None = None) -> float | None:
         """Return the seconds until a key expires, or None if it has no TTL or does not exist.
@@ -219,14 +227,18 @@ class KvClient:
         except Unimplemented:
             return None
 
-    async def expire(self, key: Bytes, ttl: Duration | None, *, timeout: float | None = None) -> bool:
+    async def expire(
+        self, key: Bytes, ttl: Duration | None, *, idempotency_key: str | None = None, timeout: float | None = None
+    ) -> bool:
         """Set or renew the TTL of a key, and return whether the key exists. Watchers see no change.
 
         key: the key.
         ttl: the seconds from now, or a `timedelta`, after which the key is deleted. None removes the TTL.
+        idempotency_key: your own name for this write. A repeat within five minutes only returns the first result.
         """
         request = ops.expire(key, ttl)
-        return (await _of_keys_service(self._calls.mutate(lambda e: e.keys.Expire, request, timeout))).exists
+        call = self._calls.mutate(lambda e: e.keys.Expire, request, timeout, idempotency_key)
+        return (await _of_keys_service(call)).exists
 
     async def txn(
         self,
@@ -234,6 +246,7 @@ class KvClient:
         then: Sequence[ops.AnyRequest] = (),
         otherwise: Sequence[ops.AnyRequest] = (),
         *,
+        idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> TxnResult:
         """Evaluate comparisons and run one of two lists of operations, atomically.
@@ -241,13 +254,15 @@ class KvClient:
         when: comparisons such as `txn.value("color").equals("green")`. An empty list counts as true.
         then: the operations to run if all comparisons are true. Build them with `kvstore.client.txn`.
         otherwise: the operations to run if any comparison is false.
+        idempotency_key: your own name for this write. A repeat within five minutes only returns the first result.
 
         The result's `succeeded` is True if `then` ran, and `responses` holds the result of each operation. Raises
         `InvalidRequest` if a key is written twice. After an error with `outcome_unknown`, the transaction may have been
         applied.
         """
         request = ops.txn(when, then, otherwise)
-        call = self._calls.read if ops.reads_only(request) else self._calls.mutate
+        write = partial(self._calls.mutate, key=idempotency_key)
+        call: Callable[..., Any] = self._calls.read if ops.reads_only(request) else write
         if isinstance(request, keys_pb2.KeysTxnRequest):
             return TxnResult.of(await _of_keys_service(call(lambda e: e.keys.Txn, request, timeout)))
         return TxnResult.of(await call(lambda e: e.kv.Txn, request, timeout))
@@ -330,15 +345,18 @@ class KvClient:
 
     # ---- leases ----
 
-    async def lease_grant(self, ttl: int, lease: int = 0, *, timeout: float | None = None) -> LeaseGrant:
+    async def lease_grant(
+        self, ttl: int, lease: int = 0, *, idempotency_key: str | None = None, timeout: float | None = None
+    ) -> LeaseGrant:
         """Create a lease. Pass the result's `id` to `put` to have a key deleted when the lease expires.
 
         ttl: the seconds until the lease expires unless it is renewed. The server may grant more; see the result's
             `ttl`.
         lease: the id to use, or 0 to let the server choose one.
+        idempotency_key: your own name for this write. A repeat within five minutes only returns the first result.
         """
         request = rpc_pb2.LeaseGrantRequest(TTL=ttl, ID=lease)
-        return LeaseGrant.of(await self._calls.mutate(lambda e: e.lease.LeaseGrant, request, timeout))
+        return LeaseGrant.of(await self._calls.mutate(lambda e: e.lease.LeaseGrant, request, timeout, idempotency_key))
 
     async def lease_revoke(self, lease: int, *, timeout: float | None = None) -> LeaseRevoked:
         """Revoke a lease and delete its keys atomically.

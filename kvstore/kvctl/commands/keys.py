@@ -16,6 +16,7 @@ from kvstore.kvctl.arguments import (
     SORT_BY,
     FirstKey,
     FromKey,
+    IdempotencyKey,
     Prefix,
     RangeEnd,
     RangeEndOption,
@@ -58,6 +59,7 @@ async def put(
     ttl: Annotated[
         str | None, typer.Option(help="Delete the key after this duration, such as 30s. Without it, a TTL is removed.")
     ] = None,
+    idempotency_key: IdempotencyKey = None,
 ) -> None:
     """Write a key.
 
@@ -85,6 +87,7 @@ async def put(
             prev_kv=prev_kv,
             ignore_value=ignore_value,
             ignore_lease=ignore_lease,
+            idempotency_key=idempotency_key,
         )
     write_result(result, session.write_out)
 
@@ -185,6 +188,7 @@ async def del_(
             min=0, help="Delete this many keys per request, so that other writes can interleave; 0 deletes all at once."
         ),
     ] = 0,
+    idempotency_key: IdempotencyKey = None,
 ) -> None:
     """Delete a key or a range of keys, and print how many were deleted.
 
@@ -197,12 +201,14 @@ async def del_(
     kvctl del logs/ --prefix --chunk-size 5000
     """
     session.no_table("del")
+    if chunk_size and idempotency_key is not None:
+        raise usage("del: --chunk-size makes several writes, so it cannot have an --idempotency-key")
     first, end = key_and_range("del", key, range_end, range_end_option, prefix, from_key)
     async with session.client() as client:
         if chunk_size and end is not None:
             result = await _in_chunks(client, first, end, chunk_size, prev_kv)
         else:
-            result = await client.delete(first, end, prev_kv=prev_kv)
+            result = await client.delete(first, end, prev_kv=prev_kv, idempotency_key=idempotency_key)
     write_result(result, session.write_out)
 
 
@@ -227,6 +233,7 @@ async def txn(
         Path | None, typer.Argument(help="File with the transaction. Read from stdin if omitted or -.")
     ] = None,
     interactive: Annotated[bool, typer.Option("--interactive", "-i", help="Prompt for each part.")] = False,
+    idempotency_key: IdempotencyKey = None,
 ) -> None:
     """Run a transaction: compare keys, then run one of two lists of operations.
 
@@ -249,7 +256,7 @@ async def txn(
         lines = _stdin(prompt=interactive or sys.stdin.isatty())
     when, then, otherwise = parse(lines)
     async with session.client() as client:
-        result = await client.txn(when, then, otherwise)
+        result = await client.txn(when, then, otherwise, idempotency_key=idempotency_key)
     write_result(result, session.write_out)
 
 

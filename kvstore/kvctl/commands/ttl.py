@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvstore.client.types import ExpireResult, TtlResult
+from kvstore.kvctl.arguments import IdempotencyKey
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.printers import write_result
 from kvstore.kvctl.session import Session
@@ -34,10 +35,10 @@ def new_ttl(text: str | None, persist: bool) -> float | None:
     return parse_ttl(text, "expire")
 
 
-async def _run(session: Session, operation: "AnyRequest", key: str) -> None:
+async def _run(session: Session, operation: "AnyRequest", key: str, idempotency_key: str | None = None) -> None:
     """Run the operation as a txn, whose result has the header that the JSON output shows."""
     async with session.client() as client:
-        done = await client.txn(then=[operation])
+        done = await client.txn(then=[operation], idempotency_key=idempotency_key)
     result = replace(done.responses[0], header=done.header)
     if isinstance(result, ExpireResult | TtlResult) and not result.exists:
         raise Failure(f"there is no key {key}")
@@ -84,6 +85,7 @@ async def increment(
     minimum: Annotated[int | None, typer.Option(help="Fail if the new number would be below this.")] = None,
     maximum: Annotated[int | None, typer.Option(help="Fail if the new number would be above this.")] = None,
     ttl: Annotated[str | None, typer.Option(help="The key's TTL if this command creates it, such as 1m.")] = None,
+    idempotency_key: IdempotencyKey = None,
 ) -> None:
     """Add to the number in a key, and print the new number. A missing key counts as 0.
 
@@ -97,4 +99,5 @@ async def increment(
     from kvstore.client import txn
 
     ttl_seconds = parse_ttl(ttl, "increment: --ttl")
-    await _run(session, txn.increment(os.fsencode(key), by, minimum=minimum, maximum=maximum, ttl=ttl_seconds), key)
+    operation = txn.increment(os.fsencode(key), by, minimum=minimum, maximum=maximum, ttl=ttl_seconds)
+    await _run(session, operation, key, idempotency_key)
