@@ -13,7 +13,7 @@ from tests.support.installs import ROOT, UV, installed, run, wheel
 from tests.test_tidy import Source, imports
 
 CLIENT = ROOT / "deploy" / "client"
-PUBLIC = ("kvstore.client", "kvstore.tasks", "kvstore.discovery")
+PUBLIC = ("kvstore.client", "kvstore.tasks", "kvstore.discovery", "kvstore.contrib")
 # Imports that run only when a server, or its options, are created.
 ONLY_FOR_SERVERS = {"kvstore.rpc": "kvstore.rpc.server", "kvstore.rpc.options": "kvstore.common.memory_budget"}
 OLDEST = ("--resolution", "lowest-direct", "--only-binary", ":all:")
@@ -32,7 +32,8 @@ asyncio.run(main())
 IMPORT_ALL = """
 import importlib, pkgutil, kvstore
 for module in pkgutil.walk_packages(kvstore.__path__, "kvstore."):
-    importlib.import_module(module.name)
+    if not module.name.startswith("kvstore.contrib."):  # these need their extras
+        importlib.import_module(module.name)
 """
 
 
