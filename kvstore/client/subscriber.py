@@ -8,13 +8,14 @@ from typing import Final, final
 
 from kvstore.client import txn
 from kvstore.client.calls import Calls
+from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import ClientError, MessagesPruned, PreconditionFailed, Unimplemented
 from kvstore.client.subscription_attempts import Attempts, Failure
 from kvstore.client.subscription_reader import ChangeReader
 from kvstore.client.subscription_redelivery import Redelivery
 from kvstore.client.subscription_turn import NO_OFFSET, Turn
 from kvstore.client.tasks import TaskCalls
-from kvstore.client.types import Change
+from kvstore.client.types import Change, Message
 from kvstore.common.offsets import END_OF_REVISION, Offset
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.rpc_pb2 import Compare
@@ -189,6 +190,18 @@ class Subscriber:
 
     # Settling
 
+    def own(self, given: Change | Message) -> Change:
+        """Return the change that a handler means. One of another subscription would skip unread changes."""
+        change = given.change if isinstance(given, Message) else given
+        if not isinstance(change, Change):
+            raise InvalidOption(f"expected a change that the subscription has delivered, not {given!r:.200}")
+        if change is self._handling or self._has_gone_back or _offset(change) <= self._delivered:
+            return change
+        key, first, end = change.event.kv.key, self._source.key, self._source.range_end
+        if key != first and not (first < key and (end == b"\0" or key < end)):
+            raise InvalidOption(f"the subscription {self._source.name} does not read the key {key!r:.200}")
+        return change
+
     def has(self, change: Change) -> bool:
         if change is self._redelivery.change:
             return self._redelivery.is_held
@@ -217,7 +230,7 @@ class Subscriber:
             self._settle(change)
         return is_done
 
-    def try_ack(self, change: Change) -> bool:
+    def try_ack(self, change: Change | Message) -> bool:
         """The fast path: acknowledge the change that was just delivered. Returns False in any other case."""
         if change is not self._handling or self._timer or change is self._redelivery.change or self.turn.is_over:
             return False

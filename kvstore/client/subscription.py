@@ -30,7 +30,7 @@ from kvstore.client.subscription_options import RetryOptions, subscription_reque
 from kvstore.client.subscription_session import SubscriptionSession
 from kvstore.client.subscription_turn import NO_OFFSET, RETRY_SECONDS, Turn
 from kvstore.client.tasks import TaskCalls
-from kvstore.client.types import Bytes, Change, key_range
+from kvstore.client.types import Bytes, Change, Message, key_range
 from kvstore.common.offsets import END_OF_REVISION, Offset
 from kvstore.common.reserved import SUBSCRIPTION_KEYS
 from kvstore.common.topics import pattern_prefix
@@ -98,14 +98,16 @@ class Subscription:
         self._ttl = ttl
         self._session = SubscriptionSession(client, ttl)
         self._loops = LoopGuard()
-        self._is_left = False
+        self._is_left = True
         self._is_registered = False
         self._active: Subscriber | None = None
 
     async def __aenter__(self) -> Self:
+        if not self._is_left:
+            raise RuntimeError("the subscription has been entered already; call `subscribe` again for a standby")
         await self._register()
-        self._session, self._is_left = SubscriptionSession(self._session.client, self._ttl), False
-        await self._session.__aenter__()
+        self._session = await SubscriptionSession(self._session.client, self._ttl).__aenter__()
+        self._is_left = False
         try:
             await self._take_turn()
         except BaseException:
@@ -257,7 +259,7 @@ class Subscription:
 
     async def done(
         self,
-        change: Change,
+        change: Change | Message,
         operations: Sequence[txn.Request] = (),
         compares: Sequence[Compare] = (),
         tasks: Sequence[Task] = (),
@@ -273,9 +275,9 @@ class Subscription:
         Repeating the call for the latest change does nothing. For an earlier change, passing operations or tasks raises
         `ValueError`.
         """
-        return await self._subscriber.done(change, operations, compares, tasks)
+        return await self._subscriber.done(self._subscriber.own(change), operations, compares, tasks)
 
-    async def ack(self, change: Change) -> None:
+    async def ack(self, change: Change | Message) -> None:
         """Advance the offset past a change without waiting for the cluster. Commits are batched.
 
         If this subscriber crashes before the commit, the next one receives the change again. If the cluster refuses the
@@ -283,14 +285,19 @@ class Subscription:
         """
         if self._active is None or not self._active.try_ack(change):
             self._raise_error()
-            await self._subscriber.ack(change)
+            await self._subscriber.ack(self._subscriber.own(change))
 
-    def has(self, change: Change) -> bool:
+    def has(self, change: Change | Message) -> bool:
         """Return whether `done` can still commit the change, as far as this subscriber knows."""
-        return self._subscriber.has(change)
+        return self._subscriber.has(self._subscriber.own(change))
 
     async def failed(
-        self, change: Change, error: str | BaseException, *, final: bool = False, delay: Duration | None = None
+        self,
+        change: Change | Message,
+        error: str | BaseException,
+        *,
+        final: bool = False,
+        delay: Duration | None = None,
     ) -> None:
         """Report a failure. The change is delivered again after a backoff, before any later one.
 
@@ -299,4 +306,4 @@ class Subscription:
         delay: the time until the next attempt, instead of the backoff.
         """
         wait = None if delay is None else duration_ms("delay", delay) / 1000
-        await self._subscriber.failed(change, error_text(error), is_final=final, delay=wait)
+        await self._subscriber.failed(self._subscriber.own(change), error_text(error), is_final=final, delay=wait)

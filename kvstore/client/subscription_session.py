@@ -66,7 +66,9 @@ class SubscriptionSession(Session):
                     self._is_pinged = True
                     loop.call_soon_threadsafe(self._answer_ping)
                 elif self._should_renew(ttl) and self.client._connect_again is not None:
-                    stand_in = stand_in or await stack.enter_async_context(self.client._connect_again())
+                    if stand_in is None:
+                        stand_in = self.client._connect_again()
+                        stack.push_async_callback(stand_in.close)
                     with suppress(ClientError):
                         await stand_in.lease_keep_alive_once(self.lease, timeout=ttl / 3)
                         self._renewed_at = time.monotonic()

@@ -71,6 +71,10 @@ class TopicClient(HistoryClient):
         """
         if not isinstance(id, str | None):
             raise InvalidOption(f"id must be a str, not {type(id).__name__}")
+        if not isinstance(topic, str):
+            raise InvalidOption(f"topic must be a str, not {type(topic).__name__}")
+        if expected is not None:
+            _check_expected(expected)
         put = txn.message(topic, value, key=key, headers=headers)
         if not id and expected is None:
             result = await self._calls.mutate(lambda e: e.kv.Put, put, timeout)
@@ -132,6 +136,13 @@ class TopicClient(HistoryClient):
         After an error with `outcome_unknown`, the events may have been appended. With `expected`, a retry cannot append
         them twice.
         """
+        if not isinstance(stream, str | bytes):
+            raise InvalidOption(f"stream must be a str, not {type(stream).__name__}")
+        for event in events:
+            if not isinstance(event, str | bytes):
+                raise InvalidOption(f"each event must be an argument that is str or bytes, not {type(event).__name__}")
+        if expected is not None:
+            _check_expected(expected)
         append = partial(self._append, stream, events, expected, timeout)
         try:
             return await append(STREAM_KEYS + to_bytes(stream))
@@ -174,6 +185,11 @@ class TopicClient(HistoryClient):
                     return int(kv.key[-_EVENT_DIGITS:])
             end, limit = kvs[-1].key, _PAGE
         return 0
+
+
+def _check_expected(expected: object) -> None:
+    if not hasattr(expected, "__index__"):
+        raise InvalidOption(f"expected must be a whole number, not {expected!r}")
 
 
 def _event_key(stream: str, number: int) -> bytes:

@@ -216,6 +216,8 @@ class App:
 
     def handle(self, id_: str) -> Handle[Any]:
         """Return a handle for the task with this id."""
+        if not isinstance(id_, str):
+            raise InvalidOption(f"a task's id must be a str, not {type(id_).__name__}")
         return Handle(self, id_)
 
     def decode_result(self, name: str, data: bytes) -> Any:

@@ -26,6 +26,8 @@ def group_task_id(last_id: str, number: int) -> str:
 
 def enroll(tasks: Iterable[Task], last: Task) -> list[Task]:
     """Give the tasks their ids in the group of `last`, and return copies, since a task may be listed twice."""
+    if isinstance(tasks, Task | None):
+        raise InvalidOption(f"a group needs a list of tasks, not {type(tasks).__name__}")
     members, chosen = [], {}
     for number, task in enumerate(tasks):
         if not isinstance(task, Task):

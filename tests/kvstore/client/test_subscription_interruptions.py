@@ -1,6 +1,7 @@
 """Subscriptions under timeouts, outages, unusual exceptions and options that cannot work."""
 
 import asyncio
+import time
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, suppress
 from pathlib import Path
@@ -8,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.client import Client, gaps, txn
+from kvstore.client import Client, Message, gaps, txn
 from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import Unavailable
 from kvstore.client.failures import failure_of
@@ -70,3 +71,32 @@ async def test_options_that_cannot_work_are_refused(client: Client) -> None:
                 read("mail", **{"topic": "orders"} | options)
     with pytest.raises(InvalidOption, match="prefetch"):
         client.consume("mail", topic="orders", prefetch=0)
+
+
+async def test_a_change_of_another_subscription_does_not_move_the_offset(client: Client) -> None:
+    for topic in ("orders", "orders", "payments"):
+        await client.publish(topic, "")
+    async with client.subscribe("a", topic="orders") as orders, client.subscribe("b", topic="payments") as payments:
+        order, payment = await anext(aiter(orders)), await anext(aiter(payments))
+        for wrong in (payment, None, [order]):
+            for settle in (orders.done, orders.ack):
+                with pytest.raises(InvalidOption):
+                    await settle(wrong)
+        assert await orders.done(Message.of(order))
+        assert (await anext(aiter(orders))).revision == order.revision + 1
+        with pytest.raises(RuntimeError, match="entered already"):
+            await orders.__aenter__()
+
+
+async def test_arguments_of_the_wrong_kind_are_named(client: Client) -> None:
+    for start in ("2h ago", time.time(), int(time.time())):
+        with pytest.raises(InvalidOption, match="from_time"):
+            client.consume("mail", topic="orders", from_time=start)
+    for name, call in (
+        ("topic", client.publish(None, "")),
+        ("expected", client.publish("orders", "", expected="1")),
+        ("expected", client.append("stream", "", expected="0")),
+        ("each event", client.append("stream", ["a", "b"])),
+    ):
+        with pytest.raises(InvalidOption, match=name):
+            await call
