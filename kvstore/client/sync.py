@@ -271,7 +271,7 @@ class SyncSubscription(BlockingContext[Subscription]):
             else:
                 yield item
 
-    def has(self, change: Change) -> bool:
+    def has(self, change: Change | Message) -> bool:
         """Return whether `done` can still commit the change, as far as this subscriber knows."""
         return self._target.has(change)
 

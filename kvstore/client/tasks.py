@@ -346,7 +346,10 @@ class TaskCalls:
         queue, state: return only tasks in this queue or state.
         prefix: return only tasks whose id starts with this text.
         """
-        wanted = TaskState.Value(state.upper()) if state else TaskState.UNKNOWN
+        name = "FAILED" if state == "dead" else (state or "unknown").upper()  # queue counts use that word
+        if name not in TaskState.keys():  # noqa: SIM118 (it is not a dictionary)
+            raise InvalidOption(f"state must be one of {', '.join(TaskState.keys()[1:]).lower()}, not {state!r}")
+        wanted = TaskState.Value(name)
         request = pb.TaskListRequest(queue=queue, state=wanted, after=after, limit=limit, prefix=prefix)
         response = await self._read(lambda e: e.tasks.List, request, timeout)
         return [TaskInfo.of(one) for one in response.tasks], response.after if response.more else ""
@@ -381,6 +384,8 @@ class TaskCalls:
         """Pause a queue or change its limits. A limit of 0 means no limit, and omitted settings are unchanged."""
         if concurrency is not None and not (isinstance(concurrency, int) and 0 <= concurrency < 2**32):
             raise InvalidOption(f"concurrency must be a whole number of tasks, or 0 for no limit, not {concurrency!r}")
+        if isinstance(rate, str):
+            raise InvalidOption(f"rate must be a number of starts per second, not {rate!r}")
         request = pb.TaskSetQueueRequest(name=name, paused=paused, concurrency=concurrency, rate=rate)
         await self._write(lambda e: e.tasks.SetQueue, request, timeout)
 

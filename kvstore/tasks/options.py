@@ -1,5 +1,6 @@
 """The options of tasks, and their conversion to the fields of a `Task`."""
 
+import math
 from collections.abc import Mapping
 from datetime import datetime
 from difflib import get_close_matches
@@ -23,7 +24,7 @@ class TaskOptions(TypedDict, total=False):
     start_time: float | datetime  # the earliest start, as Unix time or a `datetime` with a time zone
     id: str  # an idempotency key, for `using` only: submitting a known id again does nothing
     unique_key: str  # deduplicates submissions while a task in the queue has the same key
-    retries: int  # the number of attempts after the first; the default is 3
+    retries: float  # the number of attempts after the first, or `math.inf`; the default is 3
     backoff: Duration  # the wait before the first retry, doubled for each further one; the default is 1
     backoff_max: Duration  # the longest wait before a retry; the default is 600
     run_timeout: Duration  # the time limit of one attempt
@@ -61,6 +62,8 @@ def task_template(name: str, options: Mapping[str, Any]) -> Task:
 
 
 def _count(option: str, value: Any) -> int:
+    if option == "retries" and value == math.inf:
+        return _COUNTS_MAX[option]
     if isinstance(value, bool) or not hasattr(value, "__index__") or not 0 <= index(value) <= _COUNTS_MAX[option]:
         raise InvalidOption(f"{option} must be a whole number from 0 to {_COUNTS_MAX[option]}, not {value!r}")
     return index(value)

@@ -5,12 +5,15 @@ have its tasks been reassigned. The worker then stops them and starts again with
 """
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Sequence
+from datetime import timedelta
 from typing import Any, Final, final
 
 import structlog
 
+from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import NotFound, Overloaded, SessionExpired, Unavailable
 from kvstore.client.session import Session
 from kvstore.client.work import WorkStream
@@ -60,20 +63,25 @@ class Worker:
         queues: Sequence[str] = (),
         *,
         concurrency: int = CONCURRENCY,
-        ttl: int = TTL_SECONDS,
-        grace: float = GRACE_SECONDS,
+        ttl: Duration = TTL_SECONDS,
+        grace: Duration = GRACE_SECONDS,
         prefetch: int = 0,
         max_tasks_per_child: int = 0,
         max_memory_per_child: int = 0,
         child_initializer: Callable[[], object] | None = None,
         task_logger: Any = None,
     ) -> None:
+        for option, count, least in (("concurrency", concurrency, 1), ("prefetch", prefetch, 0)):
+            if not isinstance(count, int) or count < least:
+                raise InvalidOption(f"{option} must be a whole number of at least {least}, not {count!r}")
+        if isinstance(queues, str):  # or each letter would be a queue
+            queues = [name.strip() for name in queues.split(",") if name.strip()]
         self._app = app
         self._queues = list(queues) or sorted({one.queue for one in app.functions.values()}) or ["default"]
         self._concurrency = concurrency
         self._prefetch = prefetch
-        self._ttl = ttl
-        self._grace = grace
+        self._ttl = math.ceil(duration_ms("ttl", ttl) / 1000)
+        self._grace = grace.total_seconds() if isinstance(grace, timedelta) else grace
         self._stopping = asyncio.Event()
         self._jobs: dict[int, Job] = {}  # by token
         self._tasks: set[asyncio.Task[None]] = set()  # one for each job

@@ -1,6 +1,7 @@
 """Ids, zeros and limits mean what they say."""
 
 import asyncio
+import math
 from collections.abc import AsyncIterator
 from pathlib import Path
 from uuid import uuid4
@@ -11,7 +12,7 @@ from kvstore.client import Client
 from kvstore.client.durations import InvalidOption
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.services.queues import tasks as task_service
-from kvstore.tasks import App, current
+from kvstore.tasks import App, TaskFailed, Worker, current
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.tasks.workers import working
 from tests.support.waiting import until
@@ -80,3 +81,14 @@ async def test_errors_count_for_the_quota_until_they_are_gone(member: RunningMem
         assert totals.bytes == before + 100
         await client.tasks.complete("t", await token())
         assert totals.bytes == before
+
+
+async def test_a_queue_may_be_given_as_text_and_dead_letters_found_by_that_word(member: RunningMember) -> None:
+    async with App(member.url) as app, working(app, queues="images", ttl=2.5):
+        fail = app.task(name="fail", queue="images", retries=math.inf)(lambda: 1 / 0)
+        handle = await app.submit(fail.using(retries=0))
+        with pytest.raises(TaskFailed):
+            await handle.result(20)
+        assert [one.id for one in (await app.client.tasks.find(state="dead"))[0]] == [handle.id]
+        with pytest.raises(InvalidOption, match="concurrency"):
+            Worker(app, concurrency=0)
