@@ -187,7 +187,8 @@ class Batcher(ProposalSource):
                 proposal.request_id,
                 proposal.claim,
             )
-            if len(data) > self._request_bytes_max + (CLAIM_BYTES_MAX if proposal.claim else 0):
+            claim_bytes = len(proposal.claim) + 2 if proposal.claim else 0  # with its tag and length
+            if len(data) - claim_bytes > self._request_bytes_max:
                 proposal.done(REQUEST_TOO_LARGE)
                 continue
             self._sequence = sequence
