@@ -23,7 +23,7 @@ MODULES: Final = {
     "raft/storage": "base cache directory file_system record recovery segment segmented",
     "kvstore/common": "histogram key_ranges",
     "kvstore/mvcc": "encoding events history/records live range receipts scans schema store transaction ttls",
-    "kvstore/state": "applier checks command compares counters expiry keys plain_puts receipts txn",
+    "kvstore/state": "applier checks command compares counters expiry keys operations origins plain_puts receipts txn",
     "kvstore/state/queues": "assignment attempts dispatch fast_path lifecycle queue_state rows submission "
     "subscriptions tasks timer_rows timers",
     "kvstore/server": "leases lessor members/traffic",

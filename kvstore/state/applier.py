@@ -8,16 +8,15 @@ An error that is the same on every member is a result like any other. Everything
 missing row) is raised and must stop the member, because skipping the entry would make its state differ.
 
 Results are built only for requests that this member has received since its start, because no other caller waits on this
-member.
+member. The exception is a request with an idempotency key, whose result is replicated state.
 
 There are three paths, from the fastest to the most general: `_apply_plain_puts_fast` for an entry that has only plain
-puts, `_try_fast_path` for a single common request, and `_apply_request` for any request. A request with an idempotency
+puts, `try_fast_path` for a single common request, and `_apply_request` for any request. A request with an idempotency
 key passes through `_apply_once`, which looks for its receipt first and stores one afterwards.
 """
 
 from collections.abc import Callable
-from struct import Struct
-from typing import Final, Protocol, TypeAlias, final
+from typing import Final, Protocol, final
 
 from kvstore import errors
 from kvstore.auth.changes import TokenChange
@@ -25,45 +24,35 @@ from kvstore.auth.table import Identity
 from kvstore.common.failpoints import fail_async
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import field
 from kvstore.mvcc.events import RevisionEvents
 from kvstore.mvcc.leases import LeaseChange
 from kvstore.mvcc.quotas import QuotaChanges
 from kvstore.mvcc.store import READ_AHEAD, MvccStore
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
-from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.state import alarms, auth, cluster, features, history_retention, versions
-from kvstore.state.checks import check_delete_range, check_put, check_txn
+from kvstore.state import alarms, auth, cluster
 from kvstore.state.command import UnknownRequest, parse_batch
-from kvstore.state.keys import apply_expiry, apply_single_key, try_single_key
-from kvstore.state.leases import apply_checkpoint, apply_grant, leases_to_revoke
+from kvstore.state.leases import leases_to_revoke
+from kvstore.state.operations import Result, apply_operation, try_fast_path
+from kvstore.state.origins import encode_author, encode_origin, encode_plain_origin, encode_record
 from kvstore.state.plain_puts import Run, runs_of, time_of
 from kvstore.state.queues import attempts
-from kvstore.state.queues.fast_path import try_task
 from kvstore.state.queues.permissions import refuse_guarded
 from kvstore.state.queues.tasks import Tasks
-from kvstore.state.quota_commands import apply_quota
 from kvstore.state.receipts import Receipts
 from kvstore.state.response_size import are_small, reads_of
-from kvstore.state.txn import AppliedResult, delete_range, is_plain, put, refuse_put, try_compare_and_set, txn
-from raft.varint import varint
+from kvstore.state.txn import AppliedResult
 
 __all__ = ["Applier", "ApplySinks", "AppliedResult", "LogEntry", "Result"]
 
-Result: TypeAlias = AppliedResult | KvError
 
 COMMAND: Final = 0  # the kind of entry that carries a RequestBatch
 CONFIGURATION: Final = 2  # the kind of entry that carries a Raft configuration, with a MemberChange as its context
 GROUP_BYTES: Final = 256 << 10  # a group ends after the entry that brings it to this size; writing it takes 2 to 3 ms
 
 _NO_MEMBER: Final = -1  # no member has this id
-_NO_RESULT: Final = AppliedResult(0, b"")  # stands in for the result of a request that another member responds to
 
 _PAUSE_MASK: Final = 15  # on the fast path, check the time slice only every 16 requests
-
-_FIXED64: Final = Struct("<Q")
-_SFIXED64: Final = Struct("<q")
 
 
 class LogEntry(Protocol):
@@ -216,21 +205,21 @@ class Applier:
         origins: list[bytes] = []
         budget = group.budget()
         for run in runs:
-            author, ours = _author(run.member), run.member == self._member_id and run.boot == self._boot
+            author, ours = encode_author(run.member), run.member == self._member_id and run.boot == self._boot
             for at, key in enumerate(run.keys):
                 if not at % READ_AHEAD:
                     if origins:
                         await budget.pause_if_spent()
                     group.read_ahead(run.keys[at : at + READ_AHEAD])
                 revision = group.put_plain(key, run.values[at])
-                origins.append(_origin_of(group.revision_varint, len(origins), author))
+                origins.append(encode_plain_origin(group.revision_varint, len(origins), author))
                 if receipt_rows and at in run.claims:
                     claim = run.claims[at]
                     self.receipts.remember_put(receipt_rows[claim], claim, revision)
                 if ours:
                     results.append((run.sequences[at], AppliedResult(revision, b"")))
             group.see(run.member, (run.boot, run.sequences[-1]))
-        group.put_record(_record(entry, group.entry_time, origins))
+        group.put_record(encode_record(entry.index, entry.term, group.entry_time, origins))
         return results
 
     async def _apply_batch(self, group: WriteGroup, entry: LogEntry) -> list[tuple[int, Result]]:
@@ -251,7 +240,7 @@ class Applier:
             if member != source:
                 if source != _NO_MEMBER:
                     group.see(source, seen)
-                source, seen, author = member, group.seen(member), _author(member)
+                source, seen, author = member, group.seen(member), encode_author(member)
             ours = member == self._member_id and identity[0] == self._boot
             if identity <= seen:
                 # The request was forwarded twice, or a later one overtook it. Its caller cannot know the outcome.
@@ -261,7 +250,7 @@ class Applier:
             seen = identity
             revision = group.current_revision
             has_key = bool(request.claim) and group.feature_level >= schema.LEVEL_WRITES
-            result = _try_fast_path(group, self.tasks, request, ours) if fast_path_ok and not has_key else None
+            result = try_fast_path(group, self.tasks, request, ours) if fast_path_ok and not has_key else None
             if result is None:
                 result = await (
                     self._apply_once(group, request, entry.term, position, ours, origins)
@@ -271,7 +260,7 @@ class Applier:
                 fast_path_ok = not (self._alarms or group.auth.table.enabled)
                 await budget.pause_if_spent()
             elif group.current_revision > revision:
-                origins.append(_origin(group.revision_varint, position, author, request))
+                origins.append(encode_origin(group.revision_varint, position, author, request))
             if ours:
                 results.append((sequence, result))
             if position & _PAUSE_MASK == _PAUSE_MASK and budget.spent():
@@ -279,7 +268,7 @@ class Applier:
         if source != _NO_MEMBER:
             group.see(source, seen)
         if origins:
-            group.put_record(_record(entry, group.entry_time, origins))
+            group.put_record(encode_record(entry.index, entry.term, group.entry_time, origins))
         return results
 
     async def _apply_once(
@@ -295,11 +284,11 @@ class Applier:
         group.is_metered, group.txn_succeeded = not is_small, None
         revision = group.current_revision
         is_free = is_small and not (self._alarms or group.auth.table.enabled)
-        result = _try_fast_path(group, self.tasks, request, True) if is_free and not request.HasField("task") else None
+        result = try_fast_path(group, self.tasks, request, True) if is_free and not request.HasField("task") else None
         if result is None:
             result = await self._apply_request(group, request, term, position, ours or is_small, origins)
         elif group.current_revision > revision:
-            origins.append(_origin(group.revision_varint, position, _author(request.member), request))
+            origins.append(encode_origin(group.revision_varint, position, encode_author(request.member), request))
         group.is_metered = True
         if isinstance(result, AppliedResult) and is_small:
             body = result.body or _password_hash(request)
@@ -326,7 +315,7 @@ class Applier:
             denied = await auth.refuse(group, request, request.WhichOneof("op"), self.tasks.ledger)
             if denied is not None:
                 return denied
-        author = _author(request.member)
+        author = encode_author(request.member)
         refused = alarms.refusal(self._alarms, request) if self._alarms else None
         if refused is not None:
             return refused
@@ -338,9 +327,9 @@ class Applier:
             except KvError as error:
                 result = error.with_traceback(None)
         else:
-            result = await _apply_op(group, request, term, answer)
+            result = await apply_operation(group, request, term, answer)
         if group.end_request():
-            origins.append(_origin(group.revision_varint, position, author, request))
+            origins.append(encode_origin(group.revision_varint, position, author, request))
         if request.HasField("alarm"):
             self._alarms = alarms.raised(group)
         elif request.HasField("feature_level"):
@@ -360,7 +349,7 @@ class Applier:
             await group.revoke(lease)
             await attempts.worker_gone(self.tasks.lifecycle, group, lease)
             if group.end_request():
-                origins.append(_origin(group.revision_varint, position, _author(request.member), request))
+                origins.append(encode_origin(group.revision_varint, position, encode_author(request.member), request))
         return AppliedResult(group.current_revision, b"")
 
 
@@ -382,111 +371,3 @@ def _are_new(group: WriteGroup, runs: list[Run]) -> bool:
 def _has_quota(quotas: QuotaChanges, runs: list[Run]) -> bool:
     """Whether a quota could refuse any of these puts."""
     return any(quotas.covering(key) for run in runs for key in run.keys)
-
-
-async def _apply_op(group: WriteGroup, request: Request, term: int, answer: bool) -> Result:  # noqa: PLR0911
-    op = request.WhichOneof("op")
-    try:
-        if op == "put":
-            return _apply_put_with_options(group, request.put, answer)
-        if op == "txn" or request.keys.HasField("request_txn"):
-            wanted = request.txn if op == "txn" else request.keys.request_txn
-            check_txn(wanted, None)
-            return (await txn(group, wanted, answer)).result
-        if op == "keys":
-            return apply_single_key(group, request.keys, answer)
-        if op == "delete_range":
-            check_delete_range(request.delete_range)
-            body = await delete_range(group, request.delete_range, answer)
-            return AppliedResult(group.latest_revision, body)
-        if op == "quota":
-            return await apply_quota(group, request.quota)
-        if op in _SHORT_OPS:
-            return _SHORT_OPS[op](group, request, term)
-    except KvError as error:
-        return error.with_traceback(None)
-    raise UnknownRequest(f"unknown request type {op}: upgrade this member")
-
-
-def _try_fast_path(group: WriteGroup, tasks: Tasks, request: Request, answer: bool) -> Result | None:
-    """The fast path for common requests: a plain put, a compare-and-set, a counter, a TTL or a plain task command.
-
-    It also closes the request's revision. Returns None, and changes nothing, for any other request.
-    """
-    if request.HasField("put"):
-        plain = request.put
-        if not is_plain(plain) or (group.quotas is not None and group.quotas.covering(plain.key)):
-            return None
-        revision = group.put_plain(plain.key, plain.value)
-        return AppliedResult(revision, b"") if answer else _NO_RESULT
-    if request.HasField("task"):
-        return try_task(tasks.lifecycle, group, request.task)
-    try:
-        if request.HasField("txn"):
-            return try_compare_and_set(group, request.txn, answer)
-        return try_single_key(group, request.keys, answer) if request.HasField("keys") else None
-    except KvError as error:
-        return error.with_traceback(None)
-
-
-def _apply_put_with_options(group: WriteGroup, request: PutRequest, answer: bool) -> Result:
-    check_put(request)
-    refused = refuse_put(group, request)
-    if refused is not None:
-        return refused
-    body = put(group, request, answer)
-    return AppliedResult(group.latest_revision, body)
-
-
-def _apply_compaction(group: WriteGroup, revision: int) -> Result:
-    """Hide older revisions at once. Their rows are removed later (kvstore/mvcc/history/pruning.py)."""
-    if revision > group.current_revision:
-        return errors.FUTURE_REVISION
-    if revision <= group.compact_revision:
-        return errors.COMPACTED
-    group.compact(revision)
-    return AppliedResult(group.current_revision, b"")
-
-
-# Requests that take one short step. The last argument is the entry's term.
-_SHORT_OPS: Final[dict[str, Callable[[WriteGroup, Request, int], Result]]] = {
-    "compaction": lambda group, request, _: _apply_compaction(group, request.compaction.revision),
-    "keys_expiry": lambda group, request, _: apply_expiry(group, request.keys_expiry),
-    "lease_grant": lambda group, request, _: apply_grant(group, request),
-    "lease_checkpoint": lambda group, request, term: apply_checkpoint(group, request.lease_checkpoint, term),
-    "alarm": lambda group, request, _: alarms.apply_alarm(group, request.alarm),
-    "downgrade": lambda group, request, _: versions.apply_downgrade(group, request.downgrade),
-    "cluster_version": lambda group, request, _: versions.apply_cluster_version(group, request.cluster_version),
-    "feature_level": lambda group, request, _: features.apply_feature_level(group, request.feature_level),
-    "history": lambda group, request, _: history_retention.apply_history(group, request.history, request.user),
-    "member_publish": lambda group, request, _: cluster.apply_publish(group, request.member_publish),
-    "member_update": lambda group, request, _: cluster.apply_update(group, request.member_update),
-    **{op: lambda group, request, _: auth.apply_auth(group, request) for op in auth.AUTH_OPS},
-}
-
-
-def _author(member: int) -> bytes:
-    """An encoded Origin.member."""
-    return b"\x19" + _FIXED64.pack(member)
-
-
-def _origin(revision: bytes, position: int, author: bytes, request: Request) -> bytes:
-    """An encoded field EntryRecord.origins. revision: encoded as a varint."""
-    user, request_id = request.user, request.request_id
-    if user:
-        author += field(b"\x22", user.encode())
-    if request_id:
-        author += field(b"\x2a", request_id.encode())
-    return _origin_of(revision, position, author)
-
-
-def _origin_of(revision: bytes, position: int, author: bytes) -> bytes:
-    sub = varint(position)
-    size = varint(2 + len(revision) + len(sub) + len(author))
-    return b"".join((b"\x22", size, b"\x08", revision, b"\x10", sub, author))
-
-
-def _record(entry: LogEntry, time_ns: int, origins: list[bytes]) -> bytes:
-    """Encode an EntryRecord, which says when an entry's revisions were created, and by whom."""
-    head = b"\x08%b\x10%b\x19%b" % (varint(entry.index), varint(entry.term), _SFIXED64.pack(time_ns))
-    return head + b"".join(origins)

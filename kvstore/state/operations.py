@@ -1,0 +1,104 @@
+"""Carries out one request by its type. The applier deals with permissions, alarms, repeats and the entry."""
+
+from collections.abc import Callable
+from typing import Final, TypeAlias
+
+from kvstore import errors
+from kvstore.errors import KvError
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb.command_pb2 import Request
+from kvstore.pb.rpc_pb2 import PutRequest
+from kvstore.state import alarms, auth, cluster, features, history_retention, versions
+from kvstore.state.checks import check_delete_range, check_put, check_txn
+from kvstore.state.command import UnknownRequest
+from kvstore.state.keys import apply_expiry, apply_single_key, try_single_key
+from kvstore.state.leases import apply_checkpoint, apply_grant
+from kvstore.state.queues.fast_path import try_task
+from kvstore.state.queues.tasks import Tasks
+from kvstore.state.quota_commands import apply_quota
+from kvstore.state.txn import AppliedResult, delete_range, is_plain, put, refuse_put, try_compare_and_set, txn
+
+Result: TypeAlias = AppliedResult | KvError
+
+_NO_RESULT: Final = AppliedResult(0, b"")  # stands in for the result of a request that another member responds to
+
+
+async def apply_operation(group: WriteGroup, request: Request, term: int, answer: bool) -> Result:  # noqa: PLR0911
+    op = request.WhichOneof("op")
+    try:
+        if op == "put":
+            return _apply_put_with_options(group, request.put, answer)
+        if op == "txn" or request.keys.HasField("request_txn"):
+            wanted = request.txn if op == "txn" else request.keys.request_txn
+            check_txn(wanted, None)
+            return (await txn(group, wanted, answer)).result
+        if op == "keys":
+            return apply_single_key(group, request.keys, answer)
+        if op == "delete_range":
+            check_delete_range(request.delete_range)
+            body = await delete_range(group, request.delete_range, answer)
+            return AppliedResult(group.latest_revision, body)
+        if op == "quota":
+            return await apply_quota(group, request.quota)
+        if op in _SHORT_OPS:
+            return _SHORT_OPS[op](group, request, term)
+    except KvError as error:
+        return error.with_traceback(None)
+    raise UnknownRequest(f"unknown request type {op}: upgrade this member")
+
+
+def try_fast_path(group: WriteGroup, tasks: Tasks, request: Request, answer: bool) -> Result | None:
+    """The fast path for common requests: a plain put, a compare-and-set, a counter, a TTL or a plain task command.
+
+    It also closes the request's revision. Returns None, and changes nothing, for any other request.
+    """
+    if request.HasField("put"):
+        plain = request.put
+        if not is_plain(plain) or (group.quotas is not None and group.quotas.covering(plain.key)):
+            return None
+        revision = group.put_plain(plain.key, plain.value)
+        return AppliedResult(revision, b"") if answer else _NO_RESULT
+    if request.HasField("task"):
+        return try_task(tasks.lifecycle, group, request.task)
+    try:
+        if request.HasField("txn"):
+            return try_compare_and_set(group, request.txn, answer)
+        return try_single_key(group, request.keys, answer) if request.HasField("keys") else None
+    except KvError as error:
+        return error.with_traceback(None)
+
+
+def _apply_put_with_options(group: WriteGroup, request: PutRequest, answer: bool) -> Result:
+    check_put(request)
+    refused = refuse_put(group, request)
+    if refused is not None:
+        return refused
+    body = put(group, request, answer)
+    return AppliedResult(group.latest_revision, body)
+
+
+def _apply_compaction(group: WriteGroup, revision: int) -> Result:
+    """Hide older revisions at once. Their rows are removed later (kvstore/mvcc/history/pruning.py)."""
+    if revision > group.current_revision:
+        return errors.FUTURE_REVISION
+    if revision <= group.compact_revision:
+        return errors.COMPACTED
+    group.compact(revision)
+    return AppliedResult(group.current_revision, b"")
+
+
+# Requests that take one short step. The last argument is the entry's term.
+_SHORT_OPS: Final[dict[str, Callable[[WriteGroup, Request, int], Result]]] = {
+    "compaction": lambda group, request, _: _apply_compaction(group, request.compaction.revision),
+    "keys_expiry": lambda group, request, _: apply_expiry(group, request.keys_expiry),
+    "lease_grant": lambda group, request, _: apply_grant(group, request),
+    "lease_checkpoint": lambda group, request, term: apply_checkpoint(group, request.lease_checkpoint, term),
+    "alarm": lambda group, request, _: alarms.apply_alarm(group, request.alarm),
+    "downgrade": lambda group, request, _: versions.apply_downgrade(group, request.downgrade),
+    "cluster_version": lambda group, request, _: versions.apply_cluster_version(group, request.cluster_version),
+    "feature_level": lambda group, request, _: features.apply_feature_level(group, request.feature_level),
+    "history": lambda group, request, _: history_retention.apply_history(group, request.history, request.user),
+    "member_publish": lambda group, request, _: cluster.apply_publish(group, request.member_publish),
+    "member_update": lambda group, request, _: cluster.apply_update(group, request.member_update),
+    **{op: lambda group, request, _: auth.apply_auth(group, request) for op in auth.AUTH_OPS},
+}
