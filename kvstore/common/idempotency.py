@@ -29,6 +29,7 @@ _METHODS: Final = {
     "RoleAdd RoleDelete RoleGrantPermission RoleRevokePermission",
     "kvstore.v1.Tasks": "Submit Complete Fail Cancel Retry SetQueue SetSchedule DeleteSchedule",
     "kvstore.v1.History": "Erase",
+    "kvstore.v1.Quotas": "Set Remove",
     "kvstore.v1.Keys": "Put Increment Expire Txn",
 }
 # All other methods ignore the key.

@@ -13,6 +13,8 @@ from kvstore.pb.quota_pb2 import (
     SetQuotaResponse,
 )
 from kvstore.pb.quota_pb2_grpc import QuotasServicer
+from kvstore.rpc.server.generated import ContextCaller
+from kvstore.server.requests.claims import claim_of
 from kvstore.server.server import KvServer
 from kvstore.services.permissions import check, identify
 from kvstore.state.command import Op
@@ -50,7 +52,9 @@ class QuotaService(QuotasServicer):
     async def _propose(self, command: QuotaCommand, context: Any) -> bytes:
         """Return the encoded response. Raises KvError."""
         who = identify(self._server, context)
-        result = await self._server.propose_one(Op.QUOTA, command.SerializeToString(), who.user, who.revision)
+        raw = command.SerializeToString()
+        claim = claim_of(ContextCaller(context), bytes([Op.QUOTA]), raw)
+        result = await self._server.propose_one(Op.QUOTA, raw, who.user, who.revision, claim=claim)
         return self._server.header(result.revision) + result.body
 
 
