@@ -9,14 +9,14 @@ from typing import Final
 from kvstore.backup import schema
 from kvstore.backup.bbolt.reader import BboltError
 from kvstore.mvcc import schema as rows
-from kvstore.mvcc.store import ReadView
+from kvstore.mvcc.store import Reader, ReadView
 from kvstore.mvcc.ttls import NEVER, deadline_row, ttl_rows
 
 _CHUNK: Final = 256
 _KEY_AT: Final = 16
 
 
-def has_ttls(view: ReadView) -> bool:
+def has_ttls(view: Reader) -> bool:
     return bool(view.scan(*ttl_rows(b"", None)).keys(1))
 
 

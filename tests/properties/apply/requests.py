@@ -34,6 +34,8 @@ USUAL = {
     "time_zone": ["Europe/Berlin"],
     "capacity": [1, 5, 1000],
     "TTL": [5, 600],
+    "ttl_ms": [1, 15, 400, 5000, 86_400_000],
+    "value": [b"a", b"b", b"7", b"9223372036854775807"],
     "version": ["3.5", "3.6"],
     "peerURLs": ["http://a:1", "http://b:1"],
     **{name: [1, 2, 3] for name in ("ID", "lease", "worker")},
@@ -54,6 +56,7 @@ REQUIRED = {
     "user",
     "ID",
     "peerURLs",
+    "ttl_ms",
 }
 PLAIN = {bool: [True], int: [1, 1, 2, 3, 1500], float: [1.0, 100.0], str: ["a", "a", "b"], bytes: [b"a", b"b"]}
 EXTREME = {

@@ -2,7 +2,9 @@
 
 from typing import Any, Final
 
+from kvstore.client import txn as ops
 from kvstore.pb import history_pb2 as history
+from kvstore.pb import keys_pb2
 from kvstore.pb import rpc_pb2 as rpc
 from kvstore.pb import v3election_pb2 as election
 from kvstore.pb import v3lock_pb2 as lock
@@ -86,6 +88,28 @@ def _range(world: World, user: User) -> Request:
     return Request("KV/Range", message, user.may_read(message.key, message.range_end))
 
 
+def use_ttl(world: World, user: User) -> Request:
+    """A request of the Keys service, alone or in a txn. Its TTLs outlast the run, so only users change keys."""
+    key = world.pick(world.keys, user.may_write)
+    may_read, may_write = user.may_read(key), user.may_write(key)
+    method, message, allowed = world.rng.choice(
+        [
+            ("Keys/Put", ops.put(key, world.value_for(key), ttl=10**6), may_write),
+            ("Keys/Increment", ops.increment(key, ttl=10**6), may_write and may_read),
+            ("Keys/Expire", ops.expire(key, 10**6), may_write),
+            ("Keys/TimeToLive", ops.ttl(key), may_read),
+        ]
+    )
+    if world.chance(0.3):
+        return Request("Keys/Txn", ops.txn(otherwise=[message]), allowed)
+    return Request(method, message, allowed)
+
+
+def find_ttl(world: World, user: User) -> Request:
+    message = keys_pb2.FindTtlRequest(**_span(world, user))
+    return Request("Keys/FindTtl", message, user.may_read(message.key, message.range_end))
+
+
 def grant_lease(world: World, user: User) -> Request:
     """There are few ids, so that the id of an expired lease is used again."""
     message = rpc.LeaseGrantRequest(ID=world.rng.randint(1, 16), TTL=world.rng.choice([5, 30, 600]))
@@ -158,6 +182,8 @@ WEIGHTS: Final = {
     put: 10,
     delete: 1,
     txn: 3,
+    use_ttl: 3,
+    find_ttl: 0.5,
     grant_lease: 4,
     revoke_lease: 1.5,
     keep_lease_alive: 1,

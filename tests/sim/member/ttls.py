@@ -1,0 +1,100 @@
+"""Clients that count, and give keys TTLs. The model checks the answers to their writes, as it does for all others.
+
+They also check the bound on reads: a key is no longer returned soon after its TTL, whatever has failed meanwhile.
+"""
+
+import asyncio
+from typing import Any, Final, final
+
+from kvstore.client import txn
+from kvstore.common.idempotency import IDEMPOTENCY_KEY
+from kvstore.errors import KvError
+from kvstore.mvcc.store import EXPIRY_GRACE_NS
+from kvstore.pb import keys_pb2
+from kvstore.pb import rpc_pb2 as pb
+from tests.sim.member.clients import BACKOFF_SECONDS, Client
+from tests.sim.member.loop import SECOND
+from tests.sim.member.world import World
+from tests.support.consistency.history import LOW, Outcome
+
+_KEYS: Final = [LOW + b"ttl/%d" % number for number in range(4)]
+_SKEW_SECONDS: Final = 1.0  # by which the members' estimates of the log time may differ
+_METHODS: Final[dict[type, tuple[str, str, type]]] = {
+    keys_pb2.KeysPutRequest: ("kvstore.v1.Keys", "Put", pb.PutResponse),
+    keys_pb2.IncrementRequest: ("kvstore.v1.Keys", "Increment", keys_pb2.IncrementResponse),
+    keys_pb2.ExpireRequest: ("kvstore.v1.Keys", "Expire", keys_pb2.ExpireResponse),
+    keys_pb2.KeysTxnRequest: ("kvstore.v1.Keys", "Txn", keys_pb2.KeysTxnResponse),
+    pb.PutRequest: ("KV", "Put", pb.PutResponse),
+    pb.DeleteRangeRequest: ("KV", "DeleteRange", pb.DeleteRangeResponse),
+    pb.TxnRequest: ("KV", "Txn", pb.TxnResponse),
+}
+
+
+@final
+class TtlUser:
+    def __init__(self, world: World, number: int) -> None:
+        self._world = world
+        self._rng = world.options.stream(f"ttl user {number}")
+        self._client = Client(world, 800 + number)
+        self._is_time_steady = not (world.options.wrong_clock or "wall_jump" in world.options.fault_rates)
+
+    async def write(self) -> None:
+        while not self._world.stopping:
+            await self._send(self._request())
+            await asyncio.sleep(self._rng.exponential(3 * self._world.options.think) / SECOND)
+
+    def _request(self) -> Any:
+        rng = self._rng
+        key, other = rng.choice(_KEYS[:2]), rng.choice(_KEYS[2:])
+        ttl, is_missing = rng.choice([0.01, 0.05, 0.2, 1.0]), [txn.version(other).equals(0)]
+        return rng.choice(
+            [
+                *[txn.increment(key, maximum=4, ttl=ttl)] * 3,
+                txn.put(other, "1", ttl=ttl, prev_kv=True),
+                txn.expire(rng.choice(_KEYS), ttl if rng.chance(0.8) else None),
+                txn.txn(is_missing, [txn.put(other, "1", ttl=ttl)], [txn.increment(other), txn.ttl(other)]),
+                txn.txn(is_missing, [txn.put(other, "1")], [txn.delete(key)]),
+                txn.put(rng.choice(_KEYS), "0"),
+                txn.delete(key, other, prev_kv=True),
+            ]
+        )
+
+    async def _send(self, request: Any) -> Any:
+        """Send a write. One of the Keys service is often repeated, with an idempotency key, until it is answered."""
+        world, rng = self._world, self._rng
+        service, method, answer = _METHODS[type(request)]
+        asked = self._client.ask("ttl", rng.choice(world.members), request)
+        repeats = service != "KV" and self._is_time_steady and rng.chance(0.5)
+        metadata = {IDEMPOTENCY_KEY: asked.request_id} if repeats else {}
+        has_failed = False
+        while (response := await self._client.finish(asked, method, answer, service, metadata=metadata)) is None:
+            is_refused = asked.outcome is Outcome.FAILED
+            if has_failed:
+                asked.outcome = Outcome.UNKNOWN  # a refusal may say nothing about earlier attempts
+            await asyncio.sleep(BACKOFF_SECONDS)
+            if is_refused or world.stopping or not repeats:
+                break
+            asked.member, asked.error, has_failed = rng.choice(world.members).name, None, True
+        return response
+
+    async def check_bound(self) -> None:
+        world, count = self._world, 0
+        while self._is_time_steady and not world.stopping:
+            count += 1
+            key, ttl = LOW + b"ttl/once/%d" % count, self._rng.choice([0.1, 1.0])
+            if await self._send(txn.put(key, "v", ttl=ttl)) is None:
+                continue
+            seconds = ttl + EXPIRY_GRACE_NS / SECOND + _SKEW_SECONDS
+            await asyncio.sleep(seconds / (1 - world.options.clock_error))
+            for member in list(world.members):
+                if member.link is not None and await _is_returned(member.link, key):
+                    world.complain(f"{member.name} has returned {key!r} more than {seconds} s after its put")
+
+
+async def _is_returned(link: Any, key: bytes) -> bool:
+    """The read is serializable, so that a member without a quorum answers too."""
+    try:
+        data = await link.call("/etcdserverpb.KV/Range", txn.get(key, serializable=True).SerializeToString(), 1.0)
+    except KvError:
+        return False
+    return bool(pb.RangeResponse.FromString(data).kvs)
