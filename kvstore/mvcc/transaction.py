@@ -243,10 +243,8 @@ class WriteGroup(Reader):
         """The fast path for a plain put: get_latest, put and end_request in one step. Returns the revision."""
         overlay = self._overlay
         prev = overlay[key] if key in overlay else self._get_stored(key)
-        if self._expired_until and prev is not None and self.delete_if_expired(key):
-            self.put(key, value, 0, None)
-            self.end_request()
-            return self.current_revision
+        if self._expired_until and prev is not None and self.delete_expired([key]):
+            prev = None
         mod = self._mod
         revision = self.current_revision + 1
         if prev is None:
@@ -304,15 +302,18 @@ class WriteGroup(Reader):
         if self._emit_events:
             self._add_event(key, event, True, prev)
 
-    def delete_if_expired(self, key: bytes) -> bool:
-        """Call it before a put, so that watchers see the key's expiry and the put creates the key anew."""
-        ttl = self.ttls.get(key) if self._expired_until else None
-        kv = None if ttl is None else self.get_latest(key)
-        if kv is None or deadline_in(ttl, kv) > self._expired_until:
-            return False
-        self.delete(key, kv)
-        self.ttls.remove(key, ttl)
-        return True
+    def delete_expired(self, keys: list[bytes]) -> bool:
+        """Delete those of the keys that have expired, before a request puts them. Returns whether there were any.
+
+        The deletions are a revision of their own, since mirrors cannot repeat two changes of a key in one txn.
+        """
+        for key in keys if self._expired_until else []:
+            ttl = self.ttls.get(key)
+            kv = None if ttl is None else self.get_latest(key)
+            if kv is not None and deadline_in(ttl, kv) <= self._expired_until:
+                self.delete(key, kv)
+                self.ttls.remove(key, ttl)
+        return self.end_request()
 
     async def delete_range(self, low: bytes, high: bytes | None, found: Callable[[list[bytes]], None] | None) -> int:
         """Delete the live keys of [low, high), in slices. Returns how many there were.

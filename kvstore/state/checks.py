@@ -175,6 +175,11 @@ def single_key(op: KeysOp) -> bytes:
     return op.request_increment.key or op.request_expire.key or op.request_time_to_live.key
 
 
+def written_key(op: AnyOp) -> bytes:
+    """Return the key that an operation puts or increments, or b"" for any other operation."""
+    return op.request_put.key or (op.request_increment.key if isinstance(op, KeysOp) else b"")
+
+
 def _check_keys_op(op: KeysOp, kind: str) -> None:
     if not single_key(op):
         raise errors.KEY_NOT_PROVIDED.fresh()
@@ -237,7 +242,7 @@ def _check_branch(ops: list[AnyOp]) -> tuple[set[bytes], _Intervals]:
         if then_deletes.merged or else_deletes.merged:
             deletes = _Intervals(deletes.merged + then_deletes.merged + else_deletes.merged)
     for op in ops:
-        key = op.request_put.key or (op.request_increment.key if isinstance(op, KeysOp) else b"")
+        key = written_key(op)
         if not key:
             continue
         if key in puts or key in deletes:

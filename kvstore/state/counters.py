@@ -61,19 +61,19 @@ def new_values(reader: Reader, ops: Iterable[AnyOp]) -> dict[bytes, bytes]:
 
 def apply_increment(group: WriteGroup, request: IncrementRequest) -> bytes:
     """Apply an increment that is a request by itself. Raises KvError if it is refused, and then nothing is changed."""
-    if group.quotas is not None:
+    if group.quotas is not None or group.expired_until():
         number = _next_number(request, group.get_unexpired(request.key))
         prefix_quotas.check_put(group, request.key, len(str(number)))
+        group.delete_expired([request.key])
     return increment(group, request)
 
 
 def increment(group: WriteGroup, request: IncrementRequest) -> bytes:
-    """Increment, and return the response body. Raises KvError if that is refused, and then nothing is changed."""
+    """Increment a key that has not expired, and return the response body. Raises KvError, and changes nothing then."""
     key = request.key
-    prev = group.get_unexpired(key)
+    prev = group.get_latest(key)
     number = _next_number(request, prev)
     if prev is None:
-        group.delete_if_expired(key)
         lease, deadline = 0, group.entry_time + request.ttl_ms * MILLISECOND if request.ttl_ms else NEVER
     else:
         lease, deadline = KeyValue.FromString(prev).lease, group.deadline_of(key, prev)

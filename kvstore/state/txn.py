@@ -33,7 +33,7 @@ from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest, KeysTxnRequest
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from kvstore.state import prefix_quotas
-from kvstore.state.checks import AnyOp, AnyPut, AnyTxn, check_op, single_key
+from kvstore.state.checks import AnyOp, AnyPut, AnyTxn, check_op, single_key, written_key
 from kvstore.state.compares import choose_path, compares, holds_for_none
 from kvstore.state.counters import increment, new_values
 from kvstore.state.expiry import expire, time_to_live
@@ -102,11 +102,13 @@ def put(group: WriteGroup, request: AnyPut, answer: bool) -> bytes:
     if group.quotas is not None and not request.ignore_value:
         prefix_quotas.check_put(group, request.key, len(request.value))
     if not (request.prev_kv or request.ignore_value or request.ignore_lease):
+        group.delete_expired([request.key])
         _put(group, request)
         return b""
     cost = group.begin_metered_request()
     if group.feature_level >= schema.LEVEL_GUARDED:
         _charge_put(group, request, cost)
+    group.delete_expired([request.key])
     run = _Run(group, group.meter(cost.ranges) if answer and request.prev_kv else None)
     return run.checked(run.put(group, request))
 
@@ -114,7 +116,6 @@ def put(group: WriteGroup, request: AnyPut, answer: bool) -> bytes:
 def _put(group: WriteGroup, request: AnyPut) -> bytes | None:
     """Put, and return the previous KeyValue."""
     key = request.key
-    group.delete_if_expired(key)
     prev = group.get_latest(key)
     value, lease = request.value, request.lease
     if request.ignore_value or request.ignore_lease:
@@ -235,6 +236,8 @@ async def txn(group: WriteGroup, request: AnyTxn, answer: bool) -> TxnOutcome:
         await prefix_quotas.check_txn(group, _on_path(request, iter(path)), counters, cost.compares)
     group.txns += 1
     group.txn_succeeded = path[0]
+    if group.expired_until():
+        group.delete_expired([key for op in _on_path(request, iter(path)) if (key := written_key(op))])
     run = _Run(group, group.meter(cost.ranges) if answer else None)
     parts = await run.txn(group, request, iter(path))
     if run.error is not None:

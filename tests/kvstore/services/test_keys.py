@@ -75,8 +75,8 @@ async def test_a_repeated_increment_counts_once(client: Client) -> None:
     assert [await client.increment("once", idempotency_key="the same") for _ in range(2)] == [1, 1]
 
 
-async def test_the_quota_of_a_prefix_limits_counters(address: str, client: Client) -> None:
-    await asyncio.to_thread(lambda: run("kvctl", "--endpoints", address, "quota", "set", "--prefix=q/", "--keys=1").ok())
+async def test_the_quota_of_a_prefix_limits_counters(client: Client) -> None:
+    await client.set_prefix_quota("q/", max_keys=1)
     await client.increment("q/a")
     for write in (client.increment("q/b"), client.txn(then=[txn.increment("q/b")]), client.put("q/b", ttl=1)):
         with pytest.raises(QuotaExceeded):
@@ -86,7 +86,9 @@ async def test_the_quota_of_a_prefix_limits_counters(address: str, client: Clien
 def test_the_blocking_client_has_it_all(address: str) -> None:
     with SyncClient(address) as client:
         assert client.increment("sync", -2, ttl=60) == -2
-        done = client.txn(then=[txn.increment("sync", ttl=1), txn.ttl("sync"), txn.expire("sync", None), txn.ttl("sync")])
+        done = client.txn(
+            then=[txn.increment("sync", ttl=1), txn.ttl("sync"), txn.expire("sync", None), txn.ttl("sync")]
+        )
         number, kept, _, removed = done.responses
         assert (number.value, kept.ttl > 1, removed.ttl) == (-1, True, None)
         assert client.find_ttl("sync") is None

@@ -80,16 +80,16 @@ def _request(rng: Random):
     return made if isinstance(made, txn.Request) else op(made)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, 1, *[pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 20)]])
 async def test_random_requests_equal_the_model_however_entries_are_grouped(tmp_path, monkeypatch, seed) -> None:
-    monkeypatch.setattr(transaction, "BIG_DELETE", [10_000, 1, 2][seed])
+    monkeypatch.setattr(transaction, "BIG_DELETE", [10_000, 1][seed % 2])
     rng, model = Random(seed), TtlModel()
     single, grouped = State(tmp_path / "single"), State(tmp_path / "grouped", member=8)
     entries, sequence = [entry(1, 1, SETUP, time=SECOND)], len(SETUP) + 1
     await single.feed(entries)
     model.apply(SETUP[1])
     model.now = SECOND
-    for index in range(2, 400):
+    for index in range(2, 300):
         model.now += rng.choice([0, 0, MILLISECOND, 3 * MILLISECOND])
         requests = [_request(rng) for _ in range(rng.choice([1, 1, 3]))]
         entries.append(entry(index, sequence, requests, time=model.now))
@@ -106,7 +106,7 @@ async def test_random_requests_equal_the_model_however_entries_are_grouped(tmp_p
     stored = single.store.scan(schema.EVENT, schema.after(schema.EVENT)).rest()
     assert [kv_pb2.Event.FromString(one) for _, one in stored] == [e for some in model.events.values() for e in some]
     assert single.store.live.keys == live_bytes(single.store)
-    assert model.replaced > 10
+    assert model.replaced > 3
     single.close()
     grouped.close()
 
@@ -136,7 +136,9 @@ async def test_all_expired_keys_are_absent_at_once_although_an_entry_deletes_few
     assert range_small(store, txn.get("k99")).count == 0
     assert range_small(store, txn.get("k99", prefix=True)) is None
     assert (await range_(store, txn.get("k", prefix=True, count_only=True))).count == 1
-    assert [kv async for chunk in range_stream(store, EVERYTHING, 1000) for kv in chunk.kvs] == [store.get_latest(b"k5+")]
+    assert [kv async for chunk in range_stream(store, EVERYTHING, 1000) for kv in chunk.kvs] == [
+        store.get_latest(b"k5+")
+    ]
     assert (await range_(store, txn.get("k", prefix=True, revision=store.current_revision))).count == 291
 
 

@@ -19,6 +19,7 @@ class TtlModel(Model):
         self.deadlines: dict[bytes, int] = {}
         self.queued: dict[bytes, int] = {}  # what the leader's requests will handle, cancelled TTLs included
         self.replaced = 0  # how often a write met a key that had expired
+        self._written: list[bytes] = []  # the keys that the request is about to put
 
     def has_expired(self, key: bytes) -> bool:
         return key in self.deadlines and self.deadlines[key] <= self.now
@@ -47,8 +48,15 @@ class TtlModel(Model):
     def check_put(self, request):
         with self._without_expired():
             super().check_put(request)
+        self._written.append(request.key)
 
     def apply(self, request):
+        try:
+            return self._apply(request)
+        finally:
+            self._written = []
+
+    def _apply(self, request):
         if not isinstance(request, keys_pb2.KeysOp | keys_pb2.KeysExpiry):
             return super().apply(request)
         self.changes = []
@@ -64,12 +72,23 @@ class TtlModel(Model):
                 _sum(increment, before)
             (part,) = self.run(txn, iter(path)).responses
             answer = getattr(part, part.WhichOneof("response"))
-        if self.changes:
-            self.revision += 1
-            self.events[self.revision] = self.changes
-            self.past[self.revision] = dict(self.keys)
+        self._end_revision()
         answer.header.revision = self.revision
         return answer
+
+    def _end_revision(self) -> None:
+        if self.changes:
+            self.revision += 1
+            self.events[self.revision], self.changes = self.changes, []
+            self.past[self.revision] = dict(self.keys)
+
+    def _begin_writing(self) -> None:
+        written, self._written = self._written, []
+        if written:
+            for key in filter(self.has_expired, written):
+                self.replaced += 1
+                self._remove(key)
+            self._end_revision()
 
     def check_ops(self, request, path):
         if isinstance(request, pb.TxnRequest):
@@ -80,12 +99,16 @@ class TtlModel(Model):
             elif op.HasField("request_increment"):
                 key = op.request_increment.key
                 before = None if any(first <= key for first in self.deleted) else self.live(key)
+                self._written.append(key)
                 self._increments.append((op.request_increment, before))
             elif op.WhichOneof("request") in ("request_put", "request_delete_range", "request_range"):
-                super().check_ops(pb.TxnRequest(success=[pb.RequestOp.FromString(op.SerializeToString())]), iter([True]))
+                super().check_ops(
+                    pb.TxnRequest(success=[pb.RequestOp.FromString(op.SerializeToString())]), iter([True])
+                )
         return None
 
     def run(self, request, path):
+        self._begin_writing()
         if isinstance(request, pb.TxnRequest):
             return super().run(request, path)
         answer = keys_pb2.KeysTxnResponse(succeeded=next(path))
@@ -102,9 +125,7 @@ class TtlModel(Model):
         return answer
 
     def put(self, request):
-        if self.has_expired(request.key):
-            self.replaced += 1
-            self._remove(request.key)
+        self._begin_writing()
         self.deadlines.pop(request.key, None)
         if getattr(request, "ttl_ms", 0):
             self._set(request.key, self.now + request.ttl_ms * MILLISECOND)

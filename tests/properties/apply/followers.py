@@ -19,7 +19,13 @@ from raft.types import Entry
 from tests.kvstore.state.support import Sinks, state_hash
 from tests.properties.apply.leader import store_options
 
-ROWS = {"users": schema.AUTH, "cluster": schema.CLUSTER, "leases": schema.LEASE, "tasks": schema.TASK, "ttls": schema.TTL}
+ROWS = {
+    "users": schema.AUTH,
+    "cluster": schema.CLUSTER,
+    "leases": schema.LEASE,
+    "tasks": schema.TASK,
+    "ttls": schema.TTL,
+}
 
 
 class Unwatched(Sinks):
