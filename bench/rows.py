@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from bench import external, fsyncs, go_client, leader_change, measure, streams
+from bench import counters, external, fsyncs, go_client, leader_change, measure, streams
 from bench.load import Operation
 from bench.measure import Numbers, Scene
 from bench.messages import Keys
@@ -43,6 +43,8 @@ STAGES: Final = {  # in this order
     "tls": Stage(tls=True, seeded=True),
     "values": Stage(),
     "million": Stage(first="put-1m"),
+    "counter": Stage(),
+    "expiry": Stage(),
     "failover": Stage(),
     "outside": Stage(),
     "tasks": Stage(),
@@ -140,6 +142,8 @@ _MEASURES: Final = [
     Measure("count-1m", "million", measure.total),
     Measure("watch-catchup", "million", streams.catch_up, once=True),
     Measure("restart-1m", "million", measure.restart),
+    Measure("increment-50", "counter", counters.contended),
+    Measure("expiry", "expiry", counters.expiry, once=True),
     Measure("failover", "failover", leader_change.killed),
     Measure("h2load-put", "outside", partial(external.h2load, put=True)),
     Measure("h2load-get", "outside", partial(external.h2load, put=False)),
@@ -215,6 +219,11 @@ ROWS: Final = [
     Row("get-ser-1000", "get serializable, 100 x 10", "get-ser-1000", 1.3, 2.0, p99=1.0),
     Row("mix-50", "mix, 20 % puts, 50 clients", "mix-50", 2.0, 3.0, p99=1.0),
     Row("txn-50", "txn (compare, put), 50 clients", "txn-50", 1.5, 2.0, p99=1.0),
+    Row("increment-50", "increments of one key, 50 clients; etcd: compare-and-swap", "increment-50", 20.0),
+    Row(
+        "expiry-p99", "1,000,000 keys expire: p99 of puts / before", "expiry", metric="p99_ratio", unit="", other="none"
+    ),
+    Row("expiry-rss", "1,000,000 keys expire: RSS / before", "expiry", metric="rss_ratio", unit="", other="none"),
     Row("range-1000", "range of 1,000 keys, 10 clients", "range-1000", 0.8, 1.5, p99=1.0),
     Row("count-1m", "count of a prefix of 1,000,000, 1 client", "count-1m", 1.0, 10.0, p99=1.0),
     Row("follower-put-50", "put through a follower, 50 clients", "follower-put-50", 1.2, 1.6, p99=1.0),

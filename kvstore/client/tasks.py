@@ -237,7 +237,7 @@ class TaskCalls:
                 task.id = new_id()
             if task.unique_key or task.keep_ms:  # the cluster may never store its id, or forget it before a repeat
                 write = self._write
-        response = await write(lambda e: e.tasks.Submit, pb.TaskSubmitRequest(tasks=tasks, txn=txn), timeout)
+        response = await write(lambda e: e.tasks.Submit, pb.TaskSubmitRequest(tasks=tasks, txn=for_tasks(txn)), timeout)
         return Submitted(tuple(response.ids[:]), response.repeated, None if txn is None else _txn(response))
 
     async def submit_group(

@@ -19,6 +19,8 @@ from kvstore.errors import Code, KvError
 from kvstore.pb import (
     history_pb2,
     history_pb2_grpc,
+    keys_pb2,
+    keys_pb2_grpc,
     peer_pb2,
     peer_pb2_grpc,
     rpc_pb2_grpc,
@@ -318,6 +320,28 @@ NESTINGS: Final[dict[str, Callable[[Any], Any]]] = {
 _READS_K1: Final = (("r", b"k1", b"k1\0"),)  # the compare of "not taken"
 
 
+def keys_cases() -> list[Case]:
+    write, read, ttl_ms = point("w", b"k1"), point("r", b"k1"), 10**9
+    put = partial(keys_pb2.KeysPutRequest, key=b"k1", value=b"v", ttl_ms=ttl_ms)
+    ops: list[tuple[str, str, Any, tuple[Touch, ...]]] = [
+        ("Put", "request_put", put(prev_kv=True), (write, read)),
+        ("Put", "request_put", lambda side: put(lease=side.foreign_lease), (write, point("w", b"zz"))),
+        ("Increment", "request_increment", keys_pb2.IncrementRequest(key=b"k1"), (write, read)),
+        ("Expire", "request_expire", keys_pb2.ExpireRequest(key=b"k1", ttl_ms=ttl_ms), (write,)),
+        ("TimeToLive", "request_time_to_live", keys_pb2.TimeToLiveRequest(key=b"k1"), (read,)),
+    ]
+    find = _unary(keys_pb2_grpc.KeysStub, "FindTtl", keys_pb2.FindTtlRequest(key=b"k2", range_end=b"k8"))
+    cases = [Case("/kvstore.v1.Keys/FindTtl", "range", (("r", b"k2", b"k8"),), find)]
+    for number, (rpc, name, request, needs) in enumerate(ops):
+
+        def txn(side: Side, request: Any = request, name: str = name) -> Any:
+            return keys_pb2.KeysTxnRequest(failure=[keys_pb2.KeysOp(**{name: _made(request, side)})])
+
+        cases.append(Case(f"/kvstore.v1.Keys/{rpc}", str(number), needs, _unary(keys_pb2_grpc.KeysStub, rpc, request)))
+        cases.append(Case("/kvstore.v1.Keys/Txn", f"{rpc} {number}", needs, _unary(keys_pb2_grpc.KeysStub, "Txn", txn)))
+    return cases
+
+
 def kv_cases() -> list[Case]:
     cases = []
     for rpc, name, ops in (
@@ -615,7 +639,15 @@ def health_cases() -> list[Case]:
     ]
 
 
-CASES: Final = [*kv_cases(), *lease_cases(), *admin_cases(), *recipe_cases(), *task_cases(), *health_cases()]
+CASES: Final = [
+    *kv_cases(),
+    *keys_cases(),
+    *lease_cases(),
+    *admin_cases(),
+    *recipe_cases(),
+    *task_cases(),
+    *health_cases(),
+]
 
 
 async def set_up(root: Callable[[Any, str, Any], Awaitable[Any]], password: str) -> None:

@@ -15,6 +15,7 @@ flushed) and the clients.
     leases.py       leases, and when they must end      admins.py      changes of users and roles
     changes.py      changes of the members              records.py     what clients remember
     tasks.py        tasks, and workers that come and go
+    ttls.py         TTLs on keys, and counters
     retries.py      writes that are repeated with an idempotency key
     checks.py       whether all answers were possible   marks.py       rare situations that must be met
     cli.py          make sim LEVEL=member

@@ -17,16 +17,17 @@ from typing import Any, Final
 
 from kvstore.common.idempotency import RETENTION_MS
 from kvstore.errors import COMPACTED, FUTURE_REVISION, KvError
-from kvstore.pb import history_pb2, kv_pb2
+from kvstore.pb import history_pb2, keys_pb2, kv_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.state.command import decode_batch
 from raft.types import Entry, EntryKind
 from tests.kvstore.state.model import Keys, Model
+from tests.kvstore.state.ttl_model import TtlModel
 from tests.sim.member.records import Asked
 from tests.support.consistency.checkers import _Answers
 from tests.support.consistency.history import Outcome
 
-_WRITES: Final = ("Put", "DeleteRange", "Compact")
+_WRITES: Final = ("Put", "DeleteRange", "Compact", "Increment", "Expire")
 _KEY_AT: Final = 12  # in a claim
 
 
@@ -35,7 +36,7 @@ class Truth:
 
     def __init__(self, log: dict[int, Entry]) -> None:
         self.complaints: list[str] = []
-        self.model = Model()
+        self.model = TtlModel()
         self.done: dict[str, list[Any]] = defaultdict(list)  # request id -> what it answered, each time it took effect
         self.origin: dict[int, str] = {}  # revision -> request id
         self.granted: set[int] = set()
@@ -54,7 +55,7 @@ class Truth:
         for index in indexes:
             if log[index].kind == EntryKind.COMMAND:
                 batch = decode_batch(log[index].data)
-                self._time = max(self._time, batch.time)
+                self._time = self.model.now = max(self._time, batch.time)
                 for request in batch.requests:
                     self._add(request, seen, log[index])
 
@@ -74,7 +75,9 @@ class Truth:
             self._grant(request.lease_grant)
         elif op == "lease_revoke":
             self._revoke(request.lease_revoke, entry)
-        if op not in ("put", "delete_range", "txn", "compaction"):
+        elif op == "keys_expiry":
+            self.model.apply(request.keys_expiry)
+        if op not in ("put", "delete_range", "txn", "compaction", "keys"):
             return
         before = self.model.revision
         answer: Any
@@ -159,7 +162,7 @@ def _bare(response: Any) -> Any:
     copy = type(response)()
     copy.CopyFrom(response)
     copy.ClearField("header")
-    if isinstance(copy, pb.TxnResponse):
+    if isinstance(copy, pb.TxnResponse | keys_pb2.KeysTxnResponse):
         for part in copy.responses:
             kind = part.WhichOneof("response")
             bare = _bare(getattr(part, kind))

@@ -295,7 +295,7 @@ class Client:
             if link is None:
                 raise KvError(Code.UNAVAILABLE, "no connection")
             data = await link.call(
-                f"/etcdserverpb.{service}/{method}",
+                f"/{service}/{method}" if "." in service else f"/etcdserverpb.{service}/{method}",
                 asked.request.SerializeToString(),
                 timeout,
                 {"request-id": asked.request_id, **metadata},

@@ -72,6 +72,7 @@ class Options:
     large_bytes: int  # from this size on a value is stored only once
     compactions: float  # per second; 0: none
     leases: bool
+    ttls: bool  # some clients use TTLs and increments
     tasks: bool
     bounded: bool  # some reads may be a little old
     retries: bool  # some clients repeat their writes, with an idempotency key
@@ -145,6 +146,7 @@ def draw(seed: int, seconds: float) -> Options:
         large_bytes=SimRng(seed, "member large").choice([1, 60, 4096]),
         compactions=rng.choice([0.0, 0.2, 1.0, 3.0]),
         leases=rng.chance(0.6),
+        ttls=SimRng(seed, "member ttls").chance(0.3),
         tasks=SimRng(seed, "member tasks").chance(0.4),
         bounded=SimRng(seed, "member bounded").chance(0.4),
         retries=SimRng(seed, "member retries").chance(0.5),

@@ -15,6 +15,7 @@ from typing import Any, Final, final
 import structlog
 from structlog.typing import EventDict
 
+from kvstore.backup.ttls import has_ttls
 from kvstore.errors import COMPACTED, FUTURE_REVISION, LEADER_CHANGED, TIMEOUT, KvError
 from kvstore.mvcc.hash import corrupt_key, hash_kv
 from kvstore.pb import history_pb2
@@ -33,6 +34,7 @@ from tests.sim.member.nemesis import Fault, Nemesis
 from tests.sim.member.records import Asked
 from tests.sim.member.retries import Retrier
 from tests.sim.member.tasks import Crew
+from tests.sim.member.ttls import TtlUser
 from tests.sim.member.watchers import Watcher
 from tests.sim.member.world import World
 from tests.support.consistency.checkers import Undecided, check_linearizable
@@ -100,6 +102,9 @@ class Phases:
             tasks += [asyncio.ensure_future(Holder(world, number).run()) for number in range(1, 4)]
         if world.options.retries:
             tasks += [asyncio.ensure_future(Retrier(world, number).run()) for number in range(2)]
+        if world.options.ttls:
+            works = [TtlUser(world, 0).write(), TtlUser(world, 1).write(), TtlUser(world, 2).check_bound()]
+            tasks += map(asyncio.ensure_future, works)
         if world.options.bounded:
             tasks.append(asyncio.ensure_future(read_a_little_old(world)))
         if world.options.compactions:
@@ -204,6 +209,7 @@ class Phases:
         if world.options.tasks:
             await self._until(tasks, "tasks are done", patience, self._crew.is_done)
         await self._until(tasks, "leases end", patience, lambda: all(_leases(member) == 0 for member in world.members))
+        await self._until(tasks, "keys expire", patience, lambda: not any(map(_has_ttls, world.members)))
         voters = [member for member in world.members if member.server and not member.server.is_learner]
         await self._write(tasks, world.rng.choice(voters), patience)
         await self._until(tasks, "all have applied the same", patience, self._agree)
@@ -342,6 +348,7 @@ def _mark_history(world: World, operations: list[Asked], truth: checks.Truth) ->
     world.marks["repeated"] += truth.repeated
     world.marks["key_repeated"] += truth.repeated_keys
     world.marks["stale_revoke"] += truth.stale_revokes
+    world.marks["expired_key_replaced"] += truth.model.replaced
     world.marks["lease_expired"] += sum([1 for ends in truth.lease_ends.values() if ends[0][1]])
     commands = sum([1 for entry in world.log.values() if entry.kind == 0])
     if truth.requests > commands:
@@ -360,6 +367,10 @@ def _mark_history(world: World, operations: list[Asked], truth: checks.Truth) ->
                 world.mark("watch_progress")
     if len(members) > 1:
         world.mark("watch_resumed")
+
+
+def _has_ttls(member: Member) -> bool:
+    return member.server is not None and has_ttls(member.server.store)
 
 
 def _leases(member: Member) -> int:
