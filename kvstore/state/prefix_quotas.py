@@ -48,7 +48,9 @@ def check_put(group: WriteGroup, key: bytes, value_bytes: int) -> None:
     """Check a request that only puts one key. Raises KvError."""
     quotas = group.quotas
     if quotas is not None:
-        for prefix, growth in _growth_by_puts(group, quotas, {key: value_bytes}).items():
+        growths: dict[bytes, _Growth] = {}
+        _add_put(group, quotas, growths, key, value_bytes)
+        for prefix, growth in growths.items():
             _check(quotas, prefix, growth)
 
 
@@ -62,38 +64,50 @@ async def check_txn(
     quotas = group.quotas
     if quotas is None:
         return
-    puts: dict[bytes, int] = {}  # those that no later write undoes
-    deleted: list[bytes] = []  # intervals (mvcc/overlay.py)
-    for op in reversed(list(ops)):
+    puts, deleted = _net_writes(group, list(ops), counters)
+    growths: dict[bytes, _Growth] = {}
+    budget = group.budget()
+    for key, value_bytes in puts.items():
+        _add_put(group, quotas, growths, key, value_bytes)
+        await budget.pause_if_spent()
+    for prefix, growth in growths.items():
+        if growth.exceeded():
+            await _subtract_deleted(group, growth, _within(deleted, prefix), puts, allowance)
+            _check(quotas, prefix, growth)
+
+
+def _net_writes(
+    group: WriteGroup, ops: list[AnyOp], counters: dict[bytes, bytes]
+) -> tuple[dict[bytes, int], list[bytes]]:
+    """Return the sizes of the values that no later delete removes, and the deleted intervals (mvcc/overlay.py)."""
+    written = {op.request_put.key for op in ops} | counters.keys()
+    puts: dict[bytes, int] = {}
+    deleted: list[bytes] = []
+    for op in reversed(ops):
         if op.HasField("request_delete_range"):
-            delete = op.request_delete_range
-            add_interval(deleted, *schema.latest_rows(*range_bounds(delete.key, delete.range_end)))
+            key, range_end = op.request_delete_range.key, op.request_delete_range.range_end
+            # The delete of a single key that has expired does nothing, so that key still counts.
+            if range_end or not group.expired_until() or key in written or group.get_unexpired(key) is not None:
+                add_interval(deleted, *schema.latest_rows(*range_bounds(key, range_end)))
         elif op.HasField("request_put"):
             put = op.request_put
             if not put.ignore_value and not covers(deleted, schema.LATEST + put.key):
                 puts[put.key] = len(put.value)
         elif isinstance(op, KeysOp) and (key := op.request_increment.key) and not covers(deleted, schema.LATEST + key):
             puts[key] = len(counters[key])
-    for prefix, growth in _growth_by_puts(group, quotas, puts).items():
-        if growth.exceeded():
-            await _subtract_deleted(group, growth, _within(deleted, prefix), puts, allowance)
-            _check(quotas, prefix, growth)
+    return puts, deleted
 
 
-def _growth_by_puts(group: WriteGroup, quotas: QuotaChanges, puts: dict[bytes, int]) -> dict[bytes, _Growth]:
-    found: dict[bytes, _Growth] = {}
-    for key, value_bytes in puts.items():
-        prefixes = quotas.covering(key)
-        if not prefixes:
-            continue
-        prev = group.get_latest(key)
-        size = len(key) + value_bytes - (0 if prev is None else stored_bytes(prev))
-        for prefix in prefixes:
-            if prefix not in found:
-                found[prefix] = _Growth(quotas, prefix)
-            found[prefix].keys += 1 if prev is None else 0
-            found[prefix].size += size
-    return found
+def _add_put(group: WriteGroup, quotas: QuotaChanges, growths: dict[bytes, _Growth], key: bytes, size: int) -> None:
+    """Add the put of a value of this size to the growth of each of the key's prefixes."""
+    prefixes = quotas.covering(key)
+    prev = group.get_latest(key) if prefixes else None
+    added = len(key) + size - (0 if prev is None else stored_bytes(prev))
+    for prefix in prefixes:
+        if prefix not in growths:
+            growths[prefix] = _Growth(quotas, prefix)
+        growths[prefix].keys += 1 if prev is None else 0
+        growths[prefix].size += added
 
 
 def _within(intervals: list[bytes], prefix: bytes) -> Iterable[tuple[bytes, bytes | None]]:

@@ -51,7 +51,7 @@ async def apply_quota(group: WriteGroup, command: QuotaCommand) -> AppliedResult
         body = SetQuotaResponse(prefix=await _set_prefix(group, quotas, command.set.prefix)).SerializeToString()
     elif command.set.HasField("user"):
         body = SetQuotaResponse(user=_set_user(group, quotas, command.set.user)).SerializeToString()
-    elif command.remove.HasField("subject"):  # type: ignore[arg-type]
+    elif command.remove.WhichOneof("subject"):
         body = RemoveQuotaResponse(removed=_remove(quotas, command.remove)).SerializeToString()
     elif not command.HasField("count"):
         raise NO_SUBJECT.fresh()

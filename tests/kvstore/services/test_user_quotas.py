@@ -1,0 +1,189 @@
+"""Quotas on real members: through the Python client, gRPC, HTTP and kvctl."""
+
+import asyncio
+import json
+import sys
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+from urllib.error import HTTPError
+from urllib.request import urlopen
+
+import grpc.aio
+import pytest
+
+from kvstore.client import Client, PrefixQuota, SyncClient, errors
+from kvstore.embedded import Member
+from kvstore.errors import retry_after
+from kvstore.kvctl.main import build
+from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb import rpc_pb2_grpc, v3lock_pb2, v3lock_pb2_grpc
+from kvstore.rpc import make_channel
+from kvstore.rpc.server import rate_limits
+from kvstore.rpc.server.session import ServerSession
+from kvstore.state import quota_commands
+from tests.kvstore.server.live import Live, refused
+from tests.kvstore.services.member import RunningMember
+from tests.support.waiting import until
+
+
+@pytest.fixture(params=["native", "grpcio"])
+async def member(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[RunningMember]:
+    """A member with the users root, ann and bob. Its clock stands still, so no client regains any of its rate."""
+    async with RunningMember(tmp_path, request.param) as member, Client(member.url) as client:
+        for user in ("root", "ann", "bob"):
+            await client.auth.user_add(user, "secret")
+            await client.auth.role_add(user)
+            await client.auth.user_grant_role(user, user)
+            await client.auth.role_grant_permission(user, "readwrite", f"{user}/", prefix=True)
+        await client.auth.enable()
+        yield member
+
+
+def client_of(member: RunningMember, user: str) -> Client:
+    return Client(member.url, user=user, password="secret")
+
+
+async def token_of(channel: Any, user: str) -> list[tuple[str, str]]:
+    auth: Any = rpc_pb2_grpc.AuthStub(channel)
+    return [("token", (await auth.Authenticate(pb.AuthenticateRequest(name=user, password="secret"))).token)]
+
+
+async def test_a_user_above_its_rate_is_refused_but_renews_its_lease(member: RunningMember) -> None:
+    async with (
+        client_of(member, "root") as root,
+        client_of(member, "bob") as bob,
+        grpc.aio.insecure_channel(member.url.removeprefix("http://")) as channel,
+    ):
+        kv: Any = rpc_pb2_grpc.KVStub(channel)
+        leases: Any = rpc_pb2_grpc.LeaseStub(channel)
+        ann, put = await token_of(channel, "ann"), pb.PutRequest(key=b"ann/k")
+        await root.set_user_quota("ann", max_requests_per_second=2)
+        lease = (await leases.LeaseGrant(pb.LeaseGrantRequest(TTL=60), metadata=ann)).ID
+        # The member makes several requests for a lock, which count as one.
+        await v3lock_pb2_grpc.LockStub(channel).Lock(v3lock_pb2.LockRequest(name=b"ann/l", lease=lease), metadata=ann)
+
+        error = await refused(kv.Put(put, metadata=ann))
+        assert error.message.endswith('user "ann" may make 2 requests a second: retry after 500 ms')
+        status = rpc_pb2_grpc.MaintenanceStub(channel).Status(pb.StatusRequest(), metadata=ann)
+        assert retry_after((await refused(status)).message) == 1
+        assert not (await root.get("ann/k")).count
+        renewals = leases.LeaseKeepAlive(iter([pb.LeaseKeepAliveRequest(ID=lease)] * 5), metadata=ann)
+        assert [renewal.TTL async for renewal in renewals] == [60] * 5
+        for _ in range(5):
+            await bob.put("bob/k", "v")
+        assert [(quota.user, quota.rate_limited) for quota in (await root.quotas()).users] == [("ann", 2)]
+
+        assert await root.remove_user_quota("ann")
+        await kv.Put(put, metadata=ann)
+        assert member._rpc.limiter is None
+
+
+async def test_watches_are_limited_across_streams(member: RunningMember) -> None:
+    async with client_of(member, "root") as root, client_of(member, "ann") as one, client_of(member, "ann") as other:
+        async with one.watch("ann/1"):  # it counts although it is older than the quota
+            await root.set_user_quota("*", max_watches=2)
+            async with other.watch("ann/2"), root.watch("a"), root.watch("b"), root.watch("c"):
+                with pytest.raises(errors.ClientError, match='user "ann" may have 2 open watches'):
+                    async with other.watch("ann/3"):
+                        pass
+                assert [quota.watches for quota in (await one.quotas()).users] == [2]
+        await until(lambda: not member.server.hub.watcher_count, "the end of the watches")
+        async with other.watch("ann/3"), other.watch("ann/4"):
+            pass
+
+
+async def test_only_root_changes_quotas_and_users_see_their_own(member: RunningMember) -> None:
+    async with client_of(member, "root") as root, client_of(member, "ann") as ann:
+        for prefix in ("", "ann/", "ann/x/", "bob/"):
+            await root.set_prefix_quota(prefix, max_keys=1)
+        await root.set_user_quota("bob", max_watches=1)
+        with pytest.raises(errors.PermissionDenied):
+            await ann.remove_prefix_quota("ann/")
+        await ann.put("ann/1", "v")
+        with pytest.raises(errors.QuotaExceeded) as raised:
+            await ann.put("ann/2", "v")
+        assert not raised.value.outcome_unknown
+        seen = await ann.quotas()
+        assert ([quota.prefix for quota in seen.prefixes], seen.users) == ([b"ann/", b"ann/x/"], ())
+        assert len((await root.quotas()).prefixes) == 4
+
+
+async def test_a_flood_is_read_slowly_and_every_call_is_answered(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rate_limits, "DELAYED_MAX", 10)
+    monkeypatch.setattr(rate_limits, "DELAY_SECONDS_MAX", 0.01)
+    async with RunningMember(tmp_path, "native") as member, Client(member.url) as quiet:
+        await quiet.set_user_quota("*", max_requests_per_second=5)
+        channel = make_channel(member.url)
+        kv: Any = rpc_pb2_grpc.KVStub(channel)
+        sessions: dict[ServerSession, None] = member._rpc._shared.sessions  # type: ignore[attr-defined]
+
+        async def flood() -> list[Any]:
+            return await asyncio.gather(*[kv.Put(pb.PutRequest(key=b"k")) for _ in range(200)], return_exceptions=True)
+
+        assert sum(isinstance(answer, pb.PutResponse) for answer in await flood()) == 5
+        assert [session._slow is not None for session in sessions] == [False, True]
+        again, _ = await asyncio.gather(flood(), quiet.put("quiet", "v"))
+        assert all(dict(error.trailing_metadata())["grpc-retry-pushback-ms"] for error in again)
+        await channel.close()
+
+
+async def test_a_new_leader_continues_the_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(quota_commands, "STEP_KEYS", 0)  # the first leader gets nowhere
+    async with Live(tmp_path, 3) as live, Client([one.url for one in live.running]) as client:
+        await asyncio.gather(*[client.put(f"k/{number:02}", "v") for number in range(30)])
+        assert (await client.set_prefix_quota("k/", max_keys=30)).counting
+        await (await live.leader(healthy=False)).stop()
+        monkeypatch.setattr(quota_commands, "STEP_KEYS", 10)
+        tables = [one.server.store.quotas for one in live.running]
+        await until(lambda: all(b"k/" in one.prefixes and not one.prefixes[b"k/"].uncounted for one in tables), "count")
+        assert (await client.quotas()).prefixes == (PrefixQuota(b"k/", 0, 30, 150, 30, counting=False),)
+
+
+@pytest.fixture(scope="module")
+def embedded() -> Iterator[Member]:
+    with Member() as member:
+        yield member
+
+
+def test_http_says_when_to_retry_only_for_a_rate_limit(embedded: Member, monkeypatch: pytest.MonkeyPatch) -> None:
+    def put() -> HTTPError:
+        with pytest.raises(HTTPError) as raised, urlopen(f"http://{embedded.address}/v3/kv/put", b'{"key": "aHR0cA=="}'):
+            pass
+        raised.value.close()
+        return raised.value
+
+    with SyncClient(embedded.address) as client:
+        client.set_prefix_quota("http", max_bytes=1)
+        assert (put().code, put().headers["retry-after"]) == (429, None)
+        client.set_user_quota("*", max_requests_per_second=1)
+        monkeypatch.setattr(rate_limits._Bucket, "take", lambda _, __, per_second, ___: per_second > 1)
+        assert (put().code, put().headers["retry-after"]) == (429, "1")
+        assert client.remove_user_quota("*"), "this call is never limited"
+        client.remove_prefix_quota("http")
+
+
+def test_kvctl(embedded: Member, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KVCTL_ENDPOINTS", embedded.address)
+
+    def kvctl(line: str) -> tuple[int, str]:
+        code = build().main(line.split(), prog_name="kvctl", standalone_mode=False)
+        sys.stdout.flush()
+        return int(code or 0), "".join(capfd.readouterr())
+
+    kvctl("put a/1 value")
+    kvctl("quota set --prefix a/ --max-bytes 2kB")
+    kvctl("quota set --prefix a/ --max-keys 1")
+    kvctl("quota set --for-user * --max-watches 10")
+    prefix, user = kvctl("quota list")[1].splitlines()
+    assert prefix == 'prefix "a/": bytes 8 B of 2.0 kB (0%), keys 1 of 1 (100%)'
+    assert user.startswith('user "*": requests a second unlimited, watches 0 of 10 (0%), rate limited ')
+    assert json.loads(kvctl("quota list -w json")[1])["users"][0]["max_watches"] == 10
+    assert 'prefix "a/" may hold 1 keys' in kvctl("put a/2 value")[1]
+    for wrong in ("", "--prefix a --max-rate 1", "--for-user * --max-keys 1", "--prefix a --max-bytes 0.5"):
+        assert kvctl(f"quota set {wrong}")[0] == 2
+    assert kvctl("quota remove --prefix a/") == (0, 'removed the quota of prefix "a/"\n')
+    assert kvctl("quota remove --prefix a/")[0] == 1
+    assert kvctl("quota remove --for-user *")[0] == 0

@@ -1,0 +1,221 @@
+"""The usage of a prefix equals a recount, and exactly the requests that would exceed a quota are refused."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from random import Random
+
+import pytest
+from google.protobuf.message import Message
+
+from kvstore import errors
+from kvstore.errors import KvError
+from kvstore.mvcc import schema, transaction
+from kvstore.mvcc.store import MvccStore
+from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.command_pb2 import FeatureLevel
+from kvstore.pb.keys_pb2 import IncrementRequest, KeysExpiry, KeysOp, KeysPutRequest, KeysTxnRequest
+from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.pb.quota_pb2 import PrefixQuota, QuotaCommand, RemoveQuotaRequest, SetQuotaRequest, UserQuota
+from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskCompleteRequest, TaskSubmitRequest, TaskWorkRequest
+from kvstore.server.maintenance.task_hashes import hash_tasks
+from kvstore.state import quota_commands
+from kvstore.state.applier import AppliedResult, Result
+from kvstore.state.command import Op
+from tests.kvstore.backup.files import save
+from tests.kvstore.backup.test_tasks import load_file
+from tests.kvstore.state import support, workload
+from tests.kvstore.state.support import State, entry, state_hash
+
+PREFIXES = [b"", b"a", b"a\0", b"b", b"\xff"]
+LEVEL = FeatureLevel(level=schema.LEVEL_WRITES)
+SECOND = 10**9
+
+
+@pytest.fixture
+async def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[State]:
+    monkeypatch.setitem(support.OPS, KeysOp, Op.KEYS)
+    monkeypatch.setitem(support.OPS, KeysExpiry, Op.KEYS_EXPIRY)
+    state = State(tmp_path / "state")
+    await state.apply(LEVEL)
+    yield state
+    state.close()
+
+
+def quota(prefix: bytes, **limits: int) -> QuotaCommand:
+    return QuotaCommand(set=SetQuotaRequest(prefix=PrefixQuota(prefix=prefix, **limits)))
+
+
+def put(key: bytes, value: bytes = b"") -> pb.RequestOp:
+    return pb.RequestOp(request_put=pb.PutRequest(key=key, value=value))
+
+
+def recount(store: MvccStore, prefix: bytes, below: bytes | None = None) -> tuple[int, int]:
+    scan, sizes = store.scan_latest(b"", below), []
+    while not scan.done:
+        kvs = [KeyValue.FromString(kv) for _, kv in scan.rows(1000)]
+        sizes += [len(kv.key) + len(kv.value) for kv in kvs if kv.key.startswith(prefix)]
+    return len(sizes), sum(sizes)
+
+
+def assert_exact(store: MvccStore) -> None:
+    for prefix, one in store.quotas.prefixes.items():
+        below = one.uncounted if one.HasField("uncounted") else None
+        assert (one.used_keys, one.used_bytes) == recount(store, prefix, below), prefix
+
+
+def is_refused(result: Result) -> bool:
+    return isinstance(result, KvError) and result.message.startswith(errors.QUOTA_EXCEEDED)
+
+
+def a_keys_op(rng: Random) -> KeysOp:
+    key, other = rng.sample(workload.KEYS, 2)
+    ttl_ms = rng.choice([1000, 5000])
+    write = rng.choice(
+        [
+            KeysOp(request_put=KeysPutRequest(key=key, value=b"99", ttl_ms=ttl_ms)),
+            KeysOp(request_increment=IncrementRequest(key=key, by=rng.choice([1, -1, 10**15]), ttl_ms=ttl_ms)),
+        ]
+    )
+    delete = KeysOp(request_delete_range=pb.DeleteRangeRequest(key=other))
+    return rng.choice([write, KeysOp(request_txn=KeysTxnRequest(success=[delete, write]))])
+
+
+def a_request(rng: Random, store: MvccStore) -> Message:
+    prefix, chance = rng.choice(PREFIXES), rng.random()
+    if chance < 0.06:
+        return quota(prefix, max_keys=rng.choice([0, 1, 2, 4]), max_bytes=rng.choice([0, 10, 200, 500]))
+    if chance < 0.08:
+        return QuotaCommand(remove=RemoveQuotaRequest(prefix=prefix))
+    if chance < 0.2:
+        return QuotaCommand(count=prefix)
+    if chance < 0.22:
+        return KeysExpiry(limit=2)
+    if chance < 0.45:
+        return a_keys_op(rng)
+    return workload.a_write(rng, store.current_revision, store.compact_revision)
+
+
+@pytest.mark.parametrize("seed", [*range(2), *[pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 40)]])
+async def test_random_requests(state: State, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    monkeypatch.setattr(quota_commands, "STEP_KEYS", 2)
+    monkeypatch.setattr(transaction, "BIG_DELETE", 1 if seed % 2 else 10_000)
+    rng, store, log = Random(seed), state.store, [entry(1, 1, [LEVEL])]
+
+    async def apply(*requests: Message) -> Result:
+        log.append(entry(store.applied_index + 1, state.sequence + 1, requests, time=state.time))
+        return (await state.apply(*requests))[-1]
+
+    refusals = 0
+    for step in range(1, 700):
+        state.time, request = step * SECOND // 4, a_request(rng, store)
+        limits = {prefix: (one.max_keys, one.max_bytes) for prefix, one in store.quotas.prefixes.items()}
+        counting = [prefix for prefix, one in store.quotas.prefixes.items() if one.HasField("uncounted")]
+        before, revision = {prefix: recount(store, prefix) for prefix in limits}, store.current_revision
+        was_refused = is_refused(await apply(request))
+        if was_refused:  # show what it would have done
+            refusals += 1
+            assert store.current_revision == revision
+            assert before == {prefix: recount(store, prefix) for prefix in limits}
+            lifted = [quota(prefix, max_keys=0, max_bytes=0) for prefix in limits]
+            restored = [quota(prefix, max_keys=keys, max_bytes=size) for prefix, (keys, size) in limits.items()]
+            await apply(*lifted, request, *restored)
+        exceeded = [
+            prefix
+            for prefix in limits
+            for old, new, limit in zip(before[prefix], recount(store, prefix), limits[prefix], strict=True)
+            if new > old and 0 < limit < new
+        ]
+        assert exceeded if was_refused else set(exceeded) <= set(counting), request
+        assert_exact(store)
+    assert refusals > 10
+
+    follower = State(tmp_path / "follower", member=99)
+    while log:  # other groups, with restarts between them
+        count = rng.randint(1, 200)
+        await follower.feed(log[:count])
+        del log[:count]
+        await follower.store.flush()
+        follower.close()
+        follower = State(tmp_path / "follower", member=99)
+    assert state_hash(follower.store) == state_hash(store)
+    assert follower.store.quotas.prefixes == store.quotas.prefixes
+    follower.close()
+
+
+async def test_the_error_names_the_prefix_and_the_limit(state: State) -> None:
+    await state.apply(quota(b"a/", max_bytes=20), quota(b"a/\xff", max_keys=1))
+    keys = (b"a/\xff1", b"a/\xff2", b"a/" + b"x" * 20, b"b" * 30)
+    _, inner, outer, elsewhere = await state.apply(*[pb.PutRequest(key=key, value=b"v") for key in keys])
+    assert inner == errors.quota_exceeded('prefix "a/\\xff" may hold 1 keys')
+    assert outer == errors.quota_exceeded('prefix "a/" may hold 20 bytes')
+    assert isinstance(elsewhere, AppliedResult)
+    assert errors.retry_after(errors.quota_exceeded(": retry after 5 ms").message) is None
+
+
+async def test_a_large_prefix_is_counted_in_steps(state: State) -> None:
+    await state.apply(*[pb.PutRequest(key=b"k/%04d" % number) for number in range(2500)])
+    await state.apply(quota(b"k/", max_keys=900))
+    assert state.store.quotas.prefixes[b"k/"].used_keys == quota_commands.STEP_KEYS
+    assert is_refused((await state.apply(pb.PutRequest(key=b"k/new")))[0]), "the keys counted so far are too many"
+    for _ in range(2):
+        assert state.store.quotas.prefixes[b"k/"].HasField("uncounted")
+        await state.apply(QuotaCommand(count=b"k/"))
+    assert not state.store.quotas.prefixes[b"k/"].HasField("uncounted")
+    assert_exact(state.store)
+
+
+async def test_a_refused_completion_leaves_the_task_running(state: State) -> None:
+    await state.apply(quota(b"k", max_keys=1), pb.LeaseGrantRequest(ID=5, TTL=60))
+    await state.apply(TaskCommand(work=TaskWorkRequest(worker=5, queues=["q"], capacity=1)))
+    await state.apply(TaskCommand(submit=TaskSubmitRequest(tasks=[Task(id="t", queue="q")])))
+    [(token, delivery)] = state.applier.tasks.ledger.held.items()
+
+    def complete(*keys: bytes) -> TaskCommand:
+        txn = pb.TxnRequest(success=[put(key) for key in keys])
+        return TaskCommand(complete=TaskCompleteRequest(id=delivery.task.id, token=token, txn=txn))
+
+    refused, accepted = await state.apply(complete(b"k1", b"k2"), complete(b"k1"))
+    assert is_refused(refused)
+    assert isinstance(accepted, AppliedResult)
+    assert state.store.quotas.prefixes[b"k"].used_keys == 1
+
+
+async def test_invalid_commands_change_nothing(state: State, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(quota_commands, "QUOTAS_MAX", 1)
+    unknown = QuotaCommand(set=SetQuotaRequest(user=UserQuota(user="nobody", max_watches=1)))
+    results = await state.apply(quota(b"a"), quota(b"b"), quota(bytes(257)), unknown, QuotaCommand(remove={}))
+    assert results[1:] == [
+        quota_commands.TOO_MANY_QUOTAS,
+        quota_commands.PREFIX_TOO_LONG,
+        errors.USER_NOT_FOUND,
+        quota_commands.NO_SUBJECT,
+    ]
+    assert (list(state.store.quotas.prefixes), state.store.quotas.users) == ([b"a"], {})
+    old = State(tmp_path / "old")
+    assert await old.apply(FeatureLevel(level=schema.LEVEL_DELIVERY), quota(b"a")) == [
+        AppliedResult(1, b""),
+        quota_commands.NO_LEVEL,
+    ]
+    old.close()
+
+
+async def test_a_snapshot_file_has_the_limits_and_the_usage_is_counted_again(state: State, tmp_path: Path) -> None:
+    everyone = QuotaCommand(set=SetQuotaRequest(user=UserQuota(user="*", max_watches=3)))
+    await state.apply(quota(b"k", max_keys=1), everyone, pb.PutRequest(key=b"k1", value=b"v"))
+    await save(state.store, tmp_path / "file")
+    load_file(tmp_path / "file", tmp_path / "restored")
+    restored = State(tmp_path / "restored")
+    _, refused = await restored.apply(QuotaCommand(count=b"k"), pb.PutRequest(key=b"k2"))
+    assert is_refused(refused)
+    assert restored.store.quotas.users == state.store.quotas.users
+    assert_exact(restored.store)
+    restored.close()
+
+
+async def test_the_corruption_check_covers_quotas(state: State) -> None:
+    hashes = set()
+    for request in (quota(b"k"), quota(b"k", max_keys=5), pb.PutRequest(key=b"k")):
+        await state.apply(request)
+        with state.store.view() as view:
+            hashes.add(await hash_tasks(view))
+    assert len(hashes) == 3
