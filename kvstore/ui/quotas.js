@@ -13,7 +13,7 @@ const POLL_MS = 3000;
 const NEARLY_FULL = 0.8; // as in the alert
 const MIB = 1024 * 1024;
 const PREFIX_COLUMNS = { Prefix: "name", Size: "", Keys: "", "": "actions" };
-const USER_COLUMNS = { User: "name", "Requests a second": "", Watches: "", "Rate limited": "number", "": "actions" };
+const USER_COLUMNS = { User: "name", "Requests/s": "", Watches: "", "Rate limited": "number", "": "actions" };
 
 export const title = "Quotas";
 
@@ -98,17 +98,14 @@ function removeButton(id, request, options) {
   return confirmButton(id, "Remove", "Remove this quota", remove);
 }
 
-function setPrefix(event) {
+async function setPrefix(event) {
   const { subject, mebibytes, keys } = submitted(event);
-  return attempt(() => unescaped(subject)).then((prefix) => {
-    if (prefix === undefined) return undefined;
-    const bytes = mebibytes && String(mebibytes * MIB);
-    const limits = [
-      ["max_bytes", "--max-bytes", bytes],
-      ["max_keys", "--max-keys", keys],
-    ];
-    return set("prefix", toBase64(prefix), ["--prefix", quoted(prefix)], limits);
-  });
+  const prefix = await attempt(() => unescaped(subject));
+  const limits = [
+    ["max_bytes", "--max-bytes", mebibytes && String(mebibytes * MIB)],
+    ["max_keys", "--max-keys", keys],
+  ];
+  if (prefix !== undefined) await set("prefix", toBase64(prefix), ["--prefix", quoted(prefix)], limits);
 }
 
 function setUser(event) {

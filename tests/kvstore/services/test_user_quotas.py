@@ -85,12 +85,11 @@ async def test_watches_are_limited_across_streams(member: RunningMember) -> None
             await root.set_user_quota("*", max_watches=2)
             async with other.watch("ann/2"), root.watch("a"), root.watch("b"), root.watch("c"):
                 with pytest.raises(errors.ClientError, match='user "ann" may have 2 open watches'):
-                    async with other.watch("ann/3"):
-                        pass
+                    await anext(await other.watch("ann/3").__aenter__())
                 assert [quota.watches for quota in (await one.quotas()).users] == [2]
         await until(lambda: not member.server.hub.watcher_count, "the end of the watches")
         async with other.watch("ann/3"), other.watch("ann/4"):
-            pass
+            assert member.server.hub.watcher_count == 2
 
 
 async def test_only_root_changes_quotas_and_users_see_their_own(member: RunningMember) -> None:
@@ -150,7 +149,10 @@ def embedded() -> Iterator[Member]:
 
 def test_http_says_when_to_retry_only_for_a_rate_limit(embedded: Member, monkeypatch: pytest.MonkeyPatch) -> None:
     def put() -> HTTPError:
-        with pytest.raises(HTTPError) as raised, urlopen(f"http://{embedded.address}/v3/kv/put", b'{"key": "aHR0cA=="}'):
+        with (
+            pytest.raises(HTTPError) as raised,
+            urlopen(f"http://{embedded.address}/v3/kv/put", b'{"key": "aHR0cA=="}'),
+        ):
             pass
         raised.value.close()
         return raised.value

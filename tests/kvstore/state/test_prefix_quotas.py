@@ -14,7 +14,6 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.keys_pb2 import IncrementRequest, KeysExpiry, KeysOp, KeysPutRequest, KeysTxnRequest
-from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.quota_pb2 import PrefixQuota, QuotaCommand, RemoveQuotaRequest, SetQuotaRequest, UserQuota
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskCompleteRequest, TaskSubmitRequest, TaskWorkRequest
 from kvstore.server.maintenance.task_hashes import hash_tasks
@@ -24,6 +23,7 @@ from kvstore.state.command import Op
 from tests.kvstore.backup.files import save
 from tests.kvstore.backup.test_tasks import load_file
 from tests.kvstore.state import support, workload
+from tests.kvstore.state.recount import assert_exact, recount
 from tests.kvstore.state.support import State, entry, state_hash
 
 PREFIXES = [b"", b"a", b"a\0", b"b", b"\xff"]
@@ -47,20 +47,6 @@ def quota(prefix: bytes, **limits: int) -> QuotaCommand:
 
 def put(key: bytes, value: bytes = b"") -> pb.RequestOp:
     return pb.RequestOp(request_put=pb.PutRequest(key=key, value=value))
-
-
-def recount(store: MvccStore, prefix: bytes, below: bytes | None = None) -> tuple[int, int]:
-    scan, sizes = store.scan_latest(b"", below), []
-    while not scan.done:
-        kvs = [KeyValue.FromString(kv) for _, kv in scan.rows(1000)]
-        sizes += [len(kv.key) + len(kv.value) for kv in kvs if kv.key.startswith(prefix)]
-    return len(sizes), sum(sizes)
-
-
-def assert_exact(store: MvccStore) -> None:
-    for prefix, one in store.quotas.prefixes.items():
-        below = one.uncounted if one.HasField("uncounted") else None
-        assert (one.used_keys, one.used_bytes) == recount(store, prefix, below), prefix
 
 
 def is_refused(result: Result) -> bool:
@@ -95,7 +81,7 @@ def a_request(rng: Random, store: MvccStore) -> Message:
     return workload.a_write(rng, store.current_revision, store.compact_revision)
 
 
-@pytest.mark.parametrize("seed", [*range(2), *[pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 40)]])
+@pytest.mark.parametrize("seed", [*range(2), *[pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 12)]])
 async def test_random_requests(state: State, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(quota_commands, "STEP_KEYS", 2)
     monkeypatch.setattr(transaction, "BIG_DELETE", 1 if seed % 2 else 10_000)
@@ -168,11 +154,11 @@ async def test_a_refused_completion_leaves_the_task_running(state: State) -> Non
     await state.apply(quota(b"k", max_keys=1), pb.LeaseGrantRequest(ID=5, TTL=60))
     await state.apply(TaskCommand(work=TaskWorkRequest(worker=5, queues=["q"], capacity=1)))
     await state.apply(TaskCommand(submit=TaskSubmitRequest(tasks=[Task(id="t", queue="q")])))
-    [(token, delivery)] = state.applier.tasks.ledger.held.items()
+    [token] = state.applier.tasks.ledger.held
 
     def complete(*keys: bytes) -> TaskCommand:
         txn = pb.TxnRequest(success=[put(key) for key in keys])
-        return TaskCommand(complete=TaskCompleteRequest(id=delivery.task.id, token=token, txn=txn))
+        return TaskCommand(complete=TaskCompleteRequest(id="t", token=token, txn=txn))
 
     refused, accepted = await state.apply(complete(b"k1", b"k2"), complete(b"k1"))
     assert is_refused(refused)

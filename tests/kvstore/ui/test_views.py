@@ -363,6 +363,22 @@ def test_a_refused_save_is_visible_and_not_in_the_footer(browser: Browser, clien
     assert 'put --ignore-lease "refused" "mine"' in command(browser)
 
 
+def test_quotas(browser: Browser, client: SyncClient) -> None:
+    client.put("limited/<b>", "v")
+    browser.click("header a", "Quotas")
+    browser.wait_text("No prefix has a quota")
+    browser.fill("[aria-label=Prefix]", "limited/<b>")
+    browser.fill("[name=keys]", "1")
+    browser.click("button", "Set quota")
+    browser.wait_text("1 of 1", "tbody")
+    assert "limited/<b>" in browser.text("tbody")
+    assert command(browser).endswith("quota set --prefix 'limited/<b>' --max-keys 1")
+    browser.click("button", "Remove")
+    browser.click("button", "Remove this quota")
+    browser.wait_text("No prefix has a quota")
+    assert not client.quotas().prefixes
+
+
 def test_a_refused_action_is_not_in_the_footer(browser: Browser) -> None:
     browser.click("header a", "Leases")
     browser.fill("[name=ttl]", "9000000001")

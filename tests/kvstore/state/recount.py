@@ -1,0 +1,18 @@
+"""Counts the keys of a prefix anew, to compare the result with the usage of its quota."""
+
+from kvstore.mvcc.store import MvccStore
+from kvstore.pb.kv_pb2 import KeyValue
+
+
+def recount(store: MvccStore, prefix: bytes, below: bytes | None = None) -> tuple[int, int]:
+    scan, sizes = store.scan_latest(b"", below), []
+    while not scan.done:
+        kvs = [KeyValue.FromString(kv) for _, kv in scan.rows(1000)]
+        sizes += [len(kv.key) + len(kv.value) for kv in kvs if kv.key.startswith(prefix)]
+    return len(sizes), sum(sizes)
+
+
+def assert_exact(store: MvccStore) -> None:
+    for prefix, one in store.quotas.prefixes.items():
+        below = one.uncounted if one.HasField("uncounted") else None
+        assert (one.used_keys, one.used_bytes) == recount(store, prefix, below), prefix
