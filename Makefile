@@ -168,6 +168,10 @@ bench-shipping: $(DEV_READY) ## what shipping the log costs put-50 (ARGS="--ever
 bench-exactly-once: $(DEV_READY) ## what idempotency keys cost put-50 (ARGS="speed"), and memory (ARGS="memory")
 	$(BIN)/python -m bench.exactly_once $(or $(ARGS),speed)
 
+.PHONY: bench-fairness
+bench-fairness: $(DEV_READY) ## a quiet user's p99 and lease beside a flooding user (ARGS="--calls 4000 --seconds 5")
+	$(BIN)/python -m bench.fairness $(ARGS)
+
 .PHONY: bench-backup
 bench-backup: $(DEV_READY) ## backup and restore of 2 GB, beside etcd's (ETCD=PROGRAM; ARGS="--gigabytes 0.2 --values text")
 	ETCD="$(ETCD)" $(BIN)/python -m bench.backup $(ARGS)

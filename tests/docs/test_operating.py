@@ -59,6 +59,8 @@ def deploy(site: Machines) -> None:
 
 def monitor(site: Machines) -> None:
     site.paste("m1", "monitoring#cluster-status", "true")
+    site.paste("m1", "quotas#set-quotas", r'prefix "teams/a/": bytes 0 B of 500 MB')
+    site.paste("m1", "quotas#remove-quotas", "removed the quota of user")
     site.paste("m1", "monitoring#health-checks", r"\Aok\n")
     site.paste("m1", "troubleshooting#the-disk-is-full", r"\A(\w+_bytes \S+\n){4}\Z")
     site.paste("m1", "troubleshooting#too-many-open-files", r"\A(process_\w+_fds \S+\n){2}\Z")

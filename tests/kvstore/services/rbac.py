@@ -23,6 +23,8 @@ from kvstore.pb import (
     keys_pb2_grpc,
     peer_pb2,
     peer_pb2_grpc,
+    quota_pb2,
+    quota_pb2_grpc,
     rpc_pb2_grpc,
     tasks_pb2_grpc,
     v3election_pb2_grpc,
@@ -102,6 +104,8 @@ ANY, ROOT, OPEN = "any", "root", "open"
 ALL_KEYS = (("r", b"\0", END),)
 DIGEST = history_pb2.HistoryDigestRequest(from_revision=1, to_revision=1)
 ERASE = history_pb2.EraseRequest(key=b"never written", dry_run=True)
+SET_QUOTA = quota_pb2.SetQuotaRequest(prefix=quota_pb2.PrefixQuota(prefix=b"k"))
+REMOVE_QUOTA = quota_pb2.RemoveQuotaRequest(prefix=b"k")
 UNREAD_LIMIT = history_pb2.HistoryBudgetRequest(unread_bytes=1 << 30)
 BUDGET = history_pb2.HistoryBudgetRequest(budget=history_pb2.HistoryBudget())
 
@@ -243,6 +247,7 @@ CLUSTER, MAINTENANCE, AUTH = rpc_pb2_grpc.ClusterStub, rpc_pb2_grpc.MaintenanceS
 LOCK, ELECTION, HISTORY = v3lock_pb2_grpc.LockStub, v3election_pb2_grpc.ElectionStub, history_pb2_grpc.HistoryStub
 
 PEERS: Final = peer_pb2_grpc.PeersStub
+QUOTAS: Final = quota_pb2_grpc.QuotasStub
 TASKS: Final = tasks_pb2_grpc.TasksStub
 QUEUE: Final = b"kvstore/tasks/q"  # the key whose permissions are the queue's
 SUBSCRIPTION: Final = b"kvstore/subscriptions/s"  # likewise of a subscription
@@ -440,6 +445,9 @@ def admin_cases() -> list[Case]:
         case("Cluster", CLUSTER, "MemberList", pb.MemberListRequest(), ANY),
         case("Cluster", CLUSTER, "MemberList", pb.MemberListRequest(linearizable=True), ANY, name="linearizable"),
         Case("/kvstore.v1.Peers/Features", "", OPEN, _unary(PEERS, "Features", peer_pb2.FeaturesRequest())),
+        Case("/kvstore.v1.Quotas/List", "", (), _unary(QUOTAS, "List", quota_pb2.ListQuotasRequest())),
+        Case("/kvstore.v1.Quotas/Set", "", ROOT, _unary(QUOTAS, "Set", SET_QUOTA)),
+        Case("/kvstore.v1.Quotas/Remove", "", ROOT, _unary(QUOTAS, "Remove", REMOVE_QUOTA)),
         Case("/kvstore.v1.Peers/Time", "", ANY, _unary(PEERS, "Time", peer_pb2.TimeRequest())),
         Case("/kvstore.v1.Peers/List", "", ANY, _unary(PEERS, "List", peer_pb2.ListPeersRequest())),
         Case("/kvstore.v1.History/Budget", "", ANY, _unary(HISTORY, "Budget", history_pb2.HistoryBudgetRequest())),

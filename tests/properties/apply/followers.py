@@ -16,6 +16,7 @@ from kvstore.server.state_machine import read_configuration
 from kvstore.state.applier import Applier
 from kvstore.state.queues.assignment import Ledger
 from raft.types import Entry
+from tests.kvstore.state.recount import assert_exact
 from tests.kvstore.state.support import Sinks, state_hash
 from tests.properties.apply.leader import store_options
 
@@ -24,6 +25,7 @@ ROWS = {
     "cluster": schema.CLUSTER,
     "leases": schema.LEASE,
     "tasks": schema.TASK,
+    "quotas": schema.QUOTA,
     "ttls": schema.TTL,
 }
 
@@ -58,6 +60,7 @@ class Follower:
     async def summary(self) -> dict[str, object]:
         while self.store.erased < self.store.erasures:
             await erase_rows(self.store)
+        assert_exact(self.store)
         return await hashes(self.store, self._applier.tasks.ledger) | {"rows": state_hash(self.store)}
 
     async def restart(self) -> None:

@@ -29,6 +29,8 @@ USUAL = {
     "queues": QUEUES,
     "id": [*"abcdefgh", ""],
     "then": [*"abcd"],
+    "prefix": [b"", b"a", b"k/", b"k/0"],
+    "max_keys": [0, 3, 30_000],
     "cron": ["* * * * *", "0 0 29 2 *"],
     "every_ms": [1000, 60_000],
     "time_zone": ["Europe/Berlin"],

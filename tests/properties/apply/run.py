@@ -18,7 +18,9 @@ from kvstore.errors import KvError
 from kvstore.mvcc.history.erasing import comparable_view
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import tasks_pb2
+from kvstore.pb.quota_pb2 import QuotaCommand
 from kvstore.rpc.server.base import UNEXPECTED
+from kvstore.state.command import Op
 from tests.properties.apply.followers import Followers, hashes
 from tests.properties.apply.leader import Leader
 from tests.properties.apply.requests import QUEUES, Requests, weight
@@ -201,6 +203,8 @@ class Run:
         if self._rng.random() < 0.12:
             await self._quiet()
             await leader.restart(self._rng.choice([0, 61, 86_400, 8 * 86_400]))
+        for user in list(leader.server.store.quotas.users):  # not by a call: a rate could refuse the login for it
+            await leader.server.propose_one(Op.QUOTA, QuotaCommand(remove={"user": user}).SerializeToString(), "root")
         if leader.server.auth.is_on:
             login = await self._ask("Auth/Authenticate", pb.AuthenticateRequest(name="root", password="root"))
             leader.token = pb.AuthenticateResponse.FromString(login).token
