@@ -10,7 +10,7 @@ when keys expire, so the clocks of the callers do not matter.
 
 import secrets
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from math import floor
@@ -22,7 +22,7 @@ from limits import storage
 from limits.aio import storage as aio
 from limits.errors import ConfigurationError
 
-from kvstore.client import Client, ClientError, GetResult, OutOfBounds, TtlResult, txn
+from kvstore.client import Client, ClientError, GetResult, KeyValue, OutOfBounds, TtlResult, txn
 from kvstore.client.blocking import loop_thread
 from kvstore.client.durations import duration_ms
 from kvstore.contrib.endpoints import check_endpoints
@@ -34,18 +34,25 @@ __all__ = ["AsyncKvstoreStorage", "KvstoreStorage"]
 P = ParamSpec("P")
 R = TypeVar("R")
 
+EXPIRED_TTL: Final = 0.001  # what a read shows for a key that has just expired
 TLS_FILES: Final = ("ca_file", "cert_file", "key_file")
 OPTIONS: Final = ("key_prefix", "timeout", "user", "password", *TLS_FILES)
 
 
 @dataclass(frozen=True, slots=True)
 class _Counter:
-    """One of the two counters of a sliding window."""
+    """A counter that expires. One that does not exist has only zeros."""
 
     key: str
-    count: int
-    ttl: float
-    revision: int
+    count: int = 0
+    ttl: float = 0
+    revision: int = 0
+
+    @staticmethod
+    def of(key: str, found: GetResult, left: TtlResult) -> "_Counter":
+        if not found.kvs or left.ttl is None or left.ttl <= EXPIRED_TTL:
+            return _Counter(key)
+        return _Counter(key, int(found.kvs[0].value), left.ttl, found.kvs[0].mod_revision)
 
 
 class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindowCounterSupport):
@@ -94,7 +101,7 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
         return await self._client.increment(self._key(key, "fixed"), amount, ttl=expiry)
 
     async def get(self, key: str) -> int:
-        return int((await self._client.get(self._key(key, "fixed"))).value or 0)
+        return (await self._counters(self._key(key, "fixed")))[0].count
 
     async def get_expiry(self, key: str) -> float:
         return (await self._client.ttl(self._key(key, "fixed")) or 0) + time.time()
@@ -105,10 +112,9 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
     async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         total_key = self._key(key, "moving")
         while True:
-            found = (await self._client.get(total_key, prefix=True)).kvs
-            totals = [kv for kv in found[:1] if kv.key == total_key.encode()]
-            total, created = (int(totals[0].value), totals[0].create_revision) if totals else (0, 0)
-            free = limit - sum(int(kv.value) for kv in found[len(totals) :])
+            found, hits = await self._moving_window(key, expiry)
+            total, created = (0, 0) if found is None else (int(found.value), found.create_revision)
+            free = limit - sum(int(kv.value) for kv in hits)
             if amount > free or amount <= 0:
                 return amount <= free
             hit: list[txn.AnyRequest] = [
@@ -121,16 +127,25 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
                     return True
 
     async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        hits = (await self._client.get(self._key(key, "moving/"), prefix=True)).kvs
-        oldest = float(hits[0].key.split(b"/")[-2]) if hits else time.time()
-        return oldest, sum(int(kv.value) for kv in hits)
+        _, hits = await self._moving_window(key, expiry)
+        return _time_of(hits[0]) if hits else time.time(), sum(int(kv.value) for kv in hits)
+
+    async def _moving_window(self, key: str, expiry: int) -> tuple[KeyValue | None, Sequence[KeyValue]]:
+        """Return the total, if it exists, and the hits."""
+        name = self._key(key, "moving")
+        found = (await self._client.get(name, prefix=True)).kvs
+        if len(found) > 1 and _time_of(found[1]) + expiry <= time.time():
+            # A read may show a key for a moment after it has expired, but a write never does. This one changes nothing.
+            done = await self._client.txn(then=[txn.get(name, prefix=True), txn.expire(f"{name}/", None)])
+            found = cast(GetResult, done.responses[0]).kvs
+        return (found[0], found[1:]) if found and found[0].key == name.encode() else (None, found)
 
     # A sliding window has two counters, which take turns. Each lives for two periods: as the current counter, and then
     # as the previous one.
 
     async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         while True:
-            previous, current = await self._counters(key, expiry)
+            previous, current = await self._sliding_window(key, expiry)
             maximum = limit - floor(previous.count * previous.ttl / expiry)
             if current.count + amount > maximum:
                 return False
@@ -142,24 +157,26 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
                     return True
 
     async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        previous, current = await self._counters(key, expiry)
+        previous, current = await self._sliding_window(key, expiry)
         return previous.count, previous.ttl, current.count, current.ttl
 
     async def clear_sliding_window(self, key: str, expiry: int) -> None:
         await self._client.delete(self._key(key, "sliding"), prefix=True)
 
-    async def _counters(self, key: str, expiry: int) -> tuple[_Counter, _Counter]:
-        """Return the previous and the current counter. One that does not exist has only zeros."""
-        keys = [self._key(key, f"sliding{number}") for number in (0, 1)]
-        found = (await self._client.txn(then=[*map(txn.get, keys), *map(txn.ttl, keys)])).responses
-        counters = [
-            _Counter(name, int(got.value or 0), left.ttl or 0, got.kvs[0].mod_revision if got.kvs else 0)
-            for name, got, left in zip(
-                keys, cast(list[GetResult], found[:2]), cast(list[TtlResult], found[2:]), strict=True
-            )
-        ]
+    async def _sliding_window(self, key: str, expiry: int) -> tuple[_Counter, _Counter]:
+        """Return the previous and the current counter."""
+        counters = await self._counters(self._key(key, "sliding0"), self._key(key, "sliding1"))
         shorter, longer = sorted(counters, key=lambda counter: counter.ttl)
         return (shorter, longer) if longer.ttl > expiry else (longer, shorter)
+
+    async def _counters(self, *keys: str) -> list[_Counter]:
+        """Read counters at one moment."""
+        found: Any = (await self._client.txn(then=[*map(txn.get, keys), *map(txn.ttl, keys)])).responses
+        return list(map(_Counter.of, keys, found, found[len(keys) :]))
+
+
+def _time_of(hit: KeyValue) -> float:
+    return float(hit.key.split(b"/")[-2])
 
 
 def _blocking(

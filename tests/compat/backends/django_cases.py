@@ -13,6 +13,7 @@ from types import ModuleType
 import django
 import pytest
 import redis
+import rq
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.management import call_command
@@ -52,7 +53,7 @@ def run_worker(*_: object) -> None:
     if SIDE == "kvstore":
         call_command("kvstore_worker", batch=True, verbosity=0, queues="default")
     else:
-        call_command("db_worker", batch=True, verbosity=0, interval=0, startup_delay=False, reload=False)
+        call_command("db_worker", batch=True, verbosity=2, interval=0, startup_delay=False, reload=False)
 
 
 @pytest.fixture(autouse=True)
@@ -80,6 +81,7 @@ queued = load(
         '"django_rq", errors': f'"{APP}", errors',
     },
 )
+rq.SimpleWorker.subscribe = lambda _: None  # its thread for remote commands can hang with a real Redis
 queued.RQBackend = import_string(BACKEND)
 queued.get_fake_connection = lambda *_, **__: redis.Redis.from_url(os.environ["REDIS_URL"])
 

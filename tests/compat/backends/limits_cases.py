@@ -4,15 +4,16 @@ They take a storage as parameters, which fixtures supply here. Every test that t
 """
 
 import os
+from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
 
 import pytest
-import redis
 from limits.storage import storage_from_string
 
 import kvstore.contrib.limits  # noqa: F401
 import tests
+from kvstore.testing.stores import Stores
 
 MODULES = ("test_storage", "test_strategy", "aio.test_storage", "aio.test_strategy", "integration.test_concurrency")
 
@@ -26,16 +27,23 @@ for name in MODULES:
     for title, case in vars(import_module(f"tests.{name}")).items():
         if title.startswith("Test") and title not in ("TestBaseStorage", "TestStorageErrors"):  # these use mocks
             case.pytestmark = [mark for mark in getattr(case, "pytestmark", ()) if mark.name != "parametrize"]
-            globals()[title + ("Async" if name.startswith("aio") else "")] = case
+            globals()[f"{title}Async" if name == "aio.test_storage" else title] = case
+
+
+@pytest.fixture(scope="session")
+def server() -> Iterator[str]:
+    """One server for all tests. They allow 30 ms for a few calls, so no other store may be starting meanwhile."""
+    if os.environ["BACKEND"] == "redis":
+        yield os.environ["REDIS_URL"]
+        return
+    with Stores() as stores:
+        yield f"kvstore://{stores.next()}"
 
 
 @pytest.fixture
-def uri(request) -> str:
-    scheme = "async+" if "Async" in request.node.nodeid else ""
-    if os.environ["BACKEND"] == "kvstore":
-        return f"{scheme}kvstore://{request.getfixturevalue('kvstore')}"
-    redis.Redis.from_url(os.environ["REDIS_URL"]).flushall()
-    return scheme + os.environ["REDIS_URL"]
+def uri(request, server: str) -> str:
+    storage_from_string(server).reset()
+    return f"async+{server}" if "Async" in request.node.nodeid else server
 
 
 @pytest.fixture
