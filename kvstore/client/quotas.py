@@ -94,7 +94,7 @@ class QuotaClient(ErasureClient):
     ) -> UserQuota:
         """Limit what a user may ask of each member, and return the limits. Requires kvstore, and the root role.
 
-        user: an existing user, or "*" for each user without a quota or the root role and each connection without a user.
+        user: an existing user, or "*" for each other user except root, and for each connection without a user.
         max_requests_per_second: further requests get `RateLimited`. None keeps the current limit, and 0 means no limit.
         max_watches: the same for open watches. Further ones are cancelled.
         """
