@@ -18,6 +18,7 @@ from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.endpoints import EndpointPool
 from kvstore.client.errors import PreconditionFailed, Unimplemented
 from kvstore.client.task_groups import PART_TASKS, submit_in_parts
+from kvstore.client.txn import for_tasks
 from kvstore.client.types import TxnResult
 from kvstore.client.work import WorkStream
 from kvstore.pb import tasks_pb2 as pb

@@ -33,7 +33,7 @@ class Enqueued:
     queue: str | None = None
     priority: int | None = None
     run_after: float | None = None
-    retries: int | None = None
+    retries: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

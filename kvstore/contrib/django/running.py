@@ -93,7 +93,7 @@ class _Function:
         return {"value": value, "runs": [asdict(run) for run in runs.complete()]}
 
 
-def _is_final(failure: Failure, attempt: Attempt, retries: int | None) -> bool:
+def _is_final(failure: Failure, attempt: Attempt, retries: float | None) -> bool:
     """Django does not retry a task that raises an exception, so it takes the option `retries`, or `Retry`."""
     if failure.is_final or (retries is None and not failure.is_requested):
         return True
