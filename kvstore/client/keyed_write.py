@@ -32,6 +32,7 @@ from kvstore.errors import Code, KvError
 
 ATTEMPT_SECONDS: Final = 1.0  # without a response, before the next member is tried; the shortest election takes as long
 ATTEMPTS_MIN: Final = 4  # a short deadline is divided among this many attempts
+HEDGES_MAX: Final = 100  # each waits for the next in a task of its own, and cancelling them is recursive
 RETRY_SECONDS_MAX: Final = 0.25  # between attempts, so that a write completes soon after an election
 # A program's own key does not prove its age, so it must not be repeated when the cluster may have forgotten it.
 OWN_KEY_SECONDS_MAX: Final = 0.8 * RETENTION_MS / 1000
@@ -54,6 +55,7 @@ _NOT_OUTCOMES: Final = frozenset(
 class KeyedWrite(Write[Q, R]):
     _scope = (0, False)  # where the key is known: the cluster's id, and whether the request had a user
     _query_timeouts = 0
+    _hedges = 0
 
     def __init__(
         self,
@@ -90,7 +92,7 @@ class KeyedWrite(Write[Q, R]):
                 raise Unavailable(f"{endpoint.url} does not support idempotency keys")
         if self._key is None:
             return await super()._attempt(endpoint)
-        if len(self._pool.endpoints) > len(self._busy) + 1:
+        if len(self._pool.endpoints) > 1 and self._hedges < HEDGES_MAX:
             return await self._send_hedged(endpoint)
         return await self._send(endpoint, self._left)
 
@@ -124,12 +126,17 @@ class KeyedWrite(Write[Q, R]):
 
     async def _send_hedged(self, endpoint: Endpoint) -> R:
         """Send the write, and if the member is slow, continue with the other members in a second task."""
+        loop = asyncio.get_running_loop()
         hedge: asyncio.Task[R] | None = None
         interrupt = asyncio.timeout(None)
         is_waiting = True
 
         def start_hedge() -> None:
-            nonlocal hedge
+            nonlocal hedge, timer
+            if len(self._busy) + 1 >= len(self._pool.endpoints):  # until another member's attempt has failed
+                timer = loop.call_later(RETRY_SECONDS_MAX, start_hedge)
+                return
+            self._hedges += 1
             self._doubt = DeadlineExceeded(f"{endpoint.url} did not respond", outcome_unknown=True)
             self._busy |= {endpoint}
             self._pool.failed(endpoint)
@@ -141,7 +148,7 @@ class KeyedWrite(Write[Q, R]):
             if is_waiting and not (isinstance(error, ClientError) and not self._is_outcome(error)):
                 interrupt.reschedule(0)
 
-        timer = asyncio.get_running_loop().call_later(self._attempt_seconds, start_hedge)
+        timer = loop.call_later(self._attempt_seconds, start_hedge)
         try:
             try:
                 async with interrupt:

@@ -132,6 +132,17 @@ async def test_a_slow_attempt_may_still_succeed_and_no_member_gets_a_second() ->
 
 
 @pytest.mark.usefixtures("quick_hedges")
+async def test_a_write_returns_to_a_member_that_was_waiting_for_a_partitioned_leader() -> None:
+    async def forwarded(*arguments: Any) -> Any:
+        await leader.arrival.wait()
+        await LEADER_CHANGED(*arguments)
+
+    async with Member(forwarded, answer) as follower, Member(hang) as leader, connect(follower, leader) as client:
+        await client.put("k", "v", timeout=10)
+        assert (len(follower.arrived), len(leader.arrived)) == (2, 1)
+
+
+@pytest.mark.usefixtures("quick_hedges")
 async def test_a_cancelled_write_is_not_retried_in_the_background() -> None:
     async with Member(hang) as first, Member(hang) as second, connect(first, second) as client:
         put = asyncio.create_task(client.put("k", "v"))

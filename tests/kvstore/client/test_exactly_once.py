@@ -1,0 +1,108 @@
+"""The client's writes against real members: each is applied once, whatever happens to its response."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import grpc
+import grpc.aio
+import pytest
+
+from kvstore import rpc
+from kvstore.client import Client, errors, txn
+from kvstore.common.idempotency import KEYED_METHODS
+from kvstore.mvcc import schema
+from tests.kvstore.kvctl.processes import Outcome, run
+from tests.kvstore.server.live import Live
+from tests.kvstore.server.test_features import create_as_older_release, levels, start
+
+
+class LossyChannel:
+    """Loses the first response to each write, after the write has been applied and `then` has run."""
+
+    def __init__(self, url: str, seen: set[str], then: Callable[[], Awaitable[None]]) -> None:
+        self._channel = rpc.make_channel(url, rpc.ChannelOptions())
+        self._seen = seen
+        self._then = then
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._channel, name)
+
+    def unary_unary(self, path: str, **options: Any) -> Any:
+        method = self._channel.unary_unary(path, **options)
+
+        async def call(request: Any, *, timeout: float, metadata: Any) -> Any:
+            response, key = await method(request, timeout=timeout, metadata=metadata), metadata[-1][1]
+            if key in self._seen:
+                return response
+            self._seen.add(key)
+            await asyncio.shield(self._then())
+            raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata(), "lost")
+
+        return call if path in KEYED_METHODS else method
+
+
+async def test_writes_whose_responses_are_lost_are_applied_once(tmp_path: Path) -> None:
+    async with Live(tmp_path, 3) as live:
+        leader, seen = await live.leader(healthy=False), set()
+        urls = [leader.url, *(member.url for member in live.running if member is not leader)]
+        async with Client(urls, timeout=30, make_channel=lambda url: LossyChannel(url, seen, leader.stop)) as client:
+            assert [await client.increment("n"), await client.increment("n")] == [1, 2]
+            await client.put("k", "v")
+            assert (await client.txn([txn.version("k").equals(1)], [txn.put("k", "w")])).succeeded
+            assert (await client.delete("k")).deleted == 1
+            lease = await client.lease_grant(60)
+            assert len((await client.leases()).ids) == 1
+            await client.lease_revoke(lease.id)
+            await client.auth.role_add("web")
+            assert (await client.get("n")).header.revision == 6
+        assert len(seen) == 8
+
+
+async def test_a_program_s_own_key_outlasts_its_client(tmp_path: Path) -> None:
+    async def write(client: Client) -> list[Any]:
+        return [
+            (await client.put("k", "v", idempotency_key="put")).header.revision,
+            (await client.put("t", "v", ttl=60, idempotency_key="put with ttl")).header.revision,
+            await client.expire("t", 90, idempotency_key="expire"),
+            (await client.txn([txn.version("k").equals(1)], [txn.put("k", "w")], idempotency_key="txn")).succeeded,
+            (await client.delete("t", idempotency_key="delete")).deleted,
+            await client.increment("n", idempotency_key="increment"),
+            (await client.lease_grant(60, idempotency_key="grant")).id,
+        ]
+
+    async with Live(tmp_path, 1) as live:
+        [member] = live.running
+        async with Client(member.url, timeout=30) as first, Client(member.url, timeout=30) as second:
+            assert await write(first) == await write(second)
+            assert (await first.get("k")).kvs[0].version == 2
+            with pytest.raises(errors.InvalidRequest, match="different request"):
+                await first.put("k", "other", idempotency_key="put")
+            for bad in ("", "x" * 129, "é", "a\n", " a", b"a"):
+                with pytest.raises(ValueError, match="printable ASCII"):
+                    await first.put("k", "v", idempotency_key=bad)
+
+
+async def test_only_the_operator_raises_the_level_of_an_upgraded_cluster(tmp_path: Path) -> None:
+    live = Live(tmp_path, 1)
+    [member] = live.create()
+
+    async def kvctl(*arguments: str) -> Outcome:
+        return await asyncio.to_thread(run, "kvctl", f"--endpoints={member.url}", *arguments)
+
+    await create_as_older_release(live)
+    try:
+        await start(member)
+        async with Client(member.url, timeout=30) as client:
+            await client.put("k", "v")
+            with pytest.raises(errors.Unimplemented, match="kvctl feature-level"):
+                await client.put("k", "v", idempotency_key="mine")
+            assert (await kvctl("feature-level")).ok() == b"feature level: 0\n"
+            assert levels(live) == {0}
+            assert (await kvctl("feature-level", "--raise")).ok() == b"feature level: %d\n" % schema.LEVEL_NEWEST
+            await client.put("k", "v", idempotency_key="mine")
+            (await kvctl("put", "k", "v", "--idempotency-key=mine")).ok()
+            assert (await client.get("k")).kvs[0].version == 2
+    finally:
+        await member.stop()
