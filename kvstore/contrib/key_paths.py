@@ -1,0 +1,93 @@
+"""Keys that are paths of arbitrary texts, and reading them a page at a time."""
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, Self, TypeVar
+from urllib.parse import unquote_to_bytes
+
+from kvstore.client import Client, KeyValue
+from kvstore.client.types import prefix_end
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+PAGE_KEYS: Final = 32  # with values of the largest size, a page still fits into a member's default response budget
+PAGE_KEYS_WITHOUT_VALUES: Final = 1000
+CONCURRENT_CALLS: Final = 64
+
+
+def segment(text: str) -> bytes:
+    """Encode any text as one segment of a path. A segment is never empty and contains no slash."""
+    return text.encode(errors="surrogatepass").replace(b"%", b"%25").replace(b"/", b"%2F") or b"%"
+
+
+def text_of(encoded: bytes) -> str:
+    """Decode a segment."""
+    return "" if encoded == b"%" else unquote_to_bytes(encoded).decode(errors="surrogatepass")
+
+
+def folder(*texts: str) -> bytes:
+    """Return the path of these texts, with a slash after each."""
+    return b"".join(segment(text) + b"/" for text in texts)
+
+
+def root(prefix: str) -> bytes:
+    """Return a backend's prefix with a final slash, so that "app" does not include the keys of "app2"."""
+    if not prefix:
+        raise ValueError("prefix must not be empty")
+    return prefix.removesuffix("/").encode() + b"/"
+
+
+async def map_concurrently(call: Callable[[T], Awaitable[R]], items: Sequence[T]) -> list[R]:
+    """Return the result of `call` for each item. Members batch concurrent calls, and no limit of a txn applies."""
+    results: list[R] = []
+    for start in range(0, len(items), CONCURRENT_CALLS):
+        # Wait for all calls even if one fails, so that no write is still under way when the caller sees the error.
+        for result in await asyncio.gather(*map(call, items[start : start + CONCURRENT_CALLS]), return_exceptions=True):
+            if isinstance(result, BaseException):
+                raise result
+            results.append(result)
+    return results
+
+
+class Scan:
+    """Iterates over the keys with a prefix in ascending order. Each page is read at the current revision.
+
+    start: the first key to read, if it is not the prefix.
+    expected: how many keys the caller probably needs. The first page has no more, and later pages grow.
+    """
+
+    def __init__(
+        self, client: Client, prefix: bytes, *, start: bytes = b"", expected: int | None = None, keys_only: bool = False
+    ) -> None:
+        self._client = client
+        self._next, self._end = max(prefix, start), prefix_end(prefix)
+        self._keys_only = keys_only
+        self._limit_max = PAGE_KEYS_WITHOUT_VALUES if keys_only else PAGE_KEYS
+        self._limit = self._limit_max if expected is None else max(1, min(expected, self._limit_max))
+        self._page: deque[KeyValue] = deque()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> KeyValue:
+        if not self._page and self._next < self._end:
+            page = await self._client.get(self._next, self._end, limit=self._limit, keys_only=self._keys_only)
+            self._page.extend(page.kvs)
+            self._next = page.kvs[-1].key + b"\0" if page.more else self._end
+            self._limit = min(2 * self._limit, self._limit_max)
+        if not self._page:
+            raise StopAsyncIteration
+        return self._page.popleft()
+
+    def skip(self, prefix: bytes) -> None:
+        """Continue after all keys with this prefix."""
+        end = prefix_end(prefix)
+        skipped = 0
+        while self._page and self._page[0].key < end:
+            self._page.popleft()
+            skipped += 1
+        if skipped and not self._page:  # the folders are large, so most of a long page would be wasted
+            self._limit = 2
+        self._next = max(self._next, end)

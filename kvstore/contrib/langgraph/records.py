@@ -1,0 +1,126 @@
+"""Values of any size that are written and read atomically.
+
+    records/PATH/          the value, or the id and number of its parts
+    parts/PATH/UPLOAD/N    the parts of a large value, which never change
+
+Parts are written first, with a TTL. One transaction then writes the record, removes the TTL of its parts and deletes
+all other parts of that path. Readers therefore never find an incomplete value, and the cluster itself deletes what a
+crashed writer has left.
+"""
+
+from collections.abc import Sequence
+from math import isqrt
+from time import monotonic
+from typing import Final
+from uuid import uuid4
+
+from kvstore.client import Client, KeyValue, txn
+from kvstore.client.errors import DataLoss, DeadlineExceeded, RequestTooLarge
+from kvstore.client.types import prefix_end
+from kvstore.contrib.key_paths import Scan
+
+PART_BYTES: Final = 512 * 1024  # larger log entries would delay other clients' writes
+PART_BYTES_MIN: Final = 2048
+UPLOAD_SECONDS: Final = 600.0
+
+_WHOLE: Final = b"="
+_SPLIT: Final = b">"
+
+
+class Records:
+    """The records under a prefix. Every path ends with a slash, and no record's path starts with another's."""
+
+    def __init__(self, client: Client, prefix: bytes) -> None:
+        self._client = client
+        self._records = prefix + b"records/"
+        self._parts = prefix + b"parts/"
+
+    async def read(self, path: bytes) -> tuple[bytes | None, int]:
+        """Return a record's value and revision, or None and 0."""
+        found = await self._client.get(self._records + path)
+        return await self._resolve(found.kvs[0]) if found.kvs else (None, 0)
+
+    async def read_all(self, prefix: bytes) -> dict[bytes, bytes]:
+        """Return the values of the records whose paths have this prefix. They are read in the order of their paths."""
+        values = {}
+        async for record in Scan(self._client, self._records + prefix):
+            value, _ = await self._resolve(record)
+            if value is None:  # a deletion is overtaking this read, and what was read so far is incomplete
+                return {}
+            values[record.key.removeprefix(self._records)] = value
+        return values
+
+    async def _resolve(self, record: KeyValue) -> tuple[bytes | None, int]:
+        if record.value.startswith(_WHOLE):
+            return record.value[1:], record.mod_revision
+        path = record.key.removeprefix(self._records)
+        upload, count = record.value[1:].split()
+        parts = [part.value async for part in Scan(self._client, self._parts + path + upload, expected=8)]
+        if len(parts) == int(count):
+            return b"".join(parts), record.mod_revision
+        current = await self._client.get(record.key)
+        if current.value == record.value:
+            raise DataLoss(
+                f"{record.key!r} has only {len(parts)} of its {int(count)} parts; were keys deleted by hand?"
+            )
+        return await self._resolve(current.kvs[0]) if current.kvs else (None, 0)
+
+    async def write(
+        self, path: bytes, value: bytes, *, revision: int | None = None, also: Sequence[txn.Request] = ()
+    ) -> bool:
+        """Try to write a record, and return whether it was written.
+
+        It is not written if another writer or a deletion has removed the uploaded parts meanwhile.
+
+        revision: write only if the record still has this revision.
+        also: operations that take effect together with the write.
+        """
+        size = min(len(value), PART_BYTES)
+        while True:
+            try:
+                return await self._write(path, value, size, revision, also)
+            except RequestTooLarge:  # the members have a low --max-request-bytes, or the keys are very long
+                size //= 2
+                if size < PART_BYTES_MIN:
+                    raise
+
+    async def _write(
+        self, path: bytes, value: bytes, size: int, revision: int | None, also: Sequence[txn.Request]
+    ) -> bool:
+        key, parts = self._records + path, self._parts + path
+        when = [] if revision is None else [txn.mod_revision(key).equals(revision)]
+        if len(value) <= size:
+            then: list[txn.AnyRequest] = [txn.put(key, _WHOLE + value), txn.delete(parts, prefix=True), *also]
+            return (await self._client.txn(when, then)).succeeded
+        upload = uuid4().hex.encode() + b"/"
+        keys = await self._upload(parts + upload, value, size)
+        # The first part expires first, and a deletion removes all parts that exist, so it stands for all of them.
+        when.append(txn.version(keys[0]).greater(0))
+        then = [
+            txn.put(key, b"%b%b %d" % (_SPLIT, upload, len(keys))),
+            txn.delete(parts, parts + upload),
+            txn.delete(prefix_end(parts + upload), prefix_end(parts)),
+            _nested([txn.expire(part, None) for part in keys]),
+            *also,
+        ]
+        return (await self._client.txn(when, then)).succeeded
+
+    async def _upload(self, prefix: bytes, value: bytes, size: int) -> list[bytes]:
+        keys = []
+        deadline = monotonic() + UPLOAD_SECONDS
+        for number, start in enumerate(range(0, len(value), size)):
+            keys.append(b"%b%08d" % (prefix, number))
+            await self._client.put(keys[-1], value[start : start + size], ttl=UPLOAD_SECONDS)
+            if monotonic() > deadline:  # the first part has expired, and another attempt would be as slow
+                raise DeadlineExceeded(f"could not upload {len(value)} bytes within {UPLOAD_SECONDS:g} seconds")
+        return keys
+
+    def deletion(self, prefix: bytes) -> list[txn.Request]:
+        """Return the operations that delete the records whose paths have this prefix."""
+        return [txn.delete(self._records + prefix, prefix=True), txn.delete(self._parts + prefix, prefix=True)]
+
+
+def _nested(operations: Sequence[txn.AnyRequest]) -> txn.AnyRequest:
+    """Arrange operations in a square, because --max-txn-ops counts only those on one path of nested transactions."""
+    width = isqrt(len(operations))
+    return txn.txn(then=[txn.txn(then=operations[at : at + width]) for at in range(0, len(operations), width)])

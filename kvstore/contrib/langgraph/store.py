@@ -1,0 +1,154 @@
+"""LangGraph's store interface. An item is a JSON object at the key `LABEL/LABEL//KEY`.
+
+The empty segment separates a namespace's own items from those of the namespaces below it.
+"""
+
+import json
+from collections.abc import Iterable
+from datetime import UTC, datetime
+from typing import Any, TypeAlias, TypeVar
+
+from langgraph.store.base import (
+    BaseStore,
+    GetOp,
+    Item,
+    ListNamespacesOp,
+    Op,
+    PutOp,
+    Result,
+    SearchItem,
+    SearchOp,
+    TTLConfig,
+)
+
+from kvstore.client import Client, GetResult, KeyValue, txn
+from kvstore.contrib.key_paths import Scan, folder, map_concurrently, root, segment, text_of
+from kvstore.contrib.langgraph.connection import Cluster, Connection
+from kvstore.contrib.langgraph.filters import fixed_prefix, namespace_matches, value_filter
+
+ItemType = TypeVar("ItemType", bound=Item)
+Found: TypeAlias = tuple[KeyValue, dict[str, Any]]  # a key and its decoded fields
+
+
+class KvstoreStore(BaseStore):
+    """A LangGraph store for synchronous and asynchronous graphs, with TTLs and without semantic search.
+
+    cluster: the members' addresses, or a `SyncClient` for TLS, credentials and timeouts.
+    prefix: the prefix of all keys that it reads and writes.
+    ttl: LangGraph's `default_ttl` in minutes and `refresh_on_read`. The cluster itself deletes expired items.
+    """
+
+    supports_ttl = True
+
+    def __init__(self, cluster: Cluster, *, prefix: str = "langgraph/store/", ttl: TTLConfig | None = None) -> None:
+        self.ttl_config = ttl
+        self._prefix = root(prefix)
+        self._connection = Connection(cluster)
+
+    def batch(self, ops: Iterable[Op]) -> list[Result]:
+        batch = list(ops)
+        return self._connection.run(lambda client: _Items(client, self._prefix).run(batch))
+
+    async def abatch(self, ops: Iterable[Op]) -> list[Result]:
+        batch = list(ops)
+        return await self._connection.arun(lambda client: _Items(client, self._prefix).run(batch))
+
+
+class _Items:
+    def __init__(self, client: Client, prefix: bytes) -> None:
+        self._client = client
+        self._prefix = prefix
+
+    async def run(self, batch: list[Op]) -> list[Result]:
+        """As in LangGraph's own stores, reads precede the batch's writes, and the last write of an item counts."""
+        writes = {self._key(op): _fields(op) for op in batch if isinstance(op, PutOp)}
+        results = await map_concurrently(self._read, batch)
+        await map_concurrently(lambda key: self._write(key, writes[key]), list(writes))
+        return results
+
+    def _key(self, op: GetOp | PutOp) -> bytes:
+        return self._prefix + folder(*op.namespace) + b"/" + segment(op.key)
+
+    def _name(self, key: bytes) -> tuple[tuple[str, ...], str]:
+        *labels, _, name = key.removeprefix(self._prefix).split(b"/")
+        return tuple(map(text_of, labels)), text_of(name)
+
+    async def _write(self, key: bytes, fields: dict[str, Any] | None) -> None:
+        if fields is None:
+            await self._client.delete(key)
+            return
+        create = txn.put(key, json.dumps(fields), ttl=fields["ttl"])
+        result = await self._client.txn([txn.version(key).equals(0)], [create], [txn.get(key)])
+        if isinstance(existing := result.responses[0], GetResult):
+            created = {"created_at": json.loads(existing.kvs[0].value)["created_at"]}
+            await self._client.put(key, json.dumps(fields | created), ttl=fields["ttl"])
+
+    async def _read(self, op: Op) -> Result:
+        match op:
+            case GetOp():
+                found = [(kv, json.loads(kv.value)) for kv in (await self._client.get(self._key(op))).kvs]
+                return next(iter(await self._items(Item, found, op.refresh_ttl)), None)
+            case SearchOp():
+                return await self._items(SearchItem, await self._search(op), op.refresh_ttl)
+            case ListNamespacesOp():
+                return await self._namespaces(op)
+            case PutOp():
+                return None
+        raise TypeError(f"unknown store operation: {type(op).__name__}")
+
+    async def _items(self, kind: type[ItemType], found: list[Found], refresh_ttl: bool) -> list[ItemType]:
+        if refresh_ttl:
+            await map_concurrently(self._refresh, [(kv, fields) for kv, fields in found if fields["ttl"]])
+        items = []
+        for kv, fields in found:
+            namespace, key = self._name(kv.key)
+            created, updated = (datetime.fromisoformat(fields[name]) for name in ("created_at", "updated_at"))
+            items.append(
+                kind(namespace=namespace, key=key, value=fields["value"], created_at=created, updated_at=updated)
+            )
+        return items
+
+    async def _refresh(self, found: Found) -> None:
+        kv, fields = found
+        # A newer value may have another TTL, or none.
+        await self._client.txn([txn.mod_revision(kv.key).equals(kv.mod_revision)], [txn.expire(kv.key, fields["ttl"])])
+
+    async def _search(self, op: SearchOp) -> list[Found]:
+        accepts = value_filter(op.filter or {})
+        prefix, start, offset = self._prefix + folder(*op.namespace_prefix), b"", op.offset
+        if offset > 0 and not op.filter:  # the skipped values are not needed
+            keys = Scan(self._client, prefix, expected=offset, keys_only=True)
+            while offset and (skipped := await anext(keys, None)):
+                start, offset = skipped.key + b"\0", offset - 1
+        scan = Scan(self._client, prefix, start=start, expected=op.limit)
+        found: list[Found] = []
+        while len(found) < op.limit and (kv := await anext(scan, None)):
+            fields = json.loads(kv.value)
+            if accepts(fields["value"]) and (offset := offset - 1) < 0:
+                found.append((kv, fields))
+        return found
+
+    async def _namespaces(self, op: ListNamespacesOp) -> list[tuple[str, ...]]:
+        """Look at one key of each namespace, and skip the others."""
+        conditions = op.match_conditions or ()
+        scan = Scan(self._client, self._prefix + folder(*fixed_prefix(conditions)), expected=1, keys_only=True)
+        found: list[tuple[str, ...]] = []
+        while len(found) < op.offset + op.limit and (kv := await anext(scan, None)):
+            namespace, _ = self._name(kv.key)
+            scan.skip(self._prefix + folder(*namespace) + b"/")
+            if all(namespace_matches(namespace, condition) for condition in conditions):
+                found.append(namespace[: op.max_depth])
+                if len(found[-1]) == op.max_depth:
+                    scan.skip(self._prefix + folder(*found[-1]))
+        return found[op.offset :]
+
+
+def _fields(op: PutOp) -> dict[str, Any] | None:
+    """Return what to store, or None for a deletion. Raises for a bad item before any item of the batch is written."""
+    if op.value is None:
+        return None
+    if op.ttl is not None and not op.ttl > 0:
+        raise ValueError(f"ttl must be a positive number of minutes, not {op.ttl!r}")
+    now = datetime.now(UTC).isoformat()
+    value = json.loads(json.dumps(dict(op.value)))
+    return {"value": value, "created_at": now, "updated_at": now, "ttl": op.ttl and op.ttl * 60}

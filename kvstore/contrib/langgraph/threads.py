@@ -1,0 +1,217 @@
+"""Where the checkpoints of threads are stored. Values are already serialized here.
+
+    records/THREAD/NAMESPACE/ID/state/          a checkpoint (see records.py)
+    records/THREAD/NAMESPACE/ID/pending/TASK/   all writes of one task
+    by-namespace/THREAD/NAMESPACE/ID            a summary of the checkpoint
+    by-thread/THREAD/ID/NAMESPACE               the same
+
+ID is encoded so that the newest checkpoint sorts first, because a member reads a whole range to sort it in descending
+order. A checkpoint and its two index entries are written and deleted in one transaction.
+"""
+
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from ormsgpack import packb, unpackb
+
+from kvstore.client import Client, txn
+from kvstore.client.types import prefix_end
+from kvstore.contrib.key_paths import Scan, folder, map_concurrently, segment, text_of
+from kvstore.contrib.langgraph.records import Records
+
+Serialized: TypeAlias = tuple[str, bytes]  # a type and data, from LangGraph's serializer
+
+SUMMARY_METADATA_BYTES: Final = 4096
+_INVERTED: Final = bytes(range(255, -1, -1))
+_STATE: Final = b"state/"
+_PENDING: Final = b"pending/"
+
+
+class Address(NamedTuple):
+    thread: str
+    namespace: str
+    id: str
+
+    @property
+    def path(self) -> bytes:
+        return folder(self.thread, self.namespace) + _descending(self.id) + b"/"
+
+
+class State(NamedTuple):
+    checkpoint: Serialized
+    metadata: Serialized
+    parent: str | None
+    run: str | None
+    stored_channels: Sequence[str]
+    replayed_channels: Sequence[str]  # delta channels, whose values are rebuilt from the ancestors' writes
+
+
+class Summary(NamedTuple):
+    metadata: Serialized | None  # None if it is too large to repeat in the indexes
+    run: str | None
+
+
+class Write(NamedTuple):
+    task_path: str
+    task: str
+    position: int  # negative for errors, interrupts and the like
+    channel: str
+    value: Serialized
+
+
+class Saved(NamedTuple):
+    address: Address
+    state: State
+    writes: list[Write]  # in the order in which LangGraph applies them
+
+
+@dataclass(frozen=True)
+class Query:
+    """Which checkpoints to find. None stands for any."""
+
+    thread: str | None = None
+    namespace: str | None = None
+    id: str | None = None
+    before: str | None = None
+    limit: int | None = None
+    accepts: Callable[[Serialized], bool] | None = None  # a test of the metadata
+
+
+class Threads:
+    def __init__(self, client: Client, prefix: bytes) -> None:
+        self._client = client
+        self._records = Records(client, prefix)
+        self._by_namespace = prefix + b"by-namespace/"
+        self._by_thread = prefix + b"by-thread/"
+
+    async def put(self, address: Address, state: State) -> None:
+        is_small = len(state.metadata[1]) <= SUMMARY_METADATA_BYTES
+        summary = packb(tuple(Summary(state.metadata if is_small else None, state.run)))
+        entries = [txn.put(key, summary) for key in self._index_keys(address)]
+        while not await self._records.write(address.path + _STATE, packb(tuple(state)), also=entries):
+            pass  # another write or a deletion came first
+
+    async def put_writes(self, address: Address, task: str, writes: Sequence[Write]) -> None:
+        """Add writes of one task. At each position, the first regular write stays and the last special write does."""
+        path = address.path + _PENDING + folder(task)
+        stored, revision = None, 0  # most tasks write once, so the first attempt does not read
+        while True:
+            merged = {write.position: write for write in _writes(stored)}
+            merged |= {write.position: write for write in writes if write.position < 0 or write.position not in merged}
+            value = packb([tuple(write) for write in merged.values()])
+            if not merged or value == stored or await self._records.write(path, value, revision=revision):
+                return
+            stored, revision = await self._records.read(path)
+
+    async def get(self, address: Address) -> Saved | None:
+        # The state sorts after the writes. If it is still there, no deletion has removed writes between two pages.
+        values = await self._records.read_all(address.path)
+        state = values.pop(address.path + _STATE, None)
+        if state is None:
+            return None
+        writes = [write for value in values.values() for write in _writes(value)]
+        return Saved(address, State(*_fields(unpackb(state))), sorted(writes, key=lambda write: write[:3]))
+
+    async def find(self, query: Query) -> AsyncIterator[Saved]:
+        """Yield checkpoints thread by thread, and the newest of a thread first."""
+        left = query.limit
+        if left is not None and left <= 0:
+            return
+        async for address, summary in self._summaries(query):
+            if query.accepts and summary.metadata and not query.accepts(summary.metadata):
+                continue
+            saved = await self.get(address)
+            if saved is None or (query.accepts and not query.accepts(saved.state.metadata)):
+                continue
+            yield saved
+            if left is not None and not (left := left - 1):
+                return
+
+    async def delete_threads(self, threads: Sequence[str]) -> None:
+        for path in map(folder, threads):
+            indexes = [txn.delete(index + path, prefix=True) for index in (self._by_namespace, self._by_thread)]
+            await self._client.txn(then=[*indexes, *self._records.deletion(path)])
+
+    async def delete_runs(self, runs: Collection[str]) -> None:
+        if runs:
+            found = [address async for address, summary in self._summaries(Query()) if summary.run in runs]
+            await map_concurrently(self._delete, found)
+
+    async def copy(self, source: str, target: str) -> None:
+        """Copy the oldest checkpoint first, so that an interrupted copy is a complete earlier state of the thread."""
+        for address in reversed([address async for address, _ in self._summaries(Query(source))]):
+            if saved := await self.get(address):
+                copy = address._replace(thread=target)
+                tasks: dict[str, list[Write]] = {}
+                for write in saved.writes:
+                    tasks.setdefault(write.task, []).append(write)
+                for task, writes in tasks.items():
+                    await self.put_writes(copy, task, writes)
+                await self.put(copy, saved.state)
+
+    async def keep_latest(self, threads: Sequence[str]) -> None:
+        """Delete all but the latest checkpoint of each namespace, and the ancestors that its delta channels need."""
+        for thread in threads:
+            addresses = [address async for address, _ in self._summaries(Query(thread))]
+            latest = {address.namespace: address for address in reversed(addresses)}
+            kept = {needed for address in latest.values() async for needed in self._needed_by(address)}
+            await map_concurrently(self._delete, [address for address in addresses if address not in kept])
+
+    async def _needed_by(self, address: Address) -> AsyncIterator[Address]:
+        saved = await self.get(address)
+        missing = set(saved.state.replayed_channels if saved else ())
+        while saved:
+            yield saved.address
+            missing.difference_update(saved.state.stored_channels)
+            parent = saved.state.parent
+            saved = await self.get(address._replace(id=parent)) if missing and parent else None
+
+    async def _delete(self, address: Address) -> None:
+        entries = [txn.delete(key) for key in self._index_keys(address)]
+        await self._client.txn(then=[*entries, *self._records.deletion(address.path)])
+
+    def _index_keys(self, address: Address) -> tuple[bytes, bytes]:
+        thread, namespace, id_ = segment(address.thread), segment(address.namespace), _descending(address.id)
+        return (
+            b"%b%b/%b/%b" % (self._by_namespace, thread, namespace, id_),
+            b"%b%b/%b/%b" % (self._by_thread, thread, id_, namespace),
+        )
+
+    async def _summaries(self, query: Query) -> AsyncIterator[tuple[Address, Summary]]:
+        """Yield the index entries that match the query's thread, namespace, id and `before`."""
+        index, prefix, start = self._by_thread, self._by_thread, b""
+        if query.thread is not None:
+            if query.namespace is None:
+                prefix += folder(query.thread)
+            else:
+                index, prefix = self._by_namespace, self._by_namespace + folder(query.thread, query.namespace)
+            if query.before is not None:
+                start = prefix_end(prefix + _descending(query.before))
+            if query.id is not None:
+                prefix += _descending(query.id)
+        async for entry in Scan(self._client, prefix, start=start, expected=query.limit):
+            thread, second, third = entry.key.removeprefix(index).split(b"/")
+            namespace, id_ = (third, second) if index == self._by_thread else (second, third)
+            address = Address(text_of(thread), text_of(namespace), _id_of(id_))
+            is_earlier = query.before is None or address.id < query.before
+            if is_earlier and query.namespace in (None, address.namespace) and query.id in (None, address.id):
+                yield address, Summary(*_fields(unpackb(entry.value)))
+
+
+def _descending(id_: str) -> bytes:
+    """Encode an id so that greater ids sort first. The tilde puts an id after those that begin with it."""
+    return id_.encode().translate(_INVERTED).hex().encode() + b"~"
+
+
+def _id_of(encoded: bytes) -> str:
+    return bytes.fromhex(encoded[:-1].decode()).translate(_INVERTED).decode()
+
+
+def _fields(decoded: list[Any]) -> list[Any]:
+    """Restore the tuples among decoded fields, because msgpack has only lists."""
+    return [tuple(field) if isinstance(field, list) else field for field in decoded]
+
+
+def _writes(value: bytes | None) -> list[Write]:
+    return [Write(*_fields(write)) for write in unpackb(value)] if value else []

@@ -1,0 +1,23 @@
+"""A pytest plugin that selects the tests of one job store, and gives etcd3 the address of the `kvstore` fixture."""
+
+import os
+
+import pytest
+
+# As the manual says, etcd3 needs this beside a current protobuf. The stores' process must not inherit it.
+with pytest.MonkeyPatch.context() as patch:
+    patch.setenv("PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION", "python")
+    from etcd3 import Etcd3Client
+
+IS_OURS = os.environ["BACKEND"] == "kvstore"
+
+
+def pytest_collection_modifyitems(items):
+    items[:] = [item for item in items if ("etcd" if IS_OURS else "sqlalchemy") in item.name]
+
+
+@pytest.fixture(autouse=IS_OURS)
+def _default_address(kvstore, monkeypatch):
+    """The tests name no address, so they would connect to etcd's default port."""
+    defaults = Etcd3Client.__init__.__defaults__
+    monkeypatch.setattr(Etcd3Client.__init__, "__defaults__", (kvstore.host, kvstore.port, *defaults[2:]))
