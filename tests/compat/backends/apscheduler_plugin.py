@@ -1,13 +1,19 @@
 """A pytest plugin that selects the tests of one job store, and gives etcd3 the address of the `kvstore` fixture."""
 
 import os
+from pathlib import Path
 
 import pytest
+
+import tests
 
 # As the manual says, etcd3 needs this beside a current protobuf. The stores' process must not inherit it.
 with pytest.MonkeyPatch.context() as patch:
     patch.setenv("PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION", "python")
     from etcd3 import Etcd3Client
+
+# Their tests are in a package that is also named `tests`.
+tests.__path__.insert(0, str(Path("apscheduler/tests").resolve()))
 
 IS_OURS = os.environ["BACKEND"] == "kvstore"
 
