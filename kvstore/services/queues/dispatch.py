@@ -72,6 +72,11 @@ class Dispatchers:
         self._background = Background()
         server.tasks.on_events.append(self._on_events)
 
+    @property
+    def has_few(self) -> bool:
+        """Whether all subscriptions may read in one turn of the loop."""
+        return len(self._dispatchers) <= READS_MAX
+
     def start(self) -> None:
         self._background.start(self._run())
 
@@ -180,8 +185,10 @@ class Dispatcher:
     async def _read(self, first: int, last: int) -> None:
         """Propose what the subscription wants of these revisions."""
         begin, end = schema.event_from(first if first > 1 else 0), schema.event_from(last + 1)  # 0: whatever is known
+        is_urgent = self._shared.has_few  # without a pause, the proposal is in time for the very next entry
         while begin < end:
-            found, begin = await self._find(self._bounds, self._source.place, begin, end)
+            found, begin = await self._find(self._bounds, self._source.place, begin, end, is_urgent=is_urgent)
+            is_urgent = False
             while found:
                 await self._wait_for_room()
                 async with self._proposing:
@@ -194,10 +201,13 @@ class Dispatcher:
                     await self._propose(found[count - 1].place, [found[at] for at in taken[:room]])
                 del found[:count]
 
-    async def _find(self, bounds: Bounds, after: Place, begin: bytes, end: bytes) -> tuple[list[Fed], bytes]:
+    async def _find(
+        self, bounds: Bounds, after: Place, begin: bytes, end: bytes, *, is_urgent: bool = False
+    ) -> tuple[list[Fed], bytes]:
         """Return the wanted changes among the next events, and where to continue. No value is kept."""
         async with self._shared.reads:
-            await asyncio.sleep(0)  # or all subscriptions would read in one turn of the loop
+            if not is_urgent:
+                await asyncio.sleep(0)  # or all subscriptions would read in one turn of the loop
             if after.revision:  # retention may have moved the offset, and pruned the revisions before it
                 begin = max(begin, row_after(after))
             async with aclosing(events_of(self._server.store, *bounds, begin, end)) as lists:

@@ -120,6 +120,7 @@ def acknowledge(
         refused = rule(group.auth.table, [one.queue for one in held.values()], who, ledger)
         if refused is not None:
             raise refused.fresh()
+    freed = 0
     for token, delivery in held.items():
         ledger.settle(token)
         queue, id_ = delivery.queue, delivery.item
@@ -129,8 +130,9 @@ def acknowledge(
             continue
         if delivery.order:
             tasks.gone.append(delivery)
-        ledger.totals.bytes -= tasks.rows.delete_large(TASKS + id_.encode()) + TASK_BYTES + delivery.error_bytes
+        freed += tasks.rows.delete_large(TASKS + id_.encode()) + TASK_BYTES + delivery.error_bytes
         tasks.ended.append(id_)
+    ledger.totals.bytes -= freed
     tasks.match(now)
     return AppliedResult(group.latest_revision, b"")
 

@@ -34,7 +34,9 @@ def dispatch(tasks: Lifecycle, found: TasksFeed, now: int) -> None:
         tasks.rows.put_large(TASKS + id_.encode(), definition)
         count, size = count + 1, size + len(definition)
         delivery = Delivery.FromString(common)
-        delivery.item, delivery.order, delivery.at = id_, order, now
+        delivery.item = id_
+        if order:
+            delivery.order, delivery.at = order, now
         tasks.enter(delivery, now)
     tasks.ledger.totals.bytes += size + count * TASK_BYTES
     tasks.ledger.queues[found.queue].submitted += count
