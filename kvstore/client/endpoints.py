@@ -19,6 +19,7 @@ from kvstore.client.credentials import Credentials, TokenChannel, error_of
 from kvstore.client.errors import ClientError, NotConnected, Unavailable, from_status
 from kvstore.errors import AUTH_OLD_REVISION, Code, KvError
 from kvstore.pb import history_pb2_grpc, keys_pb2_grpc, peer_pb2_grpc, quota_pb2_grpc, rpc_pb2_grpc, tasks_pb2_grpc
+from kvstore.rpc.wire.deadlines import Deadlines
 
 T = TypeVar("T")
 
@@ -179,6 +180,11 @@ class EndpointPool:
         self._given = list(self._by_url)
         self._preferred = 0
         self.is_closed = False  # the client was closed, so waiting for a connection is futile
+
+    @cached_property
+    def timers(self) -> Deadlines:
+        """The timers after which slow attempts are hedged."""
+        return Deadlines(asyncio.get_running_loop())
 
     def learn(self, urls: Sequence[str]) -> None:
         """Add discovered endpoints to the configured ones, replacing those that were discovered earlier.

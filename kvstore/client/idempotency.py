@@ -5,7 +5,7 @@ said before its first attempt that the whole cluster honours keys. Asking never 
 """
 
 import functools
-import secrets
+import os
 import time
 from typing import Any, Final, final
 
@@ -17,7 +17,7 @@ from kvstore.common.idempotency import KEY_LENGTH_MAX, KEYED_METHODS, timed_key
 from kvstore.pb.peer_pb2 import FeaturesRequest
 
 REFRESH_SECONDS: Final = 60.0  # an upgraded cluster is noticed within this time, and clocks cannot drift far apart
-RANDOM_BYTES: Final = 12
+RANDOM_BYTES: Final = 10  # they must differ only among one user's writes in one millisecond
 
 
 @final
@@ -55,7 +55,7 @@ class KeySource:
     def new_key(self) -> str:
         """Keys are random rather than counted, so that a forked process cannot make the same ones as its parent."""
         log_time = time.monotonic() + self._log_time_offset
-        return timed_key(max(0, int(log_time * 1000)), secrets.token_urlsafe(RANDOM_BYTES))
+        return timed_key(max(0, int(log_time * 1000)), os.urandom(RANDOM_BYTES).hex())
 
 
 @functools.cache

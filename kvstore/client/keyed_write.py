@@ -11,7 +11,7 @@ no attempt at all. Each member has at most one attempt of a write at a time.
 import asyncio
 import random
 from collections.abc import Callable
-from typing import Final, final
+from typing import Final, cast, final
 
 from kvstore import errors as table
 from kvstore.client.attempts import Headers, Method, Q, R, Write
@@ -26,6 +26,7 @@ from kvstore.client.errors import (
     Unavailable,
     Unimplemented,
 )
+from kvstore.client.hedge import Hedge
 from kvstore.client.idempotency import KeySource
 from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_OUT_OF_TIME, RETENTION_MS
 from kvstore.errors import Code, KvError
@@ -126,44 +127,31 @@ class KeyedWrite(Write[Q, R]):
 
     async def _send_hedged(self, endpoint: Endpoint) -> R:
         """Send the write, and if the member is slow, continue with the other members in a second task."""
-        loop = asyncio.get_running_loop()
-        hedge: asyncio.Task[R] | None = None
-        interrupt = asyncio.timeout(None)
-        is_waiting = True
-
-        def start_hedge() -> None:
-            nonlocal hedge, timer
-            if len(self._busy) + 1 >= len(self._pool.endpoints):  # until another member's attempt has failed
-                timer = loop.call_later(RETRY_SECONDS_MAX, start_hedge)
-                return
-            self._hedges += 1
-            self._doubt = DeadlineExceeded(f"{endpoint.url} did not respond", outcome_unknown=True)
-            self._busy |= {endpoint}
-            self._pool.failed(endpoint)
-            hedge = asyncio.create_task(self.run())
-            hedge.add_done_callback(hedge_done)
-
-        def hedge_done(task: "asyncio.Task[R]") -> None:
-            error = None if task.cancelled() else task.exception()
-            if is_waiting and not (isinstance(error, ClientError) and not self._is_outcome(error)):
-                interrupt.reschedule(0)
-
-        timer = loop.call_later(self._attempt_seconds, start_hedge)
+        hedge = Hedge(self, endpoint, self._pool.timers, self._now() + self._attempt_seconds)
         try:
-            try:
-                async with interrupt:
-                    return await self._send(endpoint, self._left)
-            except (TimeoutError, ClientError) as error:
-                if hedge is None or (isinstance(error, ClientError) and self._is_outcome(error)):
-                    raise
-            finally:
-                is_waiting = False
-                timer.cancel()
+            response = await self._send(endpoint, self._left)
+        except BaseException as error:
+            is_interrupted = hedge.stop_waiting()
+            is_unsettled = isinstance(error, ClientError) and not self.is_outcome(error)
+            if hedge.task is None or not (is_interrupted or is_unsettled):
+                raise
             self._busy -= {endpoint}
-            return await hedge
+            return cast(R, await hedge.task)
+        else:
+            hedge.stop_waiting()
+            return response
         finally:
-            if hedge is not None:
-                hedge.cancel()
+            if hedge.task is not None:
+                hedge.task.cancel()
+
+    def start_hedge(self, slow: Endpoint) -> "asyncio.Task[R] | None":
+        if len(self._busy) + 1 >= len(self._pool.endpoints):
+            return None
+        self._hedges += 1
+        self._doubt = DeadlineExceeded(f"{slow.url} did not respond", outcome_unknown=True)
+        self._busy |= {slow}
+        self._pool.failed(slow)
+        return asyncio.create_task(self.run())
 
     def _wait_after(self, error: ClientError, endpoint: Endpoint) -> float | None:
         if self._key is None or isinstance(error, RateLimited):
@@ -189,12 +177,14 @@ class KeyedWrite(Write[Q, R]):
             return not isinstance(error, NoSpace)
         return error.code is Code.CANCELLED or status in (table.RESPONSE_DROPPED, table.NOT_SUPPORTED_FOR_LEARNER)
 
-    def _is_outcome(self, error: ClientError) -> bool:
+    def is_outcome(self, error: BaseException) -> bool:
         """Return whether the error is the result of the write, rather than that of one attempt."""
+        if not isinstance(error, ClientError):
+            return True
         if error.message.startswith(table.APPLIED):
             return True
         is_refusal = error.code in _OUTCOME_CODES and not error.outcome_unknown
         return is_refusal and KvError(error.code, error.message) not in _NOT_OUTCOMES
 
     def _final(self, error: ClientError) -> ClientError:
-        return error if self._key is not None and self._is_outcome(error) else super()._final(error)
+        return error if self._key is not None and self.is_outcome(error) else super()._final(error)
