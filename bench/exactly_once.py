@@ -6,7 +6,6 @@ python -m bench.exactly_once memory [--writes N]    one member's apply, in this 
 
 import argparse
 import os
-import random
 import tempfile
 import time
 from dataclasses import replace
@@ -14,9 +13,6 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any, Final
-
-from hpack.huffman import HuffmanEncoder
-from hpack.huffman_constants import REQUEST_CODES, REQUEST_CODES_LENGTH
 
 from bench import h2
 from bench.__main__ import event_loop
@@ -39,26 +35,20 @@ CLIENTS: Final = 50
 LOG_RATE: Final = 10_000  # writes in a second of log time
 ENTRY_WRITES: Final = 500
 
-_huffman: Final = HuffmanEncoder(REQUEST_CODES, REQUEST_CODES_LENGTH).encode
-_SIX_BITS: Final = "3456789Abdfghlmn"  # so four of them take exactly three bytes
-_PIECES: Final = [_huffman("".join(_SIX_BITS[n >> at & 15] for at in (0, 4, 8, 12)).encode()) for n in range(1 << 16)]
+_HEADER: Final = b"\x10" + h2.text(IDEMPOTENCY_KEY)  # never indexed
 
 
 class KeyedConnection:
-    """Sends a new timed key with each call, encoded as our client does it. The generator does not have to encode."""
+    """Sends a new timed key with each call, last and not indexed, as our client does."""
 
     def __init__(self, connection: h2.Connection) -> None:
         self._connection = connection
-        self._numbers = count()
-        head = b"-"
-        while sum(REQUEST_CODES_LENGTH[byte] for byte in head) % 8:
-            head = timed_key(time.time_ns() // 1_000_000, random.randbytes(4).hex()).encode()
-        name, value = _huffman(IDEMPOTENCY_KEY.encode()), _huffman(head)
-        self._head = bytes([0x10, 0x80 | len(name)]) + name + bytes([0x80 | len(value) + 6]) + value
+        self._numbers = count(int.from_bytes(os.urandom(8), "big") >> 1)
 
     def call(self, path: str, message: bytes, done: h2.Done) -> None:
-        number = next(self._numbers)
-        self._connection.call(path, message, done, self._head + _PIECES[number & 0xFFFF] + _PIECES[number >> 16])
+        # This is `random_key` with less work, since the generator shares the cores with the members.
+        key = b"\x22@%012x.%020d" % (time.time_ns() // 1_000_000, next(self._numbers))  # with its length
+        self._connection.call(path, message, done, _HEADER + key)
 
     async def close(self) -> None:
         await self._connection.close()

@@ -20,6 +20,7 @@ RECEIPTS: Final = schema.RECEIPT + b"k"
 RESPONSES: Final = schema.RECEIPT + b"r"
 GENERATION_BYTES: Final = 4
 
+_KEY_AT: Final = len(RECEIPTS) + GENERATION_BYTES
 _SIZES: Final = Struct(">4sQQ")
 
 
@@ -72,13 +73,21 @@ class ReceiptRows:
         self._receipts[row] = receipt
         self._grow(row, 0, len(row) + len(receipt))
 
+    def put_receipts(self, rows: list[bytes], receipts: list[bytes]) -> None:
+        if min(rows)[:_KEY_AT] == max(rows)[:_KEY_AT]:  # nearly always, all are of one generation
+            self._receipts.update(zip(rows, receipts, strict=True))
+            self._grow(rows[0], 0, sum(map(len, rows)) + sum(map(len, receipts)))
+        else:
+            for at, row in enumerate(rows):
+                self.put_receipt(row, receipts[at])
+
     def put_response(self, name: bytes, response: bytes) -> None:
         row = RESPONSES + name
         self._responses[row] = response
         self._grow(row, 1, len(row) + len(response))
 
     def _grow(self, row: bytes, kind: int, size: int) -> None:
-        generation = row[2 : 2 + GENERATION_BYTES]
+        generation = row[len(RECEIPTS) : _KEY_AT]
         sizes = self._sizes.get(generation)
         if sizes is None:
             sizes = self._sizes[generation] = [0, 0]

@@ -185,12 +185,13 @@ class Applier:
         runs = [] if self._alarms or group.auth.table.enabled else runs_of(entry.data)
         if runs and _are_new(group, runs) and (group.quotas is None or not _has_quota(group.quotas, runs)):
             self._begin_entry(group, time_of(entry.data))
-            claims = [claim for run in runs for claim in run.claims.values()]
+            claims = [claim for run in runs for claim in run.claims]
             if not claims:
-                return await self._apply_plain_puts_fast(group, entry, runs, {})
+                return await self._apply_plain_puts_fast(group, entry, runs)
             rows = self.receipts.new_rows(claims) if group.feature_level >= schema.LEVEL_WRITES else None
             if rows is not None:
-                return await self._apply_plain_puts_fast(group, entry, runs, rows)
+                self.receipts.remember_puts(rows, claims, _claimed_revisions(runs, group.current_revision + 1))
+                return await self._apply_plain_puts_fast(group, entry, runs)
         return await self._apply_batch(group, entry)
 
     def _begin_entry(self, group: WriteGroup, time: int) -> None:
@@ -198,7 +199,7 @@ class Applier:
         self.receipts.begin_entry(group.entry_time)
 
     async def _apply_plain_puts_fast(
-        self, group: WriteGroup, entry: LogEntry, runs: list[Run], receipt_rows: dict[bytes, bytes]
+        self, group: WriteGroup, entry: LogEntry, runs: list[Run]
     ) -> list[tuple[int, Result]]:
         """The fast path for an entry of plain puts, none of which can be refused. It equals `_apply_batch`."""
         results: list[tuple[int, Result]] = []
@@ -213,9 +214,6 @@ class Applier:
                     group.read_ahead(run.keys[at : at + READ_AHEAD])
                 revision = group.put_plain(key, run.values[at])
                 origins.append(encode_plain_origin(group.revision_varint, len(origins), author))
-                if receipt_rows and at in run.claims:
-                    claim = run.claims[at]
-                    self.receipts.remember_put(receipt_rows[claim], claim, revision)
                 if ours:
                     results.append((run.sequences[at], AppliedResult(revision, b"")))
             group.see(run.member, (run.boot, run.sequences[-1]))
@@ -366,6 +364,15 @@ def _are_new(group: WriteGroup, runs: list[Run]) -> bool:
             return False
         seen[run.member] = (run.boot, run.sequences[-1])
     return True
+
+
+def _claimed_revisions(runs: list[Run], first: int) -> list[int]:
+    """Return the revisions of the puts with a claim. Each put gets the next revision, beginning with `first`."""
+    revisions: list[int] = []
+    for run in runs:
+        revisions += [first + at for at in run.claimed]
+        first += len(run.keys)
+    return revisions
 
 
 def _has_quota(quotas: QuotaChanges, runs: list[Run]) -> bool:

@@ -110,7 +110,10 @@ def encode_tail(
     head: bytes, op: Op, raw: bytes, sequence: int, user: str, auth_revision: int, request_id: str, claim: bytes = b""
 ) -> bytes:
     """Encode a Request whose head comes from `encode_head`."""
-    if not (user or auth_revision or request_id or claim):
+    if not (user or auth_revision or request_id):
+        if claim:
+            size = varint(len(claim))
+            return b"".join((head, varint(sequence), b"\x3a", size, claim, _OP_TAGS[op], varint(len(raw)), raw))
         return b"".join((head, varint(sequence), _OP_TAGS[op], varint(len(raw)), raw))
     parts = [head, varint(sequence)]
     if user:

@@ -32,7 +32,8 @@ class Run:
         self.sequences: list[int] = []
         self.keys: list[bytes] = []
         self.values: list[bytes] = []
-        self.claims: dict[int, bytes] = {}  # of the puts with an idempotency key, by their position
+        self.claims: list[bytes] = []  # of the puts with an idempotency key
+        self.claimed: list[int] = []  # the positions of these puts
 
 
 def is_plain_put(raw: bytes) -> bool:
@@ -76,7 +77,8 @@ def _read_request(data: bytes, at: int, runs: list[Run]) -> int:
         start, at = _content(data, at, _CLAIM)
         if at <= start:
             return _NO
-        run.claims[len(run.keys)] = data[start:at]
+        run.claims.append(data[start:at])
+        run.claimed.append(len(run.keys))
     if sequence <= (run.sequences[-1] if run.sequences else 0) or data[at] != 0x82:  # Request.put has the tag 82 01
         return _NO
     at, put_end = _content(data, at + 1, 0x01)

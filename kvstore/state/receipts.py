@@ -134,19 +134,19 @@ class Receipts:
 
     # The fast path for plain puts, which have no user and an empty response
 
-    def new_rows(self, claims: list[bytes]) -> dict[bytes, bytes] | None:
+    def new_rows(self, claims: list[bytes]) -> list[bytes] | None:
         """Return the row for each claim's receipt, or None unless all keys are new, different and acceptable."""
-        rows: dict[bytes, bytes] = {}
-        looked: list[bytes] = []
-        for claim in claims:
-            names = self._names(claim, "")
-            if not names:
+        generations = {claim[DIGEST_BYTES:_KEY_AT] for claim in claims}
+        if generations.issubset(self._kept):
+            rows = looked = [RECEIPTS + claim[DIGEST_BYTES:] for claim in claims]
+        else:
+            names = [self._names(claim, "") for claim in claims]
+            if not all(names):
                 return None
-            row = rows[claim] = RECEIPTS + names[0]
-            looked.append(row)
-            if len(names) > 1:
-                looked.append(RECEIPTS + names[1])
+            rows, looked = [RECEIPTS + one[0] for one in names], [RECEIPTS + name for one in names for name in one]
         return None if len(set(looked)) < len(looked) or self.rows.has_any(looked) else rows
 
-    def remember_put(self, row: bytes, claim: bytes, revision: int) -> None:
-        self.rows.put_receipt(row, claim[:DIGEST_BYTES] + _OUTCOME.pack(_INLINE, revision))
+    def remember_puts(self, rows: list[bytes], claims: list[bytes], revisions: list[int]) -> None:
+        pack = _OUTCOME.pack
+        receipts = [claim[:DIGEST_BYTES] + pack(_INLINE, revisions[at]) for at, claim in enumerate(claims)]
+        self.rows.put_receipts(rows, receipts)

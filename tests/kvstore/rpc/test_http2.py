@@ -8,6 +8,7 @@ import hpack
 import ngh2
 import pytest
 
+from kvstore.common.idempotency import random_key
 from kvstore.rpc import ServerOptions
 from kvstore.rpc.http2 import hpack as compression
 from kvstore.rpc.http2.connection import WASTE_MAX, WASTE_PER_SECOND, Connection
@@ -146,8 +147,15 @@ def test_idempotency_keys_do_not_defeat_the_cache(kind, huffman):
     assert all(head.fields is found[0].fields for head in found)
     assert heads.read(encoder.encode(list(REQUEST), huffman)).key == b""
     if kind is hpack.NeverIndexedHeaderTuple:
-        heads._decoder = None
-        assert heads.read(encoder.encode([*REQUEST, kind(b"idempotency-key", b"unseen")], huffman)).key == b"unseen"
+        assert len(heads._by_block) == 1
+
+
+def test_our_clients_keys_need_no_huffman_decoding():
+    client = ngh2.Connection(ngh2.Role.CLIENT)
+    client.initiate_connection({})
+    for key in [random_key(0).encode() for _ in range(50)]:
+        client.send_request([*REQUEST, (b"idempotency-key", key)])
+        assert key in client.data_to_send()
 
 
 def test_a_connection_remembers_little():

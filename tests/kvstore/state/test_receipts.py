@@ -114,7 +114,7 @@ async def test_both_attempts_in_one_entry(pair: Pair, request_: pb.PutRequest) -
 
 async def test_the_fast_path_stores_what_the_general_one_does(pair: Pair) -> None:
     await pair.apply((PUT, "a"), (PUT, ""), (PUT, "k" * 128))
-    assert [list(run.claims) for run in runs_of(pair.entries[-1].data)] == [[0, 2]]
+    assert [run.claimed for run in runs_of(pair.entries[-1].data)] == [[0, 2]]
     await pair.apply((PUT, "b"), (pb.DeleteRangeRequest(key=b"none"), ""))
     fast, general = [pair.store.get(row) or b"" for row in pair.rows()[:2]]
     assert fast[:-1] + bytes([5]) == general  # only the revision differs
