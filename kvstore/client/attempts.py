@@ -9,6 +9,7 @@
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable
+from functools import partial
 from math import ceil
 from typing import Generic, Protocol, TypeAlias, TypeVar
 
@@ -89,8 +90,8 @@ class Call(Generic[Q, R]):
         left = self._left
         await endpoint.connect(self._share(min(self._dial_timeout, left)), self._share(left))
 
-    async def _attempt(self, endpoint: Endpoint) -> R:
-        return await self._send(endpoint, self._share(self._left))
+    def _attempt(self, endpoint: Endpoint) -> Awaitable[R]:
+        return self._send(endpoint, self._share(self._left))
 
     async def _send(self, endpoint: Endpoint, seconds: float) -> R:
         if seconds <= 0:
@@ -98,13 +99,17 @@ class Call(Generic[Q, R]):
         # Round up so that calls have identical headers, which are much cheaper for both sides.
         seconds = ceil(1000 * seconds) / 1000
         try:
-            response = await endpoint.call_with_login(
-                lambda: self._method(endpoint)(self._request, timeout=seconds, metadata=self._headers()), seconds
-            )
+            if self._pool.credentials is None:
+                response = await self._send_once(endpoint, seconds)
+            else:
+                response = await endpoint.call_with_login(partial(self._send_once, endpoint, seconds), seconds)
         except grpc.aio.AioRpcError as failure:
             raise self._convert(failure, endpoint) from None
         self._pool.succeeded(endpoint)
         return response
+
+    def _send_once(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
+        return self._method(endpoint)(self._request, timeout=seconds, metadata=self._headers())
 
     def _headers(self) -> Headers:
         """Return the headers that propagate the caller's trace, if the program uses OpenTelemetry."""
@@ -146,8 +151,8 @@ class Write(Call[Q, R]):
     is_idempotent = False  # applying it twice has the same effect as applying it once
     _doubt: ClientError | None = None  # the error of the last attempt that may have been applied
 
-    async def _attempt(self, endpoint: Endpoint) -> R:
-        return await self._send(endpoint, self._share(self._left) if self.is_idempotent else self._left)
+    def _attempt(self, endpoint: Endpoint) -> Awaitable[R]:
+        return self._send(endpoint, self._share(self._left) if self.is_idempotent else self._left)
 
     def _convert(self, failure: grpc.aio.AioRpcError, endpoint: Endpoint) -> ClientError:
         error = to_client_error(failure, endpoint, mutation=True)

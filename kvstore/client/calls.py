@@ -1,7 +1,7 @@
 """Sends reads, writes and streamed reads to the cluster. attempts.py and keyed_write.py decide when to retry them."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from typing import Any
 
 import grpc.aio
@@ -40,11 +40,11 @@ class Calls:
         """Send a read to `endpoint`, or to any member if it is None."""
         return await Call(self._members(endpoint), method, request, timeout or self.timeout, self._dial_timeout).run()
 
-    async def mutate(
+    def mutate(
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None, key: str | None = None
-    ) -> R:
+    ) -> Coroutine[Any, Any, R]:
         """Send a write that is applied at most once. `key` is the program's own idempotency key, if it has one."""
-        return await self._write(method, request, timeout, key).run()
+        return self._write(method, request, timeout, key).run()
 
     async def repeat(self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None) -> R:
         """Send an idempotent write, which is retried even if the cluster does not support idempotency keys."""
@@ -52,13 +52,13 @@ class Calls:
         write.is_idempotent = True
         return await write.run()
 
-    async def repeat_without_key(
+    def repeat_without_key(
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
-    ) -> R:
+    ) -> Coroutine[Any, Any, R]:
         """Like `repeat`, for frequent writes that the cluster recognises by their own ids."""
         write = Write(self._pool, method, request, timeout or self.timeout, self._dial_timeout)
         write.is_idempotent = True
-        return await write.run()
+        return write.run()
 
     def _write(
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None, key: str | None

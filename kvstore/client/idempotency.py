@@ -17,7 +17,10 @@ from kvstore.common.idempotency import KEY_LENGTH_MAX, KEYED_METHODS, timed_key
 from kvstore.pb.peer_pb2 import FeaturesRequest
 
 REFRESH_SECONDS: Final = 60.0  # an upgraded cluster is noticed within this time, and clocks cannot drift far apart
-RANDOM_BYTES: Final = 10  # they must differ only among one user's writes in one millisecond
+RANDOM_DIGITS: Final = 20  # of four bits each; they must differ only among one user's writes in one millisecond
+# HTTP/2 leaves a text of these characters as it is, because their Huffman codes are long. Decoding a shorter code would
+# cost a member a tenth of a put.
+_DIGITS: Final = b"!()?+|#>$[]~^}<{" * 16
 
 
 @final
@@ -55,7 +58,7 @@ class KeySource:
     def new_key(self) -> str:
         """Keys are random rather than counted, so that a forked process cannot make the same ones as its parent."""
         log_time = time.monotonic() + self._log_time_offset
-        return timed_key(max(0, int(log_time * 1000)), os.urandom(RANDOM_BYTES).hex())
+        return timed_key(max(0, int(log_time * 1000)), os.urandom(RANDOM_DIGITS).translate(_DIGITS).decode())
 
 
 @functools.cache

@@ -534,7 +534,8 @@ class WriteGroup(Reader):
 
     async def settle(self) -> None:
         """Wait until `commit` will not be delayed. The responses are sent next, and the RPC server counts them."""
-        await self._store.engine.settle(self.budget())
+        if self._store.engine.crowded():
+            await self._store.engine.settle(self.budget())
         while self._meters:
             self._meters.pop().release()
 
@@ -573,10 +574,11 @@ class WriteGroup(Reader):
         self._count(self._store.totals)
         self._put_latest(batch)
         self._put_other_rows(batch)
-        granted = LEASE_BYTES * sum([one.granted for one in self.leases.changes])
-        self._written += granted + self._permanent_bytes + self.ttls.added_bytes
+        self._written += self._permanent_bytes + self.ttls.added_bytes
         self._live_keys += self.ttls.added_bytes - self.ttls.removed_bytes
-        self._live_keys += granted - LEASE_BYTES * sum([one.row is None for one in self.leases.changes])
+        for change in self.leases.changes:
+            self._written += LEASE_BYTES * change.granted
+            self._live_keys += LEASE_BYTES * (change.granted - (change.row is None))
         live = self._live._replace(keys=self._live_keys, written=self._written)
         live.put(batch, self._store.live, self.current_revision)
         self._store.commit(

@@ -248,7 +248,12 @@ class Applier:
             seen = identity
             revision = group.current_revision
             has_key = bool(request.claim) and group.feature_level >= schema.LEVEL_WRITES
-            result = try_fast_path(group, self.tasks, request, ours) if fast_path_ok and not has_key else None
+            if not fast_path_ok:
+                result = None
+            elif has_key:
+                result = self._try_put_once(group, request)
+            else:
+                result = try_fast_path(group, self.tasks, request, ours)
             if result is None:
                 result = await (
                     self._apply_once(group, request, entry.term, position, ours, origins)
@@ -268,6 +273,16 @@ class Applier:
         if origins:
             group.put_record(encode_record(entry.index, entry.term, group.entry_time, origins))
         return results
+
+    def _try_put_once(self, group: WriteGroup, request: Request) -> Result | None:
+        """The fast path of `_apply_once` for a plain put. Returns None, and changes nothing, for any other request."""
+        if not request.HasField("put"):
+            return None
+        claim, user = request.claim, request.user
+        result = self.receipts.recall(claim, user)
+        if result is None and (result := try_fast_path(group, self.tasks, request, True)) is not None:
+            self.receipts.remember(claim, user, group.current_revision, b"", False, None)
+        return result
 
     async def _apply_once(
         self, group: WriteGroup, request: Request, term: int, position: int, ours: bool, origins: list[bytes]

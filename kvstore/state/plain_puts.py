@@ -79,7 +79,9 @@ def _read_request(data: bytes, at: int, runs: list[Run]) -> int:
             return _NO
         run.claims.append(data[start:at])
         run.claimed.append(len(run.keys))
-    if sequence <= (run.sequences[-1] if run.sequences else 0) or data[at] != 0x82:  # Request.put has the tag 82 01
+    if (
+        sequence <= (run.sequences[-1] if run.sequences else 0) or data[at] != 0x82 or data[at + 1] != 0x01
+    ):  # the tag of put
         return _NO
     at, put_end = _content(data, at + 1, 0x01)
     key_end = _key_end(data, at, end)

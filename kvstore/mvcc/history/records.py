@@ -9,6 +9,7 @@ and times of these revisions are unknown, and only the changes that the file had
 All times here are cluster times (time_corrections.py). A query about pruned history is refused.
 """
 
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Final, final
 
@@ -29,7 +30,7 @@ class Records:
         self._first = 0  # the revisions that `_record` covers
         self._last = -1
         self._record = EntryRecord()
-        self._origins: dict[int, Origin] = {}
+        self._origins: Sequence[Origin] = ()
 
     def of(self, revision: int) -> tuple[EntryRecord, Origin]:
         """Return the record and the origin of an existing revision."""
@@ -40,9 +41,13 @@ class Records:
             self._record = EntryRecord.FromString(rows[0][1])
             if self._corrections and self._record.time:
                 self._record.time = date_of(self._corrections, self._last, self._record.time)
-            self._origins = {origin.revision: origin for origin in self._record.origins}
-            self._first = min(self._origins, default=0)
-        return self._record, self._origins.get(revision, _NO_ORIGIN)
+            self._origins = self._record.origins
+            self._first = self._origins[0].revision if self._origins else 0
+        # Origins are in the order of their revisions, and usually each revision has one.
+        origins, at = self._origins, revision - self._first
+        if 0 <= at < len(origins) and (origin := origins[at]).revision == revision:
+            return self._record, origin
+        return self._record, next((one for one in origins if one.revision == revision), _NO_ORIGIN)
 
 
 def time_of(reader: EngineReader, revision: int) -> int:

@@ -30,7 +30,6 @@ _RESERVED: Final = frozenset(
     ]
 )
 _NAME: Final = re.compile(r"[0-9a-z_.\-]+")
-_TEXT: Final = re.compile(r"[\x20-\x7e]*")
 _UNITS: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _UNIT_BYTES: Final = {ord(unit): seconds for unit, seconds in _UNITS.items()}
 _PLAIN: Final = frozenset(range(0x20, 0x7F)) - {0x25}
@@ -41,7 +40,7 @@ def encode(metadata: "Iterable[tuple[str, Value]] | Mapping[str, Value] | None")
     """Encode metadata as headers. Raises ValueError for an invalid name or value."""
     if not metadata:
         return []
-    pairs = metadata.items() if isinstance(metadata, Mapping) else metadata
+    pairs = metadata.items() if not isinstance(metadata, list) and isinstance(metadata, Mapping) else metadata
     headers = []
     for name, value in pairs:
         if not _NAME.fullmatch(name) or name.startswith("grpc-"):
@@ -51,7 +50,7 @@ def encode(metadata: "Iterable[tuple[str, Value]] | Mapping[str, Value] | None")
             headers.append((name.encode(), binascii.b2a_base64(raw, newline=False).rstrip(b"=")))
             continue
         text = value if isinstance(value, str) else value.decode("latin-1")
-        if not _TEXT.fullmatch(text):
+        if not (text.isascii() and text.isprintable()):
             raise ValueError(f"metadata was invalid: the value of {name!r} is not printable ASCII")
         # HTTP/2 allows no spaces around a value, and gRPC allows to remove them.
         headers.append((name.encode(), text.strip(" ").encode()))
