@@ -147,7 +147,7 @@ def test_idempotency_keys_do_not_defeat_the_cache(kind, huffman):
     assert all(head.fields is found[0].fields for head in found)
     assert heads.read(encoder.encode(list(REQUEST), huffman)).key == b""
     if kind is hpack.NeverIndexedHeaderTuple:
-        assert len(heads._by_block) == 1
+        assert len(heads._by_block) == 2  # without a key, and with the empty one
 
 
 def test_our_clients_keys_need_no_huffman_decoding():
