@@ -277,7 +277,7 @@ class TaskCalls:
             return _COMPLETED  # only a comparison could have prevented it
         for task in tasks:
             task.id = task.id or new_id()
-        request = pb.TaskCompleteRequest(id=id_, token=token, result=result, txn=txn, tasks=tasks)
+        request = pb.TaskCompleteRequest(id=id_, token=token, result=result, txn=for_tasks(txn), tasks=tasks)
         response = await self._completions.complete(request, timeout)
         return Completed(response.completed, _txn(response))
 
