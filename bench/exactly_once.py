@@ -46,7 +46,7 @@ class KeyedConnection:
         self._numbers = count(int.from_bytes(os.urandom(8), "big") >> 1)
 
     def call(self, path: str, message: bytes, done: h2.Done) -> None:
-        # This is `random_key` with less work, since the generator shares the cores with the members.
+        # The client's keys are random. These take less work, since the generator shares the cores with the members.
         key = b"\x22@%012x.%020d" % (time.time_ns() // 1_000_000, next(self._numbers))  # with its length
         self._connection.call(path, message, done, _HEADER + key)
 

@@ -4,7 +4,6 @@ A timed key begins with the cluster's log time at the first attempt. That proves
 late is refused. Any other key is opaque: once it is forgotten, it counts as new.
 """
 
-import os
 from typing import Final
 
 from kvstore.errors import Code, KvError
@@ -36,16 +35,6 @@ _METHODS: Final = {
 # All other methods ignore the key.
 KEYED_METHODS: Final = frozenset(f"/{service}/{name}" for service, names in _METHODS.items() for name in names.split())
 
-# HTTP/2's Huffman code makes these characters longer, so it sends a key of them as plain text. Decoding the code would
-# cost a member more than all else that it does for a key.
-_UNCOMPRESSED: Final = bytes(b"!#$()+<>?[]^{|}~"[byte % 16] for byte in range(256))
-_RANDOM_LENGTH: Final = 20  # 80 bits, which need only tell apart the keys of one millisecond
-
 
 def timed_key(log_time_ms: int, unique: str) -> str:
     return f"@{log_time_ms:012x}.{unique}"
-
-
-def random_key(log_time_ms: int) -> str:
-    """Return a new timed key. It is random rather than counted, so that a forked process cannot make its parent's."""
-    return timed_key(log_time_ms, os.urandom(_RANDOM_LENGTH).translate(_UNCOMPRESSED).decode())

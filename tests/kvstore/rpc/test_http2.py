@@ -8,7 +8,7 @@ import hpack
 import ngh2
 import pytest
 
-from kvstore.common.idempotency import random_key
+from kvstore.client.idempotency import KeySource
 from kvstore.rpc import ServerOptions
 from kvstore.rpc.http2 import hpack as compression
 from kvstore.rpc.http2.connection import WASTE_MAX, WASTE_PER_SECOND, Connection
@@ -153,7 +153,7 @@ def test_idempotency_keys_do_not_defeat_the_cache(kind, huffman):
 def test_our_clients_keys_need_no_huffman_decoding():
     client = ngh2.Connection(ngh2.Role.CLIENT)
     client.initiate_connection({})
-    for key in [random_key(0).encode() for _ in range(50)]:
+    for key in [KeySource().new_key().encode() for _ in range(50)]:
         client.send_request([*REQUEST, (b"idempotency-key", key)])
         assert key in client.data_to_send()
 
