@@ -68,7 +68,7 @@ def range_small(store: MvccStore, request: RangeRequest) -> RangeResult | None:
         return None
     if not request.range_end:
         result = range_point(store, request.key)
-    elif store.ended or store.may_have_expired(*_interval(request)):
+    elif store.ended or store.count_expired(*_interval(request)) != 0:
         return None
     elif request.count_only and (count := store.count_latest(*_interval(request))) is not None:
         return RangeResult([], count, False)
@@ -119,10 +119,11 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
     fetch_max = 0 if everything else limit + 1
     known: int | None = None  # the result's `count`, if it is known before the keys are read
     source = source_of(reader, *_interval(request), revision)
-    if isinstance(source, _Latest):
-        known = reader.count_latest(*_interval(request))
-        if known is None and (request.count_only or fetch_max):
-            known = await _walk(reader, request, budget)
+    expired = 0 if revision > 0 else reader.count_expired(*_interval(request))
+    if isinstance(source, _Latest) and expired is not None:
+        known = await _count_stored(reader, request, request.count_only or fetch_max > 0, budget)
+        known = None if known is None else known - expired
+    source = source if expired == 0 else Unexpired(source, reader)
     strips_early = request.keys_only and request.sort_target != RangeRequest.VALUE
     kvs: list[bytes] = []
     count = unpruned_bytes = 0
@@ -168,6 +169,11 @@ async def _count_rest(source: "Source", meter: Meter, budget: Budget) -> int:
         meter.examine(passed + source.passed_over, source.counted_bytes)
         await budget.pause_if_spent()
     return count
+
+
+async def _count_stored(reader: Reader, request: RangeRequest, may_walk: bool, budget: Budget) -> int | None:
+    known = reader.count_latest(*_interval(request))
+    return await _walk(reader, request, budget) if known is None and may_walk else known
 
 
 async def _walk(reader: Reader, request: RangeRequest, budget: Budget) -> int | None:
@@ -310,9 +316,7 @@ class Unexpired(Source):
 
 
 def source_of(reader: Reader, low: bytes, high: bytes | None, revision: int) -> Source:
-    """The keys of [low, high) at `revision`, which must be readable; 0 is the newest, without expired keys."""
-    if revision <= 0 and reader.may_have_expired(low, high):
-        return Unexpired(_Latest(reader, low, high), reader)
+    """The keys of [low, high) at `revision`, which must be readable; 0 is the newest."""
     if revision <= 0 or revision == reader.latest_revision:
         return _Latest(reader, low, high)
     return _AtRevision(reader, low, high, revision)

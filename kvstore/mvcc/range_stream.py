@@ -68,7 +68,7 @@ async def range_stream(store: MvccStore, request: RangeRequest, bytes_max: int) 
         with store.view() as view:
             check_revision(view, revision)
             source = source_of(view, low, high, revision)
-            if request.revision <= 0 and view.may_have_expired(low, high):
+            if request.revision <= 0 and view.count_expired(low, high) != 0:
                 source = Unexpired(source, view)
             wanted = min(keys, request.limit - sent) if request.limit > 0 else keys
             kvs, fitted = await _read(view, source, wanted, bytes_max, request.keys_only)

@@ -21,6 +21,7 @@ from google.protobuf.message import DecodeError
 from rocksdict import RdictIter, WriteBatch
 
 from kvstore.auth.table import AuthTable
+from kvstore.common.key_ranges import contains
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.mvcc import quotas, schema
 from kvstore.mvcc.counts import COUNTS_MAX, WALKED_MIN, KeyCounts
@@ -40,7 +41,7 @@ from kvstore.mvcc.slices import (
     Budget,
     Clock,
 )
-from kvstore.mvcc.ttls import Deadlines, deadline_in, ttl_rows
+from kvstore.mvcc.ttls import Deadlines, deadline_in, deadline_row, split_deadline, ttl_rows
 from kvstore.pb.command_pb2 import HistoryState
 from kvstore.pb.history_pb2 import HistoryBudget
 
@@ -63,6 +64,7 @@ PAGE_BYTES: Final = 4096
 # Keys expire by the time of the last entry, which is the same on all members. If no entry follows a deadline for this
 # long, as in an outage, reads go by the member's own estimate of the log time.
 EXPIRY_GRACE_NS: Final = 1_000_000_000
+EXPIRED_COUNTED_MAX: Final = 256
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -181,9 +183,9 @@ class Reader(ABC):
         until = 0 if kv is None else self.expired_until()
         return None if until and kv is not None and self.deadline_of(key, kv) <= until else kv
 
-    def may_have_expired(self, low: bytes, high: bytes | None) -> bool:
-        """Return False if it is certain that no live key of [low, high) has expired."""
-        return self.expired_until() > 0
+    def count_expired(self, low: bytes, high: bytes | None) -> int | None:
+        """Return how many live keys of [low, high) have expired, or None if that would need a long scan."""
+        return None if self.expired_until() else 0
 
     def count_latest(self, low: bytes, high: bytes | None) -> int | None:
         """Return the number of live keys in [low, high), or None if that would need a long scan."""
@@ -223,8 +225,20 @@ class EngineReader(Reader):
     def get_ttl(self, key: bytes) -> bytes | None:
         return self._engine.get(schema.TTL + key)
 
-    def may_have_expired(self, low: bytes, high: bytes | None) -> bool:
-        return self.expired_until() > 0 and bool(self.scan(*ttl_rows(low, high)).keys(1))
+    @abstractmethod
+    def deadlines_from(self) -> bytes:
+        """A row before which there is no row `t`."""
+
+    def count_expired(self, low: bytes, high: bytes | None) -> int | None:
+        until = self.expired_until()
+        if not until or not self.scan(*ttl_rows(low, high)).keys(1):
+            return 0
+        scan = self.scan(self.deadlines_from(), deadline_row(until + 1))
+        due = [split_deadline(row)[1] for row in scan.keys(EXPIRED_COUNTED_MAX)]
+        if not scan.done:
+            return None
+        kvs = [(key, self.get_latest(key)) for key in due if contains(low, high, key)]
+        return sum([kv is not None and self.deadline_of(key, kv) <= until for key, kv in kvs])
 
     def get(self, row: bytes) -> bytes | None:
         return self._engine.get(row)
@@ -269,6 +283,7 @@ class ReadView(EngineReader):
         self._store = store
         self._writes = store.writes
         self._expired_until = store.expired_until()
+        self._deadlines_from = store.deadlines_from()
         self._iterator: RdictIter | None = engine.iterator()
 
     def log_time(self) -> int:
@@ -276,6 +291,9 @@ class ReadView(EngineReader):
 
     def expired_until(self) -> int:
         return self._expired_until
+
+    def deadlines_from(self) -> bytes:
+        return self._deadlines_from
 
     def get_ttl(self, key: bytes) -> bytes | None:
         if self._store.writes == self._writes:
@@ -442,6 +460,9 @@ class MvccStore(EngineReader):
             return 0
         until = max(self.last_entry_time, self.estimate_time() - EXPIRY_GRACE_NS)
         return until if self.deadlines.earliest(until) <= until else 0
+
+    def deadlines_from(self) -> bytes:
+        return self.deadlines.floor
 
     def view(self) -> ReadView:
         return ReadView(self, self.engine, self.options)

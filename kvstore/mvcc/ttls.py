@@ -22,7 +22,7 @@ NEVER: Final = 1 << 63  # later than every deadline
 LOOK_AHEAD_NS: Final = 1_000_000_000
 _ROWS_BYTES: Final = 64
 _KEY_AT: Final = 9
-_CHUNK: Final = 64
+_CHUNK: Final = 32
 
 
 def deadline_row(deadline: int, key: bytes = b"") -> bytes:

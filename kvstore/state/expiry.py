@@ -1,5 +1,6 @@
 """Reads and renews TTLs, and deletes the keys that have expired."""
 
+from itertools import islice
 from typing import Final
 
 from kvstore.mvcc.store import Reader
@@ -56,8 +57,8 @@ async def first_with_ttl(reader: Reader, low: bytes, high: bytes | None) -> byte
 def delete_expired(group: WriteGroup, request: KeysExpiry) -> None:
     """Delete the keys with the earliest deadlines, if these have passed, and remove the rows of cancelled TTLs."""
     keys_left, bytes_left = min(request.limit, EXPIRED_KEYS_MAX), EXPIRED_BYTES_MAX
-    for key in group.ttls.due(group.entry_time):
-        if keys_left <= 0 or bytes_left <= 0:
+    for key in islice(group.ttls.due(group.entry_time), keys_left):
+        if bytes_left <= 0:
             break
         kv, ttl = group.get_latest(key), group.ttls.get(key)
         if kv is not None and deadline_in(ttl, kv) != NEVER:

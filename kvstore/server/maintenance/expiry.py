@@ -1,7 +1,8 @@
 """The leader has expired keys deleted, and the rows of cancelled TTLs removed.
 
 No request waits for this, since an expired key is absent for all of them. So the work is done in small entries, with
-rests between them, and other writes keep their latency however many keys expire at once.
+rests between them, and other writes keep their latency however many keys expire at once. For each
+second that the deletions are behind, an entry takes one key more, so they catch up with any rate that clients sustain.
 """
 
 import asyncio
@@ -20,8 +21,8 @@ SECOND: Final = 1_000_000_000
 POLL_SECONDS: Final = 0.1
 GATHER_SECONDS: Final = 0.02  # between entries while expiry keeps up, so that not every key has an entry of its own
 REFUSED_SECONDS: Final = 1.0
-KEYS_PER_SECOND: Final = 20_000  # the rate at which a backlog is deleted, as far as the members can
-BATCH_KEYS: Final = 64  # the least in an entry of a backlog; more if entries take too long for the rate
+BATCH_KEYS: Final = 32  # they take less than a millisecond to delete
+BATCH_SECONDS: Final = 0.004  # the least time between the entries for a backlog
 
 SWEEP_KEYS: Final = 128
 SWEEP_BYTES: Final = 64 << 10
@@ -47,23 +48,24 @@ class KeyExpiry:
         return min((self._store.deadlines.earliest(now) - now) / SECOND, POLL_SECONDS)
 
     async def run(self) -> None:
-        limit = BATCH_KEYS
         while True:
             wait = self._seconds_until_due()
-            if wait > 0:
-                limit = BATCH_KEYS
-                await asyncio.sleep(max(wait, GATHER_SECONDS))
-                continue
-            began = self._replica.now()
-            if not await self._propose(KeysExpiry(limit=limit)):
-                continue
-            took = self._replica.now() - began
-            applied_time = self._store.last_entry_time
-            if self._store.deadlines.earliest(applied_time) > applied_time:
-                await asyncio.sleep(GATHER_SECONDS)
-                continue
-            await asyncio.sleep(max(limit / KEYS_PER_SECOND - took, 0))
-            limit = min(max(int(took * KEYS_PER_SECOND), BATCH_KEYS), 2 * limit, EXPIRED_KEYS_MAX)
+            if wait <= 0:
+                await self._delete_due()
+            await asyncio.sleep(max(wait, GATHER_SECONDS))
+
+    async def _delete_due(self) -> None:
+        store, now = self._store, self._replica.now
+        first, behind = now(), 0.0
+        while self._is_in_charge():
+            began = now()
+            if not await self._propose(KeysExpiry(limit=min(BATCH_KEYS + int(behind), EXPIRED_KEYS_MAX))):
+                return
+            late_ns = store.last_entry_time - store.deadlines.earliest(store.last_entry_time)
+            if late_ns < 0:
+                return
+            behind = min(late_ns / SECOND, now() - first)  # an outage is no reason to hurry
+            await asyncio.sleep(max(began + BATCH_SECONDS - now(), 0))
 
     async def _propose(self, request: KeysExpiry) -> bool:
         """Returns whether the request was applied. If not, the rows are still there and will be found again."""

@@ -99,6 +99,7 @@ async def test_random_requests_equal_the_model_however_entries_are_grouped(tmp_p
             sequence += 1
         found = await range_(single.store, EVERYTHING)
         assert [kv_pb2.KeyValue.FromString(kv) for kv in found.kvs] == list(model.range(EVERYTHING).kvs)
+        assert (await range_(single.store, txn.get("a", "c", limit=1))).count == model.range(txn.get("a", "c")).count
         if rng.random() < 0.1:
             await grouped.feed(entries)
             entries = []
