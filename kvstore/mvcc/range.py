@@ -108,7 +108,6 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
     meter = meter or unmetered()
     check_revision(reader, request.revision)
     budget = reader.budget()
-    revision = request.revision
     filtered = has_filters(request)
     descending = request.sort_order == RangeRequest.DESCEND
     # A target without an order means ascending. Ascending by key needs no sorting.
@@ -117,13 +116,7 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
     # As at etcd (rangeLimit), without an order the limit takes the first keys, and then only these are sorted.
     everything = filtered or not limit or (sorts and request.sort_order != RangeRequest.NONE)
     fetch_max = 0 if everything else limit + 1
-    known: int | None = None  # the result's `count`, if it is known before the keys are read
-    source = source_of(reader, *_interval(request), revision)
-    expired = 0 if revision > 0 else reader.count_expired(*_interval(request))
-    if isinstance(source, _Latest) and expired is not None:
-        known = await _count_stored(reader, request, request.count_only or fetch_max > 0, budget)
-        known = None if known is None else known - expired
-    source = source if expired == 0 else Unexpired(source, reader)
+    source, known = await _open(reader, request, request.count_only or fetch_max > 0, budget)
     strips_early = request.keys_only and request.sort_target != RangeRequest.VALUE
     kvs: list[bytes] = []
     count = unpruned_bytes = 0
@@ -171,9 +164,18 @@ async def _count_rest(source: "Source", meter: Meter, budget: Budget) -> int:
     return count
 
 
-async def _count_stored(reader: Reader, request: RangeRequest, may_walk: bool, budget: Budget) -> int | None:
-    known = reader.count_latest(*_interval(request))
-    return await _walk(reader, request, budget) if known is None and may_walk else known
+async def _open(reader: Reader, request: RangeRequest, may_walk: bool, budget: Budget) -> tuple["Source", int | None]:
+    """Return the source of a range's keys, and the result's `count` if it is known before they are read."""
+    low, high = _interval(request)
+    source = source_of(reader, low, high, request.revision)
+    expired = 0 if request.revision > 0 else reader.count_expired(low, high)
+    known: int | None = None
+    if isinstance(source, _Latest) and expired is not None:
+        stored = reader.count_latest(low, high)
+        if stored is None and may_walk:
+            stored = await _walk(reader, request, budget)
+        known = None if stored is None else stored - expired
+    return source if expired == 0 else Unexpired(source, reader), known
 
 
 async def _walk(reader: Reader, request: RangeRequest, budget: Budget) -> int | None:
