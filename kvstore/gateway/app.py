@@ -65,7 +65,9 @@ class Pages:
     async def _count_keys(self) -> int:
         """Count the keys. The store counts in time slices, so that other requests can run, and caches the result."""
         with self._server.store.view() as view:
-            return (await range_(view, EVERY_KEY)).count
+            request = RangeRequest(revision=view.current_revision)  # so that keys are not examined for their TTLs
+            request.MergeFrom(EVERY_KEY)
+            return (await range_(view, request)).count
 
 
 def make_app(pages: Pages, *, metrics_only: bool = False, with_ui: bool = False) -> Starlette:

@@ -194,6 +194,11 @@ class Metrics(Collector):
         yield gauge("kvstore_disk_size_bytes", "Size in bytes of the data directory's file system.", disk.total)
         yield gauge("kvstore_disk_free_bytes", "Free bytes on the data directory's file system.", disk.free)
         yield gauge(
+            "kvstore_key_expiry_lag_seconds",
+            "Seconds for which the earliest expired key has waited for its delete. Reads already leave it out.",
+            max(store.log_time() - store.deadlines.earliest(store.log_time()), 0) / 1e9,
+        )
+        yield gauge(
             "kvstore_history_bytes",
             "Size in bytes of the history retained after compaction. The retention policy applies to it.",
             history_bytes(store),
