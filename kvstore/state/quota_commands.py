@@ -26,7 +26,7 @@ from kvstore.state.txn import AppliedResult
 EVERYONE: Final = "*"  # the name of the default quota
 QUOTAS_MAX: Final = 1000  # of prefixes, and as many of users
 PREFIX_BYTES_MAX: Final = 256
-# One step of a count ends at either limit. It takes about 2 ms.
+# One step of a count ends at either limit. It takes a few milliseconds.
 STEP_KEYS: Final = 1000
 STEP_BYTES: Final = 2 << 20
 

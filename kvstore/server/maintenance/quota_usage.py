@@ -10,7 +10,7 @@ from kvstore.server.replica import Replica
 from kvstore.state.command import Op
 
 RETRY_SECONDS: Final = 0.25
-REST_SECONDS: Final = 0.002  # between two steps, so that the count takes at most about half of a member's time
+REST_SECONDS: Final = 0.002  # between two steps, to leave time for other work
 
 
 async def count_usage(replica: Replica) -> None:
