@@ -7,8 +7,8 @@
 Sending only queues data and marks ("touches") the session. All sessions of a server or channel share a flusher, which
 writes each touched session once at the end of the event loop iteration, so a thousand responses can be one system call.
 
-While the socket is not writable, data stays in the Connection, where it is counted per stream. Reading never pauses,
-because window updates must still arrive.
+While the socket is not writable, data stays in the Connection, where it is counted per stream. Reading goes on
+meanwhile, because window updates must still arrive.
 """
 
 import asyncio

@@ -182,7 +182,7 @@ async def test_inner_calls_are_made_in_the_callers_name(peer: Peer) -> None:
 
 def test_an_inner_stream_does_not_ask_for_a_leader() -> None:
     """Without a leader only streams of the client are ended, and waiting for a lock is not one."""
-    assert origin_of(Outer()) == Origin({"token": "t"}, "p", common_name="ann")
+    assert origin_of(Outer()) == Origin({"token": "t"}, "p", common_name="ann", is_inner=True)
 
 
 async def test_observe_outlives_compaction(inner: tuple[FakeServer, InnerClient]) -> None:
