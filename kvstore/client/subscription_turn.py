@@ -108,6 +108,8 @@ class Turn:
         """Raise SessionExpired if another subscriber holds the lock, or has moved the offset."""
         holders = (await self._persist(partial(first, self._client, self._key))).kvs
         stored = (await self._persist(partial(self._client.get, self._key))).value
+        if self.is_over and self.error is None:
+            return  # this subscriber may have begun its next turn, with another lease
         is_held = bool(holders) and holders[0].key != self._claim.key
         if not is_held and self._unsure is not None and stored == encode_offset(self._unsure):
             self._stored, self.offset = stored, self._unsure

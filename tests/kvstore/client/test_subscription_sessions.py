@@ -60,9 +60,11 @@ async def test_an_expired_lease_is_replaced_unless_another_subscriber_has_taken_
         changes = aiter(orders)
         assert await orders.done(await anext(changes))
         second = await anext(changes)
+        old_turn = orders._subscriber.turn
         await client.lease_revoke(orders._session.lease)
         assert not await orders.done(second, [txn.put("seen", "b")])
         second = await anext(changes)
+        assert not await old_turn.advance((second.revision, 0)), "a late commit does not take the new turn for a rival"
         assert await orders.done(second)
         assert second.event.kv.value == b"b"
 
