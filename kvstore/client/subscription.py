@@ -248,6 +248,7 @@ class Subscription:
                 return None
             self._raise_error()
             await self._subscriber.close()
+            await self._subscriber.turn.pass_on()
             await self._take_turn()
         if isinstance(item, MessagesPruned):
             return PendingGap(item, self._on_gap, partial(self._subscriber.pass_gap, item))

@@ -45,6 +45,8 @@ class Turn:
         self._claim = Claim(session, self._key)
         self._stored: bytes | None = None  # the value of the offset's key
         self._unsure: Offset | None = None  # of the last commit that was sent, which may have been applied
+        self._is_expired = False  # the turn has ended with its lease
+        self._has_successor = False
         self._committing = asyncio.Lock()  # each commit starts from the offset of the previous one
         self._acked: Offset | None = None  # the newest acknowledged change that is not being committed yet
         self._flushing: asyncio.Task[None] | None = None
@@ -82,6 +84,12 @@ class Turn:
             self._flushing.cancel()
         await self._claim.delete()
 
+    async def pass_on(self) -> None:
+        """Call this before the subscriber's next turn. Raises SessionExpired if another one has taken over."""
+        if self._is_expired:
+            await self._check_not_replaced()
+        self._has_successor = True
+
     async def _persist(self, call: Callable[[], Awaitable[T]]) -> T:
         """Repeat a call through an outage. Unlike `Session.retry`, this goes on if the lease is lost."""
         while True:
@@ -96,6 +104,7 @@ class Turn:
         if found.kvs and found.kvs[0].create_revision == self._claim.revision and not self.session.is_lost:
             return found.header.revision
         if await self.is_lease_lost():
+            self._is_expired = True
             await self._check_not_replaced()
         self.end()
         return 0
@@ -108,8 +117,8 @@ class Turn:
         """Raise SessionExpired if another subscriber holds the lock, or has moved the offset."""
         holders = (await self._persist(partial(first, self._client, self._key))).kvs
         stored = (await self._persist(partial(self._client.get, self._key))).value
-        if self.is_over and self.error is None:
-            return  # this subscriber may have begun its next turn, with another lease
+        if self._has_successor:
+            return  # the holder may be this subscriber, with another lease
         is_held = bool(holders) and holders[0].key != self._claim.key
         if not is_held and self._unsure is not None and stored == encode_offset(self._unsure):
             self._stored, self.offset = stored, self._unsure
