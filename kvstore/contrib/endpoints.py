@@ -1,6 +1,7 @@
-"""Checks the addresses in a framework's settings at start-up. A client would report a mistake only on first use."""
+"""Checks the connection in a framework's settings at start-up. A client would report a mistake only on first use."""
 
 from kvstore.rpc.address import host_port
+from kvstore.rpc.tls import ChannelTls
 
 
 def check_endpoints(endpoints: str) -> None:
@@ -10,3 +11,14 @@ def check_endpoints(endpoints: str) -> None:
         raise ValueError("at least one endpoint is needed, as HOST:PORT")
     for address in addresses:
         host_port(address)
+
+
+def check_tls(tls: object) -> None:
+    """Raise `ValueError` unless this is a `ChannelTls` whose files can be loaded."""
+    if not isinstance(tls, ChannelTls):
+        raise ValueError(f"tls must be a kvstore.rpc.ChannelTls, not a {type(tls).__name__}")
+    try:
+        tls.context()
+    except OSError as error:
+        files = ", ".join(str(file) for file in (tls.ca_file, tls.cert_file, tls.key_file) if file is not None)
+        raise ValueError(f"cannot load the TLS files {files}: {error}") from None

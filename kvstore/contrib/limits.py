@@ -5,7 +5,7 @@
     limiter = Limiter(get_remote_address, app=app, storage_uri="kvstore://db1:2379,db2:2379,db3:2379")
 
 Every hit is decided by one bounded increment, so concurrent hits are exact and do not have to take turns. Windows end
-when keys expire, so the clocks of the callers do not matter.
+when keys expire, so a caller's wrong clock admits no extra hit.
 """
 
 import secrets
@@ -25,7 +25,7 @@ from limits.errors import ConfigurationError
 from kvstore.client import Client, ClientError, GetResult, KeyValue, OutOfBounds, TtlResult, txn
 from kvstore.client.blocking import loop_thread
 from kvstore.client.durations import duration_ms
-from kvstore.contrib.endpoints import check_endpoints
+from kvstore.contrib.endpoints import check_endpoints, check_tls
 from kvstore.rpc import ChannelTls
 from kvstore.tasks.connections import Connections
 
@@ -236,6 +236,7 @@ def _connect(uri: str, given: dict[str, Any]) -> tuple[str, Connections]:
     files: dict[str, Any] = {name: Path(options.pop(name)) for name in TLS_FILES if name in options}
     if scheme.lower().endswith("s"):
         options["tls"] = ChannelTls(**files)
+        check_tls(options["tls"])
     elif files:
         raise ValueError(f"{min(files)} needs the scheme {scheme}s")
     if "timeout" in options:

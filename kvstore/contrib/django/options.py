@@ -8,8 +8,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from kvstore.client.client import Client
 from kvstore.client.durations import duration_ms
-from kvstore.client.errors import ClientError
-from kvstore.contrib.endpoints import check_endpoints
+from kvstore.contrib.endpoints import check_endpoints, check_tls
 from kvstore.tasks.app import App, ClientOptions
 from kvstore.tasks.options import TaskOptions, task_template
 
@@ -37,13 +36,21 @@ class Options:
         try:
             self._endpoints = endpoints if isinstance(endpoints, str) else ",".join(endpoints)
             task_template("", self.task)
-            duration_ms("timeout", given.get("timeout", 0))
-            app = self.new_app()
-            check_endpoints(self._endpoints)
-        except (ClientError, ValueError, TypeError, OSError) as error:
+            if "timeout" in given:
+                self._client["timeout"] = duration_ms("timeout", given["timeout"]) / 1000
+            self._app = self._shared_app()
+        except (ValueError, TypeError) as error:
             raise ImproperlyConfigured(f"{where}: {error}") from None
-        self._app = _APPS.setdefault(repr((self._endpoints, self._client)), app)
         self.keep_seconds = duration_ms("keep", given.get("keep", 0)) / 1000 or FAILED_KEEP_SECONDS
+
+    def _shared_app(self) -> App:
+        key = repr((self._endpoints, self._client))
+        if key not in _APPS:
+            check_endpoints(self._endpoints)
+            if "tls" in self._client:
+                check_tls(self._client["tls"])
+            _APPS[key] = self.new_app()
+        return _APPS[key]
 
     def new_app(self) -> App:
         return App(self._endpoints, **self._client)

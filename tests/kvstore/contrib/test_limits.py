@@ -115,3 +115,8 @@ def test_credentials_and_errors(kvstore):
 def test_a_mistake_in_the_uri_is_named(rest, text):
     with pytest.raises(ConfigurationError, match=text):
         AsyncKvstoreStorage(f"async+kvstore://{rest}")
+
+
+def test_a_missing_certificate_is_named(tmp_path):
+    with pytest.raises(ConfigurationError, match="missing"):
+        storage_from_string("kvstores://db1:1", ca_file=tmp_path / "missing")
