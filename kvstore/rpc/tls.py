@@ -157,6 +157,11 @@ class ChannelTls:
     versions: TlsVersions = field(default_factory=TlsVersions)
     crl_file: Path | None = None  # a certificate revocation list; only the native implementation checks it
 
+    def __post_init__(self) -> None:
+        for name in ("ca_file", "cert_file", "key_file", "crl_file"):
+            if isinstance(path := getattr(self, name), str):  # as in a program's settings
+                object.__setattr__(self, name, Path(path))
+
     def context(self) -> ssl.SSLContext:
         """Create an SSL context from the files. Raises OSError or ssl.SSLError."""
         context = client_context(self.ca_file)
