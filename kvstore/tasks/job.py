@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvstore.pb.tasks_pb2 import Task, TaskAttempt
+from kvstore.tasks.linger import ReportLinger
 from kvstore.tasks.outcome import Failure
 
 STOPPED: Final = Failure("the attempt was stopped")
@@ -17,11 +18,13 @@ GIVEN_BACK: Final = Failure("the worker is stopping", is_released=True, is_leavi
 class Job:
     assigned: TaskAttempt
     task: Task  # that of `assigned`, for which protobuf would make a new object each time
+    must_confirm: bool  # it may start only when the cluster has stored that
     started_at: float = 0.0  # the monotonic time at which the function was called, or 0 before that
     deadline: float = math.inf  # the monotonic time at which its `run_timeout` ends
     progress: str = ""  # not yet reported
     has_met_outage: bool = False  # a read of the function had to wait for the cluster
     stopped: Failure | None = None  # the outcome, if the worker has stopped the attempt
+    linger: ReportLinger | None = None
     runs_in: "asyncio.Task[None] | None" = None  # None once there is an outcome, whose report must not be cancelled
 
     def stop(self, outcome: Failure) -> None:

@@ -15,7 +15,7 @@ from typing import Any, Final, final
 
 from kvstore.client.errors import ClientError
 from kvstore.client.session import Session
-from kvstore.client.work import WorkStream, must_confirm
+from kvstore.client.work import WorkStream
 from kvstore.tasks.app import App
 from kvstore.tasks.call import Call
 from kvstore.tasks.change import Attempt, running
@@ -82,7 +82,7 @@ class Runner:
         if isinstance(child, Failure):
             return child
         try:
-            if must_confirm(assigned) and not await stream.start(assigned):
+            if job.must_confirm and not await stream.start(assigned):
                 return NOT_STARTED
             return await self._run_timed(job, call, child)
         finally:

@@ -16,13 +16,14 @@ import structlog
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import NotFound, Overloaded, SessionExpired, Unavailable
 from kvstore.client.session import Session
-from kvstore.client.work import WorkStream
+from kvstore.client.work import WorkStream, must_confirm
 from kvstore.pb.tasks_pb2 import TaskWorkResponse
 from kvstore.tasks.app import App
 from kvstore.tasks.child import Children
 from kvstore.tasks.hooks import around, around_async
 from kvstore.tasks.job import GIVEN_BACK, NOT_STARTED, STOPPED, Job
 from kvstore.tasks.keeper import Keeper
+from kvstore.tasks.linger import ReportLinger
 from kvstore.tasks.outcome import Outcome
 from kvstore.tasks.reporter import Reporter, put_back
 from kvstore.tasks.runner import CANCEL_SECONDS, Runner
@@ -207,10 +208,14 @@ class Worker:
 
     def _dispatch(self, session: Session, stream: WorkStream, message: TaskWorkResponse) -> None:
         create_task, stopped = asyncio.get_running_loop().create_task, GIVEN_BACK if self.is_stopping else None
+        linger = ReportLinger()
         for assigned in message.attempts:
             token = assigned.token
             if token not in self._jobs:  # assignments are resent after a reconnect
-                job = self._jobs[token] = Job(assigned, assigned.task, stopped=stopped)
+                job = self._jobs[token] = Job(assigned, assigned.task, must_confirm(assigned), stopped=stopped)
+                if not job.must_confirm:  # otherwise a late report could cost the task an attempt
+                    job.linger = linger
+                    linger.running += 1
                 task = create_task(self._handle(session, stream, job))
                 self._tasks.add(task)
                 task.add_done_callback(self._tasks.discard)
@@ -224,6 +229,8 @@ class Worker:
     async def _handle(self, session: Session, stream: WorkStream, job: Job) -> None:
         try:
             outcome = job.stopped or await self._execute(session, stream, job)
+            if job.linger is not None:
+                await job.linger.finished()
             await self._reporter.report(session, job, outcome)
         finally:
             del self._jobs[job.assigned.token]
