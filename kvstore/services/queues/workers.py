@@ -47,6 +47,7 @@ class Workers:
         self._streams: dict[int, WorkerStream] = {}  # by lease; the newest stream of each
         self.cleanup = WorkerCleanup(server)
         server.auth.on_change.append(self._check_again)
+        server.tasks.on_assigned.append(self._on_assigned)
         server.tasks.on_events.append(self._on_events)
         server.store.on_swap.append(self._swapped)
 
@@ -63,17 +64,19 @@ class Workers:
         if self._streams.get(worker) is stream:
             del self._streams[worker]
 
-    def _on_events(self, events: TaskEvents) -> None:
-        if not (self._streams and (events.assigned or events.cancelled)):
+    def _on_assigned(self, assigned: list[Delivery]) -> None:
+        if not self._streams:
             return
         encoder = AttemptEncoder(self._server.store, self._server.tasks)
         handed: dict[int, list[Delivery]] = {}
-        for delivery in events.assigned:
+        for delivery in assigned:
             if delivery.holder in self._streams:
                 handed.setdefault(delivery.holder, []).append(delivery)
         for worker, deliveries in handed.items():
             if worker in self._streams:
                 self._streams[worker].hand_out(deliveries, encoder)
+
+    def _on_events(self, events: TaskEvents) -> None:
         for worker, token in events.cancelled:
             if worker in self._streams:
                 self._streams[worker].cancel([token])

@@ -87,6 +87,11 @@ class TaskRows:
         self.large_bytes += len(value)
         return value
 
+    def peek_large(self, row: bytes) -> bytes:
+        """Return an existing value without counting it in `large_bytes`, which must be the same on all members."""
+        piece = self.get(row)
+        return piece if piece is not None and len(piece) < PIECE_BYTES else self.get_part(row, 0)
+
     def get_part(self, row: bytes, start: int, size: int | None = None) -> bytes:
         """Return part of an existing large value: `size` bytes from `start` on, or all the rest."""
         index, skipped = divmod(start, PIECE_BYTES)

@@ -35,8 +35,8 @@ from kvstore.state.queues import attempts, dispatch, gaps, submission, timers
 from kvstore.state.queues.lifecycle import Lifecycle
 from kvstore.state.queues.limits import check_room
 from kvstore.state.queues.permissions import refuse, refuse_guarded
-from kvstore.state.queues.reads import TASKS, read_raw_task
-from kvstore.state.queues.rows import PIECE_BYTES, TaskRows
+from kvstore.state.queues.reads import TASKS
+from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.subscription_commands import (
     add_dead_letter,
     check_consumer,
@@ -69,6 +69,8 @@ class Tasks:
         self.lifecycle = Lifecycle(self._rows)
         self.ledger = self.lifecycle.ledger
         self.on_events: list[Callable[[TaskEvents], None]] = []  # called after each commit; must not raise
+        self.on_assigned: list[Callable[[list[Delivery]], None]] = []  # called by `announce`; must not raise
+        self._is_announced = False
         self.mark = 0  # the current entry's mark, which ends the write group; 0 if it has none
         self.on_mark: list[Callable[[int], None]] = []  # called right after a marked entry's commit; must not raise
         # No stored timer lies before this row. The leader advances it, so that its scans skip deleted timers.
@@ -93,10 +95,8 @@ class Tasks:
             self.ledger.limit(STARTS_MAX, RUNNING_MAX)
 
     def definition(self, id_: str) -> bytes:
-        """Return the encoded Task of a stored task that has not finished."""
-        # Large values are read apart from the rows of apply, whose count of them must be the same on all members.
-        found = self._rows.get(TASKS + id_.encode())
-        return found if found is not None and len(found) < PIECE_BYTES else read_raw_task(self._store, id_)
+        """Return the encoded Task of an unfinished task, which may be one of the current write group."""
+        return self._rows.peek_large(TASKS + id_.encode())
 
     @property
     def changed_bytes(self) -> int:
@@ -108,6 +108,15 @@ class Tasks:
             return {}
         self.ledger.flush()
         return {schema.TASK + row: value for row, value in self._rows.changes.items()}
+
+    def announce(self) -> None:
+        """Pass on the write group's assignments, once. `committed` does so if it has not been done before the write."""
+        if self.ledger.assigned and not self._is_announced:
+            self._is_announced = True
+            # A task that finished in the same write group may have been deleted already.
+            self.ledger.assigned = [one for one in self.ledger.assigned if one.number in self.ledger.held]
+            for notify in self.on_assigned:
+                notify(self.ledger.assigned)
 
     def committed(self) -> None:
         """Notify the listeners. Call this once the write group is in the store."""
@@ -121,10 +130,8 @@ class Tasks:
         self.timers_from = min(earlier, default=self.timers_from)
         self._rows.committed()
         self._count()
-        # A task that finished in the same write group may have been deleted already.
-        held, assigned = self.ledger.held, self.ledger.assigned
-        if assigned:
-            assigned = [one for one in assigned if one.number in held]
+        self.announce()
+        self._is_announced, assigned = False, self.ledger.assigned
         events = TaskEvents(assigned, self.lifecycle.cancelled, self.lifecycle.ended, self.ledger.flushed_queues)
         self.ledger.flushed_queues = set()
         self.ledger.assigned, self.lifecycle.cancelled, self.lifecycle.ended = [], [], []
