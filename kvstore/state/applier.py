@@ -159,12 +159,15 @@ class Applier:
         group.has_subscriptions = bool(self.tasks.ledger.sources)
         await fail_async("applyBeforeCommit")
         await group.settle()
-        if results and group.has_data_only and not self.tasks.ledger.assigned:
-            # The entry is durable on a quorum, and no read can run on this member before the commit below. So the
-            # responses are sent first, since the write takes as long as all the work before it. Assignments are
-            # read from the store, and should not wait for responses.
-            self._sinks.results(results)
-            results = []
+        # Messages and the permissions for them are read from the store, so such assignments have to wait for the write.
+        must_wait = self.tasks.ledger.assigned and (has_changes or group.auth.table.enabled)
+        if group.has_data_only and not must_wait:
+            # The entry is durable on a quorum, and no read can run on this member before the commit below. So
+            # assignments and responses are sent first, since the write takes as long as all the work before it.
+            self.tasks.announce()
+            if results:
+                self._sinks.results(results)
+                results = []
         group.commit(entry.index, entry.term)
         await fail_async("applyAfterCommit")
         if (group.auth.tokens or group.auth.rows) and self._token_sink is not None:
