@@ -25,6 +25,7 @@ ROWS = {
     "cluster": schema.CLUSTER,
     "leases": schema.LEASE,
     "tasks": schema.TASK,
+    "receipts": schema.RECEIPT,
     "quotas": schema.QUOTA,
     "ttls": schema.TTL,
 }

@@ -8,6 +8,7 @@ from itertools import count
 from pathlib import Path
 
 from kvstore.auth.settings import AuthSettings
+from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.mvcc.store import StoreOptions
 from kvstore.rpc import make_server
 from kvstore.rpc.server.local import Origin
@@ -86,12 +87,13 @@ class Leader:
         self._skipped += down_seconds * 10**9
         await self.start()
 
-    def _origin(self, seconds: float) -> Origin:
-        return Origin({"token": self.token} if self.token else {}, seconds=seconds)
+    def _origin(self, seconds: float, key: str = "") -> Origin:
+        metadata = {"token": self.token, IDEMPOTENCY_KEY: key}
+        return Origin({name: text for name, text in metadata.items() if text}, seconds=seconds)
 
-    async def call(self, path: str, request: bytes, seconds: float = 60) -> bytes:
+    async def call(self, path: str, request: bytes, seconds: float = 60, key: str = "") -> bytes:
         """Raises KvError."""
-        return await self.methods.call(path, request, self._origin(seconds))
+        return await self.methods.call(path, request, self._origin(seconds, key))
 
     async def stream(self, path: str, requests: list[bytes], seconds: float, take: Callable[[bytes], None]) -> None:
         """Keep a stream open for so long. Raises KvError."""

@@ -14,6 +14,7 @@ from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
+from kvstore.common.idempotency import KEYED_METHODS, timed_key
 from kvstore.errors import KvError
 from kvstore.mvcc.history.erasing import comparable_view
 from kvstore.pb import rpc_pb2 as pb
@@ -51,6 +52,7 @@ class Run:
         self._env = Environment(draw(seed, 1), folder, None)
         self._leader = Leader(self._env, folder / "leader")
         self._requests = Requests(rng)
+        self._keys = Random(seed)
         self._open: list[asyncio.Task[None]] = []
         self._problems: list[str] = []
         self.step_seconds = 0.0  # of the longest callback of the leader
@@ -150,13 +152,24 @@ class Run:
             if method.server_streaming:
                 await self._leader.stream(path, encoded, self._rng.choice([0.5, 5, 20]), take)
             else:
-                take(await self._leader.call(path, encoded[0], 3))
+                key = self._key()
+                take(await self._leader.call(path, encoded[0], 3, key))
+                if key and path in KEYED_METHODS and self._keys.random() < 0.2:
+                    await self._leader.call(path, encoded[0], 3, key)
         except KvError as error:
             if error == UNEXPECTED:
                 self._problems.append(f"{path} answered {error.message!r}")
         self.counts[f"{method.name} {'accepted' if answers else 'refused'}"] += 1
         if answers:
             self._requests.accepted(requests[0])
+
+    def _key(self) -> str:
+        """Return an idempotency key for half of the calls, unless it would raise the feature level."""
+        server = self._leader.server
+        if not server.features.has_level or self._keys.random() < 0.5:
+            return ""
+        unique = str(self._keys.randrange(2000))  # so that some are used for another request
+        return self._keys.choice([unique, timed_key(server.log_time() // 10**6, unique)])
 
     async def _ask(self, method: str, request: Message) -> bytes:
         package = "kvstore.v1" if method.startswith("Tasks") else "etcdserverpb"
