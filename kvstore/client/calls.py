@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
-from typing import Any
+from typing import Any, cast
 
 import grpc.aio
 
@@ -66,7 +66,7 @@ class Calls:
         timeout = timeout or self.timeout
         if key is not None:
             check_key(key)
-        elif not (self._retry_writes and takes_key(request.__class__)):
+        elif not (self._retry_writes and takes_key(cast(type, request.__class__))):
             return Write(self._pool, method, request, timeout, self._dial_timeout)
         return KeyedWrite(self._pool, method, request, timeout, self._dial_timeout, self._keys, key)
 
