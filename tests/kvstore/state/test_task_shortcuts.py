@@ -1,0 +1,49 @@
+"""The fast path and the rows in memory only save time: with or without them, apply computes the same."""
+
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest, TaskSetQueueRequest, TaskSubmitRequest
+from kvstore.state.applier import AppliedResult
+from kvstore.state.queues import fast_path, lifecycle, rows
+from tests.kvstore.state.support import state_hash
+from tests.kvstore.state.test_tasks import Cluster
+
+OPTIONS: list[dict[str, object]] = [
+    *({}, {}, {"payload": b"x" * 2 * rows.PIECE_BYTES}, {"priority": 3}, {"retries": 0}, {"unique_key": "u"}),
+    *({"delay_ms": 500}, {"keep_ms": 1}, {"start_timeout_ms": 500}, {"waits_for": 1}, {"then": "1"}),
+]
+
+
+async def run(path: Path) -> list[object]:
+    """Return the results and the final state of a workload with repeated ids and stale tokens."""
+    cluster, random, seen = Cluster(path), Random(1), list[object]()
+    await cluster.work(capacity=2, queues=("q", "r"))
+    for step in range(300):
+        if step % 20 == 0:
+            await cluster.ask(set_queue=TaskSetQueueRequest(name="q", rate=random.choice([0, 2])))
+            await cluster.wait(0.4)
+        if random.random() < 0.6 or not cluster.assigned:
+            task = Task(id=str(random.randrange(150)), queue=random.choice("qqrs"), **random.choice(OPTIONS))
+            result = await cluster.ask(submit=TaskSubmitRequest(tasks=[task]))
+        else:
+            attempt = random.choice(cluster.assigned[-3:])
+            wanted = TaskCompleteRequest(id=attempt.item, token=attempt.number, result=random.choice([b"", b"7"]))
+            result = await cluster.ask(complete=wanted)
+        seen.append((result.revision, result.body) if isinstance(result, AppliedResult) else result)
+    assert len(cluster.assigned) > 20
+    seen.append(state_hash(cluster.state.store))
+    cluster.state.close()
+    return seen
+
+
+async def test_the_shortcuts_change_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rows, "RECENT_BYTES", 2000)
+    short = await run(tmp_path / "short")
+    monkeypatch.setattr(rows, "RECENT_BYTES", 0)
+    monkeypatch.setattr(lifecycle, "has_options", lambda _: True)
+    for name in ("_try_submit", "_try_complete"):
+        monkeypatch.setattr(fast_path, name, lambda *_: None)
+    assert await run(tmp_path / "long") == short
