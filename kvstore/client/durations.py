@@ -6,10 +6,11 @@ from numbers import Real
 from typing import Final, TypeAlias
 
 from kvstore.client.errors import InvalidRequest
+from kvstore.common.duration_limit import DURATION_MS_MAX
 
 Duration: TypeAlias = float | timedelta  # a number is in seconds
 
-DURATION_SECONDS_MAX: Final = 100 * 365 * 86400
+DURATION_SECONDS_MAX: Final = DURATION_MS_MAX // 1000
 
 
 class InvalidOption(InvalidRequest, ValueError, TypeError):

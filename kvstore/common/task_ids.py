@@ -2,11 +2,17 @@
 
 from hashlib import blake2b
 
-from kvstore.common.reserved import QUALIFIED_ID
+from kvstore.common.reserved import QUALIFIED_ID, SUBSCRIPTION_QUEUE
 
 
 def qualified(queue: str, id_: str) -> str:
     return f"{QUALIFIED_ID}{blake2b(queue.encode(), digest_size=8).hexdigest()}/{id_}"
+
+
+def message_prefixes(subscription: str) -> tuple[str, str]:
+    """Return what the ids of a subscription's messages begin with: usually, and if another queue had taken the id."""
+    own = f"{subscription}/"
+    return own, qualified(SUBSCRIPTION_QUEUE + subscription, own)
 
 
 def asked_id(id_: str) -> str:

@@ -22,7 +22,7 @@ from kvstore.services.lock_queue import Waiters
 from kvstore.services.maintenance import MaintenanceService
 from kvstore.services.peers import PeersService
 from kvstore.services.permissions import is_only_learner
-from kvstore.services.queues.dispatch import Dispatchers
+from kvstore.services.queues.dispatchers import Dispatchers
 from kvstore.services.queues.gaps import GapService
 from kvstore.services.queues.jobs import MemberJobs
 from kvstore.services.queues.subscriptions import SubscriptionService

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final, TypeAlias
 
 from kvstore import errors
+from kvstore.common.duration_limit import DURATION_MS_MAX
 from kvstore.common.urls import url_problem
 from kvstore.errors import Code, KvError
 from kvstore.pb.keys_pb2 import IncrementRequest, KeysOp, KeysPutRequest, KeysTxnRequest
@@ -29,7 +30,6 @@ AnyPut: TypeAlias = PutRequest | KeysPutRequest
 AnyOp: TypeAlias = RequestOp | KeysOp
 AnyTxn: TypeAlias = TxnRequest | KeysTxnRequest
 
-KEY_TTL_MS_MAX: Final = 100 * 365 * 86_400_000
 LEASE_TTL_MAX: Final = 9_000_000_000  # seconds; etcd's
 ALL_OPS_MAX: Final = 20_000  # in one request, unless --max-txn-ops allows more in a txn without nesting
 PEER_URLS_MAX: Final = 64  # of one member
@@ -166,7 +166,7 @@ def check_op(op: AnyOp, left: int | None) -> int:
 
 
 def check_ttl(ttl_ms: int) -> None:
-    if not 0 < ttl_ms <= KEY_TTL_MS_MAX:
+    if not 0 < ttl_ms <= DURATION_MS_MAX:
         raise BAD_TTL.fresh()
 
 

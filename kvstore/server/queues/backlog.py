@@ -7,7 +7,7 @@ from typing import Final, NamedTuple, final
 
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
-from kvstore.common.task_ids import qualified
+from kvstore.common.task_ids import message_prefixes
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, event_kv, is_delete
 from kvstore.mvcc.history.records import Records
@@ -51,7 +51,7 @@ async def _task_rows(
 ) -> AsyncGenerator[tuple[str, bytes], None]:
     """Yield the task id and the value of the rows that may belong to a subscription's messages."""
     rows = TaskRows(store)
-    for prefix in (f"{name}/", qualified(SUBSCRIPTION_QUEUE + name, f"{name}/")):
+    for prefix in message_prefixes(name):
         low = kind + prefix.encode()
         high = schema.after(low)
         while found := rows.scan(low, high, _ROWS):

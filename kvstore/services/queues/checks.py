@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from kvstore.auth.table import Identity
+from kvstore.common.duration_limit import DURATION_MS_MAX
 from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
@@ -46,7 +47,6 @@ CAPACITY_MAX: Final = 1000  # tasks of one worker at once
 RATE_MIN: Final = 0.001  # starts per second
 RATE_MAX: Final = 1_000_000
 FOLLOWING_MAX: Final = 10_000  # new tasks in one CompleteMany
-TIME_MS_MAX: Final = 100 * 365 * 86_400_000
 
 _TIMES: Final = (
     *("delay_ms", "backoff_ms", "backoff_max_ms", "run_timeout_ms", "heartbeat_timeout_ms", "start_timeout_ms"),
@@ -144,7 +144,7 @@ def _check_options(task: Task) -> None:
     if task.priority > 255:
         raise bad_request(f"a priority must be 0 to 255, not {task.priority}")
     for name in _TIMES:
-        if not 0 <= getattr(task, name) <= TIME_MS_MAX:
+        if not 0 <= getattr(task, name) <= DURATION_MS_MAX:
             raise bad_request(f"{name} is {getattr(task, name)}: it must be from 0 to 100 years")
 
 
@@ -156,7 +156,7 @@ def fill_in_schedule(schedule: TaskSchedule) -> None:
         raise bad_request(f"the name of a schedule may not begin with {QUALIFIED_ID}")
     if len(schedule.name.encode()) > SCHEDULE_NAME_BYTES_MAX:
         raise bad_request(f"the name of a schedule must have at most {SCHEDULE_NAME_BYTES_MAX} bytes")
-    if schedule.every_ms > TIME_MS_MAX:
+    if schedule.every_ms > DURATION_MS_MAX:
         raise bad_request(f"every_ms is {schedule.every_ms}: it must be at most 100 years")
     schedule.next_ms, schedule.last_id, schedule.skipped = 0, "", 0  # only the cluster knows these
     task = schedule.task

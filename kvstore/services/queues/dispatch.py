@@ -20,18 +20,14 @@ from contextlib import aclosing
 from hashlib import blake2b
 from typing import Final, final
 
-import structlog
-
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.offsets import END_OF_REVISION
 from kvstore.common.topics import order_of
-from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.history.log import StoredEvent, events_of
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import DeferredKey, DeferredKeys, Fed, Subscription, TaskCommand, TasksFeed
-from kvstore.server.background import Background
 from kvstore.server.queues.backlog import queued
 from kvstore.server.server import KvServer
 from kvstore.services.history.follow import new_spans
@@ -40,9 +36,6 @@ from kvstore.state.queues.assignment import Ledger
 from kvstore.state.queues.gaps import row_after
 from kvstore.state.queues.selection import is_of_kind, is_wanted, pattern_of
 from kvstore.state.queues.subscriptions import OFFSET_ADVANCED, next_revision
-from kvstore.state.queues.tasks import TaskEvents
-
-log = structlog.get_logger(__name__)
 
 WINDOW: Final = 1000  # changes in a queue; when half of them are done, the next ones come
 FED_MAX: Final = 500  # in one entry
@@ -50,102 +43,28 @@ DEFERRED_MAX: Final = 64  # keys of one group; their offsets are written wheneve
 KEY_BYTES_MAX: Final = 1024  # of a key that is shown beside its task, so that a feed is never too large
 PASSED_MAX: Final = 10_000  # revisions without a wanted change, until the offset is moved
 READS_MAX: Final = 16  # subscriptions that read events at the same time; each holds their values meanwhile
-POLL_SECONDS: Final = 0.25  # whether this member leads, and whether a full window is stalled
 CALM_POLLS: Final = 8  # polls that a stalled window waits after no key could be deferred
-RETRY_SECONDS: Final = 0.2
-RETRY_SECONDS_MAX: Final = 10.0  # as while the cluster has an alarm
 
 Bounds = tuple[bytes, bytes | None]
 
 
 @final
-class Dispatchers:
-    """Runs a dispatcher for each consumer group while this member leads, and wakes those that wait."""
+class Shared:
+    """What the dispatchers of one member have in common."""
 
     def __init__(self, server: KvServer) -> None:
         self.server = server
+        self.count = 0  # of the dispatchers
         self.full: dict[str, Dispatcher] = {}  # by queue: the dispatchers that wait for room in their windows
         self.tails: dict[str, asyncio.Event] = {}  # by task id: set when this last message of a deferred key finishes
         self.reads = asyncio.Semaphore(READS_MAX)
-        self._leads = False  # when `look` was called last
-        self._dispatchers: dict[str, tuple[int, asyncio.Task[None]]] = {}  # by queue, with the subscription's id
-        self._background = Background()
-        server.tasks.on_events.append(self._on_events)
-
-    @property
-    def has_few(self) -> bool:
-        """Whether all subscriptions may read in one turn of the loop."""
-        return len(self._dispatchers) <= READS_MAX
-
-    def start(self) -> None:
-        self._background.start(self._run())
-
-    async def _run(self) -> None:
-        while True:
-            self.look()
-            for dispatcher in self.full.values():
-                dispatcher.wake_if_stalled()
-            await asyncio.sleep(POLL_SECONDS)
-
-    def look(self) -> None:
-        """Start and stop dispatchers, if this member has begun or ceased to lead, or subscriptions have changed."""
-        ledger, leads = self.server.tasks.ledger, self.server.leads
-        changed, ledger.changed_sources = ledger.changed_sources, set()
-        if leads != self._leads:
-            self._leads = leads
-            changed = {*ledger.sources, *self._dispatchers}
-        for queue in sorted(changed):
-            source = ledger.sources.get(queue) if leads else None
-            id_, dispatcher = self._dispatchers.get(queue, (0, None))
-            if source is not None and source.is_ordered:
-                source = None  # its subscriber reads the history itself
-            if dispatcher is not None and (source is None or source.id != id_):
-                dispatcher.cancel()
-                del self._dispatchers[queue]
-            if source is not None and queue not in self._dispatchers:
-                self._dispatchers[queue] = (source.id, asyncio.create_task(self._feed(queue, source.id)))
-
-    async def stop(self) -> None:
-        await self._background.stop()
-        dispatchers = [dispatcher for _, dispatcher in self._dispatchers.values()]
-        for dispatcher in dispatchers:
-            dispatcher.cancel()
-        await asyncio.gather(*dispatchers, return_exceptions=True)
-
-    def _on_events(self, events: TaskEvents) -> None:
-        if self._dispatchers or self.server.tasks.ledger.sources:
-            self.look()
-        if self.full:
-            for queue in events.queues:
-                if queue in self.full:
-                    self.full[queue].wake_if_room()
-        if self.tails:
-            for id_ in self.tails.keys() & events.ended:
-                self.tails[id_].set()
-
-    async def _feed(self, queue: str, id_: int) -> None:
-        """Dispatch while the subscription exists. After a failure, start again from the offsets in the state."""
-        wait, retention = RETRY_SECONDS, self.server.history.subscriptions
-        while (source := self.server.tasks.ledger.sources.get(queue)) is not None and source.id == id_:
-            before = _progress(source)
-            try:
-                if retention.is_behind(source):
-                    await retention.catch_up(queue)
-                await Dispatcher(self, queue, source).run()
-            except* KvError as errors:
-                reason = str(errors.exceptions[0])
-                log.info("restarting the dispatcher of a subscription", subscription=queue, reason=reason)
-            except* Exception:  # top of a task
-                log.exception("could not dispatch the changes of a subscription", subscription=queue)
-            wait = min(2 * wait, RETRY_SECONDS_MAX) if _progress(source) == before else RETRY_SECONDS
-            await asyncio.sleep(wait)
 
 
 @final
 class Dispatcher:
     """Fills the queue of one consumer group, until a proposal fails."""
 
-    def __init__(self, shared: Dispatchers, queue: str, source: Subscription) -> None:
+    def __init__(self, shared: Shared, queue: str, source: Subscription) -> None:
         self._shared = shared
         self._server = shared.server
         self._ledger = shared.server.tasks.ledger
@@ -185,7 +104,7 @@ class Dispatcher:
     async def _read(self, first: int, last: int) -> None:
         """Propose what the subscription wants of these revisions."""
         begin, end = schema.event_from(first if first > 1 else 0), schema.event_from(last + 1)  # 0: whatever is known
-        is_urgent = self._shared.has_few  # without a pause, the proposal is in time for the very next entry
+        is_urgent = self._shared.count <= READS_MAX  # without a pause, the proposal is in time for the next entry
         while begin < end:
             found, begin = await self._find(self._bounds, self._source.place, begin, end, is_urgent=is_urgent)
             is_urgent = False
@@ -380,10 +299,6 @@ def fed(ledger: Ledger, queue: str) -> int:
 def _busy_min() -> int:
     """Return the fewest messages in the window for which a key is deferred."""
     return max(WINDOW // DEFERRED_MAX, 2)
-
-
-def _progress(source: Subscription) -> tuple[bytes, int]:
-    return row_after(source.place), source.deferrals
 
 
 def _end_of(revision: int) -> Place:

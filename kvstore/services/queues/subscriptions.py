@@ -6,9 +6,10 @@ from functools import partial
 from typing import Any, Final, final
 
 from kvstore.auth.table import Identity
+from kvstore.common.duration_limit import DURATION_MS_MAX
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.reserved import SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
-from kvstore.common.task_ids import qualified
+from kvstore.common.task_ids import message_prefixes
 from kvstore.common.topics import foreign_syntax, pattern_prefix
 from kvstore.errors import FUTURE_REVISION, KvError
 from kvstore.mvcc import schema
@@ -25,7 +26,8 @@ from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.server.server import KvServer
 from kvstore.services.permissions import check
 from kvstore.services.queues import dispatch
-from kvstore.services.queues.checks import NAME_BYTES_MAX, TIME_MS_MAX, bad_request, check_early, check_name, check_size
+from kvstore.services.queues.checks import NAME_BYTES_MAX, bad_request, check_early, check_name, check_size
+from kvstore.services.queues.dispatchers import Dispatchers
 from kvstore.services.queues.lag import LagMeter
 from kvstore.services.queues.tasks import TaskService
 from kvstore.state.applier import AppliedResult
@@ -56,7 +58,7 @@ class SubscriptionService:
         self._server = server
         self._tasks = tasks
         self._lag = LagMeter(server)
-        self.dispatchers = dispatch.Dispatchers(server)
+        self.dispatchers = Dispatchers(server)
 
     def register(self, rpc: RpcServer) -> None:
         def add(method: str, message: Any, answer: Callable[[Call, Any], Coroutine[Any, Any, None]]) -> None:
@@ -195,7 +197,7 @@ class SubscriptionService:
         await self._propose(call, TaskCommand(delete_subscription=request))
         store, queue = self._server.store, SUBSCRIPTION_QUEUE + request.name
         budget = store.budget()
-        for prefix in (f"{request.name}/", qualified(queue, f"{request.name}/")):
+        for prefix in message_prefixes(request.name):
             after = ""
             while page := list_tasks(store, after, PAGE, prefix, state):
                 ids = [status.task.id for status in page if status.task.queue == queue]
@@ -242,7 +244,7 @@ def fill_in(wanted: Subscription) -> None:
             f"a subscription name can have at most {SUBSCRIPTION_NAME_BYTES_MAX} bytes and no slash: {wanted.name!r}"
         )
     for name in ("backoff_ms", "backoff_max_ms", "run_timeout_ms"):
-        if not 0 <= getattr(wanted, name) <= TIME_MS_MAX:
+        if not 0 <= getattr(wanted, name) <= DURATION_MS_MAX:
             raise bad_request(f"{name} is {getattr(wanted, name)}: it must be from 0 to 100 years")
     check_size("the key of a subscription", wanted.key, KEY_BYTES_MAX)
     check_size("the range end of a subscription", wanted.range_end, KEY_BYTES_MAX)

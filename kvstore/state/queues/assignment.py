@@ -27,40 +27,25 @@ may depend on what happens to be cached.
     n                             -> LedgerTotals
 """
 
-from bisect import bisect_left, insort
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from heapq import heappop, heappush, heapreplace
 from struct import Struct
-from typing import Final, Protocol, final
+from typing import Final, final
 
 from kvstore.pb.tasks_pb2 import Delivery, LedgerHolder, LedgerQueue, LedgerTotals, Subscription
+from kvstore.state.queues.ledger_rows import Rows, all_rows
 from kvstore.state.queues.queue_state import Queue, Worker
 from kvstore.state.queues.timer_rows import DELIVERY, MILLISECOND, timer_row
 
 DELIVERIES: Final = b"d"  # row prefixes
 HELD: Final = b"h"
-WINDOW: Final = 256  # how many of a queue's waiting items are read into memory at once
 SHARE: Final = 10  # how many items of a queue may be held even when the global limit is reached
 
 _TOTALS: Final = b"n"
 _LAST: Final = b"l"
 _ID: Final = Struct(">q")
-_RANK: Final = Struct(">BQ")
-_PRIORITY_MAX: Final = 255
 _NO_LIMIT: Final = 2**60
 _OPENED_MAX: Final = 1000  # the most queues that `opened` returns
-
-
-class Rows(Protocol):
-    def get(self, row: bytes) -> bytes | None: ...
-    def put(self, row: bytes, value: bytes | None) -> None:
-        """Write a row, or delete it if `value` is None."""
-
-    def drop(self, row: bytes) -> None:
-        """Delete a row that was written only once."""
-
-    def scan(self, low: bytes, high: bytes, count: int) -> list[tuple[bytes, bytes]]:
-        """Return the first `count` rows of [low, high)."""
 
 
 def _worker_row(worker: int) -> bytes:
@@ -108,7 +93,7 @@ class Ledger:
         self._dirty_workers: set[int] = set()
         self._is_behind = True  # whether `limit` may have prevented an assignment; used only by `opened`
         self.sources: dict[str, Subscription] = {}  # by queue
-        for row, value in _all(self._rows, b"q"):
+        for row, value in all_rows(self._rows, b"q"):
             name = row[1:].decode()
             self.queues[name] = Queue(name, LedgerQueue.FromString(value))
             if self.queues[name].row.HasField("source"):
@@ -116,10 +101,10 @@ class Ledger:
         # The queues whose source was added, removed or changed since the caller last reset this set.
         self.changed_sources = set(self.sources)
         self._limited = {name: queue for name, queue in self.queues.items() if queue.row.rate}
-        for row, value in _all(self._rows, b"o"):
+        for row, value in all_rows(self._rows, b"o"):
             id_ = _ID.unpack(row[1:])[0]
             self.workers[id_] = Worker(id_, LedgerHolder.FromString(value))
-        for row, _ in _all(self._rows, HELD):
+        for row, _ in all_rows(self._rows, HELD):
             found = self.read(self._rows, row[1:].decode())
             assert found is not None, f"a held item has no delivery: {row!r}"
             self.held[found.number] = self.workers[found.holder].held[found.number] = found
@@ -175,15 +160,8 @@ class Ledger:
         if worker is not None and self._may_start(queue, now):
             self._assign(delivery, queue, worker, now)
             return
-        row, item = queue.low + _RANK.pack(_PRIORITY_MAX - delivery.priority, number), delivery.item.encode()
-        self._rows.put(row, item)
+        queue.add_waiting(self._rows, delivery)
         self.write(delivery)
-        queue.row.waiting += 1
-        if queue.bound is None or row < queue.bound:
-            insort(queue.window, (row, item))
-            if len(queue.window) > 2 * WINDOW:
-                queue.bound = queue.window[WINDOW][0]
-                del queue.window[WINDOW:]
 
     def line_up(self, delivery: Delivery, now: int) -> None:
         """Offer the item once all earlier items with the same ordering key have finished."""
@@ -223,12 +201,7 @@ class Ledger:
             queue.row.delayed -= 1
             self._rows.drop(timer_row(delivery.at, delivery.number))
         else:
-            queue.row.waiting -= 1
-            row = queue.low + _RANK.pack(_PRIORITY_MAX - delivery.priority, delivery.number)
-            self._rows.drop(row)
-            at = bisect_left(queue.window, (row, b""))
-            if at < len(queue.window) and queue.window[at][0] == row:
-                del queue.window[at]
+            queue.remove_waiting(self._rows, delivery)
         self._rows.put(DELIVERIES + delivery.item.encode(), None)
 
     def due(self, timer: bytes, item: str, now: int) -> None:
@@ -241,22 +214,14 @@ class Ledger:
 
     def next_since(self, queue: Queue) -> int:
         """Return the time since which the queue's next item has waited, or 0 if no item waits."""
-        found = self.read(self._rows, self._first(queue)[1].decode()) if queue.row.waiting else None
+        found = self.read(self._rows, queue.first_waiting(self._rows)) if queue.row.waiting else None
         return 0 if found is None else found.since
 
     def first_waiting(self, queue: Queue) -> Delivery:
         """Return the item that will be assigned next. The queue must have a waiting item."""
-        found = self.read(self._rows, self._first(queue)[1].decode())
+        found = self.read(self._rows, queue.first_waiting(self._rows))
         assert found is not None, f"a waiting item of {queue.name} has no delivery"
         return found
-
-    def _first(self, queue: Queue) -> tuple[bytes, bytes]:
-        """Return the row and the item that will be assigned next."""
-        if not queue.window:
-            assert queue.bound is not None, f"queue {queue.name} has lost its waiting items"
-            rows = queue.window = self._rows.scan(queue.bound, queue.low + b"\xff" * 10, WINDOW)
-            queue.bound = rows[-1][0] + b"\0" if len(rows) == WINDOW else None
-        return queue.window[0]
 
     # -- workers -------------------------------------------------------------------------------------
 
@@ -398,13 +363,10 @@ class Ledger:
             self._dirty_queues.add(name)
 
     def _assign_first(self, queue: Queue, worker: Worker, now: int) -> None:
-        row, item = self._first(queue)
-        del queue.window[0]
-        delivery = self.read(self._rows, item.decode())
-        assert delivery is not None, f"a waiting item has no delivery: {row!r}"
-        self._rows.drop(row)
+        item = queue.take_waiting(self._rows)
+        delivery = self.read(self._rows, item)
+        assert delivery is not None, f"a waiting item has no delivery: {item}"
         self._touched[queue.name] = queue
-        queue.row.waiting -= 1
         self._assign(delivery, queue, worker, now)
 
     def _next_queue(self, worker: Worker, now: int) -> Queue | None:
@@ -463,11 +425,3 @@ class Ledger:
             self._rows.put(_worker_row(id_), None if worker is None else worker.row.SerializeToString())
         self._rows.put(_TOTALS, self.totals.SerializeToString())
         self._dirty_queues, self._dirty_workers = set(), set()
-
-
-def _all(rows: Rows, kind: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Yield all rows with the prefix `kind`."""
-    low = kind
-    while found := rows.scan(low, kind + b"\xff" * 9, WINDOW):
-        yield from found
-        low = found[-1][0] + b"\0"

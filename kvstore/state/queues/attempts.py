@@ -8,6 +8,7 @@ from typing import Final
 
 from kvstore import errors
 from kvstore.auth.table import Identity
+from kvstore.common.duration_limit import DURATION_MS_MAX
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import (
@@ -36,7 +37,6 @@ from kvstore.state.queues.txns import run_txn, with_txn
 from kvstore.state.txn import AppliedResult
 
 ERROR_LENGTH_MAX: Final = 4_000  # characters
-DELAY_MS_MAX: Final = 100 * 365 * 86_400_000  # so that the time of the next attempt fits into its field
 
 STALE_ATTEMPT: Final = KvError(
     Code.FAILED_PRECONDITION, "kvstore: this attempt is over: the task has finished or was reassigned"
@@ -145,7 +145,7 @@ def fail(tasks: Lifecycle, wanted: TaskFailRequest, now: int) -> bytes:
         tasks.ledger.join(worker.id, worker.queues, 0, worker.row.stream)
     delivery = tasks.ledger.settle(wanted.token)
     error = wanted.error[:ERROR_LENGTH_MAX]
-    delay_ms = min(wanted.delay_ms, DELAY_MS_MAX) if tasks.has_delivery and wanted.HasField("delay_ms") else None
+    delay_ms = min(wanted.delay_ms, DURATION_MS_MAX) if tasks.has_delivery and wanted.HasField("delay_ms") else None
     if wanted.is_released and not delivery.task.is_cancelled:
         state = _release(tasks, delivery, error, delay_ms, now)
     else:

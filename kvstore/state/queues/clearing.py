@@ -7,7 +7,7 @@ Until it is complete, `LedgerQueue.clearing` is set, and the queue neither assig
 from typing import Final
 
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
-from kvstore.common.task_ids import qualified
+from kvstore.common.task_ids import message_prefixes
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.state.queues.assignment import DELIVERIES
 from kvstore.state.queues.lifecycle import TASK_BYTES, Lifecycle
@@ -59,8 +59,7 @@ def continue_clearing(tasks: Lifecycle, name: str, now: int) -> None:
 
 def _remove_delayed(tasks: Lifecycle, queue: Queue, count: int, now: int) -> int:
     """Search the next ids for delayed messages, which only their timers index. Returns how many were examined."""
-    own = queue.name.removeprefix(SUBSCRIPTION_QUEUE) + "/"
-    for prefix in sorted([own.encode(), qualified(queue.name, own).encode()]):
+    for prefix in sorted([one.encode() for one in message_prefixes(queue.name.removeprefix(SUBSCRIPTION_QUEUE))]):
         low, high = max(queue.row.clearing.encode(), prefix), prefix + b"\xff"
         rows = tasks.rows.scan(DELIVERIES + low, DELIVERIES + high, count) if low < high else []
         for _, value in rows:

@@ -1,10 +1,17 @@
-"""The in-memory state of one queue and of one worker. The ledger (assignment.py) loads and changes it."""
+"""One queue with the order of its waiting items, and one worker. The ledger (assignment.py) loads and changes them."""
 
+from bisect import bisect_left, insort
+from struct import Struct
 from typing import Final, final
 
 from kvstore.pb.tasks_pb2 import Delivery, LedgerHolder, LedgerQueue
+from kvstore.state.queues.ledger_rows import Rows
 from kvstore.state.queues.timer_rows import SECOND
 
+WINDOW: Final = 256  # how many of a queue's waiting items are read into memory at once
+
+_RANK: Final = Struct(">BQ")
+_PRIORITY_MAX: Final = 255
 _RATE_MIN: Final = 1e-9  # logs of earlier versions may hold lower rates, whose intervals must not overflow
 
 
@@ -35,6 +42,44 @@ class Queue:
         # grow, so a stale entry surfaces too early and is recognised then.
         self.free: list[tuple[int, int]] = []
         self.listed: set[int] = set()  # the workers in `free`
+
+    def add_waiting(self, rows: Rows, delivery: Delivery) -> None:
+        row, item = self.low + _RANK.pack(_PRIORITY_MAX - delivery.priority, delivery.number), delivery.item.encode()
+        rows.put(row, item)
+        self.row.waiting += 1
+        if self.bound is None or row < self.bound:
+            insort(self.window, (row, item))
+            if len(self.window) > 2 * WINDOW:
+                self.bound = self.window[WINDOW][0]
+                del self.window[WINDOW:]
+
+    def remove_waiting(self, rows: Rows, delivery: Delivery) -> None:
+        row = self.low + _RANK.pack(_PRIORITY_MAX - delivery.priority, delivery.number)
+        rows.drop(row)
+        self.row.waiting -= 1
+        at = bisect_left(self.window, (row, b""))
+        if at < len(self.window) and self.window[at][0] == row:
+            del self.window[at]
+
+    def first_waiting(self, rows: Rows) -> str:
+        """Return the item that will be assigned next. There must be one."""
+        if not self.window:
+            self._read_window(rows)
+        return self.window[0][1].decode()
+
+    def take_waiting(self, rows: Rows) -> str:
+        """Like `first_waiting`, but also removes the item."""
+        if not self.window:
+            self._read_window(rows)
+        row, item = self.window.pop(0)
+        rows.drop(row)
+        self.row.waiting -= 1
+        return item.decode()
+
+    def _read_window(self, rows: Rows) -> None:
+        assert self.bound is not None, f"queue {self.name} has lost its waiting items"
+        found = self.window = rows.scan(self.bound, self.low + b"\xff" * 10, WINDOW)
+        self.bound = found[-1][0] + b"\0" if len(found) == WINDOW else None
 
     def is_open(self, now: int) -> bool:
         """Whether the queue is not paused, and its concurrency and rate limits allow another attempt to start."""

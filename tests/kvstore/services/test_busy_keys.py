@@ -11,7 +11,7 @@ from kvstore.client import Client, txn
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.pb.tasks_pb2 import Subscription, TaskCommand, TasksFeed
-from kvstore.services.queues import dispatch
+from kvstore.services.queues import dispatch, dispatchers
 from kvstore.state.command import Op
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
@@ -22,8 +22,10 @@ WINDOW = 8
 
 @pytest.fixture
 async def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RunningMember]:
-    for name, value in {"WINDOW": WINDOW, "FED_MAX": 4, "POLL_SECONDS": 0.005, "RETRY_SECONDS": 0.005}.items():
+    for name, value in {"WINDOW": WINDOW, "FED_MAX": 4}.items():
         monkeypatch.setattr(dispatch, name, value)
+    for name in ("POLL_SECONDS", "RETRY_SECONDS"):
+        monkeypatch.setattr(dispatchers, name, 0.005)
     async with RunningMember(tmp_path / "state") as member:
         await member.server.features.require_level("this test", schema.LEVEL_DELIVERY)
         yield member

@@ -16,7 +16,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.live import MARK_BYTES
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.server.queues import retention
-from kvstore.services.queues import dispatch
+from kvstore.services.queues import dispatch, dispatchers
 from kvstore.state.command import Op
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
@@ -27,8 +27,10 @@ both_kinds = pytest.mark.parametrize("kind", ["consume", "subscribe"])
 
 @pytest.fixture
 async def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RunningMember]:
-    for name, value in {"WINDOW": 4, "FED_MAX": 2, "POLL_SECONDS": 0.005, "RETRY_SECONDS": 0.005}.items():
+    for name, value in {"WINDOW": 4, "FED_MAX": 2}.items():
         monkeypatch.setattr(dispatch, name, value)
+    for name in ("POLL_SECONDS", "RETRY_SECONDS"):
+        monkeypatch.setattr(dispatchers, name, 0.005)
     monkeypatch.setattr(retention, "ITEMS_MAX", 3)
     async with RunningMember(tmp_path / "state") as member:
         await member.server.features.require_level("this test", schema.LEVEL_DELIVERY)

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.pb.tasks_pb2 import Delivery
-from kvstore.state.queues import assignment as module
+from kvstore.state.queues import queue_state
 from kvstore.state.queues.assignment import Ledger
 from kvstore.state.queues.timer_rows import DELIVERY, SECOND, timer_time
 
@@ -145,7 +145,7 @@ def check(member: Member, now: int) -> None:
 
 @pytest.mark.parametrize("window", [1, 3, 256])
 def test_a_ledger_that_restarts_decides_alike(monkeypatch: pytest.MonkeyPatch, window: int) -> None:
-    monkeypatch.setattr(module, "WINDOW", window)
+    monkeypatch.setattr(queue_state, "WINDOW", window)
 
     @settings(max_examples=150, deadline=None)
     @given(STEPS)

@@ -1,0 +1,26 @@
+"""What the ledger (assignment.py) needs of the storage that holds its rows."""
+
+from collections.abc import Iterator
+from typing import Final, Protocol
+
+_PAGE: Final = 256
+
+
+class Rows(Protocol):
+    def get(self, row: bytes) -> bytes | None: ...
+    def put(self, row: bytes, value: bytes | None) -> None:
+        """Write a row, or delete it if `value` is None."""
+
+    def drop(self, row: bytes) -> None:
+        """Delete a row that was written only once."""
+
+    def scan(self, low: bytes, high: bytes, count: int) -> list[tuple[bytes, bytes]]:
+        """Return the first `count` rows of [low, high)."""
+
+
+def all_rows(rows: Rows, kind: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yield all rows with the prefix `kind`."""
+    low = kind
+    while found := rows.scan(low, kind + b"\xff" * 9, _PAGE):
+        yield from found
+        low = found[-1][0] + b"\0"
