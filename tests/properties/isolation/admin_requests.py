@@ -20,7 +20,7 @@ def _methods(service: str, names: str) -> list[str]:
 
 
 FOR_USERS: Final = (
-    *("Cluster/MemberList", "History/Budget"),
+    *("Cluster/MemberList", "History/Budget", "Quotas/List"),
     *_methods("Maintenance", "Status Alarm"),
     *_methods("Peers", "List Time"),
 )
@@ -30,6 +30,7 @@ FOR_ROOT: Final = (
     *_methods("History", "Erase Erasures"),
     *_methods("Maintenance", "Defragment Hash HashKV Snapshot MoveLeader Downgrade"),
     *_methods("Peers", "SetVoters Invite Check Repair CorrectTime RaiseFeatureLevel Backup"),
+    *_methods("Quotas", "Set Remove"),
 )
 
 
@@ -153,6 +154,7 @@ def survey(world: World, user: User) -> list[Request]:
     harmless = [
         *[Request(method, empty_request(method), user.exists) for method in FOR_USERS],
         Request("Auth/AuthStatus", rpc.AuthStatusRequest(), True),
+        Request("Peers/Features", empty_request("Peers/Features"), True),
         Request("Auth/UserGet", rpc.AuthUserGetRequest(name=name), user.is_root or user is world.users.get(name)),
         Request("Auth/RoleGet", rpc.AuthRoleGetRequest(role=name), user.is_root or name in user.roles),
         Request("Auth/Authenticate", rpc.AuthenticateRequest(name=name, password="a guess"), False),
