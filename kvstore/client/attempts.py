@@ -17,6 +17,7 @@ import grpc.aio
 
 from kvstore.client.endpoints import Endpoint, EndpointPool, to_client_error, with_jitter
 from kvstore.client.errors import (
+    CLIENT_CLOSED,
     ClientError,
     DeadlineExceeded,
     NotConnected,
@@ -66,6 +67,10 @@ class Call(Generic[Q, R]):
                 if not endpoint.is_ready:
                     await self._connect(endpoint)
                 return await self._attempt(endpoint)
+            except asyncio.CancelledError:
+                if not self._pool.has_cancelled_call():
+                    raise
+                raise Unavailable(CLIENT_CLOSED, outcome_unknown=isinstance(self, Write)) from None
             except ClientError as error:
                 if isinstance(error, Unavailable):
                     self._pool.failed(endpoint)

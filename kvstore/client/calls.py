@@ -8,7 +8,7 @@ import grpc.aio
 
 from kvstore.client.attempts import Call, Headers, Method, Q, R, Write
 from kvstore.client.endpoints import EOF, Endpoint, EndpointPool, to_client_error
-from kvstore.client.errors import DeadlineExceeded
+from kvstore.client.errors import CLIENT_CLOSED, DeadlineExceeded, Unavailable
 from kvstore.client.idempotency import KeySource, check_key, takes_key
 from kvstore.client.keyed_write import KeyedWrite
 
@@ -29,6 +29,10 @@ class Calls:
         self._dial_timeout = dial_timeout
         self._retry_writes = retry_writes
         self._keys = KeySource()
+
+    @property
+    def is_closed(self) -> bool:
+        return self._pool.is_closed
 
     async def read(
         self,
@@ -103,6 +107,10 @@ class Stream:
         try:
             async with asyncio.timeout(timeout):
                 self.message = await self._call.read()
+        except asyncio.CancelledError:
+            if not self._pool.has_cancelled_call():
+                raise
+            raise Unavailable(CLIENT_CLOSED) from None
         except TimeoutError:
             self._call.cancel()
             self._pool.failed(self._endpoint)

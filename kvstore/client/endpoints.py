@@ -186,6 +186,11 @@ class EndpointPool:
         """The timers after which slow attempts are hedged."""
         return Deadlines(asyncio.get_running_loop())
 
+    def has_cancelled_call(self) -> bool:
+        """Return whether a `CancelledError` comes from closing the channels, rather than from cancelling this task."""
+        task = asyncio.current_task()
+        return self.is_closed and task is not None and not task.cancelling()
+
     def learn(self, urls: Sequence[str]) -> None:
         """Add discovered endpoints to the configured ones, replacing those that were discovered earlier.
 

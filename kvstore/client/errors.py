@@ -24,6 +24,8 @@ from typing import Final
 from kvstore import errors as table
 from kvstore.errors import Code, KvError
 
+CLIENT_CLOSED: Final = "the client was closed"
+
 
 class ClientError(Exception):
     """The base class of all client errors.

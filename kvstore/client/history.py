@@ -457,7 +457,7 @@ async def follow_lists(
         try:
             stream = await calls.open(lambda e: e.history.Follow, request, timeout)
         except Unavailable:
-            if now() >= responded_at + timeout:
+            if calls.is_closed or now() >= responded_at + timeout:
                 raise
             continue
         try:
@@ -474,7 +474,8 @@ async def follow_lists(
                         caught_up = True
                         yield [CaughtUp(message.revision)]
         except Unavailable:
-            continue
+            if calls.is_closed:
+                raise
 
 
 def _kvs(message: pb.StateAtResponse) -> Iterable[KeyValue]:

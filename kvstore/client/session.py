@@ -10,7 +10,7 @@ from types import TracebackType
 from typing import Final, Self, TypeVar
 
 from kvstore.client.calls import with_header
-from kvstore.client.errors import ClientError, SessionExpired, Unavailable
+from kvstore.client.errors import CLIENT_CLOSED, ClientError, SessionExpired, Unavailable
 from kvstore.client.kv import KvClient
 from kvstore.client.lease import KeepAlive
 from kvstore.common.reserved import WORKER_LEASE
@@ -18,7 +18,6 @@ from kvstore.pb.rpc_pb2 import LeaseGrantRequest
 
 SESSION_TTL: Final = 60  # seconds, as in etcd
 RETRY_SECONDS: Final = 0.1
-CLIENT_CLOSED: Final = "the client was closed"
 
 T = TypeVar("T")
 

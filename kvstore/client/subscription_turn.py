@@ -14,9 +14,16 @@ from functools import partial
 from typing import Final, TypeVar, final
 
 from kvstore.client import txn
-from kvstore.client.errors import ClientError, NoSpace, Overloaded, PreconditionFailed, SessionExpired, Unavailable
+from kvstore.client.errors import (
+    CLIENT_CLOSED,
+    ClientError,
+    NoSpace,
+    Overloaded,
+    PreconditionFailed,
+    SessionExpired,
+    Unavailable,
+)
 from kvstore.client.lock_queue import Claim, first, wait_deleted
-from kvstore.client.session import CLIENT_CLOSED
 from kvstore.client.subscription_session import SubscriptionSession
 from kvstore.client.tasks import TaskCalls
 from kvstore.common.offsets import Offset, decode_offset, encode_offset, offset_key
