@@ -13,6 +13,7 @@ from kvstore.client.durations import InvalidOption
 from kvstore.tasks import codec
 
 SHAPES_MAX: Final = 64  # remembered combinations of a number of arguments and keywords
+USE_KEYWORDS: Final = "if the task's decorator supplies arguments of its own, pass yours by keyword"
 
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
 
@@ -30,8 +31,13 @@ class Signature:
         inner = inspect.unwrap(function)
         namespace = getattr(getattr(inner, "func", inner), "__globals__", {})  # `func` is that of a partial
         self._hints = {one.name: _hint(one.annotation, namespace) for one in self._declared.parameters.values()}
-        self._is_plain = all(map(codec.is_plain, self._hints.values()))
         self._result = _hint(self._declared.return_annotation, namespace)
+        # A wrapper that takes `*args` may shift them, and nothing shows whether it does.
+        called = self._called.parameters.values()
+        self._may_shift = inner is not function and any(one.kind is one.VAR_POSITIONAL for one in called)
+        if not self._may_shift and self._called.parameters.keys() < self._hints.keys():
+            self._declared = self._called  # the wrapper names the parameters that it leaves to the caller
+        self._is_plain = all(map(codec.is_plain, self._hints.values()))
         self._is_result_plain = codec.is_plain(self._result)
 
     def encode_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
@@ -46,9 +52,23 @@ class Signature:
             warnings.warn(problem, stacklevel=3)
         if self._is_plain:
             return dump_arguments(self._name, args, kwargs)
-        payload = dump_arguments(self._name, *self._convert(codec.encode, args, kwargs))
-        self.decode_arguments(payload)
+        try:
+            payload = dump_arguments(self._name, *self._convert(codec.encode, args, kwargs))
+            decoded, _ = self.decode_arguments(payload)
+        except InvalidOption as error:
+            if self._may_shift and args:
+                raise InvalidOption(f"{error}; {USE_KEYWORDS}") from error
+            raise
+        if self._may_shift:
+            self._warn_of_conversions(args, decoded)
         return payload
+
+    def _warn_of_conversions(self, sent: Sequence[Any], decoded: Sequence[Any]) -> None:
+        """A value that changes its type may have been converted for another parameter than the one that gets it."""
+        for before, after in zip(sent, decoded, strict=True):
+            if isinstance(before, str | int | float) and not isinstance(before, type(after)):
+                change = f"of type {type(before).__name__} will arrive as {type(after).__name__}"
+                warnings.warn(f"an argument of the task {self._name} {change}; {USE_KEYWORDS}", stacklevel=4)
 
     def _bind(self, positional: int, *keywords: str) -> None:
         self._called.bind(*range(positional), **dict.fromkeys(keywords))

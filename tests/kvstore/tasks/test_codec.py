@@ -183,6 +183,32 @@ def test_a_decorator_may_supply_arguments() -> None:
     assert InlineAttempt().run(wrapper, 3, day=NOW.date()) == "db 3 2026"
 
 
+def pay(session: str, amount: Decimal, note: str = "") -> list[str]:
+    return [repr(amount), repr(note)]
+
+
+def test_a_wrapper_with_named_parameters_says_what_a_position_stands_for() -> None:
+    @App().task
+    @functools.wraps(pay)
+    def wrapper(amount: Any, note: str = "") -> list[str]:
+        return pay("session", amount, note)
+
+    assert InlineAttempt().run(wrapper, Decimal(5), "12") == ["Decimal('5')", "'12'"]
+
+
+def test_a_wrapper_that_hides_positions_gets_advice() -> None:
+    @App().task
+    @functools.wraps(pay)
+    def wrapper(*args: Any, **kwargs: Any) -> list[str]:
+        return pay("session", *args, **kwargs)
+
+    with pytest.raises(InvalidOption, match="pass yours by keyword"):
+        wrapper.task(Decimal(5))
+    with pytest.warns(UserWarning, match="of type str will arrive as Decimal; .* by keyword"):
+        wrapper.task(5, "12")
+    assert InlineAttempt().run(wrapper, amount=Decimal(5), note="12") == ["Decimal('5')", "'12'"]
+
+
 @pytest.mark.parametrize("is_root", [False, True])
 def test_a_model_tells_an_unset_field_from_none(is_root: bool) -> None:
     patch = Patch(name=None, parts={"a": [Patch(mail=None)]})
