@@ -35,7 +35,7 @@ class TtlUser:
     def __init__(self, world: World, number: int) -> None:
         self._world = world
         self._rng = world.options.stream(f"ttl user {number}")
-        self._client = Client(world, 800 + number)
+        self._client = Client(world, 600 + number)
         self._is_time_steady = not (world.options.wrong_clock or "wall_jump" in world.options.fault_rates)
 
     async def write(self) -> None:
