@@ -4,7 +4,7 @@ import asyncio
 import time
 from typing import Final, final
 
-LINGER_SECONDS: Final = 0.003  # from the assignment, so an attempt that takes longer never waits
+LINGER_SECONDS: Final = 0.005  # from the assignment, so an attempt that takes longer never waits
 
 
 @final
