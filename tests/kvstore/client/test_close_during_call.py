@@ -1,0 +1,95 @@
+"""Closing a client ends the calls that other tasks are waiting for, with an error that they can handle."""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from typing import Any
+
+import pytest
+
+from kvstore.client import Client, errors, txn
+from kvstore.embedded import Member
+
+CLOSED = "the client was closed"
+
+
+class Relay:
+    """Passes requests to a member until `is_frozen` is set, and then drops them."""
+
+    def __init__(self, member: str) -> None:
+        self.member = member
+        self.address = ""
+        self.is_frozen = False
+        self.dropped = asyncio.Event()
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        host, port = self.member.split(":")
+        responses, requests = await asyncio.open_connection(host, port)
+        await asyncio.gather(self._copy(reader, requests), self._copy(responses, writer), return_exceptions=True)
+
+    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            while data := await reader.read(1 << 16):
+                if not self.is_frozen:
+                    writer.write(data)
+                elif b"unanswered" in data:
+                    self.dropped.set()
+        finally:
+            writer.close()
+
+
+@pytest.fixture(scope="module")
+def address() -> Iterator[str]:
+    with Member() as member:
+        yield member.address
+
+
+@pytest.fixture
+async def relay(address: str) -> AsyncIterator[Relay]:
+    relay = Relay(address)
+    async with await asyncio.start_server(relay.serve, "127.0.0.1", 0) as server:
+        relay.address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        yield relay
+
+
+async def close_during(client: Client, relay: Relay, call: Any) -> BaseException | None:
+    relay.is_frozen = True
+    waiting: asyncio.Future[Any] = asyncio.ensure_future(call)
+    await relay.dropped.wait()
+    await client.close()
+    await asyncio.wait([waiting], timeout=10)
+    assert waiting.done()
+    assert not waiting.cancelled()
+    return waiting.exception()
+
+
+@pytest.mark.parametrize("kind", ["consume", "subscribe"])
+async def test_done_raises_session_expired(relay: Relay, kind: str) -> None:
+    client = Client(relay.address, timeout=3600)
+    await client.publish(kind, "1")
+    async with getattr(client, kind)(kind, topic=kind) as reader:
+        message = await anext(aiter(reader))
+        error = await close_during(client, relay, reader.done(message, [txn.put("unanswered", "")]))
+    assert isinstance(error, errors.SessionExpired)
+    assert error.message == CLOSED
+
+
+@pytest.mark.parametrize("is_write", [False, True])
+async def test_a_call_raises_unavailable(relay: Relay, is_write: bool) -> None:
+    client = Client(relay.address, timeout=3600)
+    await client.put("connected", "")
+    error = await close_during(client, relay, client.put("unanswered", "") if is_write else client.get("unanswered"))
+    assert isinstance(error, errors.Unavailable)
+    assert CLOSED in error.message
+    assert error.outcome_unknown == is_write
+
+
+async def test_a_stream_raises_unavailable(address: str) -> None:
+    client = Client(address)
+    changes = aiter(client.follow("followed"))
+    await anext(changes)  # it has caught up
+    waiting = asyncio.ensure_future(anext(changes))
+    await client.get("followed")
+    await client.close()
+    await asyncio.wait([waiting], timeout=10)
+    assert not waiting.cancelled()
+    assert isinstance(waiting.exception(), errors.Unavailable)
