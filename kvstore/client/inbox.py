@@ -42,7 +42,7 @@ class Inbox:
         self._stream: WorkStream | None = None
         self._reading: asyncio.Task[None] | None = None
         self._assigned: dict[int, str] = {}  # task ids of unsettled messages, by fencing token
-        self._buffer: deque[tuple[TaskAttempt, Message | PendingGap]] = deque()  # some may no longer be assigned
+        self._buffer: deque[tuple[TaskAttempt, PendingGap | None]] = deque()  # some may no longer be assigned
         self._changed = asyncio.Event()
         self._current = 0  # the token of the message that the loop is handling
         self._is_stalled = False  # the handler has outlived its attempt, so the consumer takes no messages
@@ -88,11 +88,12 @@ class Inbox:
         self._current = 0
         while not (self._is_stalled or self._error or self._session.needs_pause):
             try:
-                attempt, message = self._buffer.popleft()
+                attempt, gap = self._buffer.popleft()
             except IndexError:
                 break
-            if isinstance(message, PendingGap) or must_confirm(attempt):
-                self._buffer.appendleft((attempt, message))
+            message = None if gap is not None or must_confirm(attempt) else _decode(attempt)
+            if not isinstance(message, Message):
+                self._buffer.appendleft((attempt, gap))
                 break
             if message.token in self._assigned:
                 self._current = message.token
@@ -119,12 +120,16 @@ class Inbox:
                 self._is_stalled = False
                 self._stream.set_capacity(self._prefetch)
             try:
-                attempt, message = first = self._buffer.popleft()  # other threads or tasks may share the consumer
+                attempt, gap = first = self._buffer.popleft()  # other threads or tasks may share the consumer
             except IndexError:
                 first = None
             if first is None:
                 self._changed.clear()
                 await self._changed.wait()
+                continue
+            message = _decode(attempt) if gap is None else gap
+            if isinstance(message, str):
+                await asyncio.shield(self.fail(attempt.task.id, attempt.token, message, is_final=True))
                 continue
             try:
                 is_started = self.has(attempt.token) and self._stream is not None and await self._stream.start(attempt)
@@ -240,9 +245,13 @@ class Inbox:
                 return PRUNED
             self._buffer.append((attempt, PendingGap(gap, self._on_gap, partial(self._pass_gap, attempt))))
             return ""
-        try:
-            message = Message.of(Change.of(attempt.change), attempt.number, attempt.task.id, attempt.token)
-        except Exception as error:  # no publisher's bytes may stop the consumer
-            return error_text(error)
-        self._buffer.append((attempt, message))
+        self._buffer.append((attempt, None))
         return ""
+
+
+def _decode(attempt: TaskAttempt) -> Message | str:
+    """Return the message, or why it can never be handled. Decoded messages in the buffer would slow down the GC."""
+    try:
+        return Message.of(Change.of(attempt.change), attempt.number, attempt.task.id, attempt.token)
+    except Exception as error:  # no publisher's bytes may stop the consumer
+        return error_text(error)
