@@ -71,6 +71,7 @@ class Member:
         self.fail_next = False  # the next save fails
         self.cut_next = 0  # the power fails after so many calls of the next save
         self.slow_until = self.wall_offset = 0
+        self._has_true_wall = options.wrong_clock or options.is_time_steady
         walls = options.stream(f"{self.name} wall")
         if number == options.wrong_clock and walls.chance(0.7):
             self.wall_offset = wrong_offset(walls)
@@ -151,7 +152,7 @@ class Member:
                 self._open,
                 transport,  # type: ignore[arg-type]
                 Runtime(clock=process.clock, rng=self.rng),
-                lambda: WALL + (env.loop.now if env.options.wrong_clock else process.clock()) + self.wall_offset,
+                lambda: WALL + (env.loop.now if self._has_true_wall else process.clock()) + self.wall_offset,
                 make_leader_calls=lambda server: SimLeaderCalls(server, env.network, transport),
             )
             if env.options.small_watches:

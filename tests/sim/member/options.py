@@ -87,6 +87,11 @@ class Options:
         return SimRng(self.seed, f"member {concern}")
 
     @property
+    def is_time_steady(self) -> bool:
+        """Whether all wall clocks are right. In other runs the log's time may jump by minutes at a restart."""
+        return (self.ttls or self.retries) and not self.wrong_clock and "wall_jump" not in self.fault_rates
+
+    @property
     def election_timeout(self) -> int:
         return 2 * self.election_ms * MILLISECOND
 

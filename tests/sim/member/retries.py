@@ -30,7 +30,7 @@ class Retrier:
         self._client = Client(world, 700 + number)
         self._finished: deque[Asked] = deque(maxlen=_REMEMBERED)
         # Otherwise the log's time may jump by minutes, and then an opaque key is rightly forgotten.
-        self._is_time_steady = not (world.options.wrong_clock or "wall_jump" in world.options.fault_rates)
+        self._is_time_steady = world.options.is_time_steady
 
     async def run(self) -> None:
         world, rng = self._world, self._rng

@@ -36,7 +36,7 @@ class TtlUser:
         self._world = world
         self._rng = world.options.stream(f"ttl user {number}")
         self._client = Client(world, 600 + number)
-        self._is_time_steady = not (world.options.wrong_clock or "wall_jump" in world.options.fault_rates)
+        self._is_time_steady = world.options.is_time_steady
 
     async def write(self) -> None:
         while not self._world.stopping:
