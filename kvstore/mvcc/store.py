@@ -439,6 +439,7 @@ class MvccStore(EngineReader):
     def read_ahead(self, keys: list[bytes]) -> dict[bytes, bytes | None]:
         """What `get_latest` returns now, for those of the keys that are read faster together."""
         found: dict[bytes, bytes | None] = {}
+        keys = list(dict.fromkeys(keys))  # the messages of a topic often share one key
         if len(keys) > 1 and not self.ended:
             for at, row in enumerate(self.engine.latest_rows(keys)):
                 if row is None or row[0] != LARGE:
