@@ -107,6 +107,8 @@ def _find(where: str) -> "App":
     sys.path.insert(0, os.getcwd())
     try:
         found: Any = getattr(importlib.import_module(module), name or "app", None)
+    except SystemExit as error:  # the worker would end without a word, and perhaps with the code for success
+        raise ImportError(f"sys.exit({error.code!r}) was called while {module} was being imported") from error
     except ModuleNotFoundError as error:
         if error.name != module:
             raise
