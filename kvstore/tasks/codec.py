@@ -6,9 +6,10 @@ that are JSON data already are left as they are.
 
 import dataclasses
 import json
+import re
 import sys
 from base64 import b64decode, b64encode
-from collections import abc
+from collections import Counter, abc
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
@@ -24,6 +25,9 @@ from kvstore.tasks.models import encode_model, is_model
 
 _BYTES: Final = "$base64"  # text alone could not be told from a str that an earlier program passed for bytes
 _TYPE, _VALUE = "$type", "$value"  # the member of a union that a value belongs to, and its data
+_KEY: Final = "$key"  # wraps a key that would otherwise be taken for a str
+_WRAPPED_KEY: Final = f'{{"{_KEY}":'
+_CONVERTED_KEY: Final = re.compile(r'"(?:[-\d][-+.e\d]*|true|false|null|NaN|-?Infinity)":')
 
 _JSON: Final = (str, int, float, bool, NoneType, list, dict)
 _SEQUENCES: Final = (list, abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable)
@@ -84,6 +88,12 @@ def decode(data: Any, hint: Any) -> Any:
     return _decode_scalar(_items(decode, data, hint, kind), kind)
 
 
+def check_keys(text: str) -> None:
+    """Raise ValueError if `json` has written two keys of a dict, such as 1 and "1", as the same text."""
+    if _CONVERTED_KEY.search(text):  # most payloads have no such key, and need not be parsed
+        json.loads(text, object_pairs_hook=_dict)
+
+
 def _unwrap(hint: Any) -> tuple[Any, Any]:
     """Return the type behind any aliases, and that type without its parameters."""
     while isinstance(hint, NewType) or type(hint).__name__ == "TypeAliasType":
@@ -134,7 +144,7 @@ def _items(convert: _Convert, value: Any, hint: Any, kind: type) -> Any:
     if isinstance(value, dict):
         if kind in _MAPPINGS and arguments:
             key = _encode_key if convert is encode else _decode_key
-            return {key(name, arguments[0]): convert(item, arguments[1]) for name, item in value.items()}
+            return _dict([(key(name, arguments[0]), convert(item, arguments[1])) for name, item in value.items()])
         fields = _fields(hint) if issubclass(kind, dict) else {}  # of a TypedDict
         return {name: convert(item, fields.get(name, Any)) for name, item in value.items()}
     if not isinstance(value, list | tuple | set | frozenset):
@@ -147,15 +157,32 @@ def _items(convert: _Convert, value: Any, hint: Any, kind: type) -> Any:
     return value
 
 
+def _dict(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
+    made = dict(pairs)
+    if len(made) < len(pairs):
+        ((key, _),) = Counter(key for key, _ in pairs).most_common(1)
+        raise ValueError(f"two keys of a dict would both become {key!r}")
+    return made
+
+
+def _is_union_with_str(hint: Any) -> bool:
+    hint, kind = _unwrap(hint)
+    return kind in (Union, UnionType) and str in _members(hint)
+
+
 def _encode_key(key: Any, hint: Any) -> Any:
     data = encode(key, hint)
+    if _is_union_with_str(hint) and (not isinstance(data, str) or data.startswith(_WRAPPED_KEY)):
+        return json.dumps({_KEY: data})
     return json.dumps(data) if isinstance(data, list | dict) else data
 
 
 def _decode_key(text: str, hint: Any) -> Any:
     """JSON turns all keys into text, so other data has to be parsed first."""
+    if _is_union_with_str(hint):
+        return decode(json.loads(text)[_KEY] if text.startswith(_WRAPPED_KEY) else text, hint)
     hint, kind = _unwrap(hint)
-    if kind in (int, float, bool, bytes, tuple, frozenset, timedelta, Union, UnionType) and str not in get_args(hint):
+    if kind in (int, float, bool, bytes, tuple, frozenset, timedelta, Union, UnionType):
         with suppress(ValueError):
             return decode(json.loads(text), hint)
     try:

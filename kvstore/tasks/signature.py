@@ -124,7 +124,9 @@ def dump_arguments(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) ->
 
 def _dump(what: str, data: object) -> bytes:
     try:
-        return _ENCODER.encode(data).encode()
+        text = _ENCODER.encode(data)
+        codec.check_keys(text)
+        return text.encode()
     except (TypeError, ValueError) as error:
         raise InvalidOption(
             f"{what} must be JSON-serializable, or of a supported type that the function's annotation names: {error}"
