@@ -151,7 +151,10 @@ def test_tasks_go_on_while_members_of_the_last_release_are_upgraded(make_cluster
 
 @pytest.mark.parametrize("store_format", FORMATS)
 def test_a_cluster_of_an_earlier_format_is_upgraded_with_its_tasks_and_subscriptions(make_cluster, store_format):
-    with old_cluster(make_cluster, FORMATS[store_format]) as cluster, SyncClient(cluster.endpoints, timeout=60) as client:
+    with (
+        old_cluster(make_cluster, FORMATS[store_format]) as cluster,
+        SyncClient(cluster.endpoints, timeout=60) as client,
+    ):
 
         def read_next(value: bytes) -> None:
             with client.subscribe("ordered", topic="t") as changes, client.consume("group", topic="t") as messages:

@@ -142,7 +142,7 @@ async def post(port: int, path: str, body: bytes, **headers: str) -> tuple[int, 
 
 
 def test_every_path_of_the_table_is_an_rpc_with_that_name() -> None:
-    assert len(ROUTES) == 84
+    assert len(ROUTES) == 95
     assert ROUTES["/v3/kv/put"].method == "/etcdserverpb.KV/Put"
     both = {"/v3/watch", "/v3/lease/keepalive", "/v3/tasks/work"}
     assert {path for path, route in ROUTES.items() if route.client_streaming} == both
