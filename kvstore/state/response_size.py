@@ -5,6 +5,7 @@ replicated state. This check depends only on the request and the live keys, and 
 branches of a txn into account, and so errs on the side of not keeping a response.
 """
 
+from bisect import bisect_left, insort
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
@@ -14,6 +15,7 @@ from kvstore.mvcc.store import Reader
 from kvstore.pb.command_pb2 import Request
 
 _CHUNK_MAX: Final = 64
+_NUMBER_BYTES: Final = 20  # the longest value that an increment writes
 
 Operation = tuple[str, Any]  # the name of a field of RequestOp, and its message
 
@@ -24,21 +26,34 @@ class Read(NamedTuple):
     key: bytes
     range_end: bytes
     is_past: bool  # of an older revision, which an erasure may have reached on some members only
-    written_bytes: int  # what the request itself may add to the keys before they are read
+    written: list[int]  # the sizes of the keys among them that the request itself may write before they are read
 
 
 def reads_of(request: Request) -> list[Read]:
-    reads, written = [], 0
+    """Return the request's reads. The list may end early once it covers more than SHARE_KEYS keys."""
+    reads: list[Read] = []
+    writes: list[tuple[bytes, int]] = []  # keys and sizes, sorted
+    keys = 0
     for kind, one in _operations(request):
-        if kind == "request_range":
-            reads.append(Read(one.key, one.range_end, one.revision > 0, written))
-        elif kind == "request_delete_range" and one.prev_kv:
-            reads.append(Read(one.key, one.range_end, False, written))
+        if kind == "request_range" or (kind == "request_delete_range" and one.prev_kv):
+            written = _sizes_within(writes, one.key, one.range_end)
+            reads.append(Read(one.key, one.range_end, kind == "request_range" and one.revision > 0, written))
+            keys += len(written)
+            if keys > SHARE_KEYS:
+                break
+        elif kind == "request_increment":
+            insort(writes, (one.key, len(one.key) + _NUMBER_BYTES))
         elif kind == "request_put":
-            written += len(one.key) + len(one.value)
+            insort(writes, (one.key, len(one.key) + len(one.value)))
             if one.prev_kv:
-                reads.append(Read(one.key, b"", False, 0))
+                reads.append(Read(one.key, b"", False, []))
     return reads
+
+
+def _sizes_within(writes: list[tuple[bytes, int]], key: bytes, range_end: bytes) -> list[int]:
+    low, high = range_bounds(key, range_end)
+    end = len(writes) if high is None else bisect_left(writes, (high, 0))
+    return [size for _, size in writes[bisect_left(writes, (low, 0)) : end]]
 
 
 def _operations(request: Request) -> list[Operation]:
@@ -72,14 +87,15 @@ async def are_small(reader: Reader, reads: list[Read], bytes_max: int) -> bool:
     for read in reads:
         if read.is_past:
             return False
-        size += read.written_bytes
+        keys += len(read.written)
+        size += sum(read.written)
         for kvs in _stored(reader, read):
             keys += len(kvs)
             size += sum(map(len, kvs))
             if keys > SHARE_KEYS or size > bytes_max:
                 return False
             await budget.pause_if_spent()
-    return size <= bytes_max
+    return keys <= SHARE_KEYS and size <= bytes_max
 
 
 def _stored(reader: Reader, read: Read) -> Iterator[list[bytes]]:

@@ -9,6 +9,7 @@ import pytest
 from google.protobuf.message import Message
 
 from kvstore import errors
+from kvstore.client import txn
 from kvstore.common.idempotency import KEY_OUT_OF_TIME, KEY_REUSED, RETENTION_MS, timed_key
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import KvError
@@ -16,13 +17,15 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.entry_cost import SHARE_KEYS
 from kvstore.mvcc.store import StoreOptions
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.pb.command_pb2 import FeatureLevel, HistoryCommand
+from kvstore.pb.command_pb2 import FeatureLevel, HistoryCommand, Request
 from kvstore.pb.history_pb2 import Erasure
+from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.server.requests.claims import claim_of
 from kvstore.state.applier import AppliedResult, Result
 from kvstore.state.command import encode_batch, encode_request
 from kvstore.state.plain_puts import runs_of
 from kvstore.state.receipts import RESPONSES_BYTES_MAX
+from kvstore.state.response_size import are_small, reads_of
 from tests.kvstore.server.erasing_support import rows_with
 from tests.kvstore.state.support import MEMBER, OPS, Entry, State, response, state_hash
 
@@ -184,6 +187,19 @@ async def test_a_response_that_is_not_kept(pair: Pair, read: pb.RequestOp) -> No
     repeat = await pair.one(request, "k")
     assert repeat.message.startswith(f"{errors.APPLIED}{first.revision} (its compares succeeded), but its response")
     assert pair.store.current_revision == first.revision
+
+
+@pytest.mark.parametrize(("write", "count", "key_bytes"), [(txn.increment, 20, 10_000), (txn.put, 40, 1)])
+async def test_reads_of_a_txn_s_own_writes_are_bounded(pair: Pair, write: Any, count: int, key_bytes: int) -> None:
+    writes = [write(f"{'c' * key_bytes}{at}") for at in range(count)]
+    wanted = txn.txn(then=[*writes, *[txn.get("c", prefix=True)] * count, txn.ttl("any")])
+    assert not await are_small(pair.store, reads_of(Request(keys=KeysOp(request_txn=wanted))), 2 << 20)
+
+
+async def test_writes_of_other_keys_do_not_count_for_a_response(pair: Pair) -> None:
+    put = pb.RequestOp(request_put=pb.PutRequest(key=b"large", value=bytes(100_000)))
+    request = pb.TxnRequest(success=[put, *[get(b"k%d" % at) for at in range(30)]])
+    assert await pair.one(request, "k") == await pair.one(request, "k")
 
 
 async def test_large_responses_leave_room_for_smaller_ones(pair: Pair) -> None:
