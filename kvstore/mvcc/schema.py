@@ -27,6 +27,7 @@ LEVEL_GUARDED: Final = 1
 # history can be erased.
 LEVEL_DELIVERY: Final = 2
 # From LEVEL_WRITES on, there are idempotency keys, TTLs on keys, increments, and quotas for prefixes and users.
+# The error texts of tasks count for the storage quota.
 LEVEL_WRITES: Final = 3
 LEVEL_NEWEST: Final = LEVEL_WRITES
 LEVEL_FORMATS: Final = (FORMAT_INITIAL, FORMAT_FEATURE_LEVEL, FORMAT_DELIVERY, FORMAT_WRITES)  # what each level needs

@@ -53,6 +53,7 @@ class Lifecycle:
         self.schedules = Schedules(rows)
         self.is_guarded = False  # whether the current entry is applied by the rules of LEVEL_GUARDED
         self.has_delivery = False  # likewise for LEVEL_DELIVERY
+        self.counts_errors = False  # from LEVEL_WRITES on, error texts count for the quota
         self.gone: list[Delivery] = []  # finished tasks with an ordering key; `match` releases their successors
         # The events of the current write group (TaskEvents).
         self.cancelled: list[tuple[int, int]] = []
@@ -152,9 +153,9 @@ class Lifecycle:
         return DELAYED
 
     def set_error(self, delivery: Delivery, error: str) -> None:
-        """Note the error of a task that will run again. From LEVEL_DELIVERY on, it counts for the quota."""
+        """Note the error of a task that will run again."""
         delivery.task.error = error
-        if self.has_delivery:
+        if self.counts_errors:
             size = len(error.encode())
             self.ledger.totals.bytes += size - delivery.error_bytes
             delivery.error_bytes = size
@@ -174,7 +175,7 @@ class Lifecycle:
         )
         if result or error or delivery.error_bytes:
             end.result, end.error = result, error
-            end.error_bytes = len(error.encode()) if self.has_delivery else 0
+            end.error_bytes = len(error.encode()) if self.counts_errors else 0
             self.ledger.totals.bytes += len(result) + end.error_bytes - delivery.error_bytes
         self.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
         if state == FAILED:

@@ -1,0 +1,19 @@
+"""The error texts of tasks count for the quota, but only at a feature level that older members do not know."""
+
+import pytest
+
+from kvstore.mvcc import schema
+from kvstore.pb.command_pb2 import FeatureLevel
+from kvstore.pb.tasks_pb2 import Task
+from tests.kvstore.state.test_tasks import Cluster, cluster  # noqa: F401
+
+
+@pytest.mark.parametrize("retries", [0, 1])
+@pytest.mark.parametrize(("level", "counted"), [(schema.LEVEL_DELIVERY, 0), (schema.LEVEL_WRITES, len("oh"))])
+async def test_errors_count_from_their_level(cluster: Cluster, level: int, counted: int, retries: int) -> None:  # noqa: F811
+    await cluster.state.apply(FeatureLevel(level=level))
+    await cluster.work()
+    await cluster.submit(Task(id="t", queue="q", retries=retries))
+    before = cluster.state.store.task_bytes
+    await cluster.fail(cluster.assigned[0])
+    assert cluster.state.store.task_bytes - before == counted
