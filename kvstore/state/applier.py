@@ -189,12 +189,14 @@ class Applier:
         if runs and _are_new(group, runs) and (group.quotas is None or not _has_quota(group.quotas, runs)):
             self._begin_entry(group, time_of(entry.data))
             claims = [claim for run in runs for claim in run.claims]
+            revisions: list[int] = []
             if not claims:
-                return await self._apply_plain_puts_fast(group, entry, runs)
+                return await self._apply_plain_puts_fast(group, entry, runs, revisions)
             rows = self.receipts.new_rows(claims) if group.feature_level >= schema.LEVEL_WRITES else None
             if rows is not None:
-                self.receipts.remember_puts(rows, claims, _claimed_revisions(runs, group.current_revision + 1))
-                return await self._apply_plain_puts_fast(group, entry, runs)
+                results = await self._apply_plain_puts_fast(group, entry, runs, revisions)
+                self.receipts.remember_puts(rows, claims, _claimed_revisions(runs, revisions))
+                return results
         return await self._apply_batch(group, entry)
 
     def _begin_entry(self, group: WriteGroup, time: int) -> None:
@@ -202,9 +204,12 @@ class Applier:
         self.receipts.begin_entry(group.entry_time)
 
     async def _apply_plain_puts_fast(
-        self, group: WriteGroup, entry: LogEntry, runs: list[Run]
+        self, group: WriteGroup, entry: LogEntry, runs: list[Run], revisions: list[int]
     ) -> list[tuple[int, Result]]:
-        """The fast path for an entry of plain puts, none of which can be refused. It equals `_apply_batch`."""
+        """The fast path for an entry of plain puts, none of which can be refused. It equals `_apply_batch`.
+
+        revisions: receives the revision of each put. A put over an expired key follows a revision that deletes it.
+        """
         results: list[tuple[int, Result]] = []
         origins: list[bytes] = []
         budget = group.budget()
@@ -216,6 +221,7 @@ class Applier:
                         await budget.pause_if_spent()
                     group.read_ahead(run.keys[at : at + READ_AHEAD])
                 revision = group.put_plain(key, run.values[at])
+                revisions.append(revision)
                 origins.append(encode_plain_origin(group.revision_varint, len(origins), author))
                 if ours:
                     results.append((run.sequences[at], AppliedResult(revision, b"")))
@@ -384,13 +390,14 @@ def _are_new(group: WriteGroup, runs: list[Run]) -> bool:
     return True
 
 
-def _claimed_revisions(runs: list[Run], first: int) -> list[int]:
-    """Return the revisions of the puts with a claim. Each put gets the next revision, beginning with `first`."""
-    revisions: list[int] = []
+def _claimed_revisions(runs: list[Run], revisions: list[int]) -> list[int]:
+    """Return the revisions of the puts with a claim, given those of all puts."""
+    claimed: list[int] = []
+    first = 0
     for run in runs:
-        revisions += [first + at for at in run.claimed]
+        claimed += [revisions[first + at] for at in run.claimed]
         first += len(run.keys)
-    return revisions
+    return claimed
 
 
 def _has_quota(quotas: QuotaChanges, runs: list[Run]) -> bool:

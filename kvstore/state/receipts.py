@@ -39,7 +39,9 @@ _APART: Final = 255
 _NOT_KEPT: Final = KvError(Code.RESOURCE_EXHAUSTED, "kvstore: it was too large to keep for a repeat, or was erased")
 _COMPARES: Final = {b"": "", b"\0": " (its compares failed)", b"\1": " (its compares succeeded)"}
 # These say "not now" or "not you", so the same request may succeed later.
-_PASSING: Final = frozenset((Code.RESOURCE_EXHAUSTED, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.UNAVAILABLE))
+_PASSING: Final = frozenset(
+    (Code.RESOURCE_EXHAUSTED, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.UNAVAILABLE, Code.DATA_LOSS)
+)
 
 
 def generation_of(time_ms: int) -> bytes:

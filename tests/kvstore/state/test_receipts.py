@@ -123,6 +123,21 @@ async def test_the_fast_path_stores_what_the_general_one_does(pair: Pair) -> Non
     assert fast[:-1] + bytes([5]) == general  # only the revision differs
 
 
+async def test_a_repeat_of_a_put_over_an_expired_key_gets_its_revision(pair: Pair) -> None:
+    await pair.one(KeysOp(request_put={"key": b"a", "ttl_ms": 1}))
+    pair.time_ms += 1
+    writes = [(PUT, "first"), (PUT, ""), (PUT, "second")]
+    first, _, second = await pair.apply(*writes)
+    assert await pair.apply(writes[0], writes[2]) == [first, second] == [AppliedResult(at, b"") for at in (4, 6)]
+
+
+async def test_a_refusal_by_the_corrupt_alarm_is_not_remembered(pair: Pair) -> None:
+    await pair.one(pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, alarm=pb.CORRUPT, memberID=1))
+    assert await pair.one(PUT, "k") == errors.CORRUPT
+    await pair.one(pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE, alarm=pb.CORRUPT, memberID=1))
+    assert await pair.one(PUT, "k") == AppliedResult(2, b"")
+
+
 async def test_keys_are_per_user(pair: Pair) -> None:
     revisions = [(await pair.one(PUT, "k", user)).revision for user in ("ann", "bob", "", "ann", "bob", "")]
     assert revisions == [2, 3, 4, 2, 3, 4]
