@@ -169,6 +169,7 @@ UPLOAD_DROPPED: Final = KvError(
 # How the messages about a write that is too costly begin. Clients tell the outcome by them.
 NOT_APPLIED: Final = "kvstore: the request was not applied: "
 APPLIED: Final = "kvstore: the request was applied at revision "
+DELETE_TOO_LARGE: Final = "kvstore: a delete may remove at most "
 
 
 def not_applied(reason: str) -> KvError:

@@ -183,6 +183,8 @@ class KeyedWrite(Write[Q, R]):
             return True
         if error.message.startswith(table.APPLIED):
             return True
+        if error.message.startswith(table.DELETE_TOO_LARGE):  # an earlier attempt may have found fewer keys
+            return False
         is_refusal = error.code in _OUTCOME_CODES and not error.outcome_unknown
         return is_refusal and KvError(error.code, error.message) not in _NOT_OUTCOMES
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, TypeVar, final
 
 from kvstore.common.key_ranges import range_bounds
-from kvstore.errors import Code, KvError
+from kvstore.errors import DELETE_TOO_LARGE, Code, KvError
 from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, TxnRequest
 from kvstore.rpc.server.base import Call
@@ -61,7 +61,7 @@ class DeleteLimit:
     def _refusal(self) -> KvError:
         return KvError(
             Code.FAILED_PRECONDITION,
-            f"kvstore: a delete may remove at most {self._keys_max} keys (--max-delete-keys), because it blocks other "
+            f"{DELETE_TOO_LARGE}{self._keys_max} keys (--max-delete-keys), because it blocks other "
             "writes; delete in chunks, as `kvctl del --chunk-size` does",
         )
 

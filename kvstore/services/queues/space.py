@@ -7,6 +7,7 @@ counts once it is stored but is never refused, so that workers can drain a full 
 from collections.abc import Callable
 from typing import Any
 
+from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.errors import NO_SPACE
 from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskSchedule
@@ -28,11 +29,12 @@ def admit(
     def cost(request: Any) -> int:
         return sum([_cost(server, command) for command in commands(request)])
 
-    # Apply knows only `task_cost`, so the alarm is obeyed here too.
+    # Apply knows only `task_cost`, so the alarm is obeyed here too. A call with an idempotency key may be a repeat, so
+    # it is left to apply if apply would refuse it otherwise.
     if any(one.alarm == AlarmType.NOSPACE for one in server.alarms.active):
         free = []
         for call, request in calls:
-            if cost(request):
+            if cost(request) and not (call.text(IDEMPOTENCY_KEY) and all(map(task_cost, commands(request)))):
                 call.fail(NO_SPACE)
             else:
                 free.append((call, request))

@@ -1,0 +1,39 @@
+"""A member checks some requests before it proposes them. That must not hide the outcome of an earlier attempt."""
+
+from pathlib import Path
+
+import pytest
+
+from kvstore.client import Client, errors
+from kvstore.errors import NO_SPACE
+from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.tasks_pb2 import Task, TaskSubmitRequest
+from kvstore.rpc import make_channel
+from tests.kvstore.client.test_exactly_once import LossyChannel
+from tests.kvstore.server.live import refused
+from tests.kvstore.server.test_exactly_once import Caller
+from tests.kvstore.services.member import RunningMember
+
+
+async def test_a_repeat_above_the_delete_limit_leaves_the_outcome_unknown(tmp_path: Path) -> None:
+    async with RunningMember(tmp_path / "state", max_delete_keys=1) as member, Client(member.url) as other:
+
+        async def refill() -> None:
+            await other.put("p/1", "")
+            await other.put("p/2", "")
+
+        await other.increment("p/0")  # which also raises the feature level
+        async with Client(member.url, make_channel=lambda url: LossyChannel(url, set(), refill)) as client:
+            for is_unknown in (True, False):
+                with pytest.raises(errors.PreconditionFailed, match="--max-delete-keys") as raised:
+                    await client.delete("p/", prefix=True)
+                assert raised.value.outcome_unknown == is_unknown
+
+
+async def test_a_full_store_answers_a_repeated_submit(tmp_path: Path) -> None:
+    async with RunningMember(tmp_path / "state") as member, make_channel(member.url) as channel:
+        call, submit = Caller(channel), TaskSubmitRequest(tasks=[Task(queue="q", name="n")])
+        first = await call("Tasks/Submit", submit, "first")
+        await call("Maintenance/Alarm", pb.AlarmRequest(action="ACTIVATE", alarm=pb.NOSPACE, memberID=1))
+        assert await call("Tasks/Submit", submit, "first") == first
+        assert await refused(call("Tasks/Submit", submit, "second")) == NO_SPACE
