@@ -5,17 +5,18 @@
 
 Parts are written first, with a TTL. One transaction then writes the record, removes the TTL of its parts and deletes
 all other parts of that path. Readers therefore never find an incomplete value, and the cluster itself deletes what a
-crashed writer has left.
+crashed writer has left. A writer that is refused deletes its own parts, since they count towards the quotas.
 """
 
 from collections.abc import Sequence
-from math import isqrt
+from contextlib import suppress
+from math import ceil, isqrt
 from time import monotonic
 from typing import Final
 from uuid import uuid4
 
 from kvstore.client import Client, KeyValue, txn
-from kvstore.client.errors import DataLoss, DeadlineExceeded, RequestTooLarge
+from kvstore.client.errors import ClientError, DataLoss, DeadlineExceeded, RequestTooLarge, Unavailable
 from kvstore.client.types import prefix_end
 from kvstore.contrib.key_paths import Scan
 
@@ -93,17 +94,26 @@ class Records:
             then: list[txn.AnyRequest] = [txn.put(key, _WHOLE + value), txn.delete(parts, prefix=True), *also]
             return (await self._client.txn(when, then)).succeeded
         upload = uuid4().hex.encode() + b"/"
-        keys = await self._upload(parts + upload, value, size)
-        # The first part expires first, and a deletion removes all parts that exist, so it stands for all of them.
-        when.append(txn.version(keys[0]).greater(0))
-        then = [
-            txn.put(key, b"%b%b %d" % (_SPLIT, upload, len(keys))),
-            txn.delete(parts, parts + upload),
-            txn.delete(prefix_end(parts + upload), prefix_end(parts)),
-            _nested([txn.expire(part, None) for part in keys]),
-            *also,
-        ]
-        return (await self._client.txn(when, then)).succeeded
+        record = b"%b%b %d" % (_SPLIT, upload, ceil(len(value) / size))
+        discard = [txn.delete(parts + upload, prefix=True)]
+        try:
+            keys = await self._upload(parts + upload, value, size)
+            # The first part expires first, and a deletion removes all parts that exist, so it stands for all of them.
+            when.append(txn.version(keys[0]).greater(0))
+            then = [
+                txn.put(key, record),
+                txn.delete(parts, parts + upload),
+                txn.delete(prefix_end(parts + upload), prefix_end(parts)),
+                _nested([txn.expire(part, None) for part in keys]),
+                *also,
+            ]
+            return (await self._client.txn(when, then, discard)).succeeded
+        except Unavailable:
+            raise  # another call would only delay the error
+        except ClientError:
+            with suppress(ClientError):  # an earlier attempt may have written the record, which then needs its parts
+                await self._client.txn([txn.value(key).equals(record)], otherwise=discard)
+            raise
 
     async def _upload(self, prefix: bytes, value: bytes, size: int) -> list[bytes]:
         keys = []

@@ -4,7 +4,7 @@ The empty segment separates a namespace's own items from those of the namespaces
 """
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Any, TypeAlias, TypeVar
 
@@ -41,6 +41,7 @@ class KvstoreStore(BaseStore):
     supports_ttl = True
 
     def __init__(self, cluster: Cluster, *, prefix: str = "langgraph/store/", ttl: TTLConfig | None = None) -> None:
+        _check_ttl_config(ttl)
         self.ttl_config = ttl
         self._prefix = root(prefix)
         self._connection = Connection(cluster)
@@ -141,6 +142,17 @@ class _Items:
                 if len(found[-1]) == op.max_depth:
                     scan.skip(self._prefix + folder(*found[-1]))
         return found[op.offset :]
+
+
+def _check_ttl_config(config: object) -> None:
+    """LangGraph ignores a misspelt name, and the items would then never expire."""
+    if config is None:
+        return
+    if not isinstance(config, Mapping):
+        raise TypeError(f'ttl must be a dict such as {{"default_ttl": 60}}, in minutes, not {config!r}')
+    for name in config:
+        if name not in TTLConfig.__annotations__:
+            raise ValueError(f"ttl has no setting {name!r}; use default_ttl or refresh_on_read")
 
 
 def _fields(op: PutOp) -> dict[str, Any] | None:

@@ -19,7 +19,7 @@ from langgraph.store.base import GetOp, PutOp
 from langgraph.store.memory import InMemoryStore
 
 from kvstore.client import Client, SyncClient
-from kvstore.client.errors import DataLoss, DeadlineExceeded
+from kvstore.client.errors import DataLoss, DeadlineExceeded, QuotaExceeded, RateLimited
 from kvstore.contrib import keyvalue
 from kvstore.contrib.langgraph import KvstoreSaver, KvstoreStore, records
 from tests.support.cluster import Cluster, clean_environment
@@ -150,6 +150,32 @@ def test_an_upload_that_is_too_slow_fails_and_expires(saver, client, monkeypatch
         put(saver, "2", os.urandom(LARGE))
     assert value_of(saver) == "old"
     wait_for(lambda: keys(client) == complete)
+
+
+@pytest.mark.parametrize("limit", [{"max_bytes": LARGE // 2}, {"max_keys": 3}])
+def test_a_refused_upload_leaves_no_parts(saver, client, limit):
+    client.set_prefix_quota("langgraph/", **limit)
+    try:
+        with pytest.raises(QuotaExceeded):
+            put(saver, "1", os.urandom(LARGE))
+        assert not keys(client)
+    finally:
+        client.remove_prefix_quota("langgraph/")
+
+
+def test_an_error_after_the_record_was_written_keeps_its_parts(saver, monkeypatch):
+    original, value = Client.txn, os.urandom(LARGE)
+
+    async def refused_repeat(self, when=(), then=(), *args, **options):
+        result = await original(self, when, then, *args, **options)
+        if then:
+            raise RateLimited("only the repeat was refused")
+        return result
+
+    monkeypatch.setattr(Client, "txn", refused_repeat)
+    with pytest.raises(RateLimited):
+        put(saver, "1", value)
+    assert value_of(saver) == value
 
 
 def test_a_crashed_upload_is_invisible(saver, client, monkeypatch):
@@ -319,6 +345,14 @@ def test_an_update_keeps_the_time_of_creation_and_a_bad_batch_writes_nothing(cli
     second = store.get(("a",), "k")
     assert (second.value, second.created_at) == ({"n": 2}, first.created_at)
     assert second.updated_at > first.updated_at
+
+
+def test_mistakes_in_the_ttl_settings_are_named(client):
+    with pytest.raises(TypeError, match="default_ttl"):
+        KvstoreStore(client, ttl=60)
+    with pytest.raises(ValueError, match="no setting 'default'"):
+        KvstoreStore(client, ttl={"default": 60})
+    KvstoreStore(client, ttl={"default_ttl": 60, "refresh_on_read": False, "sweep_interval_minutes": 5})
 
 
 def test_items_expire_unless_they_are_read(client):
