@@ -19,7 +19,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, final
 
-from kvstore.common.idempotency import IDEMPOTENCY_KEY
+from kvstore.common.idempotency import BAD_KEY, IDEMPOTENCY_KEY
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import UPLOAD_DROPPED, Code, KvError, retry_after
 from kvstore.gateway.documents import Documents
@@ -358,6 +358,8 @@ def origin_of(scope: Scope, token: str = "") -> Origin:
         metadata["authorization"] = metadata["token"] = token
     metadata[ACCEPT] = headers.get("accept", "")
     metadata |= {name: headers[name] for name in (*TRACE_HEADERS, IDEMPOTENCY_KEY) if name in headers}
+    if metadata.get(IDEMPOTENCY_KEY) == "":  # it would count as no key, and each retry would be applied
+        raise BAD_KEY.fresh()
     client = scope.get("client")
     timeout = headers.get("grpc-timeout")
     return Origin(

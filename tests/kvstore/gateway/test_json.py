@@ -267,6 +267,11 @@ async def test_errors_have_every_field(port: int) -> None:
     assert (await post(port, "/v3/kv/put", b"{}", grpc_timeout="soon"))[1]["message"] == "invalid grpc-timeout: soon"
 
 
+async def test_an_empty_idempotency_key_is_refused(port: int, methods: Methods) -> None:
+    status, body = await post(port, "/v3/kv/put", b"{}", idempotency_key="")
+    assert (status, "idempotency key must be" in body["message"], methods.calls) == (400, True, [])
+
+
 async def test_a_deadline_ends_a_call(port: int, methods: Methods) -> None:
     status, body = await post(port, "/v3/kv/range", b"{}", grpc_timeout="10m")
     assert (status, body["message"]) == (504, "context deadline exceeded")
