@@ -7,7 +7,7 @@ for quota in (await client.quotas()).prefixes:
 """
 
 from dataclasses import dataclass
-from typing import final
+from typing import SupportsIndex, final
 
 from kvstore.client.erasure import ErasureClient
 from kvstore.client.types import Bytes, to_bytes
@@ -113,7 +113,11 @@ class QuotaClient(ErasureClient):
         return (await self._calls.mutate(lambda e: e.quotas.Remove, pb.RemoveQuotaRequest(user=user), timeout)).removed
 
 
-def _check_limits(bits: int, **limits: int | None) -> None:
+def _check_limits(bits: int, **limits: object) -> None:
     for name, limit in limits.items():
-        if limit is not None and not 0 <= limit < 1 << bits:
+        if limit is None:
+            continue
+        if isinstance(limit, bool) or not isinstance(limit, SupportsIndex):
+            raise TypeError(f"{name} must be an integer, not {limit!r}")
+        if not 0 <= int(limit) < 1 << bits:
             raise ValueError(f"{name} must be between 0 and {(1 << bits) - 1}, not {limit}")

@@ -16,7 +16,17 @@ Bytes: TypeAlias = str | bytes  # str is encoded as UTF-8
 
 
 def to_bytes(data: Bytes) -> bytes:
-    return data.encode() if isinstance(data, str) else data
+    if isinstance(data, str):
+        return data.encode()
+    return data if isinstance(data, bytes) else _buffer_to_bytes(data)
+
+
+def _buffer_to_bytes(data: object) -> bytes:
+    if isinstance(data, bytearray | memoryview):
+        return bytes(data)
+    # Protobuf would take None for an empty value.
+    hint = "; pass a number as text, such as str(5)" if isinstance(data, int | float) else ""
+    raise TypeError(f"a key or value must be str or bytes, not {type(data).__name__}{hint}")
 
 
 def prefix_end(prefix: bytes) -> bytes:
