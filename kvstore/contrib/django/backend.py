@@ -16,7 +16,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 
 from kvstore.client.blocking import loop_thread
-from kvstore.client.durations import InvalidOption
+from kvstore.client.durations import DURATION_SECONDS_MAX, InvalidOption
 from kvstore.client.errors import InvalidRequest, NotFound
 from kvstore.client.tasks import TaskInfo
 from kvstore.contrib.django import records
@@ -95,6 +95,8 @@ class KvstoreBackend(BaseTaskBackend):
         options, priority = self.settings.task.copy(), int(task.priority)
         options["queue"], options["priority"] = task.queue_name, priority - base.TASK_MIN_PRIORITY
         run_after = None if task.run_after is None else task.run_after.timestamp()
+        if run_after is not None and run_after > DURATION_SECONDS_MAX:
+            raise InvalidOption(f"run_after must be before December 2069, not {task.run_after}")
         if run_after is not None and run_after > time.time():
             options["start_time"] = math.ceil(1000 * run_after) / 1000
         enqueued = Enqueued(self.alias, time.time(), task.queue_name, priority, run_after, options.get("retries"))

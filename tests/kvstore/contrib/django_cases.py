@@ -128,6 +128,12 @@ def test_priorities_queues_and_run_after():
     assert [note.get_result(result.id) for result in later] == later
 
 
+def test_a_run_after_that_is_too_late_is_named():
+    note.using(run_after=datetime(2069, 11, 30, tzinfo=UTC)).enqueue()
+    with pytest.raises(ValueError, match="run_after must be before December 2069, not 9999-01-01"):
+        note.using(run_after=datetime(9999, 1, 1, tzinfo=UTC)).enqueue()
+
+
 def test_naive_times_without_use_tz():
     with override_settings(USE_TZ=False, TIME_ZONE="Asia/Tokyo"):
         before = datetime.now()
