@@ -21,7 +21,12 @@ from kvstore.rpc.server.local import LocalMethods
 LIMIT = 4000
 EXAMPLES = 300
 NOBODY_IS_ASKED: Any = SimpleNamespace(
-    refusal=lambda path: None, guard=None, is_leaderless=lambda: False, declares=lambda path: True, watched=None
+    refusal=lambda path: None,
+    guard=None,
+    is_leaderless=lambda: False,
+    declares=lambda path: True,
+    watched=None,
+    limiter=None,
 )
 
 leaves = st.none() | st.booleans() | st.integers() | st.floats() | st.text() | st.binary().map(repr) | st.just("YQ==")

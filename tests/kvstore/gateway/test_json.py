@@ -35,7 +35,12 @@ def gate(path: str) -> Gate:
     """Nobody is asked who it is; a txn is not served."""
     refusals = {"/etcdserverpb.KV/Txn": COMPACTED}
     server: Any = SimpleNamespace(
-        refusal=refusals.get, guard=None, is_leaderless=lambda: False, declares=lambda path: True, watched=None
+        refusal=refusals.get,
+        guard=None,
+        is_leaderless=lambda: False,
+        declares=lambda path: True,
+        watched=None,
+        limiter=None,
     )
     return Gate(server, path)
 
