@@ -11,7 +11,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
 from math import ceil
-from typing import Generic, Protocol, TypeAlias, TypeVar
+from typing import Final, Generic, Protocol, TypeAlias, TypeVar
 
 import grpc.aio
 
@@ -31,6 +31,8 @@ R = TypeVar("R", covariant=True)  # noqa: PLC0105
 
 Headers: TypeAlias = list[tuple[str, str]] | None
 
+_NO_MEMBERS: Final[frozenset[Endpoint]] = frozenset()
+
 
 class Method(Protocol[Q, R]):
     """An RPC of one member's stub."""
@@ -38,10 +40,19 @@ class Method(Protocol[Q, R]):
     def __call__(self, request: Q, /, *, timeout: float, metadata: Headers) -> Awaitable[R]: ...
 
 
+def trace_headers() -> Headers:
+    """Return the headers that propagate the caller's trace, if the program uses OpenTelemetry."""
+    if "opentelemetry.trace" not in sys.modules:
+        return None
+    from opentelemetry import propagate
+
+    headers: dict[str, str] = {}
+    propagate.inject(headers)
+    return list(headers.items())
+
+
 class Call(Generic[Q, R]):
     """A read, and the base class of writes."""
-
-    _busy: frozenset[Endpoint] = frozenset()  # members that an earlier attempt is still waiting for
 
     def __init__(
         self,
@@ -56,9 +67,10 @@ class Call(Generic[Q, R]):
         self._request = request
         self._timeout = timeout
         self._dial_timeout = dial_timeout
-        self._now = asyncio.get_running_loop().time
-        self._connected_at = self._now()  # `dial_timeout` counts from this time
-        self._deadline = self._connected_at + timeout
+        self._loop = loop = asyncio.get_running_loop()
+        self._connected_at = now = loop.time()  # `dial_timeout` counts from this time
+        self._deadline = now + timeout
+        self._busy = _NO_MEMBERS  # members that an earlier attempt is still waiting for
 
     async def run(self) -> R:
         while True:
@@ -75,17 +87,19 @@ class Call(Generic[Q, R]):
                 if isinstance(error, Unavailable):
                     self._pool.failed(endpoint)
                 if endpoint.is_connected:
-                    self._connected_at = self._now()
+                    self._connected_at = self._loop.time()
                 wait = self._wait_after(error, endpoint)
                 if wait is None:
                     raise self._final(error) from None
-                await asyncio.sleep(min(wait, self._left))
-                if not self._left:
+                left = self._left
+                await asyncio.sleep(min(wait, left))
+                if wait >= left or not self._left:  # uvloop's timers may fire a little early
                     raise self._final(error) from None
 
     @property
     def _left(self) -> float:
-        return max(0.0, self._deadline - self._now())
+        left = self._deadline - self._loop.time()
+        return left if left > 0 else 0.0
 
     def _share(self, seconds: float) -> float:
         """Return one member's share of a time. It may never respond, so time must be left to try another member."""
@@ -99,32 +113,24 @@ class Call(Generic[Q, R]):
         return self._send(endpoint, self._share(self._left))
 
     async def _send(self, endpoint: Endpoint, seconds: float) -> R:
-        if seconds <= 0:
-            raise DeadlineExceeded("the deadline expired before the request could be sent")
-        # Round up so that calls have identical headers, which are much cheaper for both sides.
-        seconds = ceil(1000 * seconds) / 1000
         try:
-            if self._pool.credentials is None:
-                response = await self._send_once(endpoint, seconds)
-            else:
-                response = await endpoint.call_with_login(partial(self._send_once, endpoint, seconds), seconds)
+            response = await self._start(endpoint, seconds)
         except grpc.aio.AioRpcError as failure:
             raise self._convert(failure, endpoint) from None
         self._pool.succeeded(endpoint)
         return response
 
+    def _start(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
+        if seconds <= 0:
+            raise DeadlineExceeded("the deadline expired before the request could be sent")
+        # Round up so that calls have identical headers, which are much cheaper for both sides.
+        seconds = ceil(1000 * seconds) / 1000
+        if self._pool.credentials is None:
+            return self._send_once(endpoint, seconds)
+        return endpoint.call_with_login(partial(self._send_once, endpoint, seconds), seconds)
+
     def _send_once(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
-        return self._method(endpoint)(self._request, timeout=seconds, metadata=self._headers())
-
-    def _headers(self) -> Headers:
-        """Return the headers that propagate the caller's trace, if the program uses OpenTelemetry."""
-        if "opentelemetry.trace" not in sys.modules:
-            return None
-        from opentelemetry import propagate
-
-        headers: dict[str, str] = {}
-        propagate.inject(headers)
-        return list(headers.items())
+        return self._method(endpoint)(self._request, timeout=seconds, metadata=trace_headers())
 
     def _convert(self, failure: grpc.aio.AioRpcError, endpoint: Endpoint) -> ClientError:
         return to_client_error(failure, endpoint, mutation=False)
@@ -142,7 +148,7 @@ class Call(Generic[Q, R]):
 
     def _may_retry(self, error: ClientError) -> bool:
         if isinstance(error, NotConnected):
-            return self._now() < self._connected_at + self._dial_timeout
+            return self._loop.time() < self._connected_at + self._dial_timeout
         return isinstance(error, Unavailable)
 
     def _final(self, error: ClientError) -> ClientError:

@@ -8,6 +8,7 @@ a factory are recreated. The inherited objects are kept alive, because closing t
 """
 
 import asyncio
+import concurrent.futures
 import os
 import sys
 import threading
@@ -18,6 +19,8 @@ from functools import wraps
 from inspect import signature
 from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast, final
+
+from kvstore.client.background_loop import new_loop
 
 A = TypeVar("A")
 A_co = TypeVar("A_co", covariant=True)
@@ -32,9 +35,46 @@ READ_AHEAD_MAX: Final = 100
 
 
 @final
+class _Handover(Generic[R]):
+    """A coroutine that runs on the loop while another thread waits for it.
+
+    This is `asyncio.run_coroutine_threadsafe` with one lock in place of its two chained futures and their condition,
+    which cost as much as the call itself.
+    """
+
+    __slots__ = ("_call", "_task", "ended", "error", "result")
+
+    result: R
+
+    def __init__(self, call: Coroutine[Any, Any, R]) -> None:
+        self._call = call
+        self._task: asyncio.Task[None] | None = None
+        self.error: BaseException | None = None
+        self.ended = threading.Lock()  # held until the coroutine has ended
+        self.ended.acquire()
+
+    def start(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._task = loop.create_task(self._run())
+
+    async def _run(self) -> None:
+        try:
+            self.result = await self._call
+        except asyncio.CancelledError:
+            self.error = concurrent.futures.CancelledError()
+        except BaseException as error:  # raised in the waiting thread
+            self.error = error
+        self._task = None
+        self.ended.release()
+
+    def cancel(self, loop: asyncio.AbstractEventLoop) -> None:
+        if self._task is not None:
+            loop.call_soon(self._task.cancel)  # after the task's first step, or else `_run` would never begin
+
+
+@final
 class LoopThread:
     def __init__(self) -> None:
-        self.loop = asyncio.new_event_loop()
+        self.loop = new_loop()
         self._thread = threading.Thread(target=self.loop.run_forever, name="kvstore client", daemon=True)
         self._thread.start()
 
@@ -43,21 +83,20 @@ class LoopThread:
         if sys.is_finalizing():  # the loop's thread no longer runs
             call.close()
             raise RuntimeError("cannot use a kvstore client while Python is shutting down")
-        ended = threading.Event()
-
-        async def tracked() -> R:
-            try:
-                return await call
-            finally:
-                ended.set()
-
-        future = asyncio.run_coroutine_threadsafe(tracked(), self.loop)
+        loop, handover = self.loop, _Handover(call)
         try:
-            return future.result()
+            loop.call_soon_threadsafe(handover.start, loop)
+            handover.ended.acquire()
         except BaseException:
-            if future.cancel():  # this thread was interrupted; the call itself did not raise
-                ended.wait(INTERRUPTED_SECONDS)
+            loop.call_soon_threadsafe(handover.cancel, loop)
+            handover.ended.acquire(timeout=INTERRUPTED_SECONDS)
             raise
+        if handover.error is None:
+            return handover.result
+        try:
+            raise handover.error
+        finally:
+            handover.error = None  # the traceback refers to this frame, and a cycle would keep the client alive
 
     def clean_up(self, call: Coroutine[Any, Any, object]) -> None:
         """Run a coroutine that releases something, and wait for it if that is possible.

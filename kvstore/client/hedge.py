@@ -25,12 +25,13 @@ class Hedged(Protocol):
 class Hedge:
     """Starts the hedge after a delay, and interrupts the current task once the hedge has settled the call."""
 
-    task: "asyncio.Task[Any] | None" = None
-    _is_waiting = True  # the caller still awaits the slow attempt
-    _has_interrupted = False
-
-    def __init__(self, call: Hedged, endpoint: Endpoint, timers: Deadlines, start_at: float) -> None:
-        caller = asyncio.current_task()
+    def __init__(
+        self, call: Hedged, endpoint: Endpoint, loop: asyncio.AbstractEventLoop, timers: Deadlines, start_at: float
+    ) -> None:
+        self.task: asyncio.Task[Any] | None = None
+        self._is_waiting = True  # the caller still awaits the slow attempt
+        self._has_interrupted = False
+        caller = asyncio.current_task(loop)
         assert caller is not None
         self._caller = caller
         self._cancelling = caller.cancelling()

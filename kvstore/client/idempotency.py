@@ -6,6 +6,7 @@ said before its first attempt that the whole cluster honours keys. Asking never 
 
 import functools
 import os
+import sys
 import time
 from typing import Any, Final, final
 
@@ -21,6 +22,21 @@ RANDOM_DIGITS: Final = 20  # of four bits each; they must differ only among one 
 # HTTP/2 leaves a text of these characters as it is, because their Huffman codes are long. Decoding a shorter code would
 # cost a member a tenth of a put.
 _DIGITS: Final = b"!()?+|#>$[]~^}<{" * 16
+_SUFFIXES: Final = _DIGITS[:16].decode()
+
+
+class _Forks:
+    """A forked process must not continue its parent's keys."""
+
+    count = 0
+
+    @classmethod
+    def add(cls) -> None:
+        cls.count += 1
+
+
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_Forks.add)
 
 
 @final
@@ -32,8 +48,11 @@ class KeySource:
         self.cluster_id = 0
         self._log_time_offset = 0.0  # seconds by which the cluster's log time is ahead of the monotonic clock
         self._fresh_until = float("-inf")
+        self._prefix = ""  # of the latest keys
+        self._prefix_ms = 0
+        self._prefix_forks = 0
+        self._used = len(_SUFFIXES)
 
-    @property
     def is_fresh(self) -> bool:
         return time.monotonic() < self._fresh_until
 
@@ -56,9 +75,13 @@ class KeySource:
         self._fresh_until = time.monotonic() + REFRESH_SECONDS
 
     def new_key(self) -> str:
-        """Keys are random rather than counted, so that a forked process cannot make the same ones as its parent."""
-        log_time = time.monotonic() + self._log_time_offset
-        return timed_key(max(0, int(log_time * 1000)), os.urandom(RANDOM_DIGITS).translate(_DIGITS).decode())
+        """The keys of one millisecond share their random digits, because a system call for each key is expensive."""
+        log_time_ms = int((time.monotonic() + self._log_time_offset) * 1000)
+        if log_time_ms != self._prefix_ms or self._prefix_forks != _Forks.count or self._used == len(_SUFFIXES):
+            self._prefix = timed_key(max(0, log_time_ms), os.urandom(RANDOM_DIGITS).translate(_DIGITS).decode())
+            self._prefix_ms, self._prefix_forks, self._used = log_time_ms, _Forks.count, 0
+        self._used += 1
+        return self._prefix + _SUFFIXES[self._used - 1]
 
 
 @functools.cache

@@ -10,11 +10,13 @@ no attempt at all. Each member has at most one attempt of a write at a time.
 
 import asyncio
 import random
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final, cast, final
 
+import grpc.aio
+
 from kvstore import errors as table
-from kvstore.client.attempts import Headers, Method, Q, R, Write
+from kvstore.client.attempts import Call, Method, Q, R, Write, trace_headers
 from kvstore.client.endpoints import Endpoint, EndpointPool
 from kvstore.client.errors import (
     ClientError,
@@ -54,9 +56,7 @@ _NOT_OUTCOMES: Final = frozenset(
 
 @final
 class KeyedWrite(Write[Q, R]):
-    _scope = (0, False)  # where the key is known: the cluster's id, and whether the request had a user
     _query_timeouts = 0
-    _hedges = 0
 
     def __init__(
         self,
@@ -69,40 +69,43 @@ class KeyedWrite(Write[Q, R]):
         own_key: str | None,
     ) -> None:
         timeout = timeout if own_key is None else min(timeout, OWN_KEY_SECONDS_MAX)
-        super().__init__(pool, method, request, timeout, dial_timeout)
+        Call.__init__(self, pool, method, request, timeout, dial_timeout)  # `super` is slow before Python 3.12
         self._keys = keys
         self._own_key = own_key
         self._key: str | None = None  # None if the cluster does not support keys
+        self._doubt = None
+        self._cluster_id = 0  # the key is known only in this cluster,
+        self._has_user = False  # and only to requests that have a user if the first one had
+        self._hedges = 0
+        share = timeout / ATTEMPTS_MIN
+        self._attempt_seconds = share if share < ATTEMPT_SECONDS else ATTEMPT_SECONDS
 
     async def _connect(self, endpoint: Endpoint) -> None:
         if not endpoint.is_connected:
             self._keys.forget()  # the cluster may have been restored or upgraded meanwhile
         await super()._connect(endpoint)
 
-    async def _attempt(self, endpoint: Endpoint) -> R:
+    def _attempt(self, endpoint: Endpoint, has_queried: bool = False) -> Awaitable[R]:
         keys = self._keys
         if self._doubt is None:  # no attempt has been applied, so the key can still be chosen
-            if not keys.is_fresh or (self._own_key and not keys.is_supported):
-                await self._query(endpoint)
+            if not has_queried and (not keys.is_fresh() or (self._own_key and not keys.is_supported)):
+                return self._query_and_attempt(endpoint)
             if self._own_key and not keys.is_supported:
                 raise Unimplemented(NOT_SUPPORTED)
             self._key = (self._own_key or keys.new_key()) if keys.is_supported else None
         elif not self.is_idempotent:
-            await self._query(endpoint)  # the cluster may have been replaced by one of an older release
+            if not has_queried:  # the cluster may have been replaced by one of an older release
+                return self._query_and_attempt(endpoint)
             if not keys.is_supported:  # or this member lags, so the others are tried
                 raise Unavailable(f"{endpoint.url} does not support idempotency keys")
         if self._key is None:
-            return await super()._attempt(endpoint)
+            return super()._attempt(endpoint)
         if len(self._pool.endpoints) > 1 and self._hedges < HEDGES_MAX:
-            return await self._send_hedged(endpoint)
-        return await self._send(endpoint, self._left)
+            return self._send_hedged(endpoint)
+        return self._send(endpoint, self._left)
 
-    @property
-    def _attempt_seconds(self) -> float:
-        return min(ATTEMPT_SECONDS, self._timeout / ATTEMPTS_MIN)
-
-    async def _query(self, endpoint: Endpoint) -> None:
-        """Ask a member about its support for keys. The timeout grows, in case all members are slow."""
+    async def _query_and_attempt(self, endpoint: Endpoint) -> R:
+        """First ask the member about its support for keys. The timeout grows, in case all members are slow."""
         seconds = self._share(self._left)
         if len(self._pool.endpoints) > 1:
             seconds = min(seconds, self._attempt_seconds * 2**self._query_timeouts)
@@ -111,25 +114,31 @@ class KeyedWrite(Write[Q, R]):
         except DeadlineExceeded:
             self._query_timeouts += 1
             raise
+        return await self._attempt(endpoint, has_queried=True)
 
-    def _headers(self) -> Headers:
-        headers = super()._headers()
+    def _send_once(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
         if self._key is None:
-            return headers
+            return super()._send_once(endpoint, seconds)
         credentials = self._pool.credentials
-        scope = (self._keys.cluster_id, bool(credentials and credentials.token))
+        cluster_id, has_user = self._keys.cluster_id, credentials is not None and credentials.token != ""
         if self._doubt is None:
-            self._scope = scope
-        elif scope != self._scope and not self.is_idempotent:
-            reason = "authentication was switched" if scope[0] == self._scope[0] else "the cluster was replaced"
+            self._cluster_id, self._has_user = cluster_id, has_user
+        elif (cluster_id, has_user) != (self._cluster_id, self._has_user) and not self.is_idempotent:
+            reason = "authentication was switched" if cluster_id == self._cluster_id else "the cluster was replaced"
             raise PreconditionFailed(f"cannot repeat the write safely, because {reason}", outcome_unknown=True)
-        return [*(headers or ()), (IDEMPOTENCY_KEY, self._key)]  # members parse a request faster if the key is last
+        headers = trace_headers() or []
+        headers.append((IDEMPOTENCY_KEY, self._key))  # members parse a request faster if the key is last
+        return self._method(endpoint)(self._request, timeout=seconds, metadata=headers)
 
     async def _send_hedged(self, endpoint: Endpoint) -> R:
-        """Send the write, and if the member is slow, continue with the other members in a second task."""
-        hedge = Hedge(self, endpoint, self._pool.timers, self._now() + self._attempt_seconds)
+        """Like `_send`, but if the member is slow, continue with the other members in a second task."""
+        now = self._loop.time()
+        hedge = Hedge(self, endpoint, self._loop, self._pool.timers, now + self._attempt_seconds)
         try:
-            response = await self._send(endpoint, self._left)
+            try:
+                response = await self._start(endpoint, self._deadline - now)
+            except grpc.aio.AioRpcError as failure:
+                raise self._convert(failure, endpoint) from None
         except BaseException as error:
             is_interrupted = hedge.stop_waiting()
             is_unsettled = isinstance(error, ClientError) and not self.is_outcome(error)
@@ -139,6 +148,7 @@ class KeyedWrite(Write[Q, R]):
             return cast(R, await hedge.task)
         else:
             hedge.stop_waiting()
+            self._pool.succeeded(endpoint)
             return response
         finally:
             if hedge.task is not None:

@@ -12,7 +12,7 @@ import grpc
 import grpc.aio
 import structlog
 
-from kvstore.rpc.client.stream import FINISHED, ResponseStream, Stream, UnaryResponse
+from kvstore.rpc.client.stream import FINISHED, OK, ResponseStream, Stream, UnaryResponse
 
 log = structlog.get_logger(__name__)
 
@@ -78,13 +78,13 @@ class Call(Generic[S]):
 
     async def debug_error_string(self) -> str:
         stream = await self._ended()
-        return "" if stream.code is grpc.StatusCode.OK else stream.debug_string()
+        return "" if stream.code is OK else stream.debug_string()
 
     async def wait_for_connection(self) -> None:
         stream = self._stream
         while stream.session is None and stream.code is None:
             await stream.waiter()
-        if stream.code is not None and stream.code is not grpc.StatusCode.OK:
+        if stream.code is not None and stream.code is not OK:
             raise stream.error()
 
     async def _ended(self) -> S:
@@ -183,7 +183,7 @@ class _Awaiting(Call[UnaryResponse]):
             except asyncio.CancelledError:
                 stream.cancel()
                 raise
-        if stream.code is grpc.StatusCode.OK:
+        if stream.code is OK:
             return stream.response
         raise stream.error()
 
@@ -199,8 +199,12 @@ class _Reading(Call[ResponseStream]):
 
     def __del__(self) -> None:
         stream = getattr(self, "_stream", None)
-        if stream is not None and stream.code is None and not stream.method.loop.is_closed():
+        if stream is None or stream.code is not None or (loop := stream.method.loop).is_closed():
+            return
+        if asyncio._get_running_loop() is loop:
             stream.cancel(DROPPED)
+        else:  # the garbage collector runs in any thread
+            loop.call_soon_threadsafe(stream.cancel, DROPPED)
 
     def __aiter__(self) -> AsyncIterator[Any]:
         self._style(True)
@@ -216,7 +220,7 @@ class _Reading(Call[ResponseStream]):
         stream = self._stream
         while not stream.inbox:
             if stream.code is not None:
-                if stream.code is grpc.StatusCode.OK:
+                if stream.code is OK:
                     return EOF
                 raise stream.error()
             try:

@@ -33,6 +33,7 @@ Deserializer: TypeAlias = Callable[[bytes], Any] | None
 R = TypeVar("R", bound=Stream)
 
 CLOSED: Final = "Channel is closed."
+_SHUTDOWN: Final = grpc.ChannelConnectivity.SHUTDOWN
 _COMPRESSION: Final = {None: IDENTITY, 0: IDENTITY, 1: DEFLATE, 2: GZIP}  # by grpc.Compression's numbers
 
 
@@ -53,7 +54,7 @@ class _MultiCallable:
         compression: "grpc.Compression | None",
     ) -> R:
         """Create a stream without starting it."""
-        if self._connector.state is grpc.ChannelConnectivity.SHUTDOWN:
+        if self._connector.state is _SHUTDOWN:
             raise grpc.aio.UsageError(CLOSED)
         if credentials is not None:
             raise ValueError("per-call credentials are not supported; send them as metadata")

@@ -29,6 +29,7 @@ from kvstore.rpc.options import ChannelOptions
 from kvstore.rpc.tls import RELOAD_SECONDS, ChannelTls, LiveTls, tls_for
 from kvstore.rpc.wire.deadlines import Deadlines
 from kvstore.rpc.wire.framing import ACCEPTED
+from kvstore.rpc.wire.headers import size_of
 from kvstore.rpc.wire.metadata import CONTENT_TYPE
 from kvstore.rpc.wire.session import Flusher
 
@@ -68,9 +69,11 @@ class Connector:
     def method(
         self, path: str, serialize: Callable[[Any], bytes] | None, deserialize: Callable[[bytes], Any] | None
     ) -> Method:
+        head = self._request_head(path)
         return Method(
             path=path,
-            head=self._request_head(path),
+            head=head,
+            head_bytes=size_of(head),
             serialize=serialize,
             deserialize=deserialize,
             receive_bytes_max=self._options.receive_bytes_max,

@@ -5,7 +5,8 @@ may be reset and the connection closing, so any send may come too late. That is 
 False, and the owner of the stream is notified by an event.
 """
 
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 from ngh2 import (
     Configuration,
@@ -62,6 +63,7 @@ _GONE: Final = (StreamProtocolError, ConnectionStateError, ConnectionClosingErro
 
 # Its value differs in every call. In HPACK's table it would displace the other headers, and change their encoding.
 _UNIQUE_HEADER: Final = IDEMPOTENCY_KEY.encode()
+_never_indexed: Final[Any] = partial(tuple.__new__, NeverIndexedHeader)  # a named tuple's own constructor is slow
 
 # Larger headers close the whole connection without an error message, so this is far above the per-call limit.
 _HEADER_BYTES_FATAL: Final = 1024 * 1024
@@ -91,10 +93,12 @@ def client_connection(*, header_bytes_max: int, stream_window: int, connection_w
 
 def open_stream(connection: Connection, head: Headers) -> int:
     """Open a stream and return its ID, or 0 if the connection accepts no more streams."""
-    if head[-1][0] == _UNIQUE_HEADER:
-        head = [*head[:-1], NeverIndexedHeader(*head[-1])]
+    fields: Any = head  # so that compiled code keeps the type of each tuple
+    if fields[-1][0] == _UNIQUE_HEADER:
+        fields = list(fields)
+        fields[-1] = _never_indexed(fields[-1])
     try:
-        return connection.send_request(head)
+        return connection.send_request(fields)
     except (*_GONE, NoAvailableStreamIDError):
         return 0
 

@@ -80,7 +80,7 @@ class ClientSession(ClientSending[Stream]):
     def open(self, stream: Stream) -> bool:
         """Start a call. Return False if this connection accepts no more calls."""
         head = stream.request_headers()
-        if stream.extra and size_of(head) > self._peer_header_bytes_max:
+        if stream.extra and stream.exceeds(self._peer_header_bytes_max):
             size, most = size_of(head), self._peer_header_bytes_max
             text = f"to-be-sent initial metadata size exceeds peer limit ({size} vs. {most})"
             stream.end(grpc.StatusCode.RESOURCE_EXHAUSTED, text)
@@ -151,10 +151,11 @@ class ClientSession(ClientSending[Stream]):
 
     def _dispatch(self) -> None:
         """Pass the events to their handlers. Sending causes events too."""
+        handlers = self._handlers
         for event in self.connection.events():
             if self.is_closed:
                 return
-            handler = self._handlers.get(type(event))
+            handler = handlers.get(type(event))
             if handler is not None:
                 handler(event)
 
@@ -262,7 +263,7 @@ class ClientSession(ClientSending[Stream]):
         else:
             del self.streams[stream.stream_id]
         deframer = stream.deframer
-        if ending[0] is grpc.StatusCode.OK and deframer is not None and not deframer.is_between_messages:
+        if deframer is not None and ending[0] is grpc.StatusCode.OK and not deframer.is_between_messages:
             ending = (grpc.StatusCode.INTERNAL, "the server ended the call within a message")
         stream.on_trailers(ending, headers)
 

@@ -26,12 +26,15 @@ from kvstore.rpc.client.status import DEADLINE, NO_MESSAGE, STATUS, TWO_MESSAGES
 from kvstore.rpc.wire import framing, metadata
 from kvstore.rpc.wire.deadlines import Deadlines
 from kvstore.rpc.wire.framing import HEAD_BYTES, IDENTITY, Deframer
+from kvstore.rpc.wire.headers import ENTRY_BYTES, size_of
 
 log = structlog.get_logger(__name__)
 
 FINISHED: Final = "RPC already finished."
 LOCALLY_CANCELLED: Final = "Locally cancelled by application!"
 TAKEN_BYTES_MAX: Final = 64 * 1024  # read by the caller but not yet acknowledged to the peer
+TIMEOUT_BYTES_MAX: Final = 64  # of the header grpc-timeout
+OK: Final = grpc.StatusCode.OK  # looking up a member of an enum is slow
 
 # Callers nearly always use the same few timeouts.
 encode_timeout: Final = functools.lru_cache(maxsize=256)(metadata.encode_timeout)
@@ -44,6 +47,7 @@ class Method:
 
     path: str
     head: Headers  # the request headers that are always the same
+    head_bytes: int
     serialize: Callable[[Any], bytes] | None
     deserialize: Callable[[bytes], Any] | None
     receive_bytes_max: int  # of one message
@@ -197,11 +201,11 @@ class Stream(ABC):
         while not self.is_over and session.is_full(self.stream_id):
             session.blocked[self.stream_id] = self.wake
             await self.waiter()
-        if self.is_over and self.code is not grpc.StatusCode.OK and self.code is not None:
+        if self.is_over and self.code is not OK and self.code is not None:
             raise self.error()
 
     def _write_error(self) -> BaseException:
-        if self.code is None or self.code is grpc.StatusCode.OK:
+        if self.code is None or self.code is OK:
             return asyncio.InvalidStateError(FINISHED)
         return self.error()
 
@@ -223,6 +227,13 @@ class Stream(ABC):
         else:
             encoded = encode_timeout(timeout)
         return [*self.method.head, (b"grpc-timeout", encoded), *self.extra]
+
+    def exceeds(self, bytes_max: int) -> bool:
+        """Return whether the request headers are larger than this. An estimate nearly always shows that they fit."""
+        estimate = self.method.head_bytes + TIMEOUT_BYTES_MAX
+        for name, value in self.extra:
+            estimate += len(name) + len(value) + ENTRY_BYTES
+        return estimate > bytes_max and size_of(self.request_headers()) > bytes_max
 
     def retry(self) -> None:
         """Restart the call, which the server has refused unprocessed."""
@@ -331,7 +342,7 @@ class UnaryResponse(Stream):
     def __init__(
         self, method: Method, timeout: float | None, extra: Headers, wait_for_ready: bool, compression: str
     ) -> None:
-        super().__init__(method, timeout, extra, wait_for_ready, compression)
+        Stream.__init__(self, method, timeout, extra, wait_for_ready, compression)  # `super` is slow before 3.12
         self.message: bytes | None = None
         self.response: Any = None
 
@@ -339,7 +350,7 @@ class UnaryResponse(Stream):
         size = len(data)
         if self.message is None and self.deframer is None and size >= HEAD_BYTES and not data[0]:
             # Nearly all responses are one message in one frame.
-            announced = int.from_bytes(data[1:HEAD_BYTES], "big")
+            announced = data[1] << 24 | data[2] << 16 | data[3] << 8 | data[4]
             if announced == size - HEAD_BYTES and announced <= self.method.receive_bytes_max:
                 self.message = data[HEAD_BYTES:]
                 return size
@@ -351,7 +362,7 @@ class UnaryResponse(Stream):
 
     def on_trailers(self, ending: Ending, headers: Headers) -> None:
         code, details = ending
-        if code is grpc.StatusCode.OK:
+        if code is OK:
             message = self.message
             if message is None:
                 self.end(*NO_MESSAGE, headers)

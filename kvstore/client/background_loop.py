@@ -1,0 +1,48 @@
+"""Creates the event loop behind the blocking client. With uvloop, a call takes about a quarter less CPU time."""
+
+import asyncio
+import socket
+import ssl
+import sys
+from typing import Any
+
+
+def new_loop() -> asyncio.AbstractEventLoop:
+    # With gevent or eventlet, the loop's thread may be a greenlet, and only asyncio's loop lets other greenlets run.
+    if "gevent" in sys.modules or "eventlet" in sys.modules:
+        return asyncio.new_event_loop()
+    try:
+        import uvloop
+    except ImportError:  # as on Windows
+        return asyncio.new_event_loop()
+
+    class ForkSafeLoop(uvloop.Loop):
+        """Resolves names in Python's threads. Once libuv has started its own, a forked child crashes when it exits."""
+
+        async def create_connection(  # type: ignore[override]
+            self, protocol: Any, host: Any = None, port: Any = None, **options: Any
+        ) -> Any:
+            if host is None:  # the caller has a socket
+                return await super().create_connection(protocol, **options)
+            if options.get("ssl"):
+                options.setdefault("server_hostname", host)
+            *others, last = await _addresses(host, port)
+            for address in others:
+                try:
+                    return await super().create_connection(protocol, address, port, **options)
+                except ssl.SSLError:
+                    raise  # the host was reached, and the next address would only hide why it was refused
+                except OSError:
+                    continue
+            return await super().create_connection(protocol, last, port, **options)
+
+    return ForkSafeLoop()
+
+
+async def _addresses(host: str, port: int) -> list[str]:
+    """Return the IP addresses of a host. Raises `socket.gaierror`."""
+    try:
+        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+    except socket.gaierror:
+        found = await asyncio.to_thread(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM)
+    return [socket.getnameinfo(address, socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0] for *_, address in found]

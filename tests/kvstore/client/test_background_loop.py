@@ -1,0 +1,97 @@
+"""The event loop behind the blocking client, and what a fork does to it and to idempotency keys."""
+
+import asyncio
+import concurrent.futures
+import contextvars
+import os
+import socket
+import subprocess
+import sys
+import time
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+from kvstore.client.background_loop import new_loop
+from kvstore.client.blocking import loop_thread
+from kvstore.client.idempotency import KeySource
+
+FORK_AFTER_A_LOOKUP = """
+import asyncio, os, socket, sys
+from kvstore.client.blocking import loop_thread
+
+listener = socket.create_server(("127.0.0.1", 0))
+loop_thread().run(asyncio.open_connection("localhost", listener.getsockname()[1]))
+if os.fork():
+    sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
+"""
+
+
+def test_a_forked_child_exits_cleanly_after_its_parent_resolved_a_name() -> None:
+    subprocess.run([sys.executable, "-c", FORK_AFTER_A_LOOKUP], timeout=60, check=True)
+
+
+def test_every_address_of_a_name_is_tried(monkeypatch: pytest.MonkeyPatch) -> None:
+    resolve = socket.getaddrinfo
+
+    def two_addresses(_: str, port: int, **options: Any) -> list[Any]:
+        return resolve("127.0.0.2", port, **options) + resolve("127.0.0.1", port, **options)
+
+    async def peer(port: int) -> Any:
+        _, writer = await asyncio.open_connection("member.invalid", port)
+        address = writer.get_extra_info("peername")
+        writer.close()
+        return address
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        monkeypatch.setattr(socket, "getaddrinfo", two_addresses)
+        assert loop_thread().run(peer(listener.getsockname()[1])) == listener.getsockname()
+
+
+@pytest.mark.parametrize(("name", "module"), [("gevent", ModuleType("gevent")), ("uvloop", None)])
+def test_the_loop_is_asyncios_with_gevent_and_without_uvloop(
+    monkeypatch: pytest.MonkeyPatch, name: str, module: ModuleType | None
+) -> None:
+    monkeypatch.setitem(sys.modules, name, module)
+    loop = new_loop()
+    loop.close()
+    assert isinstance(loop, asyncio.BaseEventLoop)
+
+
+@pytest.mark.parametrize(
+    ("raised", "seen"), [(SystemExit, SystemExit), (asyncio.CancelledError, concurrent.futures.CancelledError)]
+)
+def test_any_exception_reaches_the_caller_and_the_loop_goes_on(
+    raised: type[BaseException], seen: type[BaseException]
+) -> None:
+    async def fail() -> None:
+        raise raised
+
+    with pytest.raises(seen):
+        loop_thread().run(fail())
+    assert loop_thread().call(lambda: 1) == 1
+
+
+def test_a_call_sees_the_context_of_its_caller() -> None:
+    variable = contextvars.ContextVar[str]("variable")
+    variable.set("mine")
+    assert loop_thread().call(variable.get) == "mine"
+
+
+def test_keys_of_one_millisecond_differ_even_after_a_fork(monkeypatch: pytest.MonkeyPatch) -> None:
+    source, (reading, writing) = KeySource(), os.pipe()
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "monotonic", lambda: 1.0)
+        keys = [source.new_key()]
+        child = os.fork()
+        if child == 0:
+            os.write(writing, source.new_key().encode())
+            os._exit(0)
+        keys += [source.new_key() for _ in range(100)]
+    os.waitpid(child, 0)
+    os.close(writing)
+    with open(reading) as pipe:
+        keys.append(pipe.read())
+    assert len(set(keys)) == 102
+    assert all(key.startswith("@0000000003e8.") for key in keys)
