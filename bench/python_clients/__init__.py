@@ -1,0 +1,1 @@
+"""The Python clients beside the etcd clients on PyPI."""
