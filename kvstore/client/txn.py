@@ -124,7 +124,7 @@ def put(
     """Build an operation that writes a key. The arguments are those of `Client.put`."""
     request = (rpc_pb2.PutRequest if ttl is None else keys_pb2.KeysPutRequest)(
         key=to_bytes(key),
-        value=b"" if ignore_value and not value else to_bytes(value),
+        value=to_bytes(value),
         lease=lease,
         prev_kv=prev_kv,
         ignore_value=ignore_value,

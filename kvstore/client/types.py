@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, cast
 
 from kvstore.common import topics
 
@@ -24,7 +24,8 @@ def to_bytes(data: Bytes) -> bytes:
 def _buffer_to_bytes(data: object) -> bytes:
     if isinstance(data, bytearray | memoryview):
         return bytes(data)
-    # Protobuf would take None for an empty value.
+    if data is None:  # protobuf takes it for an empty field, and programs rely on that
+        return cast(bytes, None)
     hint = "; pass a number as text, such as str(5)" if isinstance(data, int | float) else ""
     raise TypeError(f"a key or value must be str or bytes, not {type(data).__name__}{hint}")
 

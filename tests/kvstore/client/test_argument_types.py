@@ -5,16 +5,16 @@ import pytest
 from kvstore.client import Client, txn
 
 
-@pytest.mark.parametrize(("data", "cause"), [(None, "not NoneType$"), (5, "not int; pass a number as text")])
+@pytest.mark.parametrize(("data", "cause"), [({}, "not dict$"), (5, "not int; pass a number as text")])
 def test_a_key_or_value_is_text_or_bytes(data, cause):
     for build in (txn.get, txn.increment, txn.value("k").equals, lambda value: txn.put("k", value)):
         with pytest.raises(TypeError, match=cause):
             build(data)
 
 
-def test_buffers_and_an_ignored_value_are_accepted():
+def test_buffers_and_none_are_accepted():
     assert txn.put(bytearray(b"k"), memoryview(b"v")) == txn.put("k", "v")
-    assert txn.put("k", None, ignore_value=True) == txn.put("k", ignore_value=True)
+    assert txn.put("k", None) == txn.put("k", "")
 
 
 @pytest.mark.parametrize("limit", ["1MB", 1e9, True])
