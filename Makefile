@@ -168,6 +168,10 @@ bench-shipping: $(DEV_READY) ## what shipping the log costs put-50 (ARGS="--ever
 bench-exactly-once: $(DEV_READY) ## what idempotency keys cost put-50 (ARGS="speed"), and memory (ARGS="memory")
 	$(BIN)/python -m bench.exactly_once $(or $(ARGS),speed)
 
+.PHONY: bench-python
+bench-python: $(DEV_READY) ## Client and SyncClient beside the etcd clients on PyPI (ARGS="keys": with and without keys)
+	$(BIN)/python -m bench.python_clients $(or $(ARGS),others)
+
 .PHONY: bench-fairness
 bench-fairness: $(DEV_READY) ## a quiet user's p99 and lease beside a flooding user (ARGS="--calls 4000 --seconds 5")
 	$(BIN)/python -m bench.fairness $(ARGS)

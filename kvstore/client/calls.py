@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
-from typing import Any, cast
+from typing import Any
 
 import grpc.aio
 
@@ -34,15 +34,15 @@ class Calls:
     def is_closed(self) -> bool:
         return self._pool.is_closed
 
-    async def read(
+    def read(
         self,
         method: Callable[[Endpoint], Method[Q, R]],
         request: Q,
         timeout: float | None,
         endpoint: str | None = None,
-    ) -> R:
+    ) -> Coroutine[Any, Any, R]:
         """Send a read to `endpoint`, or to any member if it is None."""
-        return await Call(self._members(endpoint), method, request, timeout or self.timeout, self._dial_timeout).run()
+        return Call(self._members(endpoint), method, request, timeout or self.timeout, self._dial_timeout).run()
 
     def mutate(
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None, key: str | None = None
@@ -70,7 +70,7 @@ class Calls:
         timeout = timeout or self.timeout
         if key is not None:
             check_key(key)
-        elif not (self._retry_writes and takes_key(cast(type, request.__class__))):
+        elif not (self._retry_writes and takes_key(type(request))):  # type: ignore[arg-type]  # a class is hashable
             return Write(self._pool, method, request, timeout, self._dial_timeout)
         return KeyedWrite(self._pool, method, request, timeout, self._dial_timeout, self._keys, key)
 

@@ -26,19 +26,19 @@ class Credentials:
         # One lock for each member, so that a login at an unreachable member does not hold up those at the others.
         self._locks: defaultdict[Any, asyncio.Lock] = defaultdict(asyncio.Lock)
         self.token = ""
-        self._is_done = False  # logged in, or authentication is off
+        self.is_done = False  # logged in, or authentication is off
 
     def __repr__(self) -> str:
         return f"Credentials({self._user!r})"
 
     async def log_in(self, channel: Any, timeout: float) -> None:
         """Get a token, unless there is one. Raises TimeoutError, or an AioRpcError without the password."""
-        if self._is_done:
+        if self.is_done:
             return
         async with asyncio.timeout(timeout), self._locks[channel]:
-            if not self._is_done:
+            if not self.is_done:
                 self.token = await self._authenticate(channel, timeout)
-                self._is_done = True
+                self.is_done = True
 
     async def _authenticate(self, channel: Any, timeout: float) -> str:
         stub: Any = AuthStub(channel)
@@ -54,7 +54,7 @@ class Credentials:
         """Return whether the server rejected the token. If so, the next `log_in` fetches a new one."""
         if error not in LOG_IN_AGAIN:
             return False
-        self._is_done = False
+        self.is_done = False
         return True
 
 

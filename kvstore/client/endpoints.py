@@ -97,7 +97,7 @@ class Endpoint:
     @property
     def is_ready(self) -> bool:
         """Whether `connect` certainly has nothing to do."""
-        return self._credentials is None and self.channel.get_state() is _READY
+        return (self._credentials is None or self._credentials.is_done) and self.channel.get_state() is _READY
 
     @property
     def is_connected(self) -> bool:
@@ -220,10 +220,11 @@ class EndpointPool:
 
     def pick(self, avoid: Collection[Endpoint] = ()) -> Endpoint:
         """Return the next endpoint that is not backing off, or else the one whose backoff ends first."""
-        now, preferred = _now(), self.endpoints[self._preferred]
-        if preferred.retry_at <= now and preferred not in avoid:
-            return preferred
-        turn = self._in_turn(avoid)
+        preferred = self.endpoints[self._preferred]
+        return self._pick_in_turn(avoid) if preferred.retry_at or avoid else preferred
+
+    def _pick_in_turn(self, avoid: Collection[Endpoint]) -> Endpoint:
+        now, turn = _now(), self._in_turn(avoid)
         return next((e for e in turn if e.retry_at <= now), min(turn, key=lambda e: e.retry_at))
 
     def _in_turn(self, avoid: Collection[Endpoint]) -> list[Endpoint]:
@@ -233,7 +234,8 @@ class EndpointPool:
     def succeeded(self, endpoint: Endpoint) -> None:
         endpoint.failures = 0
         endpoint.retry_at = 0.0
-        self._preferred = self._index(endpoint)
+        if endpoint is not self.endpoints[self._preferred]:
+            self._preferred = self._index(endpoint)
 
     def failed(self, endpoint: Endpoint) -> None:
         backoff = min(BACKOFF_SECONDS_MIN * 2.0**endpoint.failures, BACKOFF_SECONDS_MAX)

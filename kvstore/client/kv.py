@@ -30,6 +30,7 @@ from kvstore.client.types import (
     TtlResult,
     TxnResult,
     key_range,
+    to_bytes,
 )
 from kvstore.client.watch import Watch, WatchHub, WatchOptions, watch_request
 from kvstore.errors import LEASE_NOT_FOUND
@@ -126,7 +127,10 @@ class KvClient:
         min_mod_revision, max_mod_revision: return only keys last modified within these revisions.
         min_create_revision, max_create_revision: return only keys created within these revisions.
         """
-        request = ops.get(key, range_end, **options)
+        if options or range_end is not None:
+            request = ops.get(key, range_end, **options)
+        else:  # the usual call, for which setting a dozen fields to their defaults is a waste
+            request = rpc_pb2.RangeRequest(key=to_bytes(key))
         if not max_staleness:
             return GetResult.of(await self._calls.read(lambda e: e.kv.Range, request, timeout))
         if request.serializable or not 0 < max_staleness < STALENESS_SECONDS_MAX:

@@ -69,7 +69,7 @@ class TopicClient(HistoryClient):
 
         After an error with `outcome_unknown`, the message may have been published. With an `id`, it is safe to retry.
         """
-        if not isinstance(id, str | None):
+        if not isinstance(id, str) and id is not None:
             raise InvalidOption(f"id must be a str, not {type(id).__name__}")
         if not isinstance(topic, str):
             raise InvalidOption(f"topic must be a str, not {type(topic).__name__}")

@@ -186,8 +186,10 @@ def message(
 
 
 def _message_part(what: str, data: object) -> bytes:
-    if isinstance(data, str | bytes):
-        return to_bytes(data)
+    if isinstance(data, bytes):
+        return data
+    if isinstance(data, str):
+        return data.encode()
     if isinstance(data, bytearray | memoryview):
         return bytes(data)
     raise InvalidOption(f"a message's {what} must be str or bytes, not {type(data).__name__}")

@@ -104,7 +104,7 @@ class GetResult:
 
     @classmethod
     def of(cls, message: rpc_pb2.RangeResponse) -> GetResult:
-        return cls(Header.of(message.header), tuple(KeyValue.of(kv) for kv in message.kvs), message.more, message.count)
+        return cls(Header.of(message.header), tuple(map(KeyValue.of, message.kvs[:])), message.more, message.count)
 
 
 @dataclass(frozen=True, slots=True)

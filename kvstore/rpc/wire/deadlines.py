@@ -59,5 +59,7 @@ class Deadlines:
         for grain in due:
             for call in list(self._buckets.pop(grain)):
                 call.expire()
+        # Nearly all calls have finished by now, and waking an idle loop for an empty bucket costs as much as a call.
+        self._buckets = {grain: bucket for grain, bucket in self._buckets.items() if bucket}
         if self._buckets:
             self._arm(min(self._buckets))

@@ -5,6 +5,7 @@ ASCII. A status message is UTF-8, with % and everything that is not printable AS
 """
 
 import binascii
+import functools
 import re
 from collections.abc import Iterable, Mapping
 from typing import Final, TypeAlias
@@ -36,6 +37,14 @@ _PLAIN: Final = frozenset(range(0x20, 0x7F)) - {0x25}
 _TIMEOUT_DIGITS: Final = 8
 
 
+@functools.lru_cache(maxsize=256)
+def _encode_name(name: str) -> tuple[bytes, bool]:
+    """Return the encoded name and whether its values are binary. Raises ValueError."""
+    if not _NAME.fullmatch(name) or name.startswith("grpc-"):
+        raise ValueError(f"metadata was invalid: {name!r} is not a valid metadata key")
+    return name.encode(), name.endswith("-bin")
+
+
 def encode(metadata: "Iterable[tuple[str, Value]] | Mapping[str, Value] | None") -> list[tuple[bytes, bytes]]:
     """Encode metadata as headers. Raises ValueError for an invalid name or value."""
     if not metadata:
@@ -43,17 +52,16 @@ def encode(metadata: "Iterable[tuple[str, Value]] | Mapping[str, Value] | None")
     pairs = metadata.items() if not isinstance(metadata, list) and isinstance(metadata, Mapping) else metadata
     headers = []
     for name, value in pairs:
-        if not _NAME.fullmatch(name) or name.startswith("grpc-"):
-            raise ValueError(f"metadata was invalid: {name!r} is not a valid metadata key")
-        if name.endswith("-bin"):
+        encoded, is_binary = _encode_name(name)
+        if is_binary:
             raw = value.encode() if isinstance(value, str) else value
-            headers.append((name.encode(), binascii.b2a_base64(raw, newline=False).rstrip(b"=")))
+            headers.append((encoded, binascii.b2a_base64(raw, newline=False).rstrip(b"=")))
             continue
         text = value if isinstance(value, str) else value.decode("latin-1")
         if not (text.isascii() and text.isprintable()):
             raise ValueError(f"metadata was invalid: the value of {name!r} is not printable ASCII")
         # HTTP/2 allows no spaces around a value, and gRPC allows to remove them.
-        headers.append((name.encode(), text.strip(" ").encode()))
+        headers.append((encoded, text.strip(" ").encode()))
     return headers
 
 
