@@ -223,4 +223,6 @@ class Consumer:
         delay: the time until the next attempt, instead of the backoff.
         """
         wait = None if delay is None else duration_ms("delay", delay) / 1000
+        if (message.task, message.token) in self._acked:
+            return  # the failure could overtake the acknowledgement, which waits for its batch
         await self._inbox.fail(message.task, message.token, error_text(error), is_final=final, delay=wait)

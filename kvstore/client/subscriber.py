@@ -251,7 +251,7 @@ class Subscriber:
         self._settle(change)
         if change is self._redelivery.change:
             await self._redelivery.fail(error, is_final=is_final, delay=delay)
-        elif self.has(change):
+        elif self.has(change) and _offset(change) > self.turn.newest_ack:
             if _offset(change) == self._delivered:
                 self._go_back(change)
             else:

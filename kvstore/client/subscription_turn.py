@@ -41,6 +41,7 @@ class Turn:
     def __init__(self, session: SubscriptionSession, tasks: TaskCalls, name: str) -> None:
         self.session = session
         self.offset = NO_OFFSET  # as it is stored
+        self.newest_ack = NO_OFFSET  # which may not be stored yet
         self.first_revision = 0  # the cluster's revision when the turn began
         self.is_over = False
         self.is_paused = False
@@ -153,8 +154,8 @@ class Turn:
 
     def ack(self, offset: Offset) -> None:
         """Advance the offset in the background. An error that retrying cannot cure ends the turn."""
-        if self._acked is None or offset > self._acked:
-            self._acked = offset
+        if offset > self.newest_ack:
+            self._acked = self.newest_ack = offset
         if self._flushing is None or self._flushing.done():
             self._flushing = asyncio.create_task(self._flush_acks())
 
