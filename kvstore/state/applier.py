@@ -257,12 +257,7 @@ class Applier:
             seen = identity
             revision = group.current_revision
             has_key = bool(request.claim) and group.feature_level >= schema.LEVEL_WRITES
-            if not fast_path_ok:
-                result = None
-            elif has_key:
-                result = self._try_put_once(group, request)
-            else:
-                result = try_fast_path(group, self.tasks, request, ours)
+            result = self._try_fast(group, request, ours, has_key) if fast_path_ok else None
             if result is None:
                 result = await (
                     self._apply_once(group, request, entry.term, position, ours, origins)
@@ -283,8 +278,10 @@ class Applier:
             group.put_record(encode_record(entry.index, entry.term, group.entry_time, origins))
         return results
 
-    def _try_put_once(self, group: WriteGroup, request: Request) -> Result | None:
-        """The fast path of `_apply_once` for a plain put. Returns None, and changes nothing, for any other request."""
+    def _try_fast(self, group: WriteGroup, request: Request, ours: bool, has_key: bool) -> Result | None:
+        """`try_fast_path`, which also serves plain puts with a key. Returns None, and changes nothing, otherwise."""
+        if not has_key:
+            return try_fast_path(group, self.tasks, request, ours)
         if not request.HasField("put"):
             return None
         claim, user = request.claim, request.user
