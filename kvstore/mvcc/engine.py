@@ -48,13 +48,13 @@ from kvstore.common.failpoints import fail, fail_async
 from kvstore.common.histogram import COMMITS
 from kvstore.mvcc import schema
 from kvstore.mvcc.blob_files import corrupt_blob
+from kvstore.mvcc.cache_size import CACHE_BYTES_MIN
 from kvstore.mvcc.disk_threads import DiskThreads, Rows
 from kvstore.mvcc.scans import LARGE, Scan, ScanBack, large_kv
 from kvstore.mvcc.slices import Budget, in_thread
 
 BUFFER_BYTES: Final = 32 << 20  # of a memtable
 _BUFFERS_MAX: Final = 3  # one being written, two being flushed
-_CACHE_BYTES: Final = 32 << 20
 _FILES_MERGED: Final = 8  # files of level 0 that start a compaction
 _HOLD_SECONDS: Final = 5.0
 _LEVEL0_HELD_MAX: Final = 20  # with more files, compactions are not held; half of what slows writes down
@@ -63,6 +63,7 @@ _PUSH_SECONDS: Final = 0.01  # how often growing files are written back to the d
 _WRITE_RATE_MAX: Final = 3200 << 20  # bytes a second. RocksDB begins at a twentieth, and doubles it in 7 s if it must
 _BLOBS_CHECKED: Final = 0.25  # of the blob files, the oldest: what is alive in them moves when a compaction meets it
 _GARBAGE_MAX: Final = 0.5  # of these files; with more, a compaction begins
+_GARBAGE_KEPT: Final = 0.2  # of all blob files; with less garbage, compactions move no values
 _MERGE_ALL: Final = {"level0_file_num_compaction_trigger": "1", "ttl": "1"}
 _CLEAN_ALL: Final = {"blob_garbage_collection_age_cutoff": "1", "blob_garbage_collection_force_threshold": "1e-15"}
 _MERGE_NORMALLY: Final = {
@@ -115,9 +116,9 @@ def _unreadable(path: Path, what: object) -> StoreError:
     )
 
 
-def _options() -> Options:
+def _options(cache_bytes: int) -> Options:
     table = BlockBasedOptions()
-    table.set_block_cache(Cache(_CACHE_BYTES))
+    table.set_block_cache(Cache(cache_bytes))
     # On whole keys, so that most gets of keys that do not exist end at the filter. The others read a block, perhaps
     # from the disk, while the event loop stands still. With 10 bits for each key these are 1 % for each file.
     table.set_bloom_filter(20, False)
@@ -138,6 +139,9 @@ def _options() -> Options:
     # first. So garbage is in the oldest files, and only these are cleaned (`Engine._clean_blobs`).
     options.set_enable_blob_files(True)
     options.set_min_blob_size(schema.LARGE_BYTES)
+    # With lz4, JSON objects of 15 kB shrink to a quarter and are written and read faster than without it. zstd would
+    # save another 40 %, but more than doubles the time of a flush, also for values that it cannot compress.
+    options.set_blob_compression_type(DBCompressionType.lz4())
     options.set_blob_gc_age_cutoff(_BLOBS_CHECKED)
     options.set_blob_gc_force_threshold(_GARBAGE_MAX)
     # High, because RocksDB would hold the GIL while it slows down a write; `settle` slows writers down instead.
@@ -172,7 +176,12 @@ class Engine:
     """The open database."""
 
     def __init__(
-        self, path: Path, *, read_only: bool = False, on_unreadable: Callable[[StoreError], object] | None = None
+        self,
+        path: Path,
+        *,
+        read_only: bool = False,
+        on_unreadable: Callable[[StoreError], object] | None = None,
+        cache_bytes: int = CACHE_BYTES_MIN,
     ) -> None:
         """Raises StoreError. With read_only, nothing is created, locked or written.
 
@@ -187,7 +196,7 @@ class Engine:
         try:
             if not read_only:
                 path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            options = _options()
+            options = _options(cache_bytes)
             access = AccessType.read_only() if read_only else AccessType.read_write()
             self._db = Rdict(str(path), options, {"default": options}, access)
         except Exception as error:  # rocksdict has no class of its own for these
@@ -203,6 +212,8 @@ class Engine:
         self._close = partial(_close, self._past_cache, self._db)
         self._property = self._db.property_int_value
         self._cleans_blobs = False
+        self._must_clean_blobs = False  # during a defragmentation or an erasure, however little garbage there is
+        self._setting_blobs = asyncio.Lock()
         self._holds = False  # whether new compactions are held
         self._hold_until = 0.0  # until this time of the loop
 
@@ -341,9 +352,10 @@ class Engine:
     @asynccontextmanager
     async def merging(self) -> AsyncIterator[None]:
         """Inside, RocksDB merges files without waiting for more of them, which removes deleted rows. Writes go on."""
-        await self._clean_blobs()
-        await in_thread(lambda: self._set_merging(1, 1.0))
+        self._must_clean_blobs = True
         try:
+            await self._clean_blobs()
+            await in_thread(lambda: self._set_merging(1, 1.0))
             # RocksDB looks for something to merge only when there is a new file.
             batch = self.batch()
             batch.put(schema.META_FORMAT, self.get(schema.META_FORMAT) or schema.pack_u64(schema.FORMAT_INITIAL))
@@ -351,6 +363,7 @@ class Engine:
             await self.flush()
             yield
         finally:
+            self._must_clean_blobs = False
             await in_thread(lambda: self._set_merging(_FILES_MERGED, _BLOBS_CHECKED))
 
     def _set_merging(self, files: int, blobs_checked: float) -> None:
@@ -367,10 +380,12 @@ class Engine:
         files or options change, so call this again whenever it is idle.
         """
         if blobs:
+            self._must_clean_blobs = True
             await self._clean_blobs()
         await in_thread(lambda: self._set(_MERGE_ALL | (_CLEAN_ALL if blobs else {})))
 
     async def merge_normally(self) -> None:
+        self._must_clean_blobs = False
         await in_thread(lambda: self._set(_MERGE_NORMALLY))
 
     @property
@@ -392,16 +407,23 @@ class Engine:
             await fail_async("flushBefore")
             await in_thread(self._db.flush)
             await fail_async("flushAfter")
-            if self._property("rocksdb.live-blob-file-garbage-size"):
-                await self._clean_blobs()
+            await self._clean_blobs()
         except Exception as error:
             raise self._failed(error) from error
 
     async def _clean_blobs(self) -> None:
-        """Enable blob garbage collection. Before there is garbage, it would only copy the oldest files repeatedly."""
-        if not self._cleans_blobs:
-            await in_thread(lambda: self._set({"enable_blob_garbage_collection": "true"}))
-            self._cleans_blobs = True
+        """Turn blob garbage collection on or off, as needed.
+
+        While it is on, each compaction copies a quarter of all large values, whether or not their files have garbage.
+        A file that holds only garbage is deleted without it.
+        """
+        async with self._setting_blobs:
+            garbage = self._property("rocksdb.live-blob-file-garbage-size") or 0
+            total = self._property("rocksdb.live-blob-file-size") or 0
+            wanted = self._must_clean_blobs or garbage > total * _GARBAGE_KEPT
+            if wanted != self._cleans_blobs:
+                await in_thread(lambda: self._set({"enable_blob_garbage_collection": "true" if wanted else "false"}))
+                self._cleans_blobs = wanted
 
     def _set(self, options: dict[str, str]) -> None:
         with suppress(DbClosedError):

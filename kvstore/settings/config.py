@@ -35,6 +35,8 @@ from kvstore.settings.values import (
 MEMBER_NAME_MAX: Final = 256
 GRPC_OVERHEAD_BYTES: Final = 512 * 1024  # how much larger a message may be than a request
 SNAPSHOT_PACE_MIN: Final = 64 * 1024  # bytes per second; at a lower rate a snapshot would never finish
+STORE_CACHE_BYTES_MIN: Final = 1 << 20  # a lower number was probably meant as megabytes
+STORE_OPEN_FILES_MIN: Final = 20  # RocksDB's minimum
 HEARTBEATS_PER_ELECTION: Final = 5  # etcd's rule: an election timeout is at least this many heartbeats
 ELECTION_TIMEOUT_MS_MAX: Final = 50_000
 ANYWHERE: Final = "http://0.0.0.0:2380"  # the default peer listener of a member with --join
@@ -110,6 +112,8 @@ class ServerConfig:
     max_txn_ops: int = 128
     max_delete_keys: int = 0  # 0: no limit
     max_response_memory_bytes: int = 0  # 0: derived from the memory that the process may use
+    store_cache_bytes: int = 0  # 0: derived from the quota and the memory that the process may use
+    store_open_files: int = 0  # 0: derived from the limit on file descriptors
     max_request_bytes: int = REQUEST_BYTES_MAX
     max_concurrent_streams: int = 2**32 - 1  # of one connection
     watch_progress_notify_interval: float = PROGRESS_SECONDS
@@ -330,9 +334,8 @@ def _name(values: Values) -> str:
     return name
 
 
-def _response_memory(values: Values) -> int:
-    name = "max-response-memory-bytes"
-    return values.integer(name, 0) and values.integer(name, LIMIT_MIN)
+def _zero_or_at_least(values: Values, flag: str, minimum: int) -> int:
+    return values.integer(flag, 0) and values.integer(flag, minimum)
 
 
 def _build(values: Values, notes: list[str]) -> ServerConfig:
@@ -407,7 +410,9 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         sync=values.text("sync"),
         max_txn_ops=values.integer("max-txn-ops", 1, 100_000),
         max_delete_keys=values.integer("max-delete-keys", 0, 100_000),  # counting more would take the loop too long
-        max_response_memory_bytes=_response_memory(values),
+        max_response_memory_bytes=_zero_or_at_least(values, "max-response-memory-bytes", LIMIT_MIN),
+        store_cache_bytes=_zero_or_at_least(values, "store-cache-bytes", STORE_CACHE_BYTES_MIN),
+        store_open_files=_zero_or_at_least(values, "store-open-files", STORE_OPEN_FILES_MIN),
         max_request_bytes=values.integer("max-request-bytes", 1, 64 * 1024 * 1024),
         max_concurrent_streams=values.integer("max-concurrent-streams", 1, 2**32 - 1),
         quota_backend_bytes=values.integer("quota-backend-bytes", -(2**62)),

@@ -393,6 +393,22 @@ _SERVED: Final = [
         LIMITS,
     ),
     Setting(
+        "store-cache-bytes",
+        "int",
+        "0",
+        "Size of the store's block cache; at least 1 MiB. 0 means 1/256 of the quota, from 32 MiB up to 1 GiB or a "
+        "sixteenth of the memory available to the process.",
+        LIMITS,
+    ),
+    Setting(
+        "store-open-files",
+        "int",
+        "0",
+        "Number of files that the store keeps open; at least 20. 0 means a sixteenth of the file descriptor limit, "
+        "from 512 to 8192. The store never takes so many that clients are left with less than half of the limit.",
+        LIMITS,
+    ),
+    Setting(
         "max-delete-keys",
         "int",
         "0",

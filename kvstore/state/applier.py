@@ -240,8 +240,8 @@ class Applier:
         fast_path_ok = not (self._alarms or group.auth.table.enabled)
         requests = batch.requests[:]
         for position, request in enumerate(requests):
-            if not position % READ_AHEAD and len(requests) > 1 and request.HasField("put"):
-                group.read_ahead([one.put.key for one in requests[position : position + READ_AHEAD]])
+            if not position % READ_AHEAD and len(requests) > 1:
+                _read_ahead(group, requests[position : position + READ_AHEAD])
             member, sequence = request.member, request.sequence
             identity = (request.boot, sequence)
             if member != source:
@@ -370,6 +370,15 @@ class Applier:
             if group.end_request():
                 origins.append(encode_origin(group.revision_varint, position, encode_author(request.member), request))
         return AppliedResult(group.current_revision, b"")
+
+
+def _read_ahead(group: WriteGroup, requests: list[Request]) -> None:
+    """Prefetch the keys of puts, or the first key that each txn compares. Requests tend to be like the first one."""
+    if requests[0].HasField("put"):
+        group.read_ahead([one.put.key for one in requests])
+    elif requests[0].HasField("txn"):
+        compared = [one.txn.compare for one in requests]
+        group.read_ahead([compares[0].key for compares in compared if compares])
 
 
 def _password_hash(request: Request) -> bytes:
