@@ -29,7 +29,7 @@ from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.state.applier import Applier
 from kvstore.state.command import Op, encode_batch, encode_head, encode_tail
 from kvstore.state.receipts import DIGEST_BYTES, generation_of
-from raft.types import Entry, EntryKind
+from raft.types import Entry
 
 CLIENTS: Final = 50
 LOG_RATE: Final = 10_000  # writes in a second of log time
@@ -106,11 +106,12 @@ async def memory(writes: int, has_keys: bool) -> None:
         applier = Applier(store, 1, 1, sinks)
         data = encode_batch(1, [encode_tail(encode_head(1, 1), Op.FEATURE_LEVEL, level, 1, "", 0, "")])
         for number in range(entries + 1):
-            await applier.apply([Entry(number + 1, 1, EntryKind.COMMAND, data)])
+            await applier.apply([Entry(number + 1, 1, data)])
             data = _entry(number + 1, has_keys, puts)
             if number and not number % (entries // 10):
                 sizes = (resident_bytes(os.getpid()), store.receipt_bytes, store.engine.size_bytes())
                 print(f"| {number * ENTRY_WRITES:,} |", *[f"{size / MIB:.0f} |" for size in sizes], flush=True)
+        assert store.current_revision == 1 + entries * ENTRY_WRITES, "not all writes were applied"
         store.close()
 
 
