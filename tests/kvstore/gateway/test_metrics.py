@@ -1,6 +1,7 @@
 """/metrics, beside what etcd's alert rules and dashboards make of it."""
 
 import asyncio
+import random
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -16,7 +17,7 @@ from tests.kvstore.server.live import Live, LiveMember, refused
 from tests.support.waiting import until
 
 QUOTA = 4 << 20
-VALUE = b"v" * (64 << 10)  # in a blob file
+VALUE = random.Random(0).randbytes(64 << 10)  # in a blob file, and incompressible
 
 
 async def scrape(member: LiveMember) -> dict[str, float]:

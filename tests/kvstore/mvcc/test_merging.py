@@ -69,7 +69,10 @@ async def test_forgotten_values_give_their_space_back(tmp_path: Path) -> None:
     state.close()
 
 
-async def test_blob_files_are_rewritten_only_once_there_is_garbage(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("garbage_bytes", "is_rewritten"), [(20_000, False), (1_000_000, True)])
+async def test_blob_files_are_rewritten_only_once_there_is_much_garbage(
+    tmp_path: Path, garbage_bytes: int, is_rewritten: bool
+) -> None:
     state = State(tmp_path / "s")
 
     async def add_files() -> None:
@@ -80,7 +83,7 @@ async def test_blob_files_are_rewritten_only_once_there_is_garbage(tmp_path: Pat
             await asyncio.sleep(0.01)
 
     await state.put(b"stays", bytes(5000))
-    await state.put(b"overwritten", os.urandom(20_000))
+    await state.put(b"overwritten", os.urandom(garbage_bytes))
     await state.store.flush()
     [oldest] = (tmp_path / "s").glob("*.blob")
     await add_files()
@@ -90,7 +93,7 @@ async def test_blob_files_are_rewritten_only_once_there_is_garbage(tmp_path: Pat
     await add_files()  # their compaction finds the garbage
     await add_files()
     await add_files()
-    assert not oldest.exists()
+    assert oldest.exists() != is_rewritten
     assert state.store.get_latest(b"stays").endswith(bytes(5000))
     state.close()
 
