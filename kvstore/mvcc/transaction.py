@@ -30,7 +30,7 @@ from kvstore.mvcc.live import KEY_BYTES, LEASE_BYTES, mark_at, rows_bytes
 from kvstore.mvcc.meter import Allowance, Meter, unmetered
 from kvstore.mvcc.overlay import OverlayScan, add_interval, covers
 from kvstore.mvcc.quotas import QuotaChanges
-from kvstore.mvcc.scans import Scan
+from kvstore.mvcc.scans import LARGE, Scan, large_kv
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore, Reader, StateRow, Totals, history_state
 from kvstore.mvcc.ttls import TtlChanges, deadline_in
@@ -54,8 +54,9 @@ class WriteGroup(Reader):
         """`emit_events` says whether to collect `events` for watchers."""
         self._store = store
         self._emit_events = emit_events
-        self._engine_get_latest = store.engine.get_latest
-        self._ahead: dict[bytes, bytes | None] = {}  # as they are in the database
+        self._ahead: dict[bytes, bytes | None] = {}  # rows of `latest` as they are in the database
+        # The last key and result of `_look_up`, since a txn usually compares a key and then writes or returns it.
+        self._last: tuple[bytes, bytes | None] = (b"", None)
         self._rows = store.engine.batch()
         self._versions: list[bytes] = []  # of puts. RocksDB is faster when they are added to the batch together
         self._overlay: dict[bytes, bytes | None] = {}
@@ -115,14 +116,28 @@ class WriteGroup(Reader):
         return self._get_stored(key)
 
     def read_ahead(self, keys: list[bytes]) -> None:
-        """Prefetch keys that will be needed next. This only saves time."""
-        self._ahead = self._store.read_ahead(keys)
+        """Prefetch keys that will be needed next. This only saves time.
+
+        Large values are left until they are needed, because together they could take hundreds of megabytes.
+        """
+        is_useful = len(keys) > 1 and not self._store.ended
+        self._ahead = dict(zip(keys, self._store.engine.latest_rows(keys), strict=True)) if is_useful else {}
 
     def _get_stored(self, key: bytes) -> bytes | None:
         if self._cleared and covers(self._cleared, schema.LATEST + key):
             return None
-        kv = self._ahead[key] if key in self._ahead else self._engine_get_latest(key)
+        if key not in self._ahead:
+            kv = self._look_up(key, None)
+        elif (kv := self._ahead[key]) is not None and kv[0] == LARGE:
+            kv = self._look_up(key, kv)
         return None if self.ended and kv is not None and hides(self.ended, kv) else kv
+
+    def _look_up(self, key: bytes, event_row: bytes | None) -> bytes | None:
+        """Read a KeyValue from the database. `event_row` is where it is, if that is known."""
+        if key != self._last[0]:
+            engine = self._store.engine
+            self._last = key, engine.get_latest(key) if event_row is None else large_kv(engine, event_row)
+        return self._last[1]
 
     def _scan_stored(self, low_row: bytes, high_row: bytes) -> LatestScan:
         """The live keys as they are in the database, whatever this group has changed."""
@@ -239,8 +254,11 @@ class WriteGroup(Reader):
             self._add_event(key, event, False, prev)
         self._sub = sub + 1
 
-    def put_plain(self, key: bytes, value: bytes) -> int:
-        """The fast path for a plain put: get_latest, put and end_request in one step. Returns the revision."""
+    def put_plain(self, key: bytes, value: bytes, parsed: KeyValue | None = None) -> int:
+        """The fast path for a plain put: get_latest, put and end_request in one step. Returns the revision.
+
+        parsed: the key's current KeyValue, if the caller has it. Parsing it again would copy the value.
+        """
         overlay = self._overlay
         prev = overlay[key] if key in overlay else self._get_stored(key)
         if self._expired_until and prev is not None and self.delete_expired([key]):
@@ -252,7 +270,7 @@ class WriteGroup(Reader):
             self._born.append(key)
             self._live_keys += len(kv) + KEY_BYTES
         else:
-            before = KeyValue.FromString(prev)
+            before = KeyValue.FromString(prev) if parsed is None else parsed
             kv = key_value(key, varint(before.create_revision), mod, before.version + 1, value, 0)
             self._live_keys += len(kv) - len(prev)
             if before.lease:

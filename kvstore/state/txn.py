@@ -24,7 +24,7 @@ from kvstore.mvcc.entry_cost import SHARE_BYTES, EntryCost
 from kvstore.mvcc.latest import latest_scan
 from kvstore.mvcc.meter import Meter
 from kvstore.mvcc.overlay import add_interval
-from kvstore.mvcc.range import range_
+from kvstore.mvcc.range import range_, range_point
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import Reader
 from kvstore.mvcc.transaction import WriteGroup
@@ -274,7 +274,8 @@ def try_compare_and_set(group: WriteGroup, request: TxnRequest, answer: bool) ->
     success, failure = request.success, request.failure
     if len(success) > 1 or len(failure) > 1:
         return None
-    succeeded, size = True, 0
+    succeeded, size, key = True, 0, b""
+    parsed: KeyValue | None = None  # of `key`
     for compare in request.compare:
         key = compare.key
         kv = group.get_unexpired(key) if succeeded else None
@@ -282,8 +283,9 @@ def try_compare_and_set(group: WriteGroup, request: TxnRequest, answer: bool) ->
             size += len(kv)
         if not key or compare.range_end or size > SHARE_BYTES:
             return None
+        parsed = None if kv is None else KeyValue.FromString(kv)
         if succeeded:
-            succeeded = holds_for_none(compare) if kv is None else compares(compare, KeyValue.FromString(kv))
+            succeeded = holds_for_none(compare) if parsed is None else compares(compare, parsed)
     taken, other = (success, failure) if succeeded else (failure, success)
     wants = taken[0].request_put if taken else None  # an empty PutRequest if it is another operation
     if wants is not None and (not is_plain(wants) or (group.quotas is not None and group.quotas.covering(wants.key))):
@@ -297,7 +299,8 @@ def try_compare_and_set(group: WriteGroup, request: TxnRequest, answer: bool) ->
     body = b"\x10\x01" if succeeded else b""
     if wants is None:
         return AppliedResult(group.current_revision, body)
-    revision = group.put_plain(wants.key, wants.value)
+    written = wants.key
+    revision = group.put_plain(written, wants.value, parsed if written == key else None)
     if answer:
         body += field(RESPONSES_TAG, field(_RESPONSE_PUT, _nested_header(revision)))
     return AppliedResult(revision, body)
@@ -389,7 +392,12 @@ class _Run:
         if group is not None and request.revision > 0:
             await group.spill(group.budget())  # older versions are read from the engine, so this group's must be there
         try:
-            result = await range_(self._reader, request, self._meter)
+            if request == RangeRequest(key=request.key):  # as after a failed compare-and-swap, which needs no scan
+                result = range_point(self._reader, request.key)
+                self._meter.examine(result.count, sum(map(len, result.kvs)))
+                self._meter.keep(result.kvs)
+            else:
+                result = await range_(self._reader, request, self._meter)
         except KvError as error:
             self._give_up(self._meter, error)
             return b""

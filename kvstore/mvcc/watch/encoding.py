@@ -49,12 +49,18 @@ def encode_events(events: list[AppliedEvent], variant: int) -> list[bytes]:
     """The events that the variant asks for, each as an encoded field."""
     skipped_puts, skipped_deletes = variant & NO_PUT, variant & NO_DELETE
     return [
-        field(b"\x5a", event.event + field(b"\x1a", event.prev))
+        _with_prev(event.event, event.prev)
         if variant & PREV_KV and event.prev is not None
         else field(b"\x5a", event.event)
         for event in events
         if not (skipped_deletes if event.is_delete else skipped_puts)
     ]
+
+
+def _with_prev(event: bytes, prev: bytes) -> bytes:
+    """Encode an event and its prev_kv as a field, copying each value only once."""
+    prev_size = varint(len(prev))
+    return b"".join((b"\x5a", varint(len(event) + 1 + len(prev_size) + len(prev)), event, b"\x1a", prev_size, prev))
 
 
 def encode_revisions(revisions: list[RevisionEvents], variant: int) -> list[Encoded]:
@@ -76,7 +82,7 @@ def event_responses(revisions: list[Encoded], variant: int, bytes_max: int, head
             continue  # the filters exclude all of them
         events_size = sum(map(len, events))
         if parts and size + events_size > bytes_max:
-            out.append(header(last) + b"".join(parts))
+            out.append(b"".join([header(last), *parts]))
             parts, size = [], 0
         if variant & FRAGMENT and events_size > bytes_max:
             out += _fragments(events, bytes_max, header(revision))
@@ -85,7 +91,7 @@ def event_responses(revisions: list[Encoded], variant: int, bytes_max: int, head
         size += events_size
         last = revision
     if parts:
-        out.append(header(last) + b"".join(parts))
+        out.append(b"".join([header(last), *parts]))
     return out
 
 
