@@ -7,6 +7,8 @@
 The kernel always assigns the lowest free number. So a listener needs no count of what the process has open: it closes a
 new connection whose descriptor is not below the listener's ceiling, and the numbers above stay free for the others.
 
+A store that may keep more than 512 files open extends the part that only storage uses, at the clients' expense.
+
 grpcio accepts connections by itself and can only limit their count. It therefore gets a fixed part of the clients'
 share, and the ceilings of the other listeners are lower by that much.
 """
@@ -19,9 +21,11 @@ from typing import Final
 RESERVE_MAX: Final = 2048  # the reserve is half of a limit that is below twice this number
 LIMIT_MAX: Final = 1 << 20  # Linux's usual maximum; it stands in for "unlimited"
 _MACOS_LIMIT_MAX: Final = 10_240  # macOS reports no hard limit, but may refuse more than this
-_STORE_FILES_MAX: Final = 512
+_STORE_FILES_RESERVED: Final = 512  # so many fit into the full reserve
+_STORE_FILES_DEFAULT_MAX: Final = 8192  # enough for 30 GB of compressed large values
 
 _uses_grpcio = False
+_store_files = 0  # as configured; 0: the default
 
 
 class Callers(Enum):
@@ -48,7 +52,7 @@ def raise_limit() -> None:
 
 def ceiling(callers: Callers) -> int:
     """Return the lowest descriptor that a connection of these callers must not have."""
-    share = limit() - _reserve()
+    share = _clients_share()
     return share - (share // 3 if _uses_grpcio else 0) + _reserve() * callers.value // 16
 
 
@@ -56,12 +60,24 @@ def lend_to_grpcio(callers: Callers) -> int:
     """Set descriptors aside for a server of grpcio, and return how many connections it may accept."""
     global _uses_grpcio  # noqa: PLW0603 -- descriptors belong to the process
     _uses_grpcio = True
-    return _reserve() // 4 if callers is Callers.PEERS else (limit() - _reserve()) // 3
+    return _reserve() // 4 if callers is Callers.PEERS else _clients_share() // 3
+
+
+def set_store_files(count: int) -> None:
+    """Set how many files the store should keep open, or 0 for the default. Call this before listening."""
+    global _store_files  # noqa: PLW0603 -- descriptors belong to the process
+    _store_files = count
 
 
 def store_files_max() -> int:
-    """Return how many files RocksDB may keep open. They fit into the part of the reserve that only storage uses."""
-    return min(_STORE_FILES_MAX, _reserve() * 3 // 8)
+    """Return how many files RocksDB may keep open. They fit into the descriptors that only storage uses."""
+    wanted = _store_files or min(max(limit() // 16, _STORE_FILES_RESERVED), _STORE_FILES_DEFAULT_MAX)
+    reserved = min(_STORE_FILES_RESERVED, _reserve() * 3 // 8)
+    return min(wanted, reserved + limit() // 2 - _reserve())
+
+
+def _clients_share() -> int:
+    return limit() - _reserve() - max(store_files_max() - _STORE_FILES_RESERVED, 0)
 
 
 def _reserve() -> int:

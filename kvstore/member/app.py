@@ -51,6 +51,7 @@ def run(config: ServerConfig) -> int:
     """Serve until the process is told to stop. Returns the exit code."""
     os.umask(0o077)
     descriptors.raise_limit()
+    descriptors.set_store_files(config.store_open_files)
     logs.set_up(config.log_level, config.log_format)
     import structlog
 
@@ -187,6 +188,7 @@ def _store_options(
     config: ServerConfig, members: "list[Member]", die: Callable[[BaseException], NoReturn]
 ) -> "StoreOptions":
     from kvstore.common.memory_budget import ResponseBudget
+    from kvstore.mvcc.cache_size import default_cache_bytes
     from kvstore.mvcc.engine import Engine
     from kvstore.mvcc.store import StoreCorrupt, StoreError, StoreOptions
     from kvstore.server.data.repair import mark
@@ -204,7 +206,8 @@ def _store_options(
         die(error)
 
     responses = ResponseBudget(config.max_response_memory_bytes)
-    return StoreOptions(engine=partial(Engine, on_unreadable=unreadable), responses=responses)
+    cache_bytes = config.store_cache_bytes or default_cache_bytes(config.quota_backend_bytes)
+    return StoreOptions(engine=partial(Engine, on_unreadable=unreadable, cache_bytes=cache_bytes), responses=responses)
 
 
 async def _unless_stopped(opening: "Coroutine[Any, Any, OpenMember]", stopping: asyncio.Event) -> "OpenMember | None":
