@@ -5,6 +5,9 @@ and a leader that sends no heartbeat for an election timeout is replaced. So suc
 small step, and pauses when the slice is used up. Other work may run in every pause, because long reads use a view, and
 nobody sees a long write before it is complete.
 
+A small call needs about ten turns of the loop, and waits for every slice that runs in them. So the slices of reads are
+short, and reads queue for their next one: the call waits no longer beside ten long reads than beside one.
+
 The clock only decides when to pause; no result depends on it.
 
 All members do a big write at the same moment. If they share cores with each other or with other processes, the kernel
@@ -15,6 +18,7 @@ time, and then get a core at once when they want it.
 import asyncio
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Final, TypeVar, final
 
 T = TypeVar("T")
@@ -23,6 +27,7 @@ Clock = Callable[[], int]  # nanoseconds, monotonic
 
 MONOTONIC: Final[Clock] = time.monotonic_ns
 SLICE_NS: Final = 5_000_000
+READ_SLICE_NS: Final = 2_000_000
 BIG_WRITE_SLICE_NS: Final = 3_000_000
 BIG_WRITE_REST: Final = 0.5  # slices: two thirds of a core
 BACKGROUND_SLICE_NS: Final = 2_000_000
@@ -34,10 +39,14 @@ _STALL_SECONDS: Final = 0.002
 class Budget:
     """How long a piece of work may hold the event loop."""
 
-    __slots__ = ("_clock", "_deadline", "_rest_seconds", "_slice_ns")
+    __slots__ = ("_clock", "_deadline", "_queue", "_rest_seconds", "_slice_ns")
 
-    def __init__(self, clock: Clock, slice_ns: int, rest: float = 0) -> None:
-        """rest: how long a pause is, in slices; with 0 it ends when everything that was ready has run."""
+    def __init__(self, clock: Clock, slice_ns: int, rest: float = 0, queue: asyncio.Lock | None = None) -> None:
+        """rest: how long a pause is, in slices; with 0 it ends when everything that was ready has run.
+
+        queue: of the budgets that share it, at most one ends its pause in a turn of the loop.
+        """
+        self._queue = queue
         self._clock = clock
         self._slice_ns = slice_ns
         self._rest_seconds = rest * slice_ns / 1e9
@@ -48,7 +57,8 @@ class Budget:
 
     async def pause(self) -> None:
         """Let others run, then begin a new slice."""
-        await asyncio.sleep(self._rest_seconds)
+        async with self._queue or nullcontext():
+            await asyncio.sleep(self._rest_seconds)
         self._deadline = self._clock() + self._slice_ns
 
     async def pause_if_spent(self) -> None:

@@ -110,10 +110,16 @@ class Outbox:
             self._window -= size
             del self.windows[stream_id]
             self.ended.append(stream_id)
-        elif stream_id in self.windows:
+        else:
+            self.answer_in_parts(stream_id, [message])
+
+    def answer_in_parts(self, stream_id: int, parts: list[bytes]) -> None:
+        """Like `answer`, for a large message. Its parts are never joined, and each is freed when it has been sent."""
+        if stream_id in self.windows:
             self._block(stream_id, _RESPONSE, 0)
-            self._queue(stream_id, _MESSAGE_HEAD.pack(len(message)))
-            self._queue(stream_id, message)
+            self._queue(stream_id, _MESSAGE_HEAD.pack(sum([len(part) for part in parts])))
+            for part in parts:
+                self._queue(stream_id, part)
             self.end(stream_id, OK)
 
     def begin(self, stream_id: int, headers: Headers) -> None:
