@@ -49,6 +49,14 @@ def delete_event(key: bytes, mod: bytes) -> bytes:
     return b"\x08\x01\x12%b%b" % (varint(len(kv)), kv)
 
 
+def delete_events(keys: list[bytes], mod: bytes) -> list[bytes]:
+    """Return `delete_event` of each key. The bytes before a key depend only on its length, so they are encoded once."""
+    tail = b"\x18" + mod
+    samples = {len(key): key for key in keys}
+    heads = {size: delete_event(key, mod)[: -size - len(tail)] for size, key in samples.items()}
+    return [heads[len(key)] + key + tail for key in keys]
+
+
 def is_delete(event: bytes) -> bool:
     return event[0] == 0x08
 

@@ -113,6 +113,14 @@ def version_key(key: bytes, revision: int, sub: int) -> bytes:
     return b"v" + key + _VERSION_TAIL.pack(b"\0\x01", REVISION_MAX - revision, _SUB_MAX - sub)
 
 
+def version_keys(keys: list[bytes], revision: int, first_sub: int) -> list[bytes]:
+    """Return `version_key` for consecutive changes of one revision."""
+    if 0 in b"".join(keys):
+        keys = [key.replace(b"\0", b"\0\xff") for key in keys]
+    pack, inverted, first = _VERSION_TAIL.pack, REVISION_MAX - revision, _SUB_MAX - first_sub
+    return [b"v" + key + pack(b"\0\x01", inverted, first - at) for at, key in enumerate(keys)]
+
+
 def version_prefix(key: bytes) -> bytes:
     """How the rows of all versions of a key begin."""
     return VERSION + escape(key)
@@ -151,6 +159,12 @@ def version_user_key(prefix: bytes) -> bytes:
 
 def event_row(revision: int, sub: int) -> bytes:
     return _EVENT_ROW.pack(b"e", revision, sub)
+
+
+def event_rows(revision: int, first_sub: int, count: int) -> list[bytes]:
+    """Return `event_row` for consecutive changes of one revision."""
+    pack = _EVENT_ROW.pack
+    return [pack(b"e", revision, sub) for sub in range(first_sub, first_sub + count)]
 
 
 def event_from(revision: int) -> bytes:

@@ -8,6 +8,7 @@ The database may hold rows of revisions above `current_revision`: parts of a big
 crash has left of one. Every reader ignores them, and when the log is replayed they are written again.
 """
 
+import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -37,6 +38,7 @@ from kvstore.mvcc.slices import (
     BIG_WRITE_REST,
     BIG_WRITE_SLICE_NS,
     MONOTONIC,
+    READ_SLICE_NS,
     SLICE_NS,
     Budget,
     Clock,
@@ -286,6 +288,9 @@ class ReadView(EngineReader):
         self._deadlines_from = store.deadlines_from()
         self._iterator: RdictIter | None = engine.iterator()
 
+    def budget(self) -> Budget:
+        return Budget(self._options.clock, min(self._options.slice_ns, READ_SLICE_NS), queue=self._store.read_queue)
+
     def log_time(self) -> int:
         return self._store.log_time()
 
@@ -360,6 +365,7 @@ class MvccStore(EngineReader):
         # Must not raise.
         self.on_swap: list[Callable[[], None]] = []
         self.totals = Totals()
+        self.read_queue = asyncio.Lock()  # where the readers of views wait for their next slice
         self.quotas = quotas.QuotaTable()
         self.estimate_time: Callable[[], int] = _no_estimate  # of the log time; the member sets it
         self.task_bytes = 0  # the size of what clients have written into tasks (kvstore/state/queues/)

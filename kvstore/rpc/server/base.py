@@ -61,6 +61,10 @@ class Call(Protocol):
     @abstractmethod
     def reply(self, response: bytes) -> None: ...
 
+    def reply_in_parts(self, parts: list[bytes]) -> None:
+        """Reply with a large response. The native server does not join it, which would hold the event loop."""
+        self.reply(b"".join(parts))
+
     @abstractmethod
     def fail(self, error: KvError) -> None: ...
 
@@ -107,6 +111,10 @@ class WatchedCall(Call):
     def reply(self, response: bytes) -> None:
         self._notify(None)
         self._call.reply(response)
+
+    def reply_in_parts(self, parts: list[bytes]) -> None:
+        self._notify(None)
+        self._call.reply_in_parts(parts)
 
     def fail(self, error: KvError) -> None:
         self._notify(error)

@@ -176,6 +176,17 @@ class UnaryCall(ServerStream):
         session.outbox.answer(self._stream_id, response)
         session.answered(self._stream_id)
 
+    def reply_in_parts(self, parts: list[bytes]) -> None:
+        session = self._session
+        if session is None:
+            return
+        if not session.shared.options.responses.admits(sum([len(part) for part in parts]), session.outbox.queued_bytes):
+            self.fail(RESPONSE_DROPPED)
+            return
+        self._leave()
+        session.outbox.answer_in_parts(self._stream_id, parts)
+        session.answered(self._stream_id)
+
     def fail(self, error: KvError) -> None:
         session = self._session
         if session is not None:

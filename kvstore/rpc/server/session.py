@@ -29,6 +29,7 @@ from kvstore.rpc.wire.deadlines import Deadlines
 from kvstore.rpc.wire.headers import Headers
 from kvstore.rpc.wire.session import KEEPALIVE, Flusher, Session
 
+FLUSH_BYTES_MAX: Final = 1 << 20  # without a limit, a client that reads fast would hold the event loop
 UNKNOWN: Final = "unknown"
 VERSIONS_MAX: Final = 100  # bounds the API versions that are counted, since clients may send anything
 PING_STRIKES_MAX: Final = 2  # as gRPC's servers
@@ -176,7 +177,11 @@ class ServerSession(Session):
         if outbox.queued_bytes:
             connection.answer_probe()
         has_room = not self.is_paused
+        enough = self.sent_bytes + FLUSH_BYTES_MAX
         while has_room and outbox.has_more:
+            if self.sent_bytes >= enough:
+                self.touch()  # the rest follows in the next turn of the loop
+                break
             has_room = self.write(connection.take())
         if connection.closed:
             self._close_streams()
