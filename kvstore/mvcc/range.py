@@ -18,7 +18,7 @@ from typing import Any, Final, final
 from kvstore import errors
 from kvstore.common.key_ranges import range_bounds
 from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import key_of, without_value
+from kvstore.mvcc.encoding import key_of, range_response, without_value
 from kvstore.mvcc.events import stored_kv
 from kvstore.mvcc.meter import Meter, unmetered
 from kvstore.mvcc.slices import Budget
@@ -29,6 +29,7 @@ from kvstore.pb.rpc_pb2 import RangeRequest
 
 _CHUNK: Final = 256
 _CHUNK_BYTES: Final = 256 << 10  # of values that are read in one step
+_PART_BYTES: Final = 64 << 10  # of a response; so small that the allocator reuses the memory of the KeyValues
 _SORT_RUN: Final = 2048  # keys that are sorted in one step, which takes about 2 ms
 _PRUNE_BYTES: Final = 4 << 20  # of candidates for a range with a limit, before those that cannot win are discarded
 _SEEK_ROWS: Final = 32  # what a step over old versions costs at least
@@ -152,6 +153,24 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
             kvs[at] = without_value(kv)
             await budget.pause_if_spent()
     return RangeResult(kvs, known, more)
+
+
+async def response_parts(header: bytes, result: RangeResult, budget: Budget) -> list[bytes]:
+    """Encode a RangeResponse in slices, as parts that follow each other. This empties `result.kvs`."""
+    parts: list[bytes] = []
+    kvs: list[bytes] = []
+    size = 0
+    result.kvs.reverse()
+    while result.kvs:
+        kv = result.kvs.pop()
+        kvs.append(kv)
+        size += len(kv)
+        if size >= _PART_BYTES:
+            parts.append(range_response(header, kvs, 0, False))
+            header, kvs, size = b"", [], 0
+            await budget.pause_if_spent()
+    parts.append(range_response(header, kvs, result.count, result.more))
+    return parts
 
 
 async def _count_rest(source: "Source", meter: Meter, budget: Budget) -> int:

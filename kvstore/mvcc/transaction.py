@@ -20,12 +20,13 @@ from rocksdict import WriteBatch
 
 from kvstore.auth.changes import AuthChanges
 from kvstore.common.failpoints import fail_async
+from kvstore.common.key_ranges import contains
 from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import delete_event, key_of, key_value, put_event
+from kvstore.mvcc.encoding import delete_event, delete_events, key_of, key_value, put_event
 from kvstore.mvcc.entry_cost import EntryCost
 from kvstore.mvcc.events import AppliedEvent, RevisionEvents
 from kvstore.mvcc.latest import LatestScan, hides, latest_scan
-from kvstore.mvcc.leases import LeaseOverlay, lease_of
+from kvstore.mvcc.leases import LeaseOverlay, lease_of, leases_of
 from kvstore.mvcc.live import KEY_BYTES, LEASE_BYTES, mark_at, rows_bytes
 from kvstore.mvcc.meter import Allowance, Meter, unmetered
 from kvstore.mvcc.overlay import OverlayScan, add_interval, covers
@@ -44,6 +45,8 @@ BIG_DELETE_BYTES: Final = 16 << 20
 EVENTS_BYTES_MAX: Final = 32 << 20  # of the values kept for watchers; beyond it they read the group from the store
 _CHUNK: Final = 256
 _NEVER_SEEN: Final = (-1, -1)
+
+_Found = tuple[list[bytes], list[bytes]]  # some keys, and their KeyValues
 
 
 @final
@@ -145,7 +148,7 @@ class WriteGroup(Reader):
 
     def scan_latest(self, low: bytes, high: bytes | None) -> LatestScan:
         is_first, self._has_scanned = not self._has_scanned, True
-        if is_first and not (self._overlay or self._obsolete or self.ended):
+        if is_first and not (self._obsolete or self.ended or any(contains(low, high, key) for key in self._overlay)):
             return self._scan_stored(*schema.latest_rows(low, high))
         clock = self._store.options.clock
         return OverlayScan(self._scan_stored, self._overlay, self._written_keys(), self._obsolete, low, high, clock)
@@ -308,6 +311,19 @@ class WriteGroup(Reader):
         self._sub = sub + 1
         return event
 
+    def _delete_many_rows(self, keys: list[bytes], kvs: list[bytes]) -> None:
+        """Like `_delete_rows` for each key. RocksDB inserts rows faster if those of one kind follow each other."""
+        revision, sub, put = self.current_revision + 1, self._sub, self._rows.put
+        for row in schema.version_keys(keys, revision, sub):
+            put(row, schema.TOMBSTONE)
+        for row, event in zip(schema.event_rows(revision, sub, len(keys)), delete_events(keys, self._mod), strict=True):
+            put(row, event)
+        self._live_keys -= sum(map(len, kvs)) + KEY_BYTES * len(kvs)
+        if self.quotas is not None:
+            for key, kv in zip(keys, kvs, strict=True):
+                self.quotas.delete(key, kv)
+        self._sub = sub + len(keys)
+
     def delete(self, key: bytes, prev: bytes) -> None:
         """Delete one live key, whose encoded KeyValue is `prev`."""
         event = self._delete_rows(key, prev)
@@ -338,17 +354,18 @@ class WriteGroup(Reader):
 
         found: is called with their KeyValues, some at a time. The group must not be used until this returns.
         """
-        budget = self._store.big_write_budget()
+        budget = self.budget()
         scan = self.scan_latest(low, high)
-        waiting: list[list[bytes]] = []  # KeyValues found so far, while the delete may still turn out to be small
+        waiting: list[_Found] = []  # found so far, while the delete may still turn out to be small
         count, size, big = 0, self._deleted_bytes, False
         while not scan.done:
             rows = scan.rows(_CHUNK)
-            waiting.append([kv for _, kv in rows])
+            kvs = [kv for _, kv in rows]
+            waiting.append(([row[1:] for row, _ in rows], kvs))
             count += len(rows)
             if found is not None:
-                found(waiting[-1])
-            size += sum(map(len, waiting[-1]))
+                found(kvs)
+            size += sum(map(len, kvs))
             if rows and (max(self._sub, len(self._died)) + count > BIG_DELETE or size > BIG_DELETE_BYTES):
                 big = True
             if big:
@@ -358,22 +375,20 @@ class WriteGroup(Reader):
         add_interval(self._obsolete, *schema.latest_rows(low, high))
         if big:
             self._clear(low, high)
-        for chunk in waiting:
-            for kv in chunk:
-                self.delete(key_of(kv), kv)
+        for keys, kvs in waiting:
+            for at, key in enumerate(keys):
+                self.delete(key, kvs[at])
             await self.spill_if_large(budget)
             await budget.pause_if_spent()
         return count
 
-    async def _delete_unseen(self, chunks: list[list[bytes]], budget: Budget) -> None:
+    async def _delete_unseen(self, chunks: list[_Found], budget: Budget) -> None:
         """Write deletions, which nobody sees before the commit. `_clear` removes the keys from `latest`."""
         await self._store.engine.hold_compactions()
-        for chunk in chunks:
-            for kv in chunk:
-                self._delete_rows(key_of(kv), kv)
-                lease = lease_of(kv)
-                if lease:
-                    self.leases.deleted_unseen(lease)
+        for keys, kvs in chunks:
+            self._delete_many_rows(keys, kvs)
+            for lease in leases_of(kvs):
+                self.leases.deleted_unseen(lease)
             await self.spill_if_large(budget)
             await budget.pause_if_spent()
 

@@ -27,7 +27,7 @@ from kvstore.common.memory_budget import SMALL_BYTES, STALE_SECONDS
 from kvstore.errors import MALFORMED, NOT_SUPPORTED_FOR_LEARNER, RESPONSE_MEMORY_FULL, Code, KvError
 from kvstore.mvcc.encoding import field, point_response, range_response
 from kvstore.mvcc.meter import Meter
-from kvstore.mvcc.range import range_, range_small
+from kvstore.mvcc.range import range_, range_small, response_parts
 from kvstore.mvcc.store import READ_AHEAD, MvccStore
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 from kvstore.rpc.server.base import UNEXPECTED, Call
@@ -379,25 +379,29 @@ class KvService:
             await asyncio.sleep(0)  # or any number of reads that are too short to pause would run in one turn
             meter = Meter(self._server.store.responses)
             try:
-                response = b"" if call.cancelled else await self._response(call, request, meter)
+                parts = [b""] if call.cancelled else await self._response(call, request, meter)
             except KvError as error:
                 if error != RESPONSE_MEMORY_FULL:
                     raise
                 return False
             finally:
                 meter.release()
-            call.reply(response)
+            if len(parts) == 1:
+                call.reply(parts[0])
+            else:
+                call.reply_in_parts(parts)
             return True
 
-    async def _response(self, call: Call, request: Query, meter: Meter) -> bytes:
+    async def _response(self, call: Call, request: Query, meter: Meter) -> list[bytes]:
+        """Return the response in parts."""
         with self._server.store.view() as view:
             if view.auth.enabled:
                 self._check_read(call, request, view.auth)
             if isinstance(request, RangeRequest):
                 found = await range_(view, request, meter)
-                return range_response(self._server.header(view.current_revision), found.kvs, found.count, found.more)
+                return await response_parts(self._server.header(view.current_revision), found, view.budget())
             result = await read_txn(view, request, meter)
-            return self._server.header(result.revision) + result.body
+            return [self._server.header(result.revision) + result.body]
 
     async def stop(self) -> None:
         """End calls under way. They get no answer, since their connections are closed too."""

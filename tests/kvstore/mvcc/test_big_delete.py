@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc.store import MvccStore
+from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.state.applier import Applier
 from tests.kvstore.state.support import Entry, Sinks, entry
@@ -16,7 +16,7 @@ KEYS = 100_000
 
 @pytest.mark.slow
 async def test_a_big_delete_lets_others_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    store = MvccStore.open(tmp_path / "s")
+    store = MvccStore.open(tmp_path / "s", StoreOptions(slice_ns=500_000))  # many slices, even on a fast machine
     applier = Applier(store, 1, 1, Sinks())
 
     async def feed(one: Entry) -> None:

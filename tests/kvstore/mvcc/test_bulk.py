@@ -1,0 +1,58 @@
+"""What big reads and deletes do in bulk or in parts gives the same bytes as doing it key by key or at once."""
+
+import asyncio
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import delete_event, delete_events, key_value, range_response
+from kvstore.mvcc.leases import leases_of
+from kvstore.mvcc.range import RangeResult, response_parts
+from kvstore.mvcc.slices import Budget
+from kvstore.mvcc.store import MvccStore
+from raft.varint import varint
+
+
+@pytest.mark.parametrize("keys", [[], [b"a", b"b"], [b"a", b"\0", b"a\0b", *[b"k" * size for size in range(1, 300)]]])
+def test_deletions_in_bulk_have_the_rows_of_single_ones(keys: list[bytes]) -> None:
+    assert delete_events(keys, varint(300)) == [delete_event(key, varint(300)) for key in keys]
+    assert schema.version_keys(keys, 300, 7) == [schema.version_key(key, 300, sub) for sub, key in enumerate(keys, 7)]
+    assert schema.event_rows(300, 7, len(keys)) == [schema.event_row(300, sub) for sub, _ in enumerate(keys, 7)]
+
+
+@pytest.mark.parametrize("value", [b"", b"v" * 20, b"\x30\x05"])
+def test_leases_of_any_length_are_found(value: bytes) -> None:
+    leases = {1, 0x30, 2**63 - 1, -1, -(2**63)}
+    assert leases_of([key_value(b"k", b"\x01", b"\x01", 1, value, lease) for lease in {0, *leases}]) == leases
+
+
+@pytest.mark.parametrize("keys", [0, 1, 66, 1000])
+async def test_a_response_is_encoded_in_small_parts(keys: int) -> None:
+    kvs = [b"%01000d" % number for number in range(keys)]
+    parts = await response_parts(b"header", RangeResult(list(kvs), 5000, True), Budget(count().__next__, 1))
+    assert b"".join(parts) == range_response(b"header", kvs, 5000, True)
+    assert max(map(len, parts)) < 100_000
+
+
+async def test_long_reads_get_one_slice_in_a_turn_of_the_loop_between_them(tmp_path: Path) -> None:
+    store = MvccStore.open(tmp_path / "s")
+    slices: list[int] = []
+
+    async def read(number: int) -> None:
+        with store.view() as view:
+            budget = view.budget()
+            for _ in range(3):
+                await budget.pause()
+                slices.append(number)
+
+    reads = asyncio.gather(*map(read, range(4)))
+    most = 0
+    while not reads.done():
+        before = len(slices)
+        await asyncio.sleep(0)
+        most = max(most, len(slices) - before)
+    store.close()
+    assert most == 1
+    assert slices == [0, 1, 2, 3] * 3
