@@ -90,7 +90,7 @@ class Pinned:
 
     def __init__(self, store: MvccStore, cluster: ClusterTable) -> None:
         self.view = store.view()
-        self.budget = self.view.big_write_budget()  # the work takes seconds and is not urgent
+        self.budget = self.view.backup_budget()
         self.state = store.state
         self.auth = store.auth
         self.quotas = encode_quotas(store.quotas)

@@ -9,10 +9,6 @@ A small call needs about ten turns of the loop, and waits for every slice that r
 short, and reads queue for their next one: the call waits no longer beside ten long reads than beside one.
 
 The clock only decides when to pause; no result depends on it.
-
-All members do a big write at the same moment. If they share cores with each other or with other processes, the kernel
-makes a loop that computes without rest wait for tens of milliseconds at a time. So big writes rest for part of the
-time, and then get a core at once when they want it.
 """
 
 import asyncio
@@ -28,8 +24,8 @@ Clock = Callable[[], int]  # nanoseconds, monotonic
 MONOTONIC: Final[Clock] = time.monotonic_ns
 SLICE_NS: Final = 5_000_000
 READ_SLICE_NS: Final = 2_000_000
-BIG_WRITE_SLICE_NS: Final = 3_000_000
-BIG_WRITE_REST: Final = 0.5  # slices: two thirds of a core
+BACKUP_SLICE_NS: Final = 3_000_000
+BACKUP_REST: Final = 0.5  # slices: two thirds of a core
 BACKGROUND_SLICE_NS: Final = 2_000_000
 BACKGROUND_REST: Final = 1  # slices: half a core
 _STALL_SECONDS: Final = 0.002

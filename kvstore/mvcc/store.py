@@ -35,8 +35,8 @@ from kvstore.mvcc.scans import LARGE, Scan, ScanBack, value_in
 from kvstore.mvcc.slices import (
     BACKGROUND_REST,
     BACKGROUND_SLICE_NS,
-    BIG_WRITE_REST,
-    BIG_WRITE_SLICE_NS,
+    BACKUP_REST,
+    BACKUP_SLICE_NS,
     MONOTONIC,
     READ_SLICE_NS,
     SLICE_NS,
@@ -259,10 +259,10 @@ class EngineReader(Reader):
         """For work that no client waits for."""
         return Budget(self._options.clock, min(self._options.slice_ns, BACKGROUND_SLICE_NS), BACKGROUND_REST)
 
-    def big_write_budget(self) -> Budget:
-        """For long work: big writes, which all members do at the same moment (slices.py), and snapshot files."""
-        slice_ns = min(self._options.slice_ns, BIG_WRITE_SLICE_NS)
-        return Budget(self._options.clock, slice_ns, BIG_WRITE_REST)
+    def backup_budget(self) -> Budget:
+        """For writing a snapshot file, which takes seconds and is not urgent."""
+        slice_ns = min(self._options.slice_ns, BACKUP_SLICE_NS)
+        return Budget(self._options.clock, slice_ns, BACKUP_REST)
 
 
 @final
