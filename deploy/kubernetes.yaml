@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ 230920ce214647fb
+# Written by `make manifests` from chart/ ad12dedd1e02c349
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.

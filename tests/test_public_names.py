@@ -27,11 +27,13 @@ def takes(now: str, before: str) -> bool:
     by_position = [one.name for one in parameters if one.kind is one.POSITIONAL_OR_KEYWORD]
     by_name = {one.name: one.name for one in parameters if one.kind is one.KEYWORD_ONLY}
     every = dict.fromkeys(by_position) | by_name
+    unnamed = [0 for one in parameters if one.kind is one.POSITIONAL_ONLY]
+    required = {one.name: 0 for one in parameters if one.name in every and one.default is one.empty}
     try:
         # These are real calls: Python 3.11's `bind` wrongly rejects a keyword named like a positional-only parameter.
-        _function(now)(**{one.name: 0 for one in parameters if one.name in every and one.default is one.empty})
-        _function(now)(**every)
-        given = _signature(now).bind(*by_position, **by_name).arguments
+        _function(now)(*unnamed, **required)
+        _function(now)(*unnamed, **every)
+        given = _signature(now).bind(*unnamed, *by_position, **by_name).arguments
     except TypeError:
         return False
     return all(given.get(name) == name for name in every)

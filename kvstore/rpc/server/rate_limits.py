@@ -129,7 +129,7 @@ class RateLimiter:
             sender.slow_down()
 
     def _admits(
-        self, method: str, sender: Sender, time_remaining: float | None, fail: Callable[[KvError], None]
+        self, method: str, sender: Sender, time_remaining: float | None, refuse: Callable[[KvError], None]
     ) -> bool:
         limit = self._policy.of_calls(method, sender)
         if limit is None:
@@ -144,9 +144,9 @@ class RateLimiter:
         if delay:
             client.delayed += 1
             self._delayed += 1
-            asyncio.get_running_loop().call_later(delay, self._refuse_delayed, client, limit, fail)
+            asyncio.get_running_loop().call_later(delay, self._refuse_delayed, client, limit, refuse)
         else:
-            fail(client.error(limit, now))
+            refuse(client.error(limit, now))
         return False
 
     def _delay(self, client: _Client, sender: Sender, now: float) -> float:
@@ -158,10 +158,10 @@ class RateLimiter:
         self._phase = (self._phase + _GOLDEN_RATIO) % 1
         return 0.0 if is_full else DELAY_SECONDS_MAX * (1 + self._phase) / 2
 
-    def _refuse_delayed(self, client: _Client, limit: Limit, fail: Callable[[KvError], None]) -> None:
+    def _refuse_delayed(self, client: _Client, limit: Limit, refuse: Callable[[KvError], None]) -> None:
         client.delayed -= 1
         self._delayed -= 1
-        fail(client.error(limit, self._now()))
+        refuse(client.error(limit, self._now()))
 
     def _client(self, limit: Limit) -> _Client:
         client = self._clients.get(limit.client)
