@@ -54,6 +54,8 @@ def trace_headers() -> Headers:
 class Call(Generic[Q, R]):
     """A read, and the base class of writes."""
 
+    waits_for_login = True  # until the deadline, since a login fails during an election; else for `dial_timeout`
+
     def __init__(
         self,
         pool: EndpointPool,
@@ -86,7 +88,7 @@ class Call(Generic[Q, R]):
             except ClientError as error:
                 if isinstance(error, Unavailable):
                     self._pool.failed(endpoint)
-                if endpoint.is_connected:
+                if endpoint.is_connected and (self.waits_for_login or not isinstance(error, NotConnected)):
                     self._connected_at = self._loop.time()
                 wait = self._wait_after(error, endpoint)
                 if wait is None:

@@ -88,7 +88,9 @@ class Calls:
 
             return first
 
-        return await Call(pool, opener, request, timeout or self.timeout, self._dial_timeout).run()
+        call = Call(pool, opener, request, timeout or self.timeout, self._dial_timeout)
+        call.waits_for_login = False  # `timeout` is meant for a message that may take minutes to build
+        return await call.run()
 
     def _members(self, endpoint: str | None) -> EndpointPool:
         return self._pool if endpoint is None else self._pool.only(endpoint)
