@@ -1,8 +1,8 @@
 """The leader has expired keys deleted, and the rows of cancelled TTLs removed.
 
 No request waits for this, since an expired key is absent for all of them. So the work is done in small entries, with
-rests between them, and other writes keep their latency however many keys expire at once. The further the
-deletions are behind, the more keys an entry takes, so they catch up with any rate that clients sustain.
+rests between them, and other writes keep their latency however many keys expire at once. For each
+second that the deletions are behind, an entry takes one key more, so they catch up with any rate that clients sustain.
 """
 
 import asyncio
@@ -21,8 +21,7 @@ SECOND: Final = 1_000_000_000
 POLL_SECONDS: Final = 0.1
 GATHER_SECONDS: Final = 0.02  # between entries while expiry keeps up, so that not every key has an entry of its own
 REFUSED_SECONDS: Final = 1.0
-BATCH_KEYS: Final = 16  # they take less than a millisecond to delete
-LAG_SECONDS_PER_KEY: Final = 2.0
+BATCH_KEYS: Final = 32  # they take less than a millisecond to delete
 BATCH_SECONDS: Final = 0.004  # the least time between the entries for a backlog
 
 SWEEP_KEYS: Final = 128
@@ -60,8 +59,7 @@ class KeyExpiry:
         first, behind = now(), 0.0
         while self._is_in_charge():
             began = now()
-            limit = min(BATCH_KEYS + int(behind / LAG_SECONDS_PER_KEY), EXPIRED_KEYS_MAX)
-            if not await self._propose(KeysExpiry(limit=limit)):
+            if not await self._propose(KeysExpiry(limit=min(BATCH_KEYS + int(behind), EXPIRED_KEYS_MAX))):
                 return
             late_ns = store.last_entry_time - store.deadlines.earliest(store.last_entry_time)
             if late_ns < 0:
