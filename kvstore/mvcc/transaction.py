@@ -191,6 +191,11 @@ class WriteGroup(Reader):
         self._expired_until = self.entry_time if self.ttls.may_be_due(self.entry_time) else 0
         self._cost = None
 
+    def begin_keyed_request(self, is_metered: bool) -> None:
+        # If the caller set this to None itself, compiled code would reject the bool that it reads later.
+        self.txn_succeeded = None
+        self.is_metered = is_metered
+
     def begin_metered_request(self) -> EntryCost:
         """Return what the next request of this entry may cost."""
         if self._cost is None:

@@ -300,7 +300,7 @@ class Applier:
             return (await self._refuse_repeat(group, request) if group.auth.table.enabled else None) or earlier
         reads = reads_of(request)
         is_small = not reads or await are_small(group, reads, receipts.response_bytes_max(claim))
-        group.is_metered, group.txn_succeeded = not is_small, None
+        group.begin_keyed_request(is_metered=not is_small)
         revision = group.current_revision
         is_free = is_small and not (self._alarms or group.auth.table.enabled)
         result = try_fast_path(group, self.tasks, request, True) if is_free and not request.HasField("task") else None
