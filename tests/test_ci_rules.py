@@ -75,6 +75,13 @@ def test_a_missing_tool_fails_in_ci(tmp_path: Path, source: str) -> None:
     assert "skipped in CI: no helm" in done.stdout
 
 
+def test_binary_data_is_no_part_of_a_test_id(tmp_path: Path) -> None:
+    source = "import gzip\n@pytest.mark.parametrize('data', [gzip.compress(b''), b'text'])\ndef test_a(data): pass"
+    listed = run(tmp_path, source, "--collect-only").stdout
+    assert "test_a[data]" in listed
+    assert "test_a[text]" in listed
+
+
 def test_a_missing_tool_is_a_skip_outside_ci(tmp_path: Path) -> None:
     assert run(tmp_path, "def test_a(): pytest.skip('no helm')", ci="").returncode == pytest.ExitCode.OK
 

@@ -37,6 +37,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
+def pytest_make_parametrize_id(val: object, argname: str) -> str | None:
+    """Keep binary data out of test ids. An archive holds the time, and workers whose ids differ run no test at all."""
+    return argname if isinstance(val, bytes) and not val.decode("latin-1").isprintable() else None
+
+
 def is_checker(item: pytest.Item) -> bool:
     name = item.nodeid.partition("[")[0]
     return name.startswith(CHECKER_PATHS) or bool(CHECKER_NAMES.search(name)) or _imports_checker(item.path)
