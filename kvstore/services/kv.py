@@ -42,7 +42,7 @@ from kvstore.services.txn_screen import TxnScreen
 from kvstore.state.applier import Result
 from kvstore.state.checks import check_compaction, check_delete_range, check_put, check_range, check_txn
 from kvstore.state.command import Op
-from kvstore.state.plain_puts import is_plain_put
+from kvstore.state.plain_puts import is_guarded_put, is_plain_put
 from kvstore.state.quota import put_cost, txn_cost
 from kvstore.state.txn import is_read_only, read_txn
 
@@ -163,6 +163,9 @@ class KvService:
 
     def txn(self, calls: list[Call]) -> None:
         max_ops = self._server.config.max_txn_ops
+        if max_ops > 0 and not self._server.quota.tight and all(is_guarded_put(call.request) for call in calls):
+            self.propose(Op.TXN, calls)
+            return
         costly: set[int] = set()
 
         def check(request: TxnRequest) -> None:

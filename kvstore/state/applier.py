@@ -11,8 +11,8 @@ Results are built only for requests that this member has received since its star
 member. The exception is a request with an idempotency key, whose result is replicated state.
 
 There are three paths, from the fastest to the most general: `_apply_plain_puts_fast` for an entry that has only plain
-puts, `try_fast_path` for a single common request, and `_apply_request` for any request. A request with an idempotency
-key passes through `_apply_once`, which looks for its receipt first and stores one afterwards.
+or guarded puts, `try_fast_path` for a single common request, and `_apply_request` for any request. A request with an
+idempotency key passes through `_apply_once`, which looks for its receipt first and stores one afterwards.
 """
 
 from collections.abc import Callable
@@ -33,7 +33,7 @@ from kvstore.pb.command_pb2 import Request
 from kvstore.state import alarms, auth, cluster
 from kvstore.state.command import UnknownRequest, parse_batch
 from kvstore.state.leases import leases_to_revoke
-from kvstore.state.operations import Result, apply_operation, try_fast_path
+from kvstore.state.operations import NO_RESULT, Result, apply_operation, try_fast_path
 from kvstore.state.origins import encode_author, encode_origin, encode_plain_origin, encode_record
 from kvstore.state.plain_puts import Run, runs_of, time_of
 from kvstore.state.queues import attempts
@@ -41,7 +41,7 @@ from kvstore.state.queues.permissions import refuse_guarded
 from kvstore.state.queues.tasks import Tasks
 from kvstore.state.receipts import Receipts
 from kvstore.state.response_size import are_small, reads_of
-from kvstore.state.txn import AppliedResult
+from kvstore.state.txn import AppliedResult, try_guarded_put
 
 __all__ = ["Applier", "ApplySinks", "AppliedResult", "LogEntry", "Result"]
 
@@ -206,7 +206,7 @@ class Applier:
     async def _apply_plain_puts_fast(
         self, group: WriteGroup, entry: LogEntry, runs: list[Run], revisions: list[int]
     ) -> list[tuple[int, Result]]:
-        """The fast path for an entry of plain puts, none of which can be refused. It equals `_apply_batch`.
+        """The fast path for an entry of plain or guarded puts, which no quota refuses. It equals `_apply_batch`.
 
         revisions: receives the revision of each put. A put over an expired key follows a revision that deletes it.
         """
@@ -220,13 +220,27 @@ class Applier:
                     if origins:
                         await budget.pause_if_spent()
                     group.read_ahead(run.keys[at : at + READ_AHEAD])
-                revision = group.put_plain(key, run.values[at])
-                revisions.append(revision)
-                origins.append(encode_plain_origin(group.revision_varint, len(origins), author))
+                position, guard = len(revisions), run.guards.get(at) if run.guards else None
+                result: Result | None
+                if guard is None:
+                    revision = group.put_plain(key, run.values[at])
+                    result = AppliedResult(revision, b"") if ours else NO_RESULT
+                else:
+                    result = try_guarded_put(group, key, run.values[at], guard.mod_revision, ours)
+                if result is not None:
+                    origins.append(encode_plain_origin(group.revision_varint, position, author))
+                else:
+                    assert guard is not None
+                    request = Request.FromString(entry.data[guard.start : guard.end])
+                    result = await self._apply_request(group, request, entry.term, position, ours, origins)
+                revisions.append(group.current_revision)
                 if ours:
-                    results.append((run.sequences[at], AppliedResult(revision, b"")))
+                    results.append((run.sequences[at], result))
+                if position & _PAUSE_MASK == _PAUSE_MASK and budget.spent():
+                    await budget.pause()
             group.see(run.member, (run.boot, run.sequences[-1]))
-        group.put_record(encode_record(entry.index, entry.term, group.entry_time, origins))
+        if origins:
+            group.put_record(encode_record(entry.index, entry.term, group.entry_time, origins))
         return results
 
     async def _apply_batch(self, group: WriteGroup, entry: LogEntry) -> list[tuple[int, Result]]:

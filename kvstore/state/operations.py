@@ -20,7 +20,7 @@ from kvstore.state.txn import AppliedResult, delete_range, is_plain, put, refuse
 
 Result: TypeAlias = AppliedResult | KvError
 
-_NO_RESULT: Final = AppliedResult(0, b"")  # stands in for the result of a request that another member responds to
+NO_RESULT: Final = AppliedResult(0, b"")  # stands in for the result of a request that another member responds to
 
 
 async def apply_operation(group: WriteGroup, request: Request, term: int, answer: bool) -> Result:  # noqa: PLR0911
@@ -57,7 +57,7 @@ def try_fast_path(group: WriteGroup, tasks: Tasks, request: Request, answer: boo
         if not is_plain(plain) or (group.quotas is not None and group.quotas.covering(plain.key)):
             return None
         revision = group.put_plain(plain.key, plain.value)
-        return AppliedResult(revision, b"") if answer else _NO_RESULT
+        return AppliedResult(revision, b"") if answer else NO_RESULT
     if request.HasField("task"):
         return try_task(tasks.lifecycle, group, request.task)
     try:

@@ -1,8 +1,10 @@
 """Parses puts that have only a key and a value directly from their bytes, for the fast path of apply.
 
-Protobuf's objects would take a fifth of the time of such a put. Only the usual encoding is recognised, with keys and
-values below 16 KiB. Everything else is left to protobuf, so whatever this parser accepts must mean the same to
-protobuf.
+The same goes for guarded puts, with which Kubernetes writes its objects. These are txns that put a key if its mod
+revision is the expected one, and otherwise get that key or do nothing.
+
+Protobuf's objects would take a fifth of the time of a put, and half of that of a txn. Only the usual encoding is
+recognised. Everything else is left to protobuf, so whatever this parser accepts must mean the same to protobuf.
 """
 
 from struct import Struct
@@ -19,6 +21,27 @@ _REQUEST: Final = 0x1A
 _CLAIM: Final = 0x3A
 _KEY: Final = 0x0A
 _VALUE: Final = 0x12
+_PUT: Final = 0x82  # of Request.op; 0x01 follows
+_TXN: Final = 0x92  # likewise
+_COMPARE: Final = 0x0A
+_COMPARED_KEY: Final = 0x1A
+_MOD_REVISION: Final = 0x30
+_SUCCESS: Final = 0x12
+_FAILURE: Final = 0x1A
+_REQUEST_RANGE: Final = 0x0A
+_REQUEST_PUT: Final = 0x12
+
+
+@final
+class Guard:
+    """The condition of a guarded put."""
+
+    __slots__ = ("end", "mod_revision", "start")
+
+    def __init__(self, mod_revision: int, start: int, end: int) -> None:
+        self.mod_revision = mod_revision  # 0 if the key must not exist
+        self.start = start  # where the encoded Request is in its batch
+        self.end = end
 
 
 @final
@@ -34,12 +57,21 @@ class Run:
         self.values: list[bytes] = []
         self.claims: list[bytes] = []  # of the puts with an idempotency key
         self.claimed: list[int] = []  # the positions of these puts
+        self.guards: dict[int, Guard] = {}  # by position. A guarded put with a claim is not recognised
 
 
 def is_plain_put(raw: bytes) -> bool:
     """True if `raw` is a PutRequest with only a key and a value. Such a request needs no further validation."""
     try:
-        return _key_end(raw, 0, len(raw)) != _NO
+        return _put(raw, 0, len(raw))[1] != _NO
+    except IndexError:
+        return False
+
+
+def is_guarded_put(raw: bytes) -> bool:
+    """True if `raw` is the TxnRequest of a guarded put, which needs no further validation either."""
+    try:
+        return _guarded_put(raw, 0, len(raw))[0] != _NO
     except IndexError:
         return False
 
@@ -50,7 +82,7 @@ def time_of(batch: bytes) -> int:
 
 
 def runs_of(batch: bytes) -> list[Run]:
-    """Parse an encoded RequestBatch. Returns [] if any request is not a plain put, or has a user or a request id."""
+    """Parse an encoded RequestBatch. Returns [] if any request is of another kind, or has a user or a request id."""
     runs: list[Run] = []
     at = _REQUESTS_AT if batch.startswith(_BATCH) else _NO
     try:
@@ -66,6 +98,7 @@ def _read_request(data: bytes, at: int, runs: list[Run]) -> int:
     at, end = _content(data, at, _REQUEST)
     if end == _NO:
         return _NO
+    first = at
     if not runs or data[at : at + len(runs[-1].head)] != runs[-1].head:
         boot, after = _number(data, at + 10)
         if data[at] != 0x09 or data[at + 9] != 0x10 or boot == _NO or data[after] != 0x18:  # member, boot, sequence
@@ -73,30 +106,70 @@ def _read_request(data: bytes, at: int, runs: list[Run]) -> int:
         runs.append(Run(_MEMBER.unpack_from(data, at)[0], boot, data[at : after + 1]))
     run = runs[-1]
     sequence, at = _number(data, at + len(run.head))
+    if sequence <= (run.sequences[-1] if run.sequences else 0):
+        return _NO
+    is_guarded = data[at] == _TXN
     if data[at] == _CLAIM:
         start, at = _content(data, at, _CLAIM)
         if at <= start:
             return _NO
         run.claims.append(data[start:at])
         run.claimed.append(len(run.keys))
-    if (
-        sequence <= (run.sequences[-1] if run.sequences else 0) or data[at] != 0x82 or data[at + 1] != 0x01
-    ):  # the tag of put
+    start, op_end = _content(data, at + 1, 0x01)
+    if op_end != end or not (is_guarded or data[at] == _PUT):
         return _NO
-    at, put_end = _content(data, at + 1, 0x01)
-    key_end = _key_end(data, at, end)
-    if put_end != end or key_end == _NO:
-        return _NO
+    if is_guarded:
+        mod_revision, key_start, key_end, value_start, value_end = _guarded_put(data, start, end)
+        run.guards[len(run.keys)] = Guard(mod_revision, first, end)
+    else:
+        key_start, key_end, value_start = _put(data, start, end)
+        value_end = end
     run.sequences.append(sequence)
-    run.keys.append(data[at + (2 if data[at + 1] < 128 else 3) : key_end])
-    run.values.append(data[key_end + (2 if data[key_end + 1] < 128 else 3) : end])
-    return end
+    run.keys.append(data[key_start:key_end])
+    run.values.append(data[value_start:value_end])
+    return _NO if key_end == _NO else end
 
 
-def _key_end(data: bytes, at: int, end: int) -> int:
-    """Return where the key of the PutRequest in data[at:end] ends, or _NO if it is not a plain put."""
-    start, key_end = _content(data, at, _KEY)
-    return key_end if key_end > start and _content(data, key_end, _VALUE)[1] == end else _NO
+def _put(data: bytes, at: int, end: int) -> tuple[int, int, int]:
+    """Return where the key of the PutRequest in data[at:end] begins and ends, and where its value begins.
+
+    The key's end is _NO if it is not a plain put.
+    """
+    key_start, key_end = _content(data, at, _KEY)
+    value_start, value_end = _content(data, key_end, _VALUE)
+    return key_start, key_end if key_end > key_start and value_end == end else _NO, value_start
+
+
+def _guarded_put(data: bytes, at: int, end: int) -> tuple[int, int, int, int, int]:
+    """Return the expected mod revision of the txn in data[at:end], and the bounds of its key and of its value.
+
+    All are _NO if it is not a guarded put.
+    """
+    no = _NO, _NO, _NO, _NO, _NO
+    at, compare_end = _content(data, at, _COMPARE)
+    start, compared_end = _content(data, at + 2, _COMPARED_KEY)
+    if data[at] != 0x10 or data[at + 1] != 0x02 or compared_end == _NO:  # the target is MOD, and the result EQUAL
+        return no
+    key = data[start:compared_end]
+    mod_revision, at = _number(data, compared_end + 1)
+    if data[compared_end] != _MOD_REVISION or mod_revision == _NO or at != compare_end:
+        return no
+    at, success_end = _content(data, at, _SUCCESS)
+    at, put_end = _content(data, at, _REQUEST_PUT)
+    if put_end == _NO or put_end != success_end:
+        return no
+    key_start, key_end, value_start = _put(data, at, put_end)
+    if key_end == _NO or data[key_start:key_end] != key or not (put_end == end or _is_get(data, put_end, end, key)):
+        return no
+    return mod_revision, key_start, key_end, value_start, put_end
+
+
+def _is_get(data: bytes, at: int, end: int, key: bytes) -> bool:
+    """Whether data[at:end] is a failure branch that only gets the key."""
+    at, failure_end = _content(data, at, _FAILURE)
+    at, range_end = _content(data, at, _REQUEST_RANGE)
+    at, key_end = _content(data, at, _KEY)
+    return failure_end == end and range_end == end and key_end == end and data[at:end] == key
 
 
 def _content(data: bytes, at: int, tag: int) -> tuple[int, int]:
@@ -105,9 +178,12 @@ def _content(data: bytes, at: int, tag: int) -> tuple[int, int]:
         low = data[at + 1]
         if low < 128:
             return at + 2, at + 2 + low
-        high = data[at + 2]
+        middle = data[at + 2]
+        if middle < 128:
+            return at + 3, at + 3 + low - 128 + middle * 128
+        high = data[at + 3]
         if high < 128:
-            return at + 3, at + 3 + low - 128 + high * 128
+            return at + 4, at + 4 + low - 128 + (middle - 128 + high * 128) * 128
     return at, _NO
 
 

@@ -301,9 +301,24 @@ def try_compare_and_set(group: WriteGroup, request: TxnRequest, answer: bool) ->
         return AppliedResult(group.current_revision, body)
     written = wants.key
     revision = group.put_plain(written, wants.value, parsed if written == key else None)
-    if answer:
-        body += field(RESPONSES_TAG, field(_RESPONSE_PUT, _nested_header(revision)))
-    return AppliedResult(revision, body)
+    return AppliedResult(revision, body + _put_response(revision) if answer else body)
+
+
+def try_guarded_put(
+    group: WriteGroup, key: bytes, value: bytes, mod_revision: int, answer: bool
+) -> AppliedResult | None:
+    """The fast path for a guarded put (plain_puts.py) whose compare holds. Otherwise return None and change nothing."""
+    kv = group.get_unexpired(key)
+    parsed = None if kv is None else KeyValue.FromString(kv)
+    if mod_revision != (0 if parsed is None else parsed.mod_revision) or (kv is not None and len(kv) > SHARE_BYTES):
+        return None
+    group.txns += 1
+    revision = group.put_plain(key, value, parsed)
+    return AppliedResult(revision, b"\x10\x01" + _put_response(revision) if answer else b"")
+
+
+def _put_response(revision: int) -> bytes:
+    return field(RESPONSES_TAG, field(_RESPONSE_PUT, _nested_header(revision)))
 
 
 async def read_txn(reader: Reader, request: AnyTxn, meter: Meter) -> AppliedResult:

@@ -6,10 +6,10 @@ from unittest.mock import Mock
 
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import Request, RequestBatch
-from kvstore.pb.rpc_pb2 import PutRequest
+from kvstore.pb.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
 from kvstore.state.applier import Applier
 from kvstore.state.command import Op, encode_batch, encode_request
-from kvstore.state.plain_puts import is_plain_put, runs_of, time_of
+from kvstore.state.plain_puts import is_guarded_put, is_plain_put, runs_of, time_of
 from kvstore.state.txn import is_plain
 from raft.types import Entry
 
@@ -27,15 +27,59 @@ def test_whatever_passes_is_a_plain_put():
     assert passed > 1000
 
 
+def guarded(key, value, mod_revision, gets):
+    return TxnRequest(
+        compare=[Compare(key=key, target=Compare.MOD, mod_revision=mod_revision)],
+        success=[RequestOp(request_put=PutRequest(key=key, value=value))],
+        failure=[RequestOp(request_range=RangeRequest(key=key))] if gets else [],
+    )
+
+
+def is_guarded(txn):
+    [compare], [op] = txn.compare, txn.success
+    return is_plain(op.request_put) and txn == guarded(
+        compare.key, op.request_put.value, compare.mod_revision, txn.failure
+    )
+
+
+def test_whatever_passes_is_a_guarded_put():
+    rng, passed = random.Random(1), 0
+    for _ in range(30_000):
+        key, value = rng.randbytes(rng.choice([0, 1, 1, 2, 128])), bytes(rng.choice([0, 1, 1, 128, 16_384]))
+        raw = bytearray(guarded(key, value, rng.choice([0, 1, 300, 2**60, -1]), rng.randrange(2)).SerializeToString())
+        for _ in range(rng.randint(1, 2)):
+            at = rng.choice([rng.randrange(24), len(raw) - rng.randrange(10)])
+            raw[at : at + rng.randrange(2)] = bytes(
+                [rng.choice([rng.randrange(4), rng.randrange(256)])] * rng.randrange(2)
+            )
+        if is_guarded_put(bytes(raw)):
+            passed += 1
+            assert is_guarded(TxnRequest.FromString(bytes(raw)))
+    assert passed > 500
+
+
 def batch_of(rng, sequences, most):
     requests, member = [], 1
     for _ in range(rng.randint(1, most)):
         member = member if rng.randrange(most) else rng.choice([1, 2, 2**64 - 1])
         sequences[member] += rng.choice([1, 1, 200]) if rng.randrange(3 * most) else 0
         key, value = b"%d" % rng.randrange(50) * rng.choice([1, 1, 70]), rng.randbytes(rng.choice([1, 1, 128, 5000]))
-        raw = PutRequest(key=key, value=value).SerializeToString()
-        requests.append(encode_request(Op.PUT, raw, member, 1, sequences[member]))
+        op, request = Op.PUT, PutRequest(key=key, value=value)
+        if not rng.randrange(3):
+            key = rng.choice([key, b"new%d" % rng.randrange(300)])
+            op, request = Op.TXN, guarded(key, value * 4, rng.choice([0, rng.randrange(9)]), rng.randrange(2))
+        requests.append(encode_request(op, request.SerializeToString(), member, 1, sequences[member]))
     return encode_batch(rng.getrandbits(60), requests)
+
+
+def request_in(batch, run, at):
+    request = Request(member=run.member, boot=run.boot, sequence=run.sequences[at])
+    if guard := run.guards.get(at):
+        gets = Request.FromString(batch[guard.start : guard.end]).txn.failure
+        request.txn.CopyFrom(guarded(run.keys[at], run.values[at], guard.mod_revision, gets))
+    else:
+        request.put.CopyFrom(PutRequest(key=run.keys[at], value=run.values[at]))
+    return request
 
 
 def test_runs_are_all_that_protobuf_finds_even_in_damaged_batches():
@@ -46,11 +90,7 @@ def test_runs_are_all_that_protobuf_finds_even_in_damaged_batches():
         raw[at : at + rng.choice([0, 1, 1])] = rng.randbytes(rng.choice([0, 1, 1]))
         if runs := runs_of(bytes(raw)):
             read += 1
-            requests = [
-                Request(member=run.member, boot=run.boot, sequence=sequence, put=PutRequest(key=key, value=value))
-                for run in runs
-                for sequence, key, value in zip(run.sequences, run.keys, run.values, strict=True)
-            ]
+            requests = [request_in(bytes(raw), run, at) for run in runs for at in range(len(run.keys))]
             assert RequestBatch.FromString(bytes(raw)) == RequestBatch(format=1, time=time_of(raw), requests=requests)
     assert read > 3000
 
