@@ -21,8 +21,9 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import key_of, range_response, without_value
 from kvstore.mvcc.events import stored_kv
 from kvstore.mvcc.meter import Meter, unmetered
+from kvstore.mvcc.page_counts import PageEnd
 from kvstore.mvcc.slices import Budget
-from kvstore.mvcc.store import MvccStore, Reader
+from kvstore.mvcc.store import MvccStore, Reader, ReadView
 from kvstore.mvcc.versions import Version, Versions
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest
@@ -145,6 +146,8 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
         meter.examine(max(0, known - count), 0)  # apply has no stored counts, and would walk over these keys
     if sorts:
         kvs = await _sorted(kvs, request.sort_target, descending, limit + 1 if limit else None, budget)
+    elif len(kvs) == fetch_max > 0 and not isinstance(source, Unexpired):
+        _note_page(reader, request, kvs, known)
     more = 0 < limit < len(kvs)
     if more:
         del kvs[limit:]
@@ -153,6 +156,14 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
             kvs[at] = without_value(kv)
             await budget.pause_if_spent()
     return RangeResult(kvs, known, more)
+
+
+def _note_page(reader: Reader, request: RangeRequest, kvs: list[bytes], count: int) -> None:
+    """Remember the count for the next page. `kvs` are those of this page, and the one after them."""
+    if isinstance(reader, ReadView):
+        revision = request.revision if request.revision > 0 else reader.latest_revision
+        high, left = _interval(request)[1], count - request.limit
+        reader.page_counts.add(PageEnd(revision, high, key_of(kvs[-2]), key_of(kvs[-1]), left))
 
 
 async def response_parts(header: bytes, result: RangeResult, budget: Budget) -> list[bytes]:
@@ -194,6 +205,8 @@ async def _open(reader: Reader, request: RangeRequest, may_walk: bool, budget: B
         if stored is None and may_walk:
             stored = await _walk(reader, request, budget)
         known = None if stored is None else stored - expired
+    elif isinstance(reader, ReadView):
+        known = reader.page_counts.count(request.revision, low, high)
     return source if expired == 0 else Unexpired(source, reader), known
 
 

@@ -31,6 +31,7 @@ from kvstore.mvcc.engine import Engine, StoreCorrupt, StoreError, StoreInUse, Un
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.latest import Ended, LatestScan, hides, latest_scan, load_ended
 from kvstore.mvcc.live import load_live
+from kvstore.mvcc.page_counts import PageCounts
 from kvstore.mvcc.scans import LARGE, Scan, ScanBack, value_in
 from kvstore.mvcc.slices import (
     BACKGROUND_REST,
@@ -286,6 +287,7 @@ class ReadView(EngineReader):
         self._writes = store.writes
         self._expired_until = store.expired_until()
         self._deadlines_from = store.deadlines_from()
+        self.page_counts = store.page_counts
         self._iterator: RdictIter | None = engine.iterator()
 
     def budget(self) -> Budget:
@@ -370,6 +372,7 @@ class MvccStore(EngineReader):
         self.estimate_time: Callable[[], int] = _no_estimate  # of the log time; the member sets it
         self.task_bytes = 0  # the size of what clients have written into tasks (kvstore/state/queues/)
         self.receipt_bytes = 0  # the size of what is remembered for idempotency keys (receipts.py)
+        self.page_counts = PageCounts()
         self._counts: list[KeyCounts] = []  # newest first
         self._counting: KeyCounts | None = None  # what the walk that is under way notes
         self._load()
@@ -545,6 +548,7 @@ class MvccStore(EngineReader):
         self.engine = self._engine = other.engine
         self.writes += 1  # earlier views no longer show the current state
         self.drop_counts()
+        self.page_counts = PageCounts()
         self.format = other.format
         self.feature_level = other.feature_level
         self.seen = other.seen

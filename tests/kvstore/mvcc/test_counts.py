@@ -171,3 +171,23 @@ async def test_counts_of_a_few_intervals_are_kept(tmp_path: Path, monkeypatch: p
     await count(store, pb.RangeRequest(key=b"a", range_end=b"c", count_only=True))  # holds that of b
     assert kept() == [21, 19, 20]
     state.close()
+
+
+@pytest.mark.parametrize("first_revision", [0, 51])
+async def test_a_listing_at_a_past_revision_counts_once(tmp_path: Path, first_revision: int) -> None:
+    state = State(tmp_path / "s")
+    keys = [b"k%02d" % one for one in range(0, 100, 2)]
+    await state.apply(*[pb.PutRequest(key=key) for key in keys])
+
+    async def page(low: bytes, revision: int, high: bytes = b"l") -> int:
+        return await count(state.store, pb.RangeRequest(key=low, range_end=high, revision=revision, limit=5))
+
+    assert await page(b"k", first_revision) == 50
+    for at in range(5, 50, 5):
+        await state.apply(pb.PutRequest(key=b"k%02d" % (2 * at + 1)), pb.DeleteRangeRequest(key=keys[at]))
+        assert state.store.page_counts.count(51, keys[at], b"l") == 50 - at
+        for low in keys[at - 1] + b"\0", keys[at], keys[at - 1], keys[at] + b"\0":
+            assert await page(low, 51) == sum(key >= low for key in keys)
+        assert await page(keys[at], 51, b"k95") == 48 - at
+        assert await page(keys[at], state.store.current_revision - 1) == 51 - at
+    state.close()
