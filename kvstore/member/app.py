@@ -45,6 +45,8 @@ if TYPE_CHECKING:
 
 STOP_GRACE_SECONDS: Final = 2.0  # for calls under way; watches are ended at once
 STREAMS_MAX: Final = 2**31 - 1  # the most that HTTP/2 can express; etcd's default is higher and means "no limit"
+_M_TRIM_THRESHOLD: Final = -1  # the parameters of glibc's mallopt
+_M_MMAP_THRESHOLD: Final = -3
 
 
 def run(config: ServerConfig) -> int:
@@ -306,9 +308,13 @@ def _settle() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 20, 20)
-    # Return memory that the start has freed to the system. Only glibc holds it back, and only glibc has this call.
-    with contextlib.suppress(AttributeError):
-        ctypes.CDLL(None).malloc_trim(0)
+    with contextlib.suppress(AttributeError):  # only glibc has these calls
+        libc = ctypes.CDLL(None)
+        libc.malloc_trim(0)  # returns the memory that the start has freed
+        # By default, the buffers of large entries and the memtables go back to the kernel when they are freed, and
+        # faulting their pages in again takes a sixth of the time of a large write.
+        libc.mallopt(_M_MMAP_THRESHOLD, 4 << 20)
+        libc.mallopt(_M_TRIM_THRESHOLD, 64 << 20)
 
 
 async def _check_front(config: ServerConfig) -> str:

@@ -107,9 +107,18 @@ class Connection:
         """Process received bytes. Raises Violation, after which it must not be called again."""
         if self.outbox.framed_bytes > UNREAD_BYTES_MAX:
             raise Violation("the client is not reading its responses", Reason.ENHANCE_YOUR_CALM)
-        if self._rest:
+        at = 0
+        if len(self._rest) >= HEAD_BYTES:  # complete only this frame, so that a large read is not copied
+            at = HEAD_BYTES + (_head_at(self._rest, 0)[0] >> 8) - len(self._rest)
+            self._frames(self._rest + data[:at], 0, receiver)
+        elif self._rest:
             data = self._rest + data
-        at, end = 0, len(data)
+        if at < len(data):
+            self._frames(data, at, receiver)
+
+    def _frames(self, data: bytes, at: int, receiver: Receiver) -> None:
+        """Process the frames in data[at:], and keep an incomplete last one."""
+        end = len(data)
         while end - at >= HEAD_BYTES:
             first, flags, stream_id = _head_at(data, at)
             size, kind = first >> 8, first & 0xFF

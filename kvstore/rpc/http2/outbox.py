@@ -19,6 +19,8 @@ from kvstore.rpc.http2.frames import (
     END_HEADERS,
     END_STREAM,
     FIRST_WINDOW,
+    HEAD,
+    HEAD_BYTES,
     HEADERS,
     NUMBER_MAX,
     PAYLOAD_BYTES_MAX,
@@ -63,20 +65,19 @@ class _Queue:
         self.is_whole = False  # the stream ends after this
         self.trailers: Headers = ()
 
-    def take(self, size: int) -> bytes:
+    def take(self, size: int, parts: list[bytes | memoryview]) -> None:
+        """Move the next bytes to `parts`, without copying them."""
         self.size -= size
-        parts = []
         while size:
             body = self.bodies[0]
-            part = body[self.at : self.at + size]
-            parts.append(part)
-            size -= len(part)
-            self.at += len(part)
-            if self.at == len(body):
+            end = min(self.at + size, len(body))
+            parts.append(body if end - self.at == len(body) else memoryview(body)[self.at : end])
+            size -= end - self.at
+            self.at = end
+            if end == len(body):
                 self.bodies.popleft()
                 self.backlog.add(-len(body))
                 self.at = 0
-        return b"".join(parts)
 
 
 @final
@@ -91,7 +92,7 @@ class Outbox:
         self.framed_bytes = 0
         self.queued_bytes = 0
         self.owes_table_size = False  # the client has set an HPACK table size, which our next block must confirm
-        self._frames: list[bytes] = []
+        self._frames: list[bytes | memoryview] = []
         self._window = FIRST_WINDOW
         self._queues: dict[int, _Queue] = {}  # none is empty
         self._turns: deque[int] = deque()  # the round-robin order of all queues that are not stalled
@@ -128,7 +129,8 @@ class Outbox:
 
     def data(self, stream_id: int, body: bytes) -> None:
         if body and stream_id not in self._queues and self._fits(stream_id, len(body)):
-            self._data(stream_id, body)
+            self._begin_data(stream_id, len(body))
+            self._frames.append(body)
         else:
             self._queue(stream_id, body)
 
@@ -207,7 +209,7 @@ class Outbox:
             self._turn(self._turns.popleft())
         frames, self._frames = self._frames, []
         self.framed_bytes = 0
-        return frames[0] if len(frames) == 1 else b"".join(frames)
+        return b"".join(frames)
 
     # Internals
 
@@ -244,7 +246,8 @@ class Outbox:
             self._stalled.add(stream_id)
             return
         self.queued_bytes -= size
-        self._data(stream_id, queue.take(size))
+        self._begin_data(stream_id, size)
+        queue.take(size, self._frames)
         if queue.size:
             self._turns.append(stream_id)
             return
@@ -252,10 +255,12 @@ class Outbox:
         if queue.is_whole:
             self.end(stream_id, queue.trailers)
 
-    def _data(self, stream_id: int, body: bytes) -> None:
-        self._window -= len(body)
-        self.windows[stream_id] -= len(body)
-        self.send(DATA, 0, stream_id, body)
+    def _begin_data(self, stream_id: int, size: int) -> None:
+        """Add the header of a DATA frame, whose payload must follow."""
+        self._window -= size
+        self.windows[stream_id] -= size
+        self._frames.append(HEAD.pack(size << 8 | DATA, 0, stream_id))
+        self.framed_bytes += HEAD_BYTES + size
 
     def _block(self, stream_id: int, block: bytes, flags: int) -> None:
         if self.owes_table_size:
