@@ -89,9 +89,13 @@ def deliver(calls: list[Call], handler: CallHandler, gate: Gate, counts: MethodC
     counts.started += len(calls)
     limiter = gate.rules.limiter
     if limiter is not None and not is_inner:
-        calls = limiter.admit(gate.method, calls)
+        calls = limiter.admit(gate.method, calls, lambda later: _deliver_admitted(later, handler, gate, counts))
         if not calls:
             return
+    _deliver_admitted(calls, handler, gate, counts)
+
+
+def _deliver_admitted(calls: list[Call], handler: CallHandler, gate: Gate, counts: MethodCounts) -> None:
     if counts.seconds is not None:
         answered = _measuring(counts.seconds)
         calls = [WatchedCall(call, answered) for call in calls]

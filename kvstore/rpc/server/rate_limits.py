@@ -4,7 +4,9 @@ A refusal costs almost as much as a small request, so refusing alone would prote
 
 1. A call above the rate is refused at once, with a time to retry.
 2. If a client is refused often, its refusals are delayed. A client that waits for responses thereby slows down, while
-   its connection, which also carries its lease renewals, is read as usual.
+   its connection, which also carries its lease renewals, is read as usual. The calls that its rate admits meanwhile are
+   held until another client calls the same method, and share that call's log entry or read round. They come evenly
+   spaced, so each would otherwise cost an entry of its own, for which the other clients would have to wait.
 3. If a client sends on although thousands of its refusals are delayed, its connections are read slowly
    (slow_reading.py).
 
@@ -17,7 +19,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol, final
 
 from kvstore.errors import KvError, rate_limited
-from kvstore.rpc.server.base import Call, Caller
+from kvstore.rpc.server.base import Call, Caller, CallHandler
 
 PROMPT_REFUSALS: Final = 50  # per second and client; further ones are delayed
 DELAY_SECONDS_MAX: Final = 1.0  # as long as a bucket takes to fill, so that a delay wastes none of the client's rate
@@ -25,6 +27,8 @@ DELAYED_MAX: Final = 2_000  # refusals of one client
 ALL_DELAYED_MAX: Final = 8_000  # they count as calls in progress, of which other clients need their share
 RETRY_SECONDS_MAX: Final = 1.0
 FLOOD_SECONDS: Final = 2.0  # a flood is over after this time without a delayed refusal
+HOLD_SECONDS: Final = 0.1  # the longest that an admitted call of a flooding client is held
+HELD_MAX: Final = 16  # calls of one method; more would slow down the call that they join
 
 _CLIENTS_MIN: Final = 1024  # fewer are not worth pruning
 _GOLDEN_RATIO: Final = 0.6180339887  # the fractions of its multiples are spread evenly
@@ -86,6 +90,10 @@ class _Client:
         self.retry_at = 0.0  # the earliest time that no refused call has been told
         self.floods_until = 0.0
 
+    def is_flooding(self, limit: Limit) -> bool:
+        """Whether the client is refused often, and has so few tokens left that waiting costs it none of its rate."""
+        return self.delayed > 0 and self.calls.tokens < limit.per_second * HOLD_SECONDS
+
     def error(self, limit: Limit, now: float) -> KvError:
         """Return a refusal. Each one names a later time, so that the refused calls do not all return at once."""
         next_token = self.calls.at + (1 - self.calls.tokens) / limit.per_second
@@ -105,21 +113,46 @@ class RateLimiter:
         self._prune_at = _CLIENTS_MIN
         self._delayed = 0
         self._phase = 0.0
+        self._held: dict[str, tuple[list[Call], asyncio.TimerHandle]] = {}  # by method
 
-    def admit(self, method: str, calls: list[Call]) -> list[Call]:
-        """Return the calls that may proceed. The others fail, now or later."""
+    def admit(self, method: str, calls: list[Call], proceed: CallHandler) -> list[Call]:
+        """Return the calls that may proceed now. The others fail, now or later, or are passed to `proceed` later."""
         admitted = []
         for call in calls:
-            if self._admits(method, call, call.time_remaining, call.fail):
+            limit = self._policy.of_calls(method, call)
+            if limit is None:
                 admitted.append(call)
-            else:
+                continue
+            client, seconds = self._client(limit), call.time_remaining
+            if not self._admits(client, limit, call, seconds, call.fail):
                 call.request = b""  # which may be large
+            elif client.is_flooding(limit) and (seconds is None or seconds > 2 * HOLD_SECONDS):
+                self._hold(method, call, proceed)
+            else:
+                admitted.append(call)
+        if method in self._held and (admitted or len(self._held[method][0]) >= HELD_MAX):
+            admitted += self._release(method)
         return admitted
+
+    def _hold(self, method: str, call: Call, proceed: CallHandler) -> None:
+        def give_up() -> None:
+            if calls := self._release(method):
+                proceed(calls)
+
+        if method not in self._held:
+            self._held[method] = ([], asyncio.get_running_loop().call_later(HOLD_SECONDS, give_up))
+        self._held[method][0].append(call)
+
+    def _release(self, method: str) -> list[Call]:
+        calls, timer = self._held.pop(method)
+        timer.cancel()
+        return [call for call in calls if not call.cancelled]
 
     async def check(self, method: str, sender: Sender, time_remaining: float | None) -> None:
         """Admit a call to a generated servicer. Raises KvError."""
         refusal: asyncio.Queue[KvError] = asyncio.Queue()
-        if not self._admits(method, sender, time_remaining, refusal.put_nowait):
+        limit = self._policy.of_calls(method, sender)
+        if limit and not self._admits(self._client(limit), limit, sender, time_remaining, refusal.put_nowait):
             raise await refusal.get()
 
     def received(self, sender: Sender, messages: int) -> None:
@@ -129,12 +162,14 @@ class RateLimiter:
             sender.slow_down()
 
     def _admits(
-        self, method: str, sender: Sender, time_remaining: float | None, refuse: Callable[[KvError], None]
+        self,
+        client: _Client,
+        limit: Limit,
+        sender: Sender,
+        time_remaining: float | None,
+        refuse: Callable[[KvError], None],
     ) -> bool:
-        limit = self._policy.of_calls(method, sender)
-        if limit is None:
-            return True
-        client, now = self._client(limit), self._now()
+        now = self._now()
         if client.calls.take(1, limit.per_second, now):
             return True
         self._policy.refused(sender)

@@ -21,6 +21,7 @@ class Limited:
 
     def __init__(self) -> None:
         self.now = 100.0
+        self.later: list[Any] = []  # calls that proceeded after they were held
         self.limiter = RateLimiter(self, lambda: self.now)
 
     def of_calls(self, method: str, sender: Sender) -> Limit:
@@ -37,7 +38,7 @@ class Limited:
         calls: list[Any] = [LocalCall(b"request", Origin(peer=peer, seconds=seconds)) for _ in range(count)]
         for call in calls:
             call.slow_down = Mock()
-        admitted = self.limiter.admit("/method", calls)
+        admitted = self.limiter.admit("/method", calls, self.later.extend)
         return len(admitted), [call for call in calls if call not in admitted]
 
 
@@ -73,6 +74,30 @@ async def test_a_delayed_refusal_comes_before_the_deadline(monkeypatch: pytest.M
     monkeypatch.setattr(rate_limits, "DELAY_SECONDS_MAX", 3600)
     _, refused = Limited().send(RATE + PROMPT_REFUSALS + 1, seconds=0.05)
     await until(refused[-1].answer.done, "the refusal")
+
+
+async def test_the_calls_of_a_flooding_client_join_those_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rate_limits, "HOLD_SECONDS", 3600)
+    monkeypatch.setattr(rate_limits, "HELD_MAX", 3)
+    limited = Limited()
+    limited.send(RATE + PROMPT_REFUSALS + 1)
+    limited.now += 1
+    assert limited.send(2)[0] == 0
+    assert limited.send(1, "quiet")[0] == 3
+    assert [limited.send(1)[0] for _ in range(3)] == [0, 0, 3]
+    assert limited.send(1, seconds=1)[0] == 1, "a call is not held beyond its deadline"
+
+
+async def test_a_held_call_proceeds_by_itself_and_costs_its_client_no_rate() -> None:
+    limited = Limited()
+    limited.send(RATE + PROMPT_REFUSALS + 1)
+    limited.now += 1
+    admitted, held = limited.send(RATE)
+    assert (admitted, held) == (RATE, []), "a client with tokens to spare does not wait"
+    limited.now += 1.5 / RATE
+    admitted, held = limited.send(1)
+    await until(lambda: limited.later, "the held call")
+    assert (admitted, limited.later, held[0].answer.done()) == (0, held, False)
 
 
 async def test_too_many_messages_slow_the_connection() -> None:
