@@ -3,18 +3,21 @@
 - A call has one deadline for all its attempts.
 - Any call moves to another member while no connection has accepted it, and waits as long as a rate limit demands.
 - A `Call` is also retried if a member returns Unavailable or does not respond. That is safe for reads.
+- A `SmallRead` does not wait for a slow member, but asks the next one as well (hedge.py).
 - A `Write` is sent at most once, unless it is idempotent by itself. keyed_write.py makes any write idempotent.
 """
 
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 from math import ceil
-from typing import Final, Generic, Protocol, TypeAlias, TypeVar
+from typing import Final, Generic, Protocol, TypeAlias, TypeVar, cast, final
 
 import grpc.aio
 
+from kvstore import errors as table
 from kvstore.client.endpoints import Endpoint, EndpointPool, to_client_error, with_jitter
 from kvstore.client.errors import (
     CLIENT_CLOSED,
@@ -25,6 +28,9 @@ from kvstore.client.errors import (
     ResponseDropped,
     Unavailable,
 )
+from kvstore.client.hedge import HEDGES_MAX, Hedge, slow_seconds
+from kvstore.common.idempotency import KEY_OUT_OF_TIME
+from kvstore.errors import Code, KvError
 
 Q = TypeVar("Q", contravariant=True)  # noqa: PLC0105
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
@@ -32,12 +38,33 @@ R = TypeVar("R", covariant=True)  # noqa: PLC0105
 Headers: TypeAlias = list[tuple[str, str]] | None
 
 _NO_MEMBERS: Final[frozenset[Endpoint]] = frozenset()
+# A member refuses a request with other errors before it looks up the key, so they say nothing about earlier attempts.
+_OUTCOME_CODES: Final = frozenset(
+    {Code.INVALID_ARGUMENT, Code.OUT_OF_RANGE, Code.NOT_FOUND, Code.ALREADY_EXISTS, Code.FAILED_PRECONDITION}
+)
+_NOT_OUTCOMES: Final = frozenset(
+    {table.AUTH_FAILED, table.AUTH_OLD_REVISION, table.USER_EMPTY, table.NOT_SUPPORTED_FOR_LEARNER, KEY_OUT_OF_TIME}
+)
 
 
 class Method(Protocol[Q, R]):
     """An RPC of one member's stub."""
 
     def __call__(self, request: Q, /, *, timeout: float, metadata: Headers) -> Awaitable[R]: ...
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class Begun(Generic[R]):
+    """A first attempt that was sent without a `Call`, and has failed or is slow."""
+
+    endpoint: Endpoint
+    response: Awaitable[R]
+    since: float  # the loop's time when it was sent
+    is_hedged: bool
+    key: str  # its idempotency key, or ""
+    cluster_id: int
+    has_user: bool
 
 
 def trace_headers() -> Headers:
@@ -54,6 +81,7 @@ def trace_headers() -> Headers:
 class Call(Generic[Q, R]):
     """A read, and the base class of writes."""
 
+    is_idempotent = True  # applying it twice has the same effect as applying it once
     waits_for_login = True  # until the deadline, since a login fails during an election; else for `dial_timeout`
 
     def __init__(
@@ -73,11 +101,15 @@ class Call(Generic[Q, R]):
         self._connected_at = now = loop.time()  # `dial_timeout` counts from this time
         self._deadline = now + timeout
         self._busy = _NO_MEMBERS  # members that an earlier attempt is still waiting for
+        self._hedges = 0
 
-    async def run(self) -> R:
+    async def run(self, begun: Begun[R] | None = None) -> R:
         while True:
-            endpoint = self._pool.pick(self._busy)
+            endpoint = self._pool.pick(self._busy) if begun is None else begun.endpoint
             try:
+                if begun is not None:
+                    first, begun = begun, None
+                    return await self._resume(first)
                 if not endpoint.is_ready:
                     await self._connect(endpoint)
                 return await self._attempt(endpoint)
@@ -112,24 +144,76 @@ class Call(Generic[Q, R]):
         await endpoint.connect(self._share(min(self._dial_timeout, left)), self._share(left))
 
     def _attempt(self, endpoint: Endpoint) -> Awaitable[R]:
-        return self._send(endpoint, self._share(self._left))
+        return self._send(endpoint, self._share(self._left) if self.is_idempotent else self._left)
 
-    async def _send(self, endpoint: Endpoint, seconds: float) -> R:
+    def _resume(self, begun: Begun[R]) -> Awaitable[R]:
+        self._connected_at, self._deadline = begun.since, begun.since + self._timeout
+        if begun.is_hedged:
+            return self._send_hedged(begun.endpoint, begun)
+        return self._send(begun.endpoint, self._left, begun)
+
+    async def _send(self, endpoint: Endpoint, seconds: float, begun: Begun[R] | None = None) -> R:
         try:
-            response = await self._start(endpoint, seconds)
+            response = await self._start(endpoint, seconds, begun)
         except grpc.aio.AioRpcError as failure:
             raise self._convert(failure, endpoint) from None
         self._pool.succeeded(endpoint)
         return response
 
-    def _start(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
-        if seconds <= 0:
+    async def _send_hedged(self, endpoint: Endpoint, begun: Begun[R] | None = None) -> R:
+        """Like `_send`, but if the member is slow, continue with the other members in a second task."""
+        if len(self._pool.endpoints) == 1 or self._hedges >= HEDGES_MAX:
+            return await self._send(endpoint, self._left, begun)
+        since = self._loop.time() if begun is None else begun.since
+        hedge = Hedge(self, endpoint, self._loop, self._pool.timers, since + slow_seconds(self._timeout))
+        try:
+            try:
+                response = await self._start(endpoint, self._left, begun)
+            except grpc.aio.AioRpcError as failure:
+                raise self._convert(failure, endpoint) from None
+        except BaseException as error:
+            is_interrupted = hedge.stop_waiting()
+            is_unsettled = isinstance(error, ClientError) and not self.is_outcome(error)
+            if hedge.task is None or not (is_interrupted or is_unsettled):
+                raise
+            self._busy -= {endpoint}
+            return cast(R, await hedge.task)
+        else:
+            hedge.stop_waiting()
+            self._pool.succeeded(endpoint)
+            return response
+        finally:
+            if hedge.task is not None:
+                hedge.task.cancel()
+
+    def start_hedge(self, slow: Endpoint) -> "asyncio.Task[R] | None":
+        if len(self._busy) + 1 >= len(self._pool.endpoints):
+            return None
+        self._hedges += 1
+        self._busy |= {slow}
+        self._pool.failed(slow)
+        return asyncio.create_task(self.run())
+
+    def is_outcome(self, error: BaseException) -> bool:
+        """Return whether the error is the result of the call, rather than that of one attempt."""
+        if not isinstance(error, ClientError):
+            return True
+        if error.message.startswith(table.APPLIED):
+            return True
+        if error.message.startswith(table.DELETE_TOO_LARGE):  # an earlier attempt may have found fewer keys
+            return False
+        is_refusal = error.code in _OUTCOME_CODES and not error.outcome_unknown
+        return is_refusal and KvError(error.code, error.message) not in _NOT_OUTCOMES
+
+    def _start(self, endpoint: Endpoint, seconds: float, begun: Begun[R] | None) -> Awaitable[R]:
+        response = None if begun is None else begun.response
+        if seconds <= 0 and response is None:
             raise DeadlineExceeded("the deadline expired before the request could be sent")
         # Round up so that calls have identical headers, which are much cheaper for both sides.
         seconds = ceil(1000 * seconds) / 1000
         if self._pool.credentials is None:
-            return self._send_once(endpoint, seconds)
-        return endpoint.call_with_login(partial(self._send_once, endpoint, seconds), seconds)
+            return self._send_once(endpoint, seconds) if response is None else response
+        return endpoint.call_with_login(partial(self._send_once, endpoint, seconds), seconds, response)
 
     def _send_once(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
         return self._method(endpoint)(self._request, timeout=seconds, metadata=trace_headers())
@@ -158,14 +242,19 @@ class Call(Generic[Q, R]):
         return error
 
 
+@final
+class SmallRead(Call[Q, R]):
+    """A read that is cheap for a member, so a slow response points to a fault, and a second attempt is harmless."""
+
+    def _attempt(self, endpoint: Endpoint) -> Awaitable[R]:
+        return self._send_hedged(endpoint)
+
+
 class Write(Call[Q, R]):
     """A write. The `outcome_unknown` of its error covers all attempts."""
 
-    is_idempotent = False  # applying it twice has the same effect as applying it once
+    is_idempotent = False
     _doubt: ClientError | None = None  # the error of the last attempt that may have been applied
-
-    def _attempt(self, endpoint: Endpoint) -> Awaitable[R]:
-        return self._send(endpoint, self._share(self._left) if self.is_idempotent else self._left)
 
     def _convert(self, failure: grpc.aio.AioRpcError, endpoint: Endpoint) -> ClientError:
         error = to_client_error(failure, endpoint, mutation=True)

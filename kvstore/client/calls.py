@@ -1,16 +1,23 @@
-"""Sends reads, writes and streamed reads to the cluster. attempts.py and keyed_write.py decide when to retry them."""
+"""Sends reads, writes and streamed reads to the cluster. attempts.py and keyed_write.py decide when to retry them.
+
+On a ready native channel, a call's first attempt is only a stream and a future. Everything that retries need is set up
+when that attempt has failed or turned out to be slow.
+"""
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
-from typing import Any
+from typing import Any, Final
 
 import grpc.aio
 
-from kvstore.client.attempts import Call, Headers, Method, Q, R, Write
+from kvstore.client.attempts import Begun, Call, Headers, Method, Q, R, SmallRead, Write, trace_headers
 from kvstore.client.endpoints import EOF, Endpoint, EndpointPool, to_client_error
 from kvstore.client.errors import CLIENT_CLOSED, DeadlineExceeded, Unavailable
+from kvstore.client.hedge import slow_seconds
 from kvstore.client.idempotency import KeySource, check_key, takes_key
 from kvstore.client.keyed_write import KeyedWrite
+
+_OK: Final = grpc.StatusCode.OK
 
 
 def with_header(method: Method[Q, R], header: tuple[str, str]) -> Method[Q, R]:
@@ -42,43 +49,86 @@ class Calls:
         endpoint: str | None = None,
     ) -> Coroutine[Any, Any, R]:
         """Send a read to `endpoint`, or to any member if it is None."""
-        return Call(self._members(endpoint), method, request, timeout or self.timeout, self._dial_timeout).run()
+        if endpoint is None:
+            return self._call(Call, method, request, timeout, True)
+        return Call(self._pool.only(endpoint), method, request, timeout or self.timeout, self._dial_timeout).run()
+
+    def read_small(
+        self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
+    ) -> Coroutine[Any, Any, R]:
+        """Send a read that is cheap for a member. If the member is slow, the next one gets it as well."""
+        return self._call(SmallRead, method, request, timeout, True)
 
     def mutate(
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None, key: str | None = None
     ) -> Coroutine[Any, Any, R]:
         """Send a write that is applied at most once. `key` is the program's own idempotency key, if it has one."""
-        return self._write(method, request, timeout, key).run()
+        if key is None:
+            return self._call(self._write_kind(request), method, request, timeout, False)
+        check_key(key)
+        timeout = timeout or self.timeout
+        return KeyedWrite(self._pool, method, request, timeout, self._dial_timeout, self._keys, key).run()
 
-    async def repeat(self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None) -> R:
+    def repeat(
+        self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
+    ) -> Coroutine[Any, Any, R]:
         """Send an idempotent write, which is retried even if the cluster does not support idempotency keys."""
-        write = self._write(method, request, timeout, None)
-        write.is_idempotent = True
-        return await write.run()
+        return self._call(self._write_kind(request), method, request, timeout, True)
 
     def repeat_without_key(
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
     ) -> Coroutine[Any, Any, R]:
         """Like `repeat`, for frequent writes that the cluster recognises by their own ids."""
-        write = Write(self._pool, method, request, timeout or self.timeout, self._dial_timeout)
-        write.is_idempotent = True
-        return write.run()
+        return self._call(Write, method, request, timeout, True)
 
-    def _write(
-        self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None, key: str | None
-    ) -> Write[Q, R]:
-        timeout = timeout or self.timeout
-        if key is not None:
-            check_key(key)
-        elif not (self._retry_writes and takes_key(type(request))):  # type: ignore[arg-type]  # a class is hashable
-            return Write(self._pool, method, request, timeout, self._dial_timeout)
-        return KeyedWrite(self._pool, method, request, timeout, self._dial_timeout, self._keys, key)
+    def _write_kind(self, request: Any) -> type[Write[Any, Any]]:
+        return KeyedWrite if self._retry_writes and takes_key(request.__class__) else Write
+
+    async def _call(
+        self,
+        kind: type[Call[Q, R]],
+        method: Callable[[Endpoint], Method[Q, R]],
+        request: Q,
+        timeout: float | None,
+        is_idempotent: bool,
+    ) -> R:
+        """Make a call. Nearly all succeed at once, so the `kind` of call is created only when it has work to do."""
+        pool, keys, timeout = self._pool, self._keys, timeout or self.timeout
+        endpoint, begun = pool.pick(), None
+        rpc: Any = method(endpoint) if endpoint.is_ready and timeout > 0 else None
+        if hasattr(rpc, "begin") and (kind is not KeyedWrite or keys.is_fresh()):  # grpcio's methods lack it
+            key = keys.new_key() if kind is KeyedWrite and keys.is_supported else ""
+            cluster_id, has_user = keys.cluster_id, pool.credentials is not None and pool.credentials.token != ""
+            seconds = wake_seconds = timeout
+            is_hedged = key != "" or kind is SmallRead
+            if len(pool.endpoints) > 1:
+                if is_hedged:
+                    wake_seconds = slow_seconds(timeout)
+                elif is_idempotent:
+                    seconds = wake_seconds = timeout / 2
+            stream = rpc.begin(request, seconds, wake_seconds, trace_headers(), key)
+            since = stream.deadline - seconds
+            if stream.code is None:
+                try:
+                    await stream.waiter()
+                except asyncio.CancelledError:
+                    stream.cancel()
+                    raise
+            if stream.code is _OK:
+                pool.succeeded(endpoint)
+                response: R = stream.response
+                return response
+            begun = Begun(endpoint, rpc.call_of(stream), since, is_hedged, key, cluster_id, has_user)
+        arguments = (pool, method, request, timeout, self._dial_timeout)
+        call = KeyedWrite(*arguments, keys) if kind is KeyedWrite else kind(*arguments)
+        call.is_idempotent = is_idempotent
+        return await call.run(begun)
 
     async def open(
         self, method: Callable[[Endpoint], Any], request: Any, timeout: float, endpoint: str | None = None
     ) -> "Stream":
         """Open a server-streaming read on the first member that sends a message."""
-        pool = self._members(endpoint)
+        pool = self._pool if endpoint is None else self._pool.only(endpoint)
 
         def opener(endpoint: Endpoint) -> Method[Any, Stream]:
             async def first(request: Any, /, *, timeout: float, metadata: Headers) -> Stream:
@@ -91,9 +141,6 @@ class Calls:
         call = Call(pool, opener, request, timeout or self.timeout, self._dial_timeout)
         call.waits_for_login = False  # `timeout` is meant for a message that may take minutes to build
         return await call.run()
-
-    def _members(self, endpoint: str | None) -> EndpointPool:
-        return self._pool if endpoint is None else self._pool.only(endpoint)
 
 
 class Stream:

@@ -74,7 +74,8 @@ class TokenChannel:
         return getattr(self.channel, name)
 
     def unary_unary(self, *arguments: Any, **options: Any) -> Any:
-        return _WithToken(self.channel.unary_unary(*arguments, **options), self._credentials)
+        call = self.channel.unary_unary(*arguments, **options)
+        return (_NativeWithToken if hasattr(call, "begin") else _WithToken)(call, self._credentials)
 
     def unary_stream(self, *arguments: Any, **options: Any) -> Any:
         return _WithToken(self.channel.unary_stream(*arguments, **options), self._credentials)
@@ -95,3 +96,19 @@ class _WithToken:
         if token:
             metadata = (("token", token), *(metadata or ()))
         return self._call(request, metadata=metadata, **options)
+
+
+@final
+class _NativeWithToken(_WithToken):
+    """Adds the extensions of the native channel's unary methods."""
+
+    __slots__ = ()
+
+    def begin(self, request: Any, timeout: float, wake_seconds: float, metadata: Any, key: str) -> Any:
+        token = self._credentials.token
+        if token:
+            metadata = [("token", token), *(metadata or ())]
+        return self._call.begin(request, timeout, wake_seconds, metadata, key)
+
+    def call_of(self, stream: Any) -> Any:
+        return self._call.call_of(stream)

@@ -128,8 +128,10 @@ class Endpoint:
             return self._credentials.refused(error_of(error))
         return self._credentials.refused(KvError(error.code, error.message))
 
-    async def call_with_login(self, call: Callable[[], Awaitable[T]], timeout: float) -> T:
-        """Make a call, and if its token is rejected, log in again and retry.
+    async def call_with_login(
+        self, call: Callable[[], Awaitable[T]], timeout: float, begun: Awaitable[T] | None = None
+    ) -> T:
+        """Make a call, or await the one that has `begun`. If its token is rejected, log in again and retry.
 
         Any change to a user or role invalidates all JWTs, so that error is retried until the timeout.
         """
@@ -137,7 +139,7 @@ class Endpoint:
         end, is_repeated = loop.time() + timeout, False
         while True:
             try:
-                return await call()
+                return await (call() if begun is None or is_repeated else begun)
             except grpc.aio.AioRpcError as failure:
                 may_repeat = not is_repeated or (error_of(failure) == AUTH_OLD_REVISION and loop.time() < end)
                 if not (self.wants_login(failure) and may_repeat):

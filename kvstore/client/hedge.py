@@ -1,5 +1,9 @@
 """A second line of attempts that starts beside a slow attempt.
 
+A paused or partitioned member never responds, so the next member gets the request as well, and the first outcome
+counts. The slow attempt is not cancelled, because then a cluster that is merely slow would complete no attempt at all.
+Each member has at most one attempt of a call at a time.
+
 The slow attempt stays in its caller's task, and all hedges of a client share one timer. A task and a timer for each
 attempt would cost more than the attempt itself, and hardly any attempt is slow.
 """
@@ -10,7 +14,16 @@ from typing import Any, Final, Protocol, final
 from kvstore.client.endpoints import Endpoint
 from kvstore.rpc.wire.deadlines import Deadlines
 
+ATTEMPT_SECONDS: Final = 1.0  # without a response, before the next member is tried; the shortest election takes as long
+ATTEMPTS_MIN: Final = 4  # a short deadline is divided among this many attempts
+HEDGES_MAX: Final = 100  # each waits for the next in a task of its own, and cancelling them is recursive
 POLL_SECONDS: Final = 0.1  # while no other member is free
+
+
+def slow_seconds(timeout: float) -> float:
+    """Return after how many seconds an attempt of a call with this timeout counts as slow."""
+    share = timeout / ATTEMPTS_MIN
+    return share if share < ATTEMPT_SECONDS else ATTEMPT_SECONDS
 
 
 class Hedged(Protocol):

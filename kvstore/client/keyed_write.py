@@ -1,22 +1,17 @@
 """A write with an idempotency key, which is repeated until the deadline and still applied at most once.
 
 Every attempt carries the same key and the same request, so the cluster answers a repeat with the first response. If the
-cluster turns out not to support keys before the first attempt, this is a plain `Write`.
-
-A paused or partitioned member never responds, so a slow attempt is hedged: the next member gets the write as well, and
-the first outcome counts. The slow attempt is not cancelled, because then a cluster that is merely slow would complete
-no attempt at all. Each member has at most one attempt of a write at a time.
+cluster turns out not to support keys before the first attempt, this is a plain `Write`. Otherwise a slow attempt
+is hedged (hedge.py).
 """
 
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
-from typing import Final, cast, final
-
-import grpc.aio
+from typing import Final, final
 
 from kvstore import errors as table
-from kvstore.client.attempts import Call, Method, Q, R, Write, trace_headers
+from kvstore.client.attempts import Begun, Call, Method, Q, R, Write, trace_headers
 from kvstore.client.endpoints import Endpoint, EndpointPool
 from kvstore.client.errors import (
     ClientError,
@@ -28,14 +23,11 @@ from kvstore.client.errors import (
     Unavailable,
     Unimplemented,
 )
-from kvstore.client.hedge import Hedge
+from kvstore.client.hedge import slow_seconds
 from kvstore.client.idempotency import KeySource
 from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_OUT_OF_TIME, RETENTION_MS
 from kvstore.errors import Code, KvError
 
-ATTEMPT_SECONDS: Final = 1.0  # without a response, before the next member is tried; the shortest election takes as long
-ATTEMPTS_MIN: Final = 4  # a short deadline is divided among this many attempts
-HEDGES_MAX: Final = 100  # each waits for the next in a task of its own, and cancelling them is recursive
 RETRY_SECONDS_MAX: Final = 0.25  # between attempts, so that a write completes soon after an election
 # A program's own key does not prove its age, so it must not be repeated when the cluster may have forgotten it.
 OWN_KEY_SECONDS_MAX: Final = 0.8 * RETENTION_MS / 1000
@@ -43,14 +35,6 @@ OWN_KEY_SECONDS_MAX: Final = 0.8 * RETENTION_MS / 1000
 NOT_SUPPORTED: Final = (
     "the write was not sent, because the cluster would ignore its idempotency key: "
     "keys need kvstore at feature level 3 (see `kvctl feature-level`)"
-)
-
-# A member refuses a request with other errors before it looks up the key, so they say nothing about earlier attempts.
-_OUTCOME_CODES: Final = frozenset(
-    {Code.INVALID_ARGUMENT, Code.OUT_OF_RANGE, Code.NOT_FOUND, Code.ALREADY_EXISTS, Code.FAILED_PRECONDITION}
-)
-_NOT_OUTCOMES: Final = frozenset(
-    {table.AUTH_FAILED, table.AUTH_OLD_REVISION, table.USER_EMPTY, table.NOT_SUPPORTED_FOR_LEARNER, KEY_OUT_OF_TIME}
 )
 
 
@@ -66,7 +50,7 @@ class KeyedWrite(Write[Q, R]):
         timeout: float,
         dial_timeout: float,
         keys: KeySource,
-        own_key: str | None,
+        own_key: str | None = None,
     ) -> None:
         timeout = timeout if own_key is None else min(timeout, OWN_KEY_SECONDS_MAX)
         Call.__init__(self, pool, method, request, timeout, dial_timeout)  # `super` is slow before Python 3.12
@@ -76,9 +60,10 @@ class KeyedWrite(Write[Q, R]):
         self._doubt = None
         self._cluster_id = 0  # the key is known only in this cluster,
         self._has_user = False  # and only to requests that have a user if the first one had
-        self._hedges = 0
-        share = timeout / ATTEMPTS_MIN
-        self._attempt_seconds = share if share < ATTEMPT_SECONDS else ATTEMPT_SECONDS
+
+    def _resume(self, begun: Begun[R]) -> Awaitable[R]:
+        self._key, self._cluster_id, self._has_user = begun.key or None, begun.cluster_id, begun.has_user
+        return super()._resume(begun)
 
     async def _connect(self, endpoint: Endpoint) -> None:
         if not endpoint.is_connected:
@@ -100,15 +85,13 @@ class KeyedWrite(Write[Q, R]):
                 raise Unavailable(f"{endpoint.url} does not support idempotency keys")
         if self._key is None:
             return super()._attempt(endpoint)
-        if len(self._pool.endpoints) > 1 and self._hedges < HEDGES_MAX:
-            return self._send_hedged(endpoint)
-        return self._send(endpoint, self._left)
+        return self._send_hedged(endpoint)
 
     async def _query_and_attempt(self, endpoint: Endpoint) -> R:
         """First ask the member about its support for keys. The timeout grows, in case all members are slow."""
         seconds = self._share(self._left)
         if len(self._pool.endpoints) > 1:
-            seconds = min(seconds, self._attempt_seconds * 2**self._query_timeouts)
+            seconds = min(seconds, slow_seconds(self._timeout) * 2**self._query_timeouts)
         try:
             await self._keys.refresh(endpoint, seconds)
         except DeadlineExceeded:
@@ -130,38 +113,11 @@ class KeyedWrite(Write[Q, R]):
         headers.append((IDEMPOTENCY_KEY, self._key))  # members parse a request faster if the key is last
         return self._method(endpoint)(self._request, timeout=seconds, metadata=headers)
 
-    async def _send_hedged(self, endpoint: Endpoint) -> R:
-        """Like `_send`, but if the member is slow, continue with the other members in a second task."""
-        now = self._loop.time()
-        hedge = Hedge(self, endpoint, self._loop, self._pool.timers, now + self._attempt_seconds)
-        try:
-            try:
-                response = await self._start(endpoint, self._deadline - now)
-            except grpc.aio.AioRpcError as failure:
-                raise self._convert(failure, endpoint) from None
-        except BaseException as error:
-            is_interrupted = hedge.stop_waiting()
-            is_unsettled = isinstance(error, ClientError) and not self.is_outcome(error)
-            if hedge.task is None or not (is_interrupted or is_unsettled):
-                raise
-            self._busy -= {endpoint}
-            return cast(R, await hedge.task)
-        else:
-            hedge.stop_waiting()
-            self._pool.succeeded(endpoint)
-            return response
-        finally:
-            if hedge.task is not None:
-                hedge.task.cancel()
-
     def start_hedge(self, slow: Endpoint) -> "asyncio.Task[R] | None":
-        if len(self._busy) + 1 >= len(self._pool.endpoints):
-            return None
-        self._hedges += 1
-        self._doubt = DeadlineExceeded(f"{slow.url} did not respond", outcome_unknown=True)
-        self._busy |= {slow}
-        self._pool.failed(slow)
-        return asyncio.create_task(self.run())
+        task = super().start_hedge(slow)
+        if task is not None:
+            self._doubt = DeadlineExceeded(f"{slow.url} did not respond", outcome_unknown=True)
+        return task
 
     def _wait_after(self, error: ClientError, endpoint: Endpoint) -> float | None:
         if self._key is None or isinstance(error, RateLimited):
@@ -186,17 +142,6 @@ class KeyedWrite(Write[Q, R]):
         if isinstance(error, Unavailable | Overloaded):
             return not isinstance(error, NoSpace)
         return error.code is Code.CANCELLED or status in (table.RESPONSE_DROPPED, table.NOT_SUPPORTED_FOR_LEARNER)
-
-    def is_outcome(self, error: BaseException) -> bool:
-        """Return whether the error is the result of the write, rather than that of one attempt."""
-        if not isinstance(error, ClientError):
-            return True
-        if error.message.startswith(table.APPLIED):
-            return True
-        if error.message.startswith(table.DELETE_TOO_LARGE):  # an earlier attempt may have found fewer keys
-            return False
-        is_refusal = error.code in _OUTCOME_CODES and not error.outcome_unknown
-        return is_refusal and KvError(error.code, error.message) not in _NOT_OUTCOMES
 
     def _final(self, error: ClientError) -> ClientError:
         return error if self._key is not None and self.is_outcome(error) else super()._final(error)

@@ -131,12 +131,13 @@ class KvClient:
             request = ops.get(key, range_end, **options)
         else:  # the usual call, for which setting a dozen fields to their defaults is a waste
             request = rpc_pb2.RangeRequest(key=to_bytes(key))
+        read = self._calls.read if request.range_end else self._calls.read_small
         if not max_staleness:
-            return GetResult.of(await self._calls.read(lambda e: e.kv.Range, request, timeout))
+            return GetResult.of(await read(lambda e: e.kv.Range, request, timeout))
         if request.serializable or not 0 < max_staleness < STALENESS_SECONDS_MAX:
             raise ValueError("max_staleness must be a positive number of seconds and cannot be used with serializable")
         bound = ("max-staleness-ms", str(int(max_staleness * 1000)))
-        return GetResult.of(await self._calls.read(lambda e: with_header(e.kv.Range, bound), request, timeout))
+        return GetResult.of(await read(lambda e: with_header(e.kv.Range, bound), request, timeout))
 
     async def put(
         self,
@@ -216,7 +217,7 @@ class KvClient:
 
         key: the key. Its lease, if it has one, is not considered.
         """
-        response = await _of_keys_service(self._calls.read(lambda e: e.keys.TimeToLive, ops.ttl(key), timeout))
+        response = await _of_keys_service(self._calls.read_small(lambda e: e.keys.TimeToLive, ops.ttl(key), timeout))
         return TtlResult.of(response).ttl
 
     async def find_ttl(self, prefix: Bytes, *, timeout: float | None = None) -> bytes | None:

@@ -14,6 +14,7 @@ from typing import Any, Final, Self, TypeAlias, TypeVar, final
 import grpc
 import grpc.aio
 
+from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.rpc.client.calls import (
     Requests,
     StreamStreamCall,
@@ -33,6 +34,7 @@ Deserializer: TypeAlias = Callable[[bytes], Any] | None
 R = TypeVar("R", bound=Stream)
 
 CLOSED: Final = "Channel is closed."
+_KEY: Final = IDEMPOTENCY_KEY.encode()
 _SHUTDOWN: Final = grpc.ChannelConnectivity.SHUTDOWN
 _COMPRESSION: Final = {None: IDENTITY, 0: IDENTITY, 1: DEFLATE, 2: GZIP}  # by grpc.Compression's numbers
 
@@ -85,6 +87,24 @@ class UnaryUnary(_MultiCallable):
         stream.body = stream.framed(request)
         if stream.body is not None:
             stream.start()
+        return UnaryUnaryCall(stream)
+
+    def begin(self, request: Any, timeout: float, wake_seconds: float, metadata: Metadata, key: str) -> UnaryResponse:
+        """Start a call on a ready channel, and return its bare stream. This is an extension of grpc.aio.
+
+        wake_seconds: at most `timeout`. The stream's waiters are woken after this time even if the call goes on.
+        key: a valid idempotency key, or "".
+        """
+        extra: list[tuple[bytes, bytes]] = headers.encode(metadata) if metadata else []
+        if key:
+            extra.append((_KEY, key.encode()))
+        stream = UnaryResponse(self._method, timeout, extra, False, IDENTITY)
+        stream.start_waking(request, timeout, wake_seconds)
+        return stream
+
+    @staticmethod
+    def call_of(stream: UnaryResponse) -> UnaryUnaryCall:
+        """Return the call for a stream from `begin`."""
         return UnaryUnaryCall(stream)
 
 

@@ -337,7 +337,7 @@ def _wake(waiters: "list[asyncio.Future[None]]") -> None:
 class UnaryResponse(Stream):
     """A stream with one response message. Received data is acknowledged immediately."""
 
-    __slots__ = ("message", "response")
+    __slots__ = ("_wakes_early", "message", "response")
 
     def __init__(
         self, method: Method, timeout: float | None, extra: Headers, wait_for_ready: bool, compression: str
@@ -345,6 +345,26 @@ class UnaryResponse(Stream):
         Stream.__init__(self, method, timeout, extra, wait_for_ready, compression)  # `super` is slow before 3.12
         self.message: bytes | None = None
         self.response: Any = None
+        self._wakes_early = False
+
+    def start_waking(self, request: Any, timeout: float, wake_seconds: float) -> None:
+        """Send a request, and wake the waiters if the call takes `wake_seconds`. One timer serves for both times."""
+        method = self.method
+        now = method.loop.time()
+        self.deadline = now + timeout
+        self.body = self.framed(request)
+        if self.body is not None:
+            self._wakes_early = wake_seconds < timeout
+            self.grain = method.deadlines.add(self, now + wake_seconds)
+            method.connect(self)
+
+    def expire(self) -> None:
+        if self._wakes_early and self.code is None:
+            self._wakes_early = False
+            self.grain = self.method.deadlines.add(self, self.deadline)
+            self.wake()
+        else:
+            self.abandon(*DEADLINE)
 
     def on_data(self, data: bytes) -> int:
         size = len(data)

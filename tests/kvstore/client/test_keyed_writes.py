@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from kvstore import errors as table
-from kvstore.client import Client, errors, keyed_write
+from kvstore.client import Client, errors, hedge, keyed_write
 from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_OUT_OF_TIME, RETENTION_MS
 from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2
@@ -80,7 +80,7 @@ def short_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def quick_hedges(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(keyed_write, "ATTEMPT_SECONDS", 0.05)
+    monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
 
 
 def connect(*members: FakeMember, **options: Any) -> Client:
@@ -101,6 +101,26 @@ async def test_a_write_moves_to_the_next_member_with_the_same_key(script: Script
         await until(lambda: first.keys, "the first attempt")
         assert (first.arrived[0], first.keys[0]) == (second.arrived[0], second.keys[0])
         assert first.keys[0].startswith("@00100000")
+
+
+@pytest.mark.parametrize("is_connected", [False, True])
+@pytest.mark.usefixtures("quick_hedges")
+async def test_a_get_does_not_wait_for_a_paused_member(is_connected: bool) -> None:
+    async with Member(*[answer] * is_connected, hang) as first, Member() as second, connect(first, second) as client:
+        for _ in range(1 + is_connected):
+            await client.get("k", timeout=3600)
+        assert second.arrived
+        await until(lambda: not first.open_calls, "the end of the slow attempt")
+
+
+@pytest.mark.parametrize("script", [die, LEADER_CHANGED, hang], ids=["killed", "leader changed", "paused"])
+async def test_a_write_on_a_used_connection_keeps_its_key(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Member(answer, script) as first, Member() as second, connect(first, second) as client:
+        await client.put("k", "v")
+        monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
+        await client.put("k", "w", timeout=3600)
+        await until(lambda: len(first.keys) == 2 and not first.open_calls, "the end of the first attempt")
+        assert first.keys[0] != first.keys[1] == second.keys[-1]
 
 
 async def test_each_write_has_its_own_key_and_the_cluster_is_asked_once() -> None:
