@@ -1,8 +1,12 @@
 """The rows that remember the outcomes of writes with an idempotency key. state/receipts.py says what they mean.
 
-    i                  -> for each generation: its number, the size of its receipts, and the size of its responses
-    i k GENERATION KEY -> a receipt
-    i r GENERATION KEY -> a response that is large or may hold values
+    i                    -> for each generation: its number, the size of its receipts, and the size of its responses
+    i s GENERATION START -> the receipts of the keys that begin with START, each as LENGTHS END RECEIPT
+    i k GENERATION KEY   -> a receipt that came when its shared row was full
+    i r GENERATION KEY   -> a response that is large or may hold values
+
+Looking for a row and writing it would be most of what a key costs a member. START is as long as the time in a timed
+key, so the keys of one millisecond share a row, and an entry needs only a few rows for all of its receipts.
 
 A generation is a period of log time. It comes first in a row's key, so forgetting is one range deletion for each kind
 of row, however many keys there are, and nothing about a single key is held in memory.
@@ -16,11 +20,14 @@ from rocksdict import WriteBatch
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
 
+SHARED: Final = schema.RECEIPT + b"s"
 RECEIPTS: Final = schema.RECEIPT + b"k"
 RESPONSES: Final = schema.RECEIPT + b"r"
 GENERATION_BYTES: Final = 4
+FULL_BYTES: Final = 3000  # a shared row of this size takes no more receipts, so it rarely becomes a blob
 
-_KEY_AT: Final = len(RECEIPTS) + GENERATION_BYTES
+_END_AT: Final = GENERATION_BYTES + 14  # in a name
+_LENGTHS: Final = Struct(">II")  # of a name's end and of its receipt
 _SIZES: Final = Struct(">4sQQ")
 
 
@@ -30,6 +37,7 @@ class ReceiptRows:
 
     def __init__(self, store: MvccStore) -> None:
         self._store = store
+        self._shared: dict[bytes, bytes] = {}  # by GENERATION START: the rows that were read; b"" if there is none
         self._receipts: dict[bytes, bytes] = {}  # by row
         self._responses: dict[bytes, bytes] = {}
         self._forgotten: list[bytes] = []  # generations
@@ -40,6 +48,7 @@ class ReceiptRows:
         store.on_swap.append(self._load)
 
     def _load(self) -> None:
+        self._shared = {}
         row = self._store.get(schema.RECEIPT) or b""
         self._sizes = {generation: [receipts, responses] for generation, receipts, responses in _SIZES.iter_unpack(row)}
         self._count()
@@ -54,14 +63,24 @@ class ReceiptRows:
         return self._sizes[generation][1] if generation in self._sizes else 0
 
     def receipt(self, name: bytes) -> bytes | None:
+        start, end = name[:_END_AT], name[_END_AT:]
+        shared = self._shared.get(start)
+        if shared is None:
+            shared = self._shared[start] = self._store.get(SHARED + start) or b""
+        receipt = _find(shared, end) if end in shared else None
+        if receipt is not None or len(shared) < FULL_BYTES:
+            return receipt
         row = RECEIPTS + name
         return self._receipts.get(row) or self._store.get(row)
 
-    def has_any(self, rows: list[bytes]) -> bool:
-        """Whether one of these rows of receipts exists. Reading them together is much faster."""
-        if self._receipts and not self._receipts.keys().isdisjoint(rows):
-            return True
-        return any(self._store.engine.rows(rows))
+    def has_any(self, names: list[bytes]) -> bool:
+        """Whether one of these names has a receipt. Reading their rows together is much faster."""
+        starts, shared = {name[:_END_AT] for name in names}, self._shared
+        unread = [start for start in starts if start not in shared]
+        for at, row in enumerate(self._store.engine.rows([SHARED + start for start in unread])):
+            shared[unread[at]] = row or b""
+        used = {start for start in starts if shared[start]}
+        return bool(used) and any(self.receipt(name) for name in names if name[:_END_AT] in used)
 
     def response(self, name: bytes) -> bytes | None:
         row = RESPONSES + name
@@ -69,25 +88,29 @@ class ReceiptRows:
             return self._responses[row]
         return None if self._drops_responses else self._store.get(row)
 
-    def put_receipt(self, row: bytes, receipt: bytes) -> None:
-        self._receipts[row] = receipt
-        self._grow(row, 0, len(row) + len(receipt))
-
-    def put_receipts(self, rows: list[bytes], receipts: list[bytes]) -> None:
-        if min(rows)[:_KEY_AT] == max(rows)[:_KEY_AT]:  # nearly always, all are of one generation
-            self._receipts.update(zip(rows, receipts, strict=True))
-            self._grow(rows[0], 0, sum(map(len, rows)) + sum(map(len, receipts)))
-        else:
-            for at, row in enumerate(rows):
-                self.put_receipt(row, receipts[at])
+    def put_receipts(self, names: list[bytes], receipts: list[bytes]) -> None:
+        """Each name must have been looked for in this write group."""
+        shared, pack = self._shared, _LENGTHS.pack
+        generation, size = names[0][:GENERATION_BYTES], 0
+        for at, name in enumerate(names):
+            if not name.startswith(generation):
+                self._grow(generation, 0, size)
+                generation, size = name[:GENERATION_BYTES], 0
+            start, end, receipt = name[:_END_AT], name[_END_AT:], receipts[at]
+            row = shared[start]
+            if len(row) < FULL_BYTES:
+                shared[start] = b"".join((row, pack(len(end), len(receipt)), end, receipt))
+            else:
+                self._receipts[RECEIPTS + name] = receipt
+            size += len(name) + len(receipt)
+        self._grow(generation, 0, size)
 
     def put_response(self, name: bytes, response: bytes) -> None:
         row = RESPONSES + name
         self._responses[row] = response
-        self._grow(row, 1, len(row) + len(response))
+        self._grow(name[:GENERATION_BYTES], 1, len(row) + len(response))
 
-    def _grow(self, row: bytes, kind: int, size: int) -> None:
-        generation = row[len(RECEIPTS) : _KEY_AT]
+    def _grow(self, generation: bytes, kind: int, size: int) -> None:
         sizes = self._sizes.get(generation)
         if sizes is None:
             sizes = self._sizes[generation] = [0, 0]
@@ -108,18 +131,34 @@ class ReceiptRows:
 
     def write(self, batch: WriteBatch) -> None:
         """Move the changes into the batch that commits the write group."""
+        shared, self._shared = self._shared, {}
         if not (self.changed_bytes or self._forgotten or self._drops_responses):
             return
         if self._drops_responses:
             batch.delete_range(RESPONSES, schema.after(RESPONSES))
         put = batch.put
+        for start, value in shared.items():
+            if value:
+                put(SHARED + start, value)
         for rows in (self._receipts, self._responses):
             for row, value in rows.items():
                 put(row, value)
         for generation in self._forgotten:  # after the puts, since one write group can span several generations
-            for kind in (RECEIPTS, RESPONSES):
+            for kind in (SHARED, RECEIPTS, RESPONSES):
                 batch.delete_range(kind + generation, schema.after(kind + generation))
         put(schema.RECEIPT, b"".join([_SIZES.pack(one, *sizes) for one, sizes in sorted(self._sizes.items())]))
         self._receipts, self._responses, self._forgotten = {}, {}, []
         self._drops_responses, self.changed_bytes = False, 0
         self._count()
+
+
+def _find(shared: bytes, end: bytes) -> bytes | None:
+    """Return the receipt in a shared row whose name has this end."""
+    at = 0
+    while at < len(shared):
+        end_bytes, receipt_bytes = _LENGTHS.unpack_from(shared, at)
+        receipt_at = at + _LENGTHS.size + end_bytes
+        at = receipt_at + receipt_bytes
+        if shared[receipt_at - end_bytes : receipt_at] == end:
+            return shared[receipt_at:at]
+    return None

@@ -192,10 +192,10 @@ class Applier:
             revisions: list[int] = []
             if not claims:
                 return await self._apply_plain_puts_fast(group, entry, runs, revisions)
-            rows = self.receipts.new_rows(claims) if group.feature_level >= schema.LEVEL_WRITES else None
-            if rows is not None:
+            names = self.receipts.new_names(claims) if group.feature_level >= schema.LEVEL_WRITES else None
+            if names is not None:
                 results = await self._apply_plain_puts_fast(group, entry, runs, revisions)
-                self.receipts.remember_puts(rows, claims, _claimed_revisions(runs, revisions))
+                self.receipts.remember_puts(names, claims, _claimed_revisions(runs, revisions))
                 return results
         return await self._apply_batch(group, entry)
 
@@ -350,7 +350,7 @@ class Applier:
                 return denied
         author = encode_author(request.member)
         refused = alarms.refusal(self._alarms, request) if self._alarms else None
-        if refused is not None:
+        if refused is not None and not (refused == errors.NO_SPACE and self._repeats_completion(group, request)):
             return refused
         if request.HasField("lease_revoke"):
             return await self._revoke(group, request, term, position, origins)
@@ -370,6 +370,10 @@ class Applier:
         elif request.history.HasField("erase") and isinstance(result, AppliedResult):
             self.receipts.rows.drop_responses()
         return result
+
+    def _repeats_completion(self, group: WriteGroup, request: Request) -> bool:
+        is_completion = group.feature_level >= schema.LEVEL_WRITES and request.task.HasField("complete")
+        return is_completion and attempts.is_completed(self.tasks.lifecycle.rows, request.task.complete)
 
     async def _revoke(
         self, group: WriteGroup, request: Request, term: int, position: int, origins: list[bytes]

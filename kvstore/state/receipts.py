@@ -19,7 +19,7 @@ from typing import Final, final
 from kvstore import errors
 from kvstore.common.idempotency import KEY_OUT_OF_TIME, KEY_REUSED, RETENTION_MS
 from kvstore.errors import Code, KvError
-from kvstore.mvcc.receipts import GENERATION_BYTES, RECEIPTS, ReceiptRows
+from kvstore.mvcc.receipts import GENERATION_BYTES, ReceiptRows
 from kvstore.mvcc.store import MvccStore
 from kvstore.state.txn import AppliedResult
 
@@ -32,8 +32,7 @@ RESPONSE_PARTS: Final = 64
 
 _KEY_AT: Final = DIGEST_BYTES + GENERATION_BYTES
 _GENERATION_NS: Final = RETENTION_MS * 1_000_000
-_OUTCOME: Final = Struct(">BQ")
-_REST_AT: Final = DIGEST_BYTES + _OUTCOME.size
+_RECEIPT: Final = Struct(f">{DIGEST_BYTES}sBQ")  # without its rest
 _INLINE: Final = 0
 _APART: Final = 255
 _NOT_KEPT: Final = KvError(Code.RESOURCE_EXHAUSTED, "kvstore: it was too large to keep for a repeat, or was erased")
@@ -95,7 +94,7 @@ class Receipts:
         return None
 
     def _result_of(self, name: bytes, receipt: bytes) -> AppliedResult | KvError:
-        (kind, revision), rest = _OUTCOME.unpack_from(receipt, DIGEST_BYTES), receipt[_REST_AT:]
+        (_, kind, revision), rest = _RECEIPT.unpack_from(receipt), receipt[_RECEIPT.size :]
         if kind == _INLINE:
             return AppliedResult(revision, rest)
         if kind != _APART:
@@ -132,23 +131,21 @@ class Receipts:
         self._put(name, claim, _APART, revision, b"" if succeeded is None else bytes([succeeded]))
 
     def _put(self, name: bytes, claim: bytes, kind: int, revision: int, rest: bytes) -> None:
-        self.rows.put_receipt(RECEIPTS + name, claim[:DIGEST_BYTES] + _OUTCOME.pack(kind, revision) + rest)
+        self.rows.put_receipts([name], [_RECEIPT.pack(claim, kind, revision) + rest])
 
     # The fast path for plain puts, which have no user and an empty response
 
-    def new_rows(self, claims: list[bytes]) -> list[bytes] | None:
-        """Return the row for each claim's receipt, or None unless all keys are new, different and acceptable."""
-        generations = {claim[DIGEST_BYTES:_KEY_AT] for claim in claims}
-        if generations.issubset(self._kept):
-            rows = looked = [RECEIPTS + claim[DIGEST_BYTES:] for claim in claims]
-        else:
-            names = [self._names(claim, "") for claim in claims]
-            if not all(names):
+    def new_names(self, claims: list[bytes]) -> list[bytes] | None:
+        """Return the name for each claim's receipt, or None unless all keys are new, different and acceptable."""
+        names = looked = [claim[DIGEST_BYTES:] for claim in claims]
+        generation = min(names)[:GENERATION_BYTES]
+        if not (generation in self._kept and max(names).startswith(generation)):
+            each = [self._names(claim, "") for claim in claims]
+            if not all(each):
                 return None
-            rows, looked = [RECEIPTS + one[0] for one in names], [RECEIPTS + name for one in names for name in one]
-        return None if len(set(looked)) < len(looked) or self.rows.has_any(looked) else rows
+            names, looked = [one[0] for one in each], [name for one in each for name in one]
+        return None if len(set(looked)) < len(looked) or self.rows.has_any(looked) else names
 
-    def remember_puts(self, rows: list[bytes], claims: list[bytes], revisions: list[int]) -> None:
-        pack = _OUTCOME.pack
-        receipts = [claim[:DIGEST_BYTES] + pack(_INLINE, revisions[at]) for at, claim in enumerate(claims)]
-        self.rows.put_receipts(rows, receipts)
+    def remember_puts(self, names: list[bytes], claims: list[bytes], revisions: list[int]) -> None:
+        pack = _RECEIPT.pack  # which keeps only the digest of a claim
+        self.rows.put_receipts(names, [pack(claim, _INLINE, revisions[at]) for at, claim in enumerate(claims)])

@@ -1,7 +1,8 @@
 """Admits task requests against the quota.
 
 Whatever adds work is refused when the store is full: new tasks, follow-up tasks, writes and larger schedules. A result
-counts once it is stored but is never refused, so that workers can drain a full cluster.
+counts once it is stored but is never refused, so that workers can drain a full cluster. Nor is a repeated completion
+refused, since it adds nothing.
 """
 
 from collections.abc import Callable
@@ -13,6 +14,7 @@ from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskSchedule
 from kvstore.rpc.server.base import Call
 from kvstore.server.server import KvServer
+from kvstore.state.queues.attempts import is_completed
 from kvstore.state.queues.lifecycle import TASK_BYTES
 from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.schedules import read_schedule
@@ -45,7 +47,10 @@ def admit(
 def _cost(server: KvServer, command: TaskCommand) -> int:
     if command.HasField("set_schedule"):
         return _growth(server, command.set_schedule.schedule)
-    return task_cost(command) + sum([TASK_BYTES + task.ByteSize() for task in command.complete.tasks])
+    cost = task_cost(command) + sum([TASK_BYTES + task.ByteSize() for task in command.complete.tasks])
+    return (
+        0 if cost and command.HasField("complete") and is_completed(TaskRows(server.store), command.complete) else cost
+    )
 
 
 def _growth(server: KvServer, wanted: TaskSchedule) -> int:

@@ -29,6 +29,7 @@ from kvstore.state.queues.lifecycle import TASK_BYTES, Lifecycle
 from kvstore.state.queues.losses import COUNT_MAX, attempt_lost
 from kvstore.state.queues.permissions import refuse_work, refuse_work_guarded
 from kvstore.state.queues.reads import TASKS, read_end
+from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.subscriptions import (
     is_subscription,
 )
@@ -86,10 +87,15 @@ async def worker_gone(tasks: Lifecycle, group: WriteGroup, lease: int) -> None:
         tasks.match(group.entry_time)
 
 
+def is_completed(rows: TaskRows, wanted: TaskCompleteRequest) -> bool:
+    """Whether this attempt has completed its task, so that the request is a repeat and changes nothing."""
+    end = read_end(rows, wanted.id)
+    return end is not None and end.token == wanted.token and end.state == DONE
+
+
 async def complete(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequest, answer: bool) -> bytes | KvError:
     if held_attempt(tasks, wanted.id, wanted.token) is None:
-        end = read_end(tasks.rows, wanted.id)
-        if end is None or end.token != wanted.token or end.state != DONE:
+        if not is_completed(tasks.rows, wanted):
             raise STALE_ATTEMPT.fresh()
         return TaskCompleteResponse(completed=True, repeated=True).SerializeToString()
     if tasks.isolates(group):

@@ -1,5 +1,7 @@
 """A member checks some requests before it proposes them. That must not hide the outcome of an earlier attempt."""
 
+from contextlib import aclosing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -37,3 +39,24 @@ async def test_a_full_store_answers_a_repeated_submit(tmp_path: Path) -> None:
         await call("Maintenance/Alarm", pb.AlarmRequest(action="ACTIVATE", alarm=pb.NOSPACE, memberID=1))
         assert await call("Tasks/Submit", submit, "first") == first
         assert await refused(call("Tasks/Submit", submit, "second")) == NO_SPACE
+
+
+@pytest.mark.parametrize(
+    "writes", [None, pb.TxnRequest(success=[{"request_put": {"key": b"k"}}])], ids=["tasks", "txn"]
+)
+async def test_a_full_store_answers_a_repeated_completion(tmp_path: Path, writes: pb.TxnRequest | None) -> None:
+    async with RunningMember(tmp_path / "state") as member, Client(member.url) as client, client.session() as session:
+        await client.increment("k")  # which raises the feature level
+        await client.tasks.submit([Task(id="first"), Task(id="second")])
+        tokens: dict[str, int] = {}
+        async with aclosing(aiter(client.tasks.work(session.lease, ["default"], 2))) as stream:
+            while len(tokens) < 2:
+                tokens |= {one.task.id: one.token for one in (await anext(stream)).attempts}
+            complete = partial(client.tasks.complete, txn=writes, tasks=[Task(queue="later")])
+            assert (await complete("first", tokens["first"])).completed
+            async with make_channel(member.url) as channel:
+                alarm = pb.AlarmRequest(action="ACTIVATE", alarm=pb.NOSPACE, memberID=1)
+                await Caller(channel)("Maintenance/Alarm", alarm)
+            assert (await complete("first", tokens["first"])).completed
+            with pytest.raises(errors.NoSpace):
+                await complete("second", tokens["second"])

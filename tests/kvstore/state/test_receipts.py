@@ -123,6 +123,21 @@ async def test_the_fast_path_stores_what_the_general_one_does(pair: Pair) -> Non
     assert fast[:-1] + bytes([5]) == general  # only the revision differs
 
 
+@pytest.mark.parametrize("start", ["one opaque start/", timed_key(START_MS, "")])
+async def test_keys_that_begin_alike_share_a_row_until_it_is_full(pair: Pair, start: str) -> None:
+    writes = [(PUT, f"{start}{at}") for at in reversed(range(200))]  # a later key may be a part of an earlier one
+    first = await pair.apply(*writes[:20]) + await pair.apply(*writes[20:40])
+    assert len(pair.rows()) == 1
+    first += await pair.apply(*writes[40:])
+    assert [result.revision for result in first] == list(range(2, 202))  # type: ignore[union-attr]
+    assert max(len(pair.store.get(row) or b"") for row in pair.rows()) < schema.LARGE_BYTES
+    assert await pair.apply(*writes) == first
+    assert await pair.one(*writes[-1]) == first[-1]
+    pair.time_ms += 2 * RETENTION_MS
+    await pair.one(PUT)
+    assert not pair.rows()
+
+
 async def test_a_repeat_of_a_put_over_an_expired_key_gets_its_revision(pair: Pair) -> None:
     await pair.one(KeysOp(request_put={"key": b"a", "ttl_ms": 1}))
     pair.time_ms += 1
