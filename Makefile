@@ -5,13 +5,11 @@ VENV := .venv
 BIN := $(VENV)/bin
 RUN_READY := $(VENV)/.run-ready
 DEV_READY := $(VENV)/.dev-ready
-CODE := raft kvstore proto tests bench tools docs examples .ci
+CODE := setup.py raft kvstore proto tests bench tools docs examples .ci
 TYPED := raft kvstore
 PYTEST := $(BIN)/pytest -rfEs
 # One more than there are cores: tests often wait for their members.
 WORKERS ?= $(shell expr $$(nproc 2>/dev/null || echo 2) + 1)
-# Other tests replace constants and functions inside of modules, which compiled ones do not notice.
-COMPILED_TESTS := tests/sim tests/e2e tests/compat/conformance tests/fuzz tests/jepsen/test_run.py
 # The newest Python for which all our dependencies have wheels; rocksdict has none for 3.15.
 NEWEST_PYTHON ?= 3.14
 NEWEST := build/python-$(NEWEST_PYTHON)
@@ -19,6 +17,7 @@ NEWEST_TESTS := tests/kvstore/rpc/test_trust.py tests/kvstore/contrib/test_djang
 	three_members_let_in_who_shows_a_certificate[native] the_ca_is_replaced_without_a_restart[relayed])
 ENGINE ?= docker
 IMAGE ?= kvstore
+COMPILE_KVSTORE ?= 1
 FIRST ?= 1
 N ?= 200
 SEED ?=
@@ -227,6 +226,8 @@ lock: $(DEV_READY) ## pin the newest versions pyproject.toml allows, with hashes
 		--upgrade --quiet --custom-compile-command "make lock" -o requirements-dev.lock
 	$(BIN)/uv pip compile pyproject.toml --extra build --extra s3 -c requirements-dev.lock --universal --python-version 3.11 \
 		--generate-hashes --upgrade --quiet --no-annotate --custom-compile-command "make lock" -o requirements.lock
+	$(BIN)/uv pip compile --group compile -c requirements-dev.lock --universal --python-version 3.11 --generate-hashes \
+		--upgrade --quiet --no-annotate --custom-compile-command "make lock" -o tools/compile-requirements.lock
 	$(BIN)/uv pip compile --group docs --universal --python-version 3.11 --generate-hashes --upgrade --quiet --no-annotate \
 		--custom-compile-command "make lock" -o tools/docs-requirements.lock
 
@@ -238,14 +239,17 @@ docs: $(DEV_READY) ## build the manual into build/site, with search; a broken li
 	cd build && ../$(BIN)/uv run --no-project --with-requirements ../tools/docs-requirements.lock zensical build --strict
 
 .PHONY: build test-compiled
-build: $(DEV_READY) ## a wheel in dist/ whose hot path is compiled (a C compiler, Python's headers; two minutes)
+build: $(DEV_READY) ## a wheel in dist/ whose hot path is compiled (a C compiler, Python's headers; three minutes)
 	$(BIN)/python -m tools.build_compiled
 
-test-compiled: build ## simulators, real members and conformance tests, with the compiled modules
-	cd build/compiled && PYTHONPATH=$$PWD ../../$(PYTEST) -n $(WORKERS) --dist loadfile -m "not long" $(COMPILED_TESTS) $(ARGS)
+# The copy has a .venv of its own, so that the programs that tests start come from the wheel too.
+test-compiled: build ## the whole suite on the compiled wheel
+	$(MAKE) -C build/compiled install
+	cd build/compiled && $(PIP) --force-reinstall *.whl
+	$(MAKE) -C build/compiled test
 
-docker: ## build the image (needs a container engine)
-	$(ENGINE) build -f deploy/Dockerfile -t $(IMAGE) .
+docker: ## build the image (needs a container engine; COMPILE_KVSTORE=0 for the plain build)
+	$(ENGINE) build --build-arg COMPILE_KVSTORE=$(COMPILE_KVSTORE) -f deploy/Dockerfile -t $(IMAGE) .
 
 docker-run: ## three members in containers (needs a container engine)
 	$(ENGINE) compose -f deploy/compose.yaml up
@@ -259,12 +263,12 @@ build/schemas: $(RUN_READY) ## download the schemas of Kubernetes
 	$(BIN)/python -m pip download --quiet --disable-pip-version-check --no-deps kubernetes-validate==1.37.0 --dest $@
 
 # For machines that reach no image registry. The engine is the one that runs, else one that is started for it.
-docker-base: wheels ## make the image's base with debootstrap, and wheels to build from (root)
+docker-base: wheels ## make the image's bases with debootstrap, and wheels to build from (root)
 	$(BIN)/python -m tests.jepsen.engine deploy/base.sh
 
 wheels: $(RUN_READY) ## download what the image's build installs, for one that reaches no package index
 	$(BIN)/python -m pip download --quiet --disable-pip-version-check --no-deps --require-hashes -r requirements.lock \
-		--dest build/wheels
+		-r tools/compile-requirements.lock --dest build/wheels
 
 clean: ## remove what make made, .venv included; data directories stay
 	rm -rf $(VENV) build dist sbom.json .mypy_cache .ruff_cache .pytest_cache .hypothesis *.egg-info

@@ -1,17 +1,22 @@
 # One member of a cluster. Build it from the project's root: docker build -f deploy/Dockerfile -t kvstore .
 # docs/operations/deploy.md explains how to build it without an image registry or a package index.
-FROM python:3.11-slim AS build
+FROM python:3.11 AS build
 ARG PIP_NO_INDEX
 WORKDIR /src
 # The lock includes the s3 extra.
 # The wheels are given as a pattern, because COPY fails if a directory that it names is missing.
-COPY requirements.lock build/wheel[s] ./
+COPY requirements.lock tools/compile-requirements.lock build/wheel[s] ./
+# The tools that compile are in a folder of their own, which does not become part of the image.
 RUN python -m venv /opt/kvstore && \
-    /opt/kvstore/bin/pip install --no-cache-dir --find-links . --no-deps --require-hashes -r requirements.lock
-COPY pyproject.toml LICENSE README.md ./
+    install="/opt/kvstore/bin/pip install --no-cache-dir --find-links . --no-deps --require-hashes" && \
+    $install -r requirements.lock && \
+    $install -r compile-requirements.lock --no-compile --target /opt/mypyc
+COPY pyproject.toml setup.py LICENSE README.md ./
 COPY raft raft
 COPY kvstore kvstore
-RUN /opt/kvstore/bin/pip install --no-cache-dir --no-deps --no-build-isolation . && \
+# With --build-arg COMPILE_KVSTORE=0, the image has the plain build.
+ARG COMPILE_KVSTORE=1
+RUN PYTHONPATH=/opt/mypyc /opt/kvstore/bin/pip install --no-cache-dir --no-deps --no-build-isolation . && \
     /opt/kvstore/bin/pip uninstall --yes --quiet setuptools pip
 
 FROM python:3.11-slim

@@ -86,9 +86,9 @@ from raft.types import (
 if TYPE_CHECKING:
     from raft.core.ports import LogReader, Rng, Tracer
     from raft.core.progress import ProgressState
-    from raft.core.raw_node import ProgressStatus, RawNode, Status
-    from raft.node import Node
+    from raft.core.status import ProgressStatus, Status
     from raft.proposals import ProposalQueue, ProposalSource
+    from raft.public import Node, RawNode
     from raft.ready import Ready
     from raft.runtime import Runtime
     from raft.snapshot import (
@@ -111,12 +111,12 @@ _LAZY = {
     "Rng": "raft.core.ports",
     "Tracer": "raft.core.ports",
     "ProgressState": "raft.core.progress",
-    "ProgressStatus": "raft.core.raw_node",
-    "RawNode": "raft.core.raw_node",
-    "Status": "raft.core.raw_node",
+    "ProgressStatus": "raft.core.status",
+    "RawNode": "raft.public",
+    "Status": "raft.core.status",
     "Ready": "raft.ready",
     "StateMachine": "raft.state_machine",
-    "Node": "raft.node",
+    "Node": "raft.public",
     "ProposalQueue": "raft.proposals",
     "ProposalSource": "raft.proposals",
     "Runtime": "raft.runtime",

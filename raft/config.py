@@ -5,6 +5,7 @@ from typing import Literal
 
 from raft.errors import ConfigError
 from raft.types import NodeId
+from raft.values import convert_fields
 
 MIB = 1024 * 1024
 
@@ -32,6 +33,7 @@ class Config:
     apply_bytes_max: int = 4 * 1024 * 1024  # of committed entries that the state machine has not applied yet
 
     def __post_init__(self) -> None:
+        convert_fields(self)
         if self.node_id <= 0:
             raise ConfigError("node_id must be positive")
         if not 0 < self.heartbeat_ticks < self.election_ticks:
@@ -76,6 +78,7 @@ class NodeConfig:
     snapshots_at_once: int = 1
 
     def __post_init__(self) -> None:
+        convert_fields(self)
         if self.tick_seconds <= 0:
             raise ConfigError("tick_seconds must be positive")
         if self.sync not in {"inline", "thread"}:

@@ -8,14 +8,11 @@ it install the snapshot in one step, call `storage.reset(index, term, configurat
 `storage.save(hard_state)`.
 """
 
-from typing import final
-
 from raft.messages import Message
-from raft.types import Entry, HardState, NodeId, ReadState, SnapshotMeta
+from raft.types import Copyable, Entry, HardState, NodeId, ReadState, SnapshotMeta
 
 
-@final
-class Ready:
+class Ready(Copyable):
     __slots__ = (
         "committed",
         "entries",

@@ -4,9 +4,12 @@ A position in the log is written `index@term` in traces and tests. The first ent
 at 0.
 """
 
+from collections.abc import Iterable
 from enum import IntEnum
 from struct import Struct
-from typing import Final, TypeAlias, final
+from typing import Final, TypeAlias
+
+from raft.values import Bytes, as_bytes, state_of
 
 NodeId: TypeAlias = int  # 64 bits, never 0
 Term: TypeAlias = int
@@ -36,17 +39,25 @@ class EntryKind(IntEnum):
     CONFIGURATION = 2
 
 
-@final
-class Entry:
+class Copyable:
+    """A base of public classes, so that both builds copy and pickle their instances alike."""
+
+    __slots__ = ()
+
+    def __getstate__(self) -> object:
+        return state_of(self)
+
+
+class Entry(Copyable):
     """An entry of the replicated log. It must not be modified, as the log, transport and state machine share it."""
 
     __slots__ = ("data", "index", "kind", "term")
 
-    def __init__(self, index: Index, term: Term, data: bytes, kind: EntryKind = EntryKind.COMMAND) -> None:
+    def __init__(self, index: Index, term: Term, data: Bytes, kind: EntryKind | int = EntryKind.COMMAND) -> None:
         self.index = index
         self.term = term
-        self.data = data
-        self.kind = kind
+        self.data: bytes = data if isinstance(data, bytes) else as_bytes(data)
+        self.kind: EntryKind = kind if isinstance(kind, EntryKind) else EntryKind(kind)
 
     def __eq__(self, other: object) -> bool:
         return (
@@ -64,8 +75,7 @@ class Entry:
         return f"Entry({self.index}@{self.term} {self.kind.name} {len(self.data)}B)"
 
 
-@final
-class HardState:
+class HardState(Copyable):
     """The state besides the log that must survive a crash (Figure 3.1, "persistent state")."""
 
     __slots__ = ("commit", "term", "vote")
@@ -90,17 +100,16 @@ class HardState:
         return f"HardState(term={self.term} vote={self.vote:x} commit={self.commit})"
 
 
-@final
-class Configuration:
+class Configuration(Copyable):
     """The members of a cluster (thesis 4). `voters_outgoing` holds the old voters during joint consensus (4.3)."""
 
     __slots__ = ("_members", "learners", "voters", "voters_outgoing")
 
     def __init__(
         self,
-        voters: tuple[NodeId, ...],
-        learners: tuple[NodeId, ...] = (),
-        voters_outgoing: tuple[NodeId, ...] = (),
+        voters: Iterable[NodeId],
+        learners: Iterable[NodeId] = (),
+        voters_outgoing: Iterable[NodeId] = (),
     ) -> None:
         self.voters = tuple(sorted(voters))
         self.learners = tuple(sorted(learners))
@@ -118,8 +127,9 @@ class Configuration:
         return _COUNTS.pack(*[len(group) for group in groups]) + Struct(f"<{len(ids)}Q").pack(*ids)
 
     @staticmethod
-    def unpack(data: bytes) -> "tuple[Configuration, bytes]":
+    def unpack(data: Bytes) -> "tuple[Configuration, bytes]":
         """Return the configuration and the bytes after it. Raises ValueError. The IDs are not validated."""
+        data = as_bytes(data)
         if len(data) < _COUNTS.size:
             raise ValueError(f"a configuration of {len(data)} bytes")
         voters, learners, outgoing = _COUNTS.unpack_from(data)
@@ -145,39 +155,37 @@ class Configuration:
         return f"Configuration(voters={self.voters} learners={self.learners} outgoing={self.voters_outgoing})"
 
 
-@final
-class ConfigurationChange:
+class ConfigurationChange(Copyable):
     """A requested membership change (thesis 4.1). If the voters change, a joint configuration comes first (4.3)."""
 
     __slots__ = ("context", "learners", "removed", "voters")
 
     def __init__(
         self,
-        voters: tuple[NodeId, ...] = (),
-        learners: tuple[NodeId, ...] = (),
-        removed: tuple[NodeId, ...] = (),
-        context: bytes = b"",
+        voters: Iterable[NodeId] = (),
+        learners: Iterable[NodeId] = (),
+        removed: Iterable[NodeId] = (),
+        context: Bytes = b"",
     ) -> None:
-        self.voters = voters  # become voters: new members, or learners that are promoted
-        self.learners = learners  # become learners: new members, or voters that lose their vote
-        self.removed = removed  # leave, voters and learners alike
-        self.context = context  # application data stored with the entry, such as peer addresses
+        self.voters = tuple(voters)  # become voters: new members, or learners that are promoted
+        self.learners = tuple(learners)  # become learners: new members, or voters that lose their vote
+        self.removed = tuple(removed)  # leave, voters and learners alike
+        self.context = as_bytes(context)  # application data stored with the entry, such as peer addresses
 
     def __repr__(self) -> str:
         return f"ConfigurationChange(voters={self.voters} learners={self.learners} removed={self.removed})"
 
 
-@final
-class SnapshotMeta:
+class SnapshotMeta(Copyable):
     """The part of the log that a snapshot covers: everything up to index@term (thesis 5.1)."""
 
     __slots__ = ("configuration", "context", "index", "term")
 
-    def __init__(self, index: Index, term: Term, configuration: Configuration, context: bytes = b"") -> None:
+    def __init__(self, index: Index, term: Term, configuration: Configuration, context: Bytes = b"") -> None:
         self.index = index
         self.term = term
         self.configuration = configuration  # in force at `index`
-        self.context = context  # of the entry with that configuration
+        self.context = as_bytes(context)  # of the entry with that configuration
 
     def __eq__(self, other: object) -> bool:
         return (
@@ -195,8 +203,7 @@ class SnapshotMeta:
         return f"SnapshotMeta({self.index}@{self.term} {self.configuration})"
 
 
-@final
-class ReadState:
+class ReadState(Copyable):
     """A quorum has confirmed a read round: the reads of `context` may run once `index` is applied."""
 
     __slots__ = ("context", "index")

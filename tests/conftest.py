@@ -19,7 +19,7 @@ from tests.support.seed import tries_all
 if TYPE_CHECKING:
     from tests.support.certificates import Certificates
 
-pytest_plugins = ["tests.support.ci_rules"]
+pytest_plugins = ["tests.support.ci_rules", "tests.support.compiled"]
 
 # A time limit for an example fails on a busy machine and finds nothing.
 UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], database=None)

@@ -1,13 +1,12 @@
 """Builds typer options from settings, and defines --version."""
 
-from importlib.util import find_spec
 from inspect import Parameter
 from typing import Annotated, Final
 
 import typer
 
 from kvstore.settings.values import Setting
-from kvstore.version import VERSION
+from kvstore.version import VERSION, is_compiled
 
 
 def option(setting: Setting, *more_names: str, of: type = str) -> Parameter:
@@ -33,7 +32,7 @@ def option(setting: Setting, *more_names: str, of: type = str) -> Parameter:
 
 def _print_version(ctx: typer.Context, wanted: bool) -> None:
     if wanted:
-        build = " (compiled)" if find_spec("kvstore_compiled__mypyc") else ""  # by `make build`
+        build = " (compiled)" if is_compiled() else ""
         typer.echo(f"{ctx.info_name} {VERSION}{build}")
         raise typer.Exit
 

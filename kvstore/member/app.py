@@ -28,6 +28,7 @@ from kvstore.member.exits import FAILED, NeedsRepair, die
 from kvstore.member.exits import explain as explain  # noqa: PLC0414 -- programs import it from here
 from kvstore.member.tls import channel_tls, make_certificates, server_tls, tls_problem
 from kvstore.settings.config import ServerConfig
+from kvstore.version import is_compiled
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -144,7 +145,8 @@ async def _run(
         return False
     members += member.cluster.members()
     identity = member.identity
-    log.info("starting", **_who(identity), applied=member.store.applied_index, rpc=front)
+    build = "compiled" if is_compiled() else "plain"
+    log.info("starting", **_who(identity), applied=member.store.applied_index, rpc=front, build=build)
     own = PeerIdentity(identity.cluster_id, identity.member_id, identity.instance)
     transport = GrpcTransport(own, list(config.listen_peer_urls), **peers)
     server = KvServer(config, member, transport, tracer=_raft_tracer(config))

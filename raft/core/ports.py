@@ -4,6 +4,7 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 
 from raft.types import Configuration, Entry, HardState, Index, NodeId, Term
+from raft.values import as_bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -14,6 +15,10 @@ class Loaded:
     configuration: Configuration  # as of first_index - 1; CONFIGURATION entries after it change it
     configuration_entries: list[Entry] = field(default_factory=list)  # all that the log still holds, in order
     context: bytes = b""  # of the entry that made `configuration`
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "configuration_entries", list(self.configuration_entries))
+        object.__setattr__(self, "context", as_bytes(self.context))
 
 
 class LogReader(ABC):

@@ -9,59 +9,21 @@ raft/ready.py describes how to handle a Ready, and in which order. All other met
 leader is not replaced only because its messages were waiting.
 """
 
-from dataclasses import dataclass
-from typing import final
-
 from raft.config import Config
 from raft.core import election, membership, reads, replication, roles, snapshots, transfer
 from raft.core import step as steps
 from raft.core.log import RaftLog
 from raft.core.ports import Loaded, LogReader, Rng, Tracer
-from raft.core.progress import ProgressState
 from raft.core.state import Raft
+from raft.core.status import ProgressStatus, Status
 from raft.messages import Message
 from raft.ready import Ready
-from raft.types import Configuration, ConfigurationChange, Entry, HardState, Index, NodeId, Role, Term
+from raft.types import Configuration, ConfigurationChange, Copyable, Entry, HardState, Index, NodeId, Role, Term
+
+__all__ = ["ProgressStatus", "RawNode", "Status"]
 
 
-@dataclass(frozen=True, slots=True)
-class ProgressStatus:
-    """What a leader knows about one member."""
-
-    match_index: Index
-    next_index: Index
-    state: ProgressState
-    recent_active: bool
-    inflight_count: int  # unacknowledged appends
-    inflight_bytes: int  # the data of their entries
-    snapshot_index: Index  # it needs a snapshot of at least this index; 0: it needs none
-
-
-@dataclass(frozen=True, slots=True)
-class Status:
-    """The state of one node, for display and metrics."""
-
-    node_id: NodeId
-    term: Term
-    vote: NodeId
-    role: Role
-    leader_id: NodeId  # NO_NODE while none is known
-    commit: Index
-    applied: Index
-    first_index: Index
-    last_index: Index
-    last_term: Term
-    replicated_index: Index  # every member is known to have the log up to here on its disk
-    progress: dict[NodeId, ProgressStatus]  # of all members, if this node leads; else empty
-    read_pending: int  # read rounds that wait for a quorum, and reads that wait for a round
-    uncommitted_bytes: int
-    configuration: Configuration  # the newest in the log, committed or not
-    pending_change: bool  # `configuration` is joint, or not known to be committed
-    lease: bool  # with lease_reads: this leader currently serves reads without a round
-
-
-@final
-class RawNode:
+class RawNode(Copyable):
     def __init__(
         self, config: Config, log: LogReader, loaded: Loaded, applied: Index, rng: Rng, tracer: Tracer | None = None
     ) -> None:

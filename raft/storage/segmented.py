@@ -36,6 +36,7 @@ from raft.storage.record import (
 from raft.storage.recovery import Recovery
 from raft.storage.segment import Segment, cut_after
 from raft.types import NO_NODE, Configuration, Entry, HardState, Index, Term
+from raft.values import as_bytes, as_int
 
 CACHE_BYTES: Final = 16 * 1024 * 1024
 
@@ -61,6 +62,7 @@ class SegmentedStorage(LogStorage):
         cache_bytes: int = CACHE_BYTES,
         file_system: FileSystem | None = None,
     ) -> None:
+        segment_bytes, cache_bytes = as_int(segment_bytes), as_int(cache_bytes)
         assert 0 < segment_bytes <= 2**31, f"segment_bytes {segment_bytes}: offsets have 32 bits"
         self._path = path
         self._segment_bytes = segment_bytes  # a larger save gets a segment of its own
@@ -148,7 +150,7 @@ class SegmentedStorage(LogStorage):
             self._check()
             assert self._segments, "reset() starts a log"
             try:
-                self._save(hard_state, entries, must_sync)
+                self._save(hard_state, list(entries), must_sync)
             except OSError as error:
                 raise self._fail("save", error) from error
 
@@ -277,7 +279,7 @@ class SegmentedStorage(LogStorage):
             self._hard_state = state_after_reset(self._hard_state, index, term)
             self._compacted = (index, term)
             self._configuration = configuration
-            self._context = context
+            self._context = as_bytes(context)
             try:
                 segment = self._start_segment(is_reset=True, base=(index, term))
                 fail("walAfterReset")
@@ -306,7 +308,7 @@ class SegmentedStorage(LogStorage):
                 self._append(buffers, RecordType.COMPACT, index, term, configuration.pack() + context)
                 self._write(buffers, must_sync=True)
                 self._configuration = configuration
-                self._context = context
+                self._context = as_bytes(context)
                 self._compacted = (index, term)
                 self._segments = self._segments[len(old) :]
                 self._cache.compact(index)

@@ -20,7 +20,7 @@ import time
 
 from tests.jepsen.guard import ROOT, Guarded
 
-BASE, IMAGE = "python:3.11-slim", "kvstore:jepsen"
+BASE, BUILDER, IMAGE = "python:3.11-slim", "python:3.11", "kvstore:jepsen"
 STATE = ROOT / "build" / "docker"
 WHEELS = ROOT / "build" / "wheels"
 START_SECONDS = 60.0
@@ -140,11 +140,15 @@ class Engine:
         return done.stdout
 
     def build(self) -> None:
-        """The image of this code, from the wheels of `make wheels` where they are: our own engine reaches no index."""
-        local = self.docker("images", "-q", "--filter", f"label={MADE_HERE}", BASE).strip() != ""
+        """The image of this code, from the wheels of `make wheels` where they are: our own engine reaches no index.
+
+        It has the plain build, which is quick to make, unless COMPILE_KVSTORE=1 is set.
+        """
+        local = self.docker("images", "-q", "--filter", f"label={MADE_HERE}", BUILDER).strip() != ""
         if self.own and not local:
             raise EngineError("no base image: make docker-base")
         options = ["--build-arg", "PIP_NO_INDEX=1"] if self.own or WHEELS.is_dir() else []
+        options += ["--build-arg", f"COMPILE_KVSTORE={os.environ.get('COMPILE_KVSTORE', '0')}"]
         self.docker("build", "-q", "-f", "deploy/Dockerfile", "-t", IMAGE, *options, ".", seconds=BUILD_SECONDS)
 
 
@@ -168,7 +172,7 @@ class EngineOnly(Guarded):
 def main(command: list[str]) -> int:
     with EngineOnly() as engine:
         code = subprocess.run(command, check=False, env=engine.environment, cwd=ROOT).returncode
-        if engine.own and engine.docker("images", "-q", BASE).strip():
+        if engine.own and engine.docker("images", "-q", BUILDER).strip():
             (STATE / "base").touch()
         return code
 

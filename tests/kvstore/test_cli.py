@@ -15,7 +15,7 @@ from kvstore.cli.commands import app
 from kvstore.cli.local import LocalCluster, _print_next
 from kvstore.cli.main import as_ours, known_flags
 from kvstore.kvctl.main import build
-from kvstore.version import VERSION
+from kvstore.version import VERSION, is_compiled
 
 ROOT = Path(__file__).parents[2]
 
@@ -35,8 +35,9 @@ def test_version() -> None:
     result = kvstore("version")
     assert result.returncode == 0
     assert result.stdout.splitlines()[0] == f"kvstore {VERSION}"
-    assert kvstore("--version").stdout == f"kvstore {VERSION}\n"
-    assert kvstore("--version", module="kvstore.kvctl.main").stdout == f"kvctl {VERSION}\n"
+    build = " (compiled)" if is_compiled() else ""
+    assert kvstore("--version").stdout == f"kvstore {VERSION}{build}\n"
+    assert kvstore("--version", module="kvstore.kvctl.main").stdout == f"kvctl {VERSION}{build}\n"
     assert __version__ == VERSION == tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 
 

@@ -7,7 +7,6 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from dataclasses import replace
-from importlib.util import find_spec
 from pathlib import Path
 from random import Random
 
@@ -46,10 +45,7 @@ def test_slice(first: int) -> None:
     assert commits > 50 * GROUP, "hardly anything was committed: the histories show nothing"
 
 
-@pytest.mark.skipif(
-    bool(find_spec("kvstore_compiled__mypyc")),
-    reason="not applicable: mypyc keeps the error of a coroutine that is closed",
-)
+@pytest.mark.plain_only("mypyc keeps the error of a coroutine that is closed")
 def test_nothing_of_a_run_is_left() -> None:
     """If a shared error object is raised, its traceback keeps a whole world alive."""
     assert run(Plan.of(4, seconds=4)).ok

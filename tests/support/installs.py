@@ -33,8 +33,8 @@ def wheel(project: Path, folder: Path) -> Path:
     """The wheel of a project, built from its sdist."""
     source = folder / "source"  # a copy, since a build leaves files in it
     for name in ("kvstore", "raft", "deploy"):
-        shutil.copytree(ROOT / name, source / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
+        shutil.copytree(ROOT / name, source / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
+    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
     here = ("--no-build-isolation", "--python", sys.executable)  # with the setuptools that make has installed
     run(UV, "build", "--quiet", *here, source / project.relative_to(ROOT), "-o", folder / "dist", folder=folder)

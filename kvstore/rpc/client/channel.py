@@ -66,7 +66,9 @@ class _MultiCallable:
             encoding = _COMPRESSION[int(compression)]
             if encoding != IDENTITY:
                 extra.insert(0, (b"grpc-encoding", encoding.encode()))
-        return kind(self._method, timeout, extra, bool(wait_for_ready), encoding)
+        # A compiled stream refuses numbers of other types, such as NumPy's.
+        seconds = None if timeout is None else float(timeout + 0)
+        return kind(self._method, seconds, extra, bool(wait_for_ready), encoding)
 
 
 @final

@@ -8,7 +8,7 @@ import binascii
 import functools
 import re
 from collections.abc import Iterable, Mapping
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 from urllib.parse import unquote_to_bytes
 
 from kvstore.errors import Code, KvError
@@ -49,7 +49,8 @@ def encode(metadata: "Iterable[tuple[str, Value]] | Mapping[str, Value] | None")
     """Encode metadata as headers. Raises ValueError for an invalid name or value."""
     if not metadata:
         return []
-    pairs = metadata.items() if not isinstance(metadata, list) and isinstance(metadata, Mapping) else metadata
+    # Any, because programs also pass lists as pairs, which compiled code would refuse.
+    pairs: Any = metadata.items() if not isinstance(metadata, list) and isinstance(metadata, Mapping) else metadata
     headers = []
     for name, value in pairs:
         encoded, is_binary = _encode_name(name)

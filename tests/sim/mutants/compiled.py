@@ -9,8 +9,9 @@ import subprocess
 import sys
 from pathlib import Path
 
+from setup import FILES
 from tests.sim.mutants.mutant import ROOT, Mutant, simulate
-from tools.build_compiled import FILES, copy_checkout
+from tools.build_compiled import copy_checkout
 
 FOLDER = ROOT / "build" / "mutants"
 SWITCH = 'import os as _os\n_MUTANT = _os.environ.get("MUTANT", "")'
@@ -70,8 +71,6 @@ def build(mutants: list[Mutant]) -> Path:
     for file in FILES:
         if here := [one for one in mutants if file in one.files]:
             (FOLDER / file).write_text(with_all(file, here))
-    project = FOLDER / "pyproject.toml"
-    project.write_text(project.read_text().replace("strict = true", "strict = true\nwarn_unused_ignores = false"))
     subprocess.run(["git", "init", "--quiet"], cwd=FOLDER, check=True)
     subprocess.run([sys.executable, "-m", "tools.build_compiled"], cwd=FOLDER, check=True, stdout=subprocess.DEVNULL)
     built = FOLDER / "build" / "compiled"

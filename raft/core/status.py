@@ -1,0 +1,42 @@
+"""What `RawNode.status` returns: a copy of the core's state."""
+
+from dataclasses import dataclass
+
+from raft.core.progress import ProgressState
+from raft.types import Configuration, Index, NodeId, Role, Term
+
+
+@dataclass(frozen=True, slots=True)
+class ProgressStatus:
+    """What a leader knows about one member."""
+
+    match_index: Index
+    next_index: Index
+    state: ProgressState
+    recent_active: bool
+    inflight_count: int  # unacknowledged appends
+    inflight_bytes: int  # the data of their entries
+    snapshot_index: Index  # it needs a snapshot of at least this index; 0: it needs none
+
+
+@dataclass(frozen=True, slots=True)
+class Status:
+    """The state of one node, for display and metrics."""
+
+    node_id: NodeId
+    term: Term
+    vote: NodeId
+    role: Role
+    leader_id: NodeId  # NO_NODE while none is known
+    commit: Index
+    applied: Index
+    first_index: Index
+    last_index: Index
+    last_term: Term
+    replicated_index: Index  # every member is known to have the log up to here on its disk
+    progress: dict[NodeId, ProgressStatus]  # of all members, if this node leads; else empty
+    read_pending: int  # read rounds that wait for a quorum, and reads that wait for a round
+    uncommitted_bytes: int
+    configuration: Configuration  # the newest in the log, committed or not
+    pending_change: bool  # `configuration` is joint, or not known to be committed
+    lease: bool  # with lease_reads: this leader currently serves reads without a round

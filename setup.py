@@ -1,0 +1,149 @@
+"""The build switch: with COMPILE_KVSTORE=1, mypyc compiles the request path. Everything else is in pyproject.toml.
+
+Compiling needs a C compiler and Python's headers. MYPYC_OPT_LEVEL=0 makes it quicker, and the result slower.
+
+mypyc reads a copy of the sources to which `annotated` has added what only the compiler needs to know. The wheel has the
+original sources beside the compiled modules, so tracebacks show their lines.
+"""
+
+import ast
+import contextlib
+import os
+import re
+import shutil
+import sys
+import tomllib
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, Final
+
+from setuptools import Extension, setup
+from setuptools.command.build_ext import build_ext
+
+STAGE: Final = Path("build/mypyc")
+# Not here: the classes that programs implement or extend freely, such as LogStorage, SegmentedStorage, ProposalQueue
+# and those of raft/public.py. A compiled class takes no new attributes, and a weak reference to one is not safe.
+MODULES: Final = {
+    "raft": "apply changes codec commit_notifier compaction failpoints messages node proposal_routing ready "
+    "thrifty_replication ticker types varint waiters",
+    "raft/core": "election following log membership progress quorum raw_node reads replication roles snapshots state "
+    "step transfer",
+    "raft/storage": "cache directory file_system record recovery segment",
+    "kvstore/common": "histogram key_ranges",
+    "kvstore/mvcc": "encoding events history/records live range receipts scans schema store transaction ttls",
+    "kvstore/state": "applier checks command compares counters expiry keys operations origins plain_puts receipts txn",
+    "kvstore/state/queues": "assignment attempts dispatch fast_path lifecycle queue_state rows submission "
+    "subscriptions tasks timer_rows timers",
+    "kvstore/server": "leases lessor members/traffic",
+    "kvstore/server/requests": "batcher claims entry_clock headers linger proposal reads",
+    "kvstore/services": "kv lease",
+    "kvstore/services/queues": "attempt_encoder checks completions tasks workers",
+    "kvstore/rpc/http2": "connection frames headers hpack outbox",
+    "kvstore/rpc/wire": "deadlines framing headers metadata session",
+    "kvstore/rpc/server": "fast_path request_parsing session",
+    "kvstore/rpc/client": "nghttp2 sending session stream",
+}
+FILES: Final = [f"{folder}/{name}.py" for folder, names in MODULES.items() for name in names.split()]
+# Plain Python may extend the classes of these files, and abstract classes. Calls of their methods are a little slower.
+PUBLIC_FILES: Final = ("raft/core/raw_node.py", "raft/node.py", "raft/ready.py", "raft/types.py")
+# A copy or a pickle of a RawNode includes instances of the classes in these files.
+COPIED_FILES: Final = ("raft/core/", "raft/messages.py")
+# Limits that tests lower to reach rare paths. They lose their `Final`, or the compiler would inline their values.
+VARIABLE_LIMITS: Final = (
+    *("BIG_DELETE", "COUNTS_MAX", "DUE_BYTES_MAX", "ENTRY_REQUESTS_MAX", "EXPIRED_KEYS_MAX", "FORWARDED_REQUESTS_MAX"),
+    *("GROUP_BYTES", "LOOKED_MAX", "MEMORY_WAIT_SECONDS", "PROBE_SECONDS", "RECENT_BYTES", "RUNNING_MAX", "SHARE"),
+    *("SLOW_SECONDS", "SMALL_ROWS", "SPILL_BYTES", "STARTS_MAX", "TICK_SECONDS", "VERSIONS_MAX", "WAITING_BYTES_MAX"),
+    *("WAITING_REQUESTS_MAX", "WAIT_SECONDS", "WINDOW", "_CHUNK"),
+)
+
+
+def class_option(file: str, class_: ast.ClassDef) -> str | None:
+    """Return the argument of `mypyc_attr` for a class, if it needs one."""
+    bases = {ast.unparse(base) for base in class_.bases}
+    if any(base.endswith(("Error", "Exception")) for base in bases):
+        return "native_class=False"
+    if "IntEnum" in bases:
+        return None
+    if "ABC" in bases or file in PUBLIC_FILES:
+        return "allow_interpreted_subclasses=True"
+    return "serializable=True" if file.startswith(COPIED_FILES) else None
+
+
+def check_awaits(file: str, module: ast.Module) -> None:
+    """Compiled code that waits while it handles an exception leaves that exception to all other tasks."""
+    blocks = [node for node in ast.walk(module) if isinstance(node, ast.Try)]
+    for node in [node for block in blocks for part in (*block.handlers, *block.finalbody) for node in ast.walk(part)]:
+        if isinstance(node, ast.Await):
+            sys.exit(f"{file}:{node.lineno}: a module that awaits in `except` or `finally` cannot be compiled")
+
+
+def annotated(file: str) -> str:
+    """Return the text to compile. Additions take the place of empty lines, so that line numbers stay the same."""
+    text = re.sub(rf"(?m)^({'|'.join(VARIABLE_LIMITS)}): Final =", r"\1 =", Path(file).read_text())
+    lines, module = text.split("\n"), ast.parse(text)
+    check_awaits(file, module)
+    for class_ in module.body:
+        if isinstance(class_, ast.ClassDef) and (option := class_option(file, class_)):
+            above = min(one.lineno for one in (class_, *class_.decorator_list)) - 2
+            assert not lines[above], f"{file}: no empty line above {class_.name}"
+            lines[above] = f"@mypyc_attr({option})"
+            lines[module.body[0].end_lineno or 0] = "from mypy_extensions import mypyc_attr"  # below the docstring
+    return "\n".join(lines)
+
+
+def extensions() -> list[Extension]:
+    """Generate the C files."""
+    from mypyc.build import mypycify
+
+    shutil.rmtree(STAGE, ignore_errors=True)
+    for package in ("raft", "kvstore"):
+        shutil.copytree(package, STAGE / package, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
+    shutil.copy("pyproject.toml", STAGE)
+    for file in FILES:
+        (STAGE / file).write_text(annotated(file))
+    with contextlib.chdir(STAGE):
+        found = mypycify(
+            # Optional packages may be missing, which must not count as an error in the modules that use them.
+            ["--follow-imports=silent", "--no-warn-unused-ignores", "--cache-dir", os.devnull, *FILES],
+            opt_level=os.environ.get("MYPYC_OPT_LEVEL", "1"),
+            debug_level="0",
+            multi_file=True,
+            group_name="kvstore_compiled",
+            target_dir=str(Path("c").resolve()),
+        )
+    for extension in found:
+        extension.sources = [os.path.relpath(file) for file in extension.sources]  # setuptools refuses absolute ones
+        extension.extra_compile_args = [*extension.extra_compile_args, "-fno-semantic-interposition", "-DNDEBUG"]
+    return found
+
+
+class BuildOnAllCores(build_ext):
+    """Nearly all C files belong to one extension, whose files setuptools would compile one after the other."""
+
+    def build_extensions(self) -> None:
+        one = self.compiler.compile
+
+        def compile_all(files: list[str], **options: Any) -> list[str]:
+            return [made for each in pool.map(lambda file: one([file], **options), files) for made in each]
+
+        with ThreadPoolExecutor(os.cpu_count()) as pool:
+            self.compiler.compile = compile_all
+            super().build_extensions()
+
+
+def arguments() -> dict[str, Any]:
+    if os.environ.get("COMPILE_KVSTORE") != "1":
+        return {}
+    if "bdist_wheel" not in sys.argv:
+        # An isolated build installs these before it builds the wheel. mypyc needs the types of the dependencies.
+        project = tomllib.loads(Path("pyproject.toml").read_text())
+        return {"setup_requires": [*project["dependency-groups"]["compile"], *project["project"]["dependencies"]]}
+    return {
+        "ext_modules": extensions(),
+        "cmdclass": {"build_ext": BuildOnAllCores},
+        "options": {"build": {"build_base": str(STAGE / "build")}},  # which holds no module of an earlier build
+    }
+
+
+if __name__ == "__main__":
+    setup(**arguments())
