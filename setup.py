@@ -111,9 +111,11 @@ def extensions() -> list[Extension]:
             group_name="kvstore_compiled",
             target_dir=str(Path("c").resolve()),
         )
+    # -w: generated code warns differently with each compiler, and mypyc makes warnings errors.
+    flags = ["-w", "-fno-semantic-interposition", "-DNDEBUG"]
     for extension in found:
         extension.sources = [os.path.relpath(file) for file in extension.sources]  # setuptools refuses absolute ones
-        extension.extra_compile_args = [*extension.extra_compile_args, "-fno-semantic-interposition", "-DNDEBUG"]
+        extension.extra_compile_args = [*extension.extra_compile_args, *flags]
     return found
 
 

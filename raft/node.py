@@ -48,7 +48,7 @@ from raft.storage.base import Loaded, LogStorage
 from raft.thrifty_replication import ThriftyReplication
 from raft.ticker import Ticker
 from raft.transport.base import Transport
-from raft.types import NO_NODE, ConfigurationChange, HardState, Index, NodeId, Role, Term
+from raft.types import NO_NODE, ConfigurationChange, Copyable, HardState, Index, NodeId, Role, Term
 from raft.waiters import LeaderWatch, ReadWaiters
 
 __all__ = ["Node", "NodeConfig", "ProposalQueue", "ProposalSource", "StateMachine", "Status"]
@@ -59,7 +59,7 @@ READ_RETRY_HEARTBEATS: Final = 5  # an unanswered read round is retried after th
 READ_RETRY_SECONDS: Final = 0.1  # ... but not sooner than this
 
 
-class Node:
+class Node(Copyable):
     """A member of a Raft cluster. It may be created outside the event loop, but must be used on a single loop."""
 
     def __init__(
