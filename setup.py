@@ -78,8 +78,10 @@ def check_awaits(file: str, module: ast.Module) -> None:
 
 
 def annotated(file: str) -> str:
-    """Return the text to compile. Additions take the place of empty lines, so that line numbers stay the same."""
-    text = re.sub(rf"(?m)^({'|'.join(VARIABLE_LIMITS)}): Final =", r"\1 =", Path(file).read_text())
+    """Return the text for mypyc. Additions take the place of empty lines, so that line numbers stay the same."""
+    text = re.sub(rf"(?m)^({'|'.join(VARIABLE_LIMITS)}): Final =", r"\1 =", Path(file).read_text("utf-8"))
+    if file not in FILES:
+        return text
     lines, module = text.split("\n"), ast.parse(text)
     check_awaits(file, module)
     for class_ in module.body:
@@ -99,8 +101,8 @@ def extensions() -> list[Extension]:
     for package in ("raft", "kvstore"):
         shutil.copytree(package, STAGE / package, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
     shutil.copy("pyproject.toml", STAGE)
-    for file in FILES:
-        (STAGE / file).write_text(annotated(file))
+    for path in STAGE.rglob("*.py"):
+        path.write_text(annotated(path.relative_to(STAGE).as_posix()), "utf-8")
     with contextlib.chdir(STAGE):
         found = mypycify(
             # Optional packages may be missing, which must not count as an error in the modules that use them.

@@ -68,7 +68,9 @@ def client(member: Member) -> Iterator[SyncClient]:
 @pytest.mark.parametrize("kind", [*BYTES, bytes.decode, lambda data: OwnText(data.decode())])
 def test_keys_and_values_may_be_any_bytes_or_text(client: SyncClient, kind: Any) -> None:
     client.put(kind(b"key"), kind(b"put"))
-    assert client.txn(when=(txn.value(kind(b"key")).equals(kind(b"put")),), then=(txn.put("key", kind(b"txn")),)).succeeded
+    assert client.txn(
+        when=(txn.value(kind(b"key")).equals(kind(b"put")),), then=(txn.put("key", kind(b"txn")),)
+    ).succeeded
     assert client.get(kind(b"key")).value == b"txn"
     client.delete(kind(b"k"), prefix=1)
     assert client.get("key").value is None

@@ -26,12 +26,14 @@ from kvstore.server.members.features import FeatureGate
 from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.members.versions import ClusterVersions
 from kvstore.server.queues.timers import TaskClock
+from kvstore.server.requests.headers import Headers
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.user_quotas import UserQuotas
 from kvstore.services import register
 from kvstore.state.applier import AppliedResult, Applier, Result
 from kvstore.state.cluster import Member
 from kvstore.state.command import Op, encode_batch, encode_request
+from raft.node import Node
 from tests.kvstore.state.support import Entry
 
 AUTH = AuthSettings(bcrypt_cost=4)
@@ -45,6 +47,23 @@ class LocalCalls(LeaderCalls):
 
     async def close(self) -> None:
         pass
+
+
+class FakeNode(Node):
+    """A subclass, because compiled code checks the type of a server's node."""
+
+    def __init__(self, server: "FakeServer") -> None:
+        self._server = server
+
+    def status(self) -> Any:
+        return self._server.status()
+
+    async def wait_applied(self, index: int) -> None:
+        await self._server.wait_applied(index)
+
+    @property
+    def term(self) -> int:
+        return self._server.term
 
 
 class FakeServer:
@@ -77,7 +96,7 @@ class FakeServer:
             max_request_bytes=1536 * 1024,
         )
         self.store = MvccStore.open(path)
-        self.headers = SimpleNamespace(encode=self.header)
+        self.headers = Headers(self.cluster_id, self.member_id, self.raft_term)
         self.hub = WatchHub(self.store, WatchLimits(progress_seconds=progress_seconds), self.header)
         self.compactor = Compactor(self.store)
         self.leader_id = self.member_id
@@ -121,7 +140,7 @@ class FakeServer:
         self._asked: dict[int, Proposal] = {}
         self._sequence = 0
         self._applied = asyncio.Event()
-        self.node = self
+        self.node = FakeNode(self)
         self._applying: asyncio.Task[None] | None = None
 
     is_learner = False
