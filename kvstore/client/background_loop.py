@@ -7,9 +7,12 @@ import sys
 from typing import Any
 
 
+def has_greenlets() -> bool:
+    return "gevent" in sys.modules or "eventlet" in sys.modules
+
+
 def new_loop() -> asyncio.AbstractEventLoop:
-    # With gevent or eventlet, the loop's thread may be a greenlet, and only asyncio's loop lets other greenlets run.
-    if "gevent" in sys.modules or "eventlet" in sys.modules:
+    if has_greenlets():  # the loop's thread may be one, and only asyncio's loop lets the others run
         return asyncio.new_event_loop()
     try:
         import uvloop

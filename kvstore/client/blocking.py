@@ -199,6 +199,18 @@ def blocking(method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]) -> Cal
     return call
 
 
+def with_shortcut(
+    method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]], run: Callable[..., R]
+) -> Callable[Concatenate[Blocking[A], P], R]:
+    """Like `blocking`, but `run` makes the call. It gets the loop's thread, the target and the method's arguments."""
+
+    @_wraps(method)
+    def call(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return run(*self._reach(), *args, **kwargs)
+
+    return call
+
+
 def iterating(
     method: Callable[Concatenate[A, P], AsyncIterator[R]],
 ) -> Callable[Concatenate[Blocking[A], P], Iterator[R]]:

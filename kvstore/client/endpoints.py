@@ -220,6 +220,10 @@ class EndpointPool:
         pool.endpoints = [self._by_url.setdefault(url, pool.endpoints[0])]
         return pool
 
+    @property
+    def preferred(self) -> Endpoint:
+        return self.endpoints[self._preferred]
+
     def pick(self, avoid: Collection[Endpoint] = ()) -> Endpoint:
         """Return the next endpoint that is not backing off, or else the one whose backoff ends first."""
         preferred = self.endpoints[self._preferred]

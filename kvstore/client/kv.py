@@ -9,6 +9,7 @@ from kvstore import rpc
 from kvstore.client import txn as ops
 from kvstore.client.calls import Calls, with_header
 from kvstore.client.credentials import Credentials
+from kvstore.client.direct_gets import DirectGets
 from kvstore.client.durations import Duration
 from kvstore.client.endpoints import EndpointPool
 from kvstore.client.errors import NotFound, Unavailable, Unimplemented
@@ -78,6 +79,8 @@ class KvClient:
             make_channel = partial(rpc.make_channel, options=rpc.ChannelOptions(tls=tls), front=front)
         self._pool = EndpointPool(endpoints, make_channel, Credentials(user, password) if user else None)
         self._calls = Calls(self._pool, timeout, dial_timeout, retry_writes)
+        # For the blocking client. It must not bypass a caller's own channels.
+        self._direct_gets = None if self._connect_again is None else DirectGets(self._pool)
         self._watches = WatchHub(self._pool, dial_timeout)
         self._leases = LeaseHub(self._pool, dial_timeout)
 

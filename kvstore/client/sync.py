@@ -13,18 +13,21 @@ Threads and forked processes can share one client. Each process opens its own co
 from asyncio import timeout as within
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, partial
+from time import monotonic
 from typing import Any, Generic, Protocol, Self, TypeVar
 
 from kvstore.client.auth import AuthCalls
 from kvstore.client.blocking import (
     Blocking,
     BlockingContext,
+    LoopThread,
     blocking,
     finding,
     iterate,
     iterating,
     loop_thread,
     making,
+    with_shortcut,
 )
 from kvstore.client.client import Client
 from kvstore.client.consumer import Consumer
@@ -38,7 +41,7 @@ from kvstore.client.lock import LOCK_TTL, Lock
 from kvstore.client.session import SESSION_TTL, Session
 from kvstore.client.subscription import Subscription
 from kvstore.client.tasks import TaskCalls
-from kvstore.client.types import Bytes, Change, Event, Header, KeyValue, LeaseKept, Message, WatchResponse
+from kvstore.client.types import Bytes, Change, Event, GetResult, Header, KeyValue, LeaseKept, Message, WatchResponse
 from kvstore.client.watch import Watch
 from kvstore.rpc import ChannelTls
 
@@ -322,6 +325,16 @@ class SyncElection(_Leased[Election]):
         return self._target.revision
 
 
+def _get(thread: LoopThread, client: Client, /, *args: Any, timeout: float | None = None, **options: Any) -> GetResult:
+    seconds = timeout or client._calls.timeout
+    if len(args) == 1 and not options and client._direct_gets is not None and seconds > 0:
+        began = monotonic()
+        if (result := client._direct_gets.get(thread, args[0], seconds)) is not None:
+            return result
+        timeout = seconds - min(round(monotonic() - began, 2), seconds / 2)  # equal timeouts make equal headers
+    return thread.run(client.get(*args, timeout=timeout, **options))
+
+
 class SyncClient(Blocking[Client]):
     """The blocking form of `Client`, with the same arguments and methods.
 
@@ -375,7 +388,7 @@ class SyncClient(Blocking[Client]):
         """The low-level calls for tasks, queues, schedules and consumer groups. See also `kvstore.tasks`."""
         return SyncTaskCalls(self._reach()[1].tasks, lambda: self._reach()[1].tasks)
 
-    get = blocking(Client.get)
+    get = with_shortcut(Client.get, _get)
     put = blocking(Client.put)
     delete = blocking(Client.delete)
     increment = blocking(Client.increment)

@@ -23,6 +23,7 @@ from kvstore.rpc.client.calls import (
     UnaryUnaryCall,
 )
 from kvstore.rpc.client.connector import Connector
+from kvstore.rpc.client.direct import DirectConnection
 from kvstore.rpc.client.stream import ResponseStream, Stream, UnaryResponse
 from kvstore.rpc.options import ChannelOptions
 from kvstore.rpc.wire import metadata as headers
@@ -220,6 +221,10 @@ class Channel:
         _registered_method: bool | None = False,
     ) -> StreamStream:
         return StreamStream(self._connector, method, request_serializer, response_deserializer)
+
+    def open_direct(self, method: str) -> DirectConnection | None:
+        """Return a blocking connection for a unary method if the channel is ready. This is an extension of grpc.aio."""
+        return self._connector.open_direct(method)
 
     # Connectivity
 

@@ -22,6 +22,7 @@ from typing import Any, Final, cast, final
 import grpc
 
 from kvstore.rpc.address import connect, host_of, host_port, is_unix
+from kvstore.rpc.client.direct import DirectConnection
 from kvstore.rpc.client.nghttp2 import Headers
 from kvstore.rpc.client.session import ClientSession
 from kvstore.rpc.client.stream import Method, Stream
@@ -124,6 +125,12 @@ class Connector:
         if self.state is State.IDLE:
             self._set(State.CONNECTING)
             self._dial()
+
+    def open_direct(self, path: str) -> DirectConnection | None:
+        session = self._session
+        if session is None or session.transport is None or session.transport.is_closing():
+            return None
+        return DirectConnection(session, self.method(path, None, None), self._options)
 
     async def changed(self) -> None:
         """Returns after the next change of state."""

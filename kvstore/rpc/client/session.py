@@ -54,6 +54,7 @@ class ClientSession(ClientSending[Stream]):
         self.is_draining = False  # it takes no new calls
         self.is_worn_out = False  # its window has drifted
         self.next_keepalive_seconds = keepalive_seconds  # for the connection after this one
+        self.on_retire: Callable[[], None] | None = None  # shuts down its direct connection (direct.py)
         self._retired = retired
         self._options = options
         self._window_min = options.connection_window_bytes // 2 - FRAME_BYTES
@@ -110,6 +111,8 @@ class ClientSession(ClientSending[Stream]):
 
     def _retire(self) -> None:
         self.is_draining = True
+        if self.on_retire is not None:
+            self.on_retire()
         self._retired(self)
 
     # For Session

@@ -1,0 +1,106 @@
+"""A blocking connection, on which a thread makes unary calls without the event loop.
+
+It is the twin of a session: it goes to the same address, accepts only the certificate that the session has accepted,
+and is shut down when the session stops taking calls. So name resolution, revocation and shutdown need no code here.
+Nor do errors: whatever is not a plain success raises OSError, and the caller repeats its call on the channel.
+"""
+
+import socket
+import ssl
+import time
+import weakref
+from contextlib import suppress
+from typing import Final, final
+
+from kvstore.rpc.client import nghttp2
+from kvstore.rpc.client.nghttp2 import DataReceived, Headers, StreamClosed, TrailersReceived
+from kvstore.rpc.client.session import ClientSession
+from kvstore.rpc.client.stream import Method, encode_timeout
+from kvstore.rpc.options import ChannelOptions
+from kvstore.rpc.wire import metadata
+from kvstore.rpc.wire.framing import HEAD_BYTES, frame, head_of
+
+READ_BYTES: Final = 64 * 1024
+_OK: Final = (b"grpc-status", b"0")
+
+
+@final
+class DirectConnection:
+    """Create it on the event loop. Then any thread may use it, but only one at a time."""
+
+    def __init__(self, session: ClientSession, method: Method, options: ChannelOptions) -> None:
+        assert session.transport is not None
+        info = session.transport.get_extra_info
+        self._family, self._address = info("socket").family, info("peername")
+        secure: ssl.SSLObject | None = info("ssl_object")
+        self._tls = None if secure is None else (secure.context, secure.server_hostname, secure.getpeercert(True))
+        self._method = method
+        self._connection = nghttp2.client_connection(
+            header_bytes_max=options.metadata_bytes_max,
+            stream_window=options.stream_window_bytes,
+            connection_window=options.connection_window_bytes,
+        )
+        self._socket: socket.socket | None = None  # until the first call
+        self._is_shut_down = False
+        session.on_retire = self.shut_down
+
+    def shut_down(self) -> None:
+        """End the connection from any thread. Its descriptor stays open, since a call may be using it."""
+        self._is_shut_down = True
+        if self._socket is not None:
+            with suppress(OSError):
+                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # SSLSocket's method would switch TLS off
+
+    def call(self, request: bytes, extra: list[tuple[str, str]] | None, timeout: float, wait_seconds: float) -> bytes:
+        """Return the response if it comes within `wait_seconds`. After any exception, the connection is unusable."""
+        end = time.monotonic() + wait_seconds
+        sock = self._socket or self._connect(wait_seconds)
+        if sock.gettimeout() != wait_seconds:
+            sock.settimeout(wait_seconds)
+        head: Headers = [*self._method.head, (b"grpc-timeout", encode_timeout(timeout)), *metadata.encode(extra)]
+        stream_id = 0 if self._is_shut_down else nghttp2.open_stream(self._connection, head)
+        if not stream_id or not nghttp2.message(self._connection, stream_id, frame(request)):
+            raise ConnectionError("the connection takes no more calls")
+        try:
+            body = self._exchange(sock, stream_id, end)
+        except nghttp2.NGH2Error as error:
+            raise ConnectionError(str(error)) from error
+        response = body[HEAD_BYTES:]
+        if body[:HEAD_BYTES] != head_of(response) or len(response) > self._method.receive_bytes_max:
+            raise ConnectionError("the response is not one plain message")
+        return response
+
+    def _exchange(self, sock: socket.socket, stream_id: int, end: float) -> bytes:
+        connection, parts = self._connection, []
+        while True:
+            if data := connection.data_to_send():
+                sock.sendall(data)
+            if not (data := sock.recv(READ_BYTES)):
+                raise ConnectionError("the server closed the connection")
+            connection.receive_data(data)
+            for event in connection.events():
+                if isinstance(event, DataReceived):
+                    parts.append(event.data)
+                    nghttp2.acknowledge(connection, stream_id, len(event.data))
+                elif isinstance(event, TrailersReceived) and _OK in event.headers:
+                    return b"".join(parts)
+                elif isinstance(event, StreamClosed) and event.stream_id == stream_id:
+                    raise ConnectionError("the call failed")
+            if time.monotonic() > end:
+                raise TimeoutError
+
+    def _connect(self, seconds: float) -> socket.socket:
+        sock = self._socket = socket.socket(self._family)
+        weakref.finalize(self, sock.close)
+        sock.settimeout(seconds)
+        sock.connect(self._address)
+        if self._family in (socket.AF_INET, socket.AF_INET6):
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if self._tls is None:
+            return sock
+        context, name, certificate = self._tls
+        secure = self._socket = context.wrap_socket(sock, server_hostname=name)
+        weakref.finalize(self, secure.close)
+        if secure.getpeercert(True) != certificate:
+            raise ConnectionError("the server has another certificate than the one that the channel has checked")
+        return secure
