@@ -11,6 +11,8 @@ from kvstore.pb.kv_pb2 import KeyValue
 from raft.varint import SHORT_VARINTS, varint, varint_at
 
 _UNSIGNED: Final = (1 << 64) - 1  # makes a negative number what protobuf writes for it
+_LEASE_TAG: Final = 0x30
+_LEASE_FIELD_BYTES_MAX: Final = 11
 
 # Tags of repeated fields in responses.
 KVS_TAG: Final = b"\x12"  # RangeResponse.kvs, PutResponse.prev_kv
@@ -52,8 +54,7 @@ def delete_event(key: bytes, mod: bytes) -> bytes:
 def delete_events(keys: list[bytes], mod: bytes) -> list[bytes]:
     """Return `delete_event` of each key. The bytes before a key depend only on its length, so they are encoded once."""
     tail = b"\x18" + mod
-    samples = {len(key): key for key in keys}
-    heads = {size: delete_event(key, mod)[: -size - len(tail)] for size, key in samples.items()}
+    heads = {size: delete_event(bytes(size), mod)[: -size - len(tail)] for size in set(map(len, keys))}
     return [heads[len(key)] + key + tail for key in keys]
 
 
@@ -80,6 +81,11 @@ def key_of(kv: bytes, at: int = 0) -> bytes:
     if size >= 128:
         size, at = varint_at(kv, at - 1)
     return kv[at : at + size]
+
+
+def leases_of(kvs: list[bytes]) -> set[int]:
+    """The leases that live KeyValues are bound to. A lease is the last field, so most without one need no parsing."""
+    return {KeyValue.FromString(kv).lease for kv in kvs if _LEASE_TAG in kv[-_LEASE_FIELD_BYTES_MAX:]} - {0}
 
 
 def without_value(kv: bytes) -> bytes:

@@ -2,7 +2,7 @@
 
 After a crash RocksDB has everything up to some batch and nothing after it, since it flushes memtables in order. The
 Raft log is then replayed from the applied index found there. So every batch contains the applied index, and only
-`flush` makes anything durable.
+`flush` makes batches durable.
 
 Behaviour of rocksdict 0.3.29 that this module depends on:
 - `write`, `get` and iterators hold the GIL, `flush` and a `get` of a list release it. A write that RocksDB delays would
@@ -10,6 +10,7 @@ Behaviour of rocksdict 0.3.29 that this module depends on:
 - An iterator of a Snapshot object shows the newest state, not the snapshot's; only point reads show that. But an
   iterator of the database stays at the moment when it was made and can seek anywhere: this is our view.
 - An iterator that meets corrupt data just stops. Only `status` reports the error.
+- `items` has no `status` at all. Finishing and ingesting a table file hold the GIL, fsyncs included.
 - `compact_range` holds the GIL until everything is merged. `merging` does not.
 - A checkpoint holds the GIL until it is done, fsync included: 4 to 24 ms for 1 GB of 64 KiB values just after a flush.
   Without one it also takes the time to flush what is in memory.
@@ -21,8 +22,8 @@ Behaviour of rocksdict 0.3.29 that this module depends on:
 
 import asyncio
 import weakref
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from struct import error as StructError
@@ -52,6 +53,7 @@ from kvstore.mvcc.cache_size import CACHE_BYTES_MIN
 from kvstore.mvcc.disk_threads import DiskThreads, Rows
 from kvstore.mvcc.scans import LARGE, Scan, ScanBack, large_kv
 from kvstore.mvcc.slices import Budget, in_thread
+from kvstore.mvcc.table_file import TableFile, remove_table_file
 
 BUFFER_BYTES: Final = 32 << 20  # of a memtable
 _BUFFERS_MAX: Final = 3  # one being written, two being flushed
@@ -59,6 +61,7 @@ _FILES_MERGED: Final = 8  # files of level 0 that start a compaction
 _HOLD_SECONDS: Final = 5.0
 _LEVEL0_HELD_MAX: Final = 20  # with more files, compactions are not held; half of what slows writes down
 _CACHED_READS: Final = 8  # one read in this many fills the cache, so mostly hot blocks get there
+_READ_AHEAD_BYTES: Final = 64 << 10
 _PUSH_SECONDS: Final = 0.01  # how often growing files are written back to the disk
 _WRITE_RATE_MAX: Final = 3200 << 20  # bytes a second. RocksDB begins at a twentieth, and doubles it in 7 s if it must
 _BLOBS_CHECKED: Final = 0.25  # of the blob files, the oldest: what is alive in them moves when a compaction meets it
@@ -116,12 +119,17 @@ def _unreadable(path: Path, what: object) -> StoreError:
     )
 
 
-def _options(cache_bytes: int) -> Options:
+def _table_options() -> BlockBasedOptions:
     table = BlockBasedOptions()
-    table.set_block_cache(Cache(cache_bytes))
     # On whole keys, so that most gets of keys that do not exist end at the filter. The others read a block, perhaps
     # from the disk, while the event loop stands still. With 10 bits for each key these are 1 % for each file.
     table.set_bloom_filter(20, False)
+    return table
+
+
+def _options(cache_bytes: int) -> Options:
+    table = _table_options()
+    table.set_block_cache(Cache(cache_bytes))
     options = Options(raw_mode=True)
     options.create_if_missing(True)
     options.set_block_based_table_factory(table)
@@ -204,6 +212,8 @@ class Engine:
             if "lock hold by current process" in text or "Resource temporarily unavailable" in text:
                 raise StoreInUse(f"the store in {path} is in use by another process: stop it first") from error
             raise _unreadable(path, text) from error
+        if not read_only:
+            remove_table_file(path)
         self._db_get = self._db.get
         self._threads = DiskThreads(path)
         self._push_at = 0.0
@@ -242,9 +252,9 @@ class Engine:
             raise self.unreadable(error) from error
 
     def rows(self, rows: list[bytes]) -> list[bytes | None]:
-        """Read rows of which most do not exist, so that the filters answer and the disk is not needed."""
+        """Read rows together and past the cache: it is for rows that are needed once, or mostly do not exist."""
         try:
-            return cast("Callable[[list[bytes]], Rows]", self._db_get)(rows)
+            return cast("Callable[[list[bytes]], Rows]", self._past_cache.get)(rows)
         except Exception as error:
             raise self.unreadable(error) from error
 
@@ -269,6 +279,14 @@ class Engine:
         options = ReadOptions()
         options.set_iterate_upper_bound(high)  # so that RocksDB does not search deleted rows after the range
         return Scan(self, self._db.iter(options), low, high)
+
+    def unchecked_rows(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Rows as they are now, past the cache and twice as fast as a scan. They end silently if a read fails."""
+        options = ReadOptions()
+        options.set_iterate_upper_bound(high)
+        options.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks it
+        options.set_readahead_size(_READ_AHEAD_BYTES)
+        return cast("Iterator[tuple[bytes, bytes]]", self._db.items(from_key=low, read_opt=options))
 
     def scan_back(self, low: bytes, high: bytes) -> ScanBack:
         """Rows as they are now, the last one first."""
@@ -303,6 +321,23 @@ class Engine:
         except Exception as error:
             raise self._failed(error) from error
 
+    @contextmanager
+    def table_file(self) -> Iterator[TableFile]:
+        """An empty file, for `ingest`."""
+        try:
+            yield TableFile(self.path, _table_options(), self._failed)
+        finally:
+            with suppress(OSError):
+                remove_table_file(self.path)
+
+    def ingest(self, file: TableFile) -> None:
+        """Add all rows of a finished file, durably. Flush before, or RocksDB does so with the GIL held."""
+        file.move_into(self._db)
+
+    def has_few_files(self) -> bool:
+        """Whether further files in level 0 are far from making RocksDB delay writes."""
+        return (self._property("rocksdb.num-files-at-level0") or 0) < _LEVEL0_HELD_MAX
+
     def crowded(self) -> bool:
         """Whether one more full memtable would make RocksDB delay writes."""
         return (self._property("rocksdb.num-immutable-mem-table") or 0) >= _BUFFERS_MAX - 1
@@ -320,7 +355,7 @@ class Engine:
         A compaction takes a whole core for seconds. All members would begin one at the same moment, while their event
         loops are busy with the write, and rows that follow would make them repeat half of the work.
         """
-        if (self._property("rocksdb.num-files-at-level0") or 0) >= _LEVEL0_HELD_MAX:
+        if not self.has_few_files():
             return
         loop = asyncio.get_running_loop()
         self._hold_until = loop.time() + _HOLD_SECONDS

@@ -32,8 +32,6 @@ from kvstore.mvcc.scans import Scan
 from kvstore.mvcc.store import EngineReader, MvccStore, Reader
 from kvstore.pb.kv_pb2 import KeyValue
 
-_LEASE_TAG: Final = 0x30
-_LEASE_FIELD_BYTES_MAX: Final = 11
 _CHUNK: Final = 256
 _ROW: Final = Struct(">qq")
 _HEAD_BYTES: Final = 9  # of a row `k` before the key
@@ -56,11 +54,6 @@ def decode_row(row: bytes) -> LeaseRow:
 def lease_of(kv: bytes) -> int:
     """The lease that an encoded KeyValue is bound to; 0: none."""
     return KeyValue.FromString(kv).lease
-
-
-def leases_of(kvs: list[bytes]) -> set[int]:
-    """The leases that live KeyValues are bound to. A lease is the last field, so most without one need no parsing."""
-    return {lease_of(kv) for kv in kvs if _LEASE_TAG in kv[-_LEASE_FIELD_BYTES_MAX:]} - {0}
 
 
 async def read_leases(reader: Reader) -> AsyncIterator[list[tuple[int, LeaseRow]]]:

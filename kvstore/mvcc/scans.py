@@ -7,7 +7,7 @@ from rocksdict import RdictIter
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_kv, is_erased
 
-_CHUNK_BYTES: Final = 256 << 10  # at most so many bytes are read at once, since values may be large
+CHUNK_BYTES: Final = 256 << 10  # at most so many bytes are read at once, since values may be large
 _KEYS_BYTES: Final = 2 << 20  # the same for keys alone, which are rarely large
 LARGE: Final = schema.EVENT[0]  # the first byte of a row of `latest` that names an event instead of having the KeyValue
 
@@ -68,7 +68,7 @@ class Scan:
         key_of, value_of, move = iterator.key, iterator.value, iterator.next
         iterator.seek(self._at)
         size = 0
-        while len(found) < count and size < _CHUNK_BYTES:
+        while len(found) < count and size < CHUNK_BYTES:
             key = key_of()
             if key is None or key >= high:  # None: after the last row
                 break
@@ -78,7 +78,7 @@ class Scan:
             found.append((key, value))
             size += len(value)
             move()
-        self._advance(found[-1][0] if found else None, len(found) == count or size >= _CHUNK_BYTES)
+        self._advance(found[-1][0] if found else None, len(found) == count or size >= CHUNK_BYTES)
         return found
 
     def rest(self) -> list[tuple[bytes, bytes]]:
@@ -138,7 +138,7 @@ class ScanBack:
         """The next rows, at most `count` and about 256 KiB. There are none only at the end."""
         found: list[tuple[bytes, bytes]] = []
         iterator, size = self._iterator, 0
-        while len(found) < count and size < _CHUNK_BYTES:
+        while len(found) < count and size < CHUNK_BYTES:
             key = iterator.key()
             if key is None or key < self._low:
                 self._engine.check(iterator)

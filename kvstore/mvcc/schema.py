@@ -79,6 +79,7 @@ _VERSION_TAIL: Final = Struct(">2sQI")  # the end of an escaped key, then revisi
 _U64: Final = Struct(">Q")
 _PAIR: Final = Struct(">QQ")
 _ID: Final = Struct(">q")  # of a lease; clients may choose negative ones
+_BYTES: Final = [bytes((number,)) for number in range(256)]
 
 pack_u64 = _U64.pack
 pack_pair = _PAIR.pack
@@ -117,8 +118,18 @@ def version_keys(keys: list[bytes], revision: int, first_sub: int) -> list[bytes
     """Return `version_key` for consecutive changes of one revision."""
     if 0 in b"".join(keys):
         keys = [key.replace(b"\0", b"\0\xff") for key in keys]
-    pack, inverted, first = _VERSION_TAIL.pack, REVISION_MAX - revision, _SUB_MAX - first_sub
-    return [b"v" + key + pack(b"\0\x01", inverted, first - at) for at, key in enumerate(keys)]
+    tails = _numbered(b"\0\x01" + _U64.pack(REVISION_MAX - revision), _SUB_MAX - first_sub - len(keys) + 1, len(keys))
+    return [b"v" + key + tail for key, tail in zip(keys, reversed(tails), strict=True)]
+
+
+def _numbered(head: bytes, first: int, count: int) -> list[bytes]:
+    """Return `head` with each of `count` consecutive subs. Only the last byte is added each time, which is faster."""
+    rows: list[bytes] = []
+    while len(rows) < count:
+        high, low = divmod(first + len(rows), 256)
+        start = head + high.to_bytes(3, "big")
+        rows += [start + last for last in _BYTES[low : low + count - len(rows)]]
+    return rows
 
 
 def version_prefix(key: bytes) -> bytes:
@@ -163,8 +174,7 @@ def event_row(revision: int, sub: int) -> bytes:
 
 def event_rows(revision: int, first_sub: int, count: int) -> list[bytes]:
     """Return `event_row` for consecutive changes of one revision."""
-    pack = _EVENT_ROW.pack
-    return [pack(b"e", revision, sub) for sub in range(first_sub, first_sub + count)]
+    return _numbered(event_from(revision), first_sub, count)
 
 
 def event_from(revision: int) -> bytes:

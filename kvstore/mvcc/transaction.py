@@ -22,11 +22,11 @@ from kvstore.auth.changes import AuthChanges
 from kvstore.common.failpoints import fail_async
 from kvstore.common.key_ranges import contains
 from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import delete_event, delete_events, key_of, key_value, put_event
+from kvstore.mvcc.encoding import delete_event, delete_events, key_value, leases_of, put_event
 from kvstore.mvcc.entry_cost import EntryCost
 from kvstore.mvcc.events import AppliedEvent, RevisionEvents
 from kvstore.mvcc.latest import LatestScan, hides, latest_scan
-from kvstore.mvcc.leases import LeaseOverlay, lease_of, leases_of
+from kvstore.mvcc.leases import LeaseOverlay, lease_of
 from kvstore.mvcc.live import KEY_BYTES, LEASE_BYTES, mark_at, rows_bytes
 from kvstore.mvcc.meter import Allowance, Meter, unmetered
 from kvstore.mvcc.overlay import OverlayScan, add_interval, covers
@@ -39,14 +39,8 @@ from kvstore.pb.kv_pb2 import KeyValue
 from raft.varint import varint
 
 SPILL_BYTES: Final = 64 << 10  # about 700 deletions, for which RocksDB holds the GIL for 1 ms
-# A delete that takes its group above so many keys or bytes clears an interval; watchers read its events from the store.
-BIG_DELETE: Final = 10_000
-BIG_DELETE_BYTES: Final = 16 << 20
 EVENTS_BYTES_MAX: Final = 32 << 20  # of the values kept for watchers; beyond it they read the group from the store
-_CHUNK: Final = 256
 _NEVER_SEEN: Final = (-1, -1)
-
-_Found = tuple[list[bytes], list[bytes]]  # some keys, and their KeyValues
 
 
 @final
@@ -55,7 +49,7 @@ class WriteGroup(Reader):
 
     def __init__(self, store: MvccStore, *, emit_events: bool = True) -> None:
         """`emit_events` says whether to collect `events` for watchers."""
-        self._store = store
+        self.store = store
         self._emit_events = emit_events
         self._ahead: dict[bytes, bytes | None] = {}  # rows of `latest` as they are in the database
         # The last key and result of `_look_up`, since a txn usually compares a key and then writes or returns it.
@@ -69,15 +63,15 @@ class WriteGroup(Reader):
         self._cleared: list[bytes] = []  # the intervals of big deletes (overlay.py)
         self._obsolete: list[bytes] = []  # these, and others that scans need not read
         self._has_scanned = False
-        self._deleted_bytes = 0
+        self.deleted_bytes = 0  # of the KeyValues of `died`
         self._events_bytes = 0
         self._cost: EntryCost | None = None
         self._meters: list[Meter] = []
         self.is_metered = True  # False during a request whose response every member must build
         self.txn_succeeded: bool | None = None  # whether the compares of the last txn held
         self.write_receipts: Callable[[WriteBatch], None] | None = None
-        self._born: list[bytes] = []  # keys that were created, and those that were deleted by themselves: for KeyCounts
-        self._died: list[bytes] = []
+        self._born: list[bytes] = []  # keys that were created, and those that were deleted by themselves
+        self.died: list[bytes] = []
         self._live = store.live  # the sizes of live.py: as of the last compaction, and the two that grow
         self._live_keys = store.live.keys
         self._written = store.live.written
@@ -123,8 +117,8 @@ class WriteGroup(Reader):
 
         Large values are left until they are needed, because together they could take hundreds of megabytes.
         """
-        is_useful = len(keys) > 1 and not self._store.ended
-        self._ahead = dict(zip(keys, self._store.engine.latest_rows(keys), strict=True)) if is_useful else {}
+        is_useful = len(keys) > 1 and not self.store.ended
+        self._ahead = dict(zip(keys, self.store.engine.latest_rows(keys), strict=True)) if is_useful else {}
 
     def _get_stored(self, key: bytes) -> bytes | None:
         if self._cleared and covers(self._cleared, schema.LATEST + key):
@@ -138,19 +132,19 @@ class WriteGroup(Reader):
     def _look_up(self, key: bytes, event_row: bytes | None) -> bytes | None:
         """Read a KeyValue from the database. `event_row` is where it is, if that is known."""
         if key != self._last[0]:
-            engine = self._store.engine
+            engine = self.store.engine
             self._last = key, engine.get_latest(key) if event_row is None else large_kv(engine, event_row)
         return self._last[1]
 
     def _scan_stored(self, low_row: bytes, high_row: bytes) -> LatestScan:
         """The live keys as they are in the database, whatever this group has changed."""
-        return latest_scan(self._store.scan(low_row, high_row), self.ended)
+        return latest_scan(self.store.scan(low_row, high_row), self.ended)
 
     def scan_latest(self, low: bytes, high: bytes | None) -> LatestScan:
         is_first, self._has_scanned = not self._has_scanned, True
         if is_first and not (self._obsolete or self.ended or any(contains(low, high, key) for key in self._overlay)):
             return self._scan_stored(*schema.latest_rows(low, high))
-        clock = self._store.options.clock
+        clock = self.store.options.clock
         return OverlayScan(self._scan_stored, self._overlay, self._written_keys(), self._obsolete, low, high, clock)
 
     def has_lease(self, lease: int) -> bool:
@@ -171,17 +165,17 @@ class WriteGroup(Reader):
         return self._sorted
 
     def get(self, row: bytes) -> bytes | None:
-        return self._store.get(row)
+        return self.store.get(row)
 
     def scan(self, low: bytes, high: bytes) -> Scan:
-        return self._store.scan(low, high)
+        return self.store.scan(low, high)
 
     def budget(self) -> Budget:
-        return self._store.budget()
+        return self.store.budget()
 
     def seen(self, member: int) -> tuple[int, int]:
         """(boot, sequence) of the member's newest request that was applied."""
-        return self._seen.get(member) or self._store.seen.get(member) or _NEVER_SEEN
+        return self._seen.get(member) or self.store.seen.get(member) or _NEVER_SEEN
 
     # -- writing -------------------------------------------------------------------------------------
 
@@ -207,7 +201,7 @@ class WriteGroup(Reader):
         """Return a meter for a response, which holds its memory until `settle`."""
         if not self.is_metered:
             return unmetered()
-        self._meters.append(Meter(self._store.responses, allowance))
+        self._meters.append(Meter(self.store.responses, allowance))
         return self._meters[-1]
 
     def see(self, member: int, identity: tuple[int, int]) -> None:
@@ -304,42 +298,58 @@ class WriteGroup(Reader):
         self._mod = varint(revision + 1)
         return revision
 
-    def _delete_rows(self, key: bytes, kv: bytes) -> bytes:
-        """Write the rows for the deletion of a key whose KeyValue is `kv`."""
+    def delete(self, key: bytes, prev: bytes) -> None:
+        """Delete one live key, whose encoded KeyValue is `prev`."""
         event = delete_event(key, self._mod)
         revision, sub = self.current_revision + 1, self._sub
         self._rows.put(schema.version_key(key, revision, sub), schema.TOMBSTONE)
         self._rows.put(schema.event_row(revision, sub), event)
-        self._live_keys -= len(kv) + KEY_BYTES
-        if self.quotas is not None:
-            self.quotas.delete(key, kv)
         self._sub = sub + 1
-        return event
-
-    def _delete_many_rows(self, keys: list[bytes], kvs: list[bytes]) -> None:
-        """Like `_delete_rows` for each key. RocksDB inserts rows faster if those of one kind follow each other."""
-        revision, sub, put = self.current_revision + 1, self._sub, self._rows.put
-        for row in schema.version_keys(keys, revision, sub):
-            put(row, schema.TOMBSTONE)
-        for row, event in zip(schema.event_rows(revision, sub, len(keys)), delete_events(keys, self._mod), strict=True):
-            put(row, event)
-        self._live_keys -= sum(map(len, kvs)) + KEY_BYTES * len(kvs)
+        self._live_keys -= len(prev) + KEY_BYTES
         if self.quotas is not None:
-            for key, kv in zip(keys, kvs, strict=True):
-                self.quotas.delete(key, kv)
-        self._sub = sub + len(keys)
-
-    def delete(self, key: bytes, prev: bytes) -> None:
-        """Delete one live key, whose encoded KeyValue is `prev`."""
-        event = self._delete_rows(key, prev)
+            self.quotas.delete(key, prev)
         self._set(key, None)
-        self._died.append(key)
-        self._deleted_bytes += len(prev)
+        self.died.append(key)
+        self.deleted_bytes += len(prev)
         lease = lease_of(prev)
         if lease:
             self.leases.bind(lease, key, False)
         if self._emit_events:
             self._add_event(key, event, True, prev)
+
+    def delete_many(self, keys: list[bytes], kvs: list[bytes]) -> None:
+        """Like `delete` for each key, but faster."""
+        events = self.put_deletions(keys, self.count_deletions(keys, kvs))
+        for key in keys:
+            self._set(key, None)
+        self.died += keys
+        self.deleted_bytes += sum(map(len, kvs))
+        if leases_of(kvs):
+            for key, kv in zip(keys, kvs, strict=True):
+                if lease := lease_of(kv):
+                    self.leases.bind(lease, key, False)
+        if self._emit_events:
+            for at, key in enumerate(keys):
+                self._add_event(key, events[at], True, kvs[at])
+
+    def count_deletions(self, keys: list[bytes], kvs: list[bytes]) -> int:
+        """Add deletions to the request and to the sizes, but write no rows. Returns the sub of the first one."""
+        self._live_keys -= sum(map(len, kvs)) + KEY_BYTES * len(kvs)
+        if self.quotas is not None:
+            for key, kv in zip(keys, kvs, strict=True):
+                self.quotas.delete(key, kv)
+        self._sub += len(keys)
+        return self._sub - len(keys)
+
+    def put_deletions(self, keys: list[bytes], first_sub: int) -> list[bytes]:
+        """Write the rows of `versions` and `events` for deletions that are counted. Returns the events."""
+        revision, batch, events = self.current_revision + 1, self._rows, delete_events(keys, self._mod)
+        # RocksDB inserts rows faster if those of one kind follow each other.
+        for row in schema.version_keys(keys, revision, first_sub):
+            batch[row] = schema.TOMBSTONE
+        for row, event in zip(schema.event_rows(revision, first_sub, len(keys)), events, strict=True):
+            batch[row] = event
+        return events
 
     def delete_expired(self, keys: list[bytes]) -> bool:
         """Delete those of the keys that have expired, before a request puts them. Returns whether there were any.
@@ -354,50 +364,7 @@ class WriteGroup(Reader):
                 self.ttls.remove(key, ttl)
         return self.end_request()
 
-    async def delete_range(self, low: bytes, high: bytes | None, found: Callable[[list[bytes]], None] | None) -> int:
-        """Delete the live keys of [low, high), in slices. Returns how many there were.
-
-        found: is called with their KeyValues, some at a time. The group must not be used until this returns.
-        """
-        budget = self.budget()
-        scan = self.scan_latest(low, high)
-        waiting: list[_Found] = []  # found so far, while the delete may still turn out to be small
-        count, size, big = 0, self._deleted_bytes, False
-        while not scan.done:
-            rows = scan.rows(_CHUNK)
-            kvs = [kv for _, kv in rows]
-            waiting.append(([row[1:] for row, _ in rows], kvs))
-            count += len(rows)
-            if found is not None:
-                found(kvs)
-            size += sum(map(len, kvs))
-            if rows and (max(self._sub, len(self._died)) + count > BIG_DELETE or size > BIG_DELETE_BYTES):
-                big = True
-            if big:
-                await self._delete_unseen(waiting, budget)
-                waiting = []
-            await budget.pause_if_spent()
-        add_interval(self._obsolete, *schema.latest_rows(low, high))
-        if big:
-            self._clear(low, high)
-        for keys, kvs in waiting:
-            for at, key in enumerate(keys):
-                self.delete(key, kvs[at])
-            await self.spill_if_large(budget)
-            await budget.pause_if_spent()
-        return count
-
-    async def _delete_unseen(self, chunks: list[_Found], budget: Budget) -> None:
-        """Write deletions, which nobody sees before the commit. `_clear` removes the keys from `latest`."""
-        await self._store.engine.hold_compactions()
-        for keys, kvs in chunks:
-            self._delete_many_rows(keys, kvs)
-            for lease in leases_of(kvs):
-                self.leases.deleted_unseen(lease)
-            await self.spill_if_large(budget)
-            await budget.pause_if_spent()
-
-    def _clear(self, low: bytes, high: bytes | None) -> None:
+    def clear(self, low: bytes, high: bytes | None) -> None:
         """Remove all keys of [low, high) from `latest`. The commit does it by one range tombstone."""
         self._stored = True
         add_interval(self._cleared, *schema.latest_rows(low, high))
@@ -407,48 +374,30 @@ class WriteGroup(Reader):
             del self._overlay[key]
         del written[first:end]
 
-    async def revoke(self, lease: int) -> None:
-        """Revoke a lease and delete its keys, in key order. Like delete_range, this works in slices."""
-        budget = self.budget()
-        waiting: list[bytes] = []  # KeyValues found so far, while the revoke may still turn out to be small
-        # If an earlier revoke of this id has left hidden rows, they must stay hidden.
-        size, big = 0, bool(self.ended.get(lease))
-        for key in self.leases.keys(lease):
-            kv = self.get_latest(key)
-            if kv is not None and lease_of(kv) == lease:
-                waiting.append(kv)
-                size += len(kv)
-            # Many small leases in one group are as much work as a large one.
-            is_heavy = self._deleted_bytes + size > BIG_DELETE_BYTES
-            big = big or is_heavy or len(self._overlay) + len(waiting) > BIG_DELETE
-            if big and (is_heavy or len(waiting) >= _CHUNK):
-                await self._hide(waiting, budget)
-                waiting, size = [], 0
-            await budget.pause_if_spent()
-        if big:
-            await self._hide(waiting, budget)
-            self._stored = self._sub > 0
-            self.ended = self.ended | {lease: self.current_revision + 1}
-        else:
-            self.deletes += len(waiting)
-            for at in range(0, len(waiting), _CHUNK):
-                for kv in waiting[at : at + _CHUNK]:
-                    self.delete(key_of(kv), kv)
-                await self.spill_if_large(budget)
-                await budget.pause_if_spent()
-        self.leases.end(lease, self.current_revision + 1 if big else 0)
+    def skip_stored(self, low: bytes, high: bytes | None) -> None:
+        """Note that all stored keys of [low, high) are deleted, so that later scans need not read them."""
+        add_interval(self._obsolete, *schema.latest_rows(low, high))
 
-    async def _hide(self, kvs: list[bytes], budget: Budget) -> None:
-        """Write deletions, which nobody sees before the commit. The rows of `latest` stay, and `ended` hides them."""
-        self.deletes += len(kvs)
-        for at in range(0, len(kvs), _CHUNK):
-            for kv in kvs[at : at + _CHUNK]:
-                key = key_of(kv)
-                self._delete_rows(key, kv)
-                if key in self._overlay:  # where `ended` hides nothing
-                    self._set(key, None)
-            await self.spill_if_large(budget)
-            await budget.pause_if_spent()
+    def hide_changed(self, keys: list[bytes]) -> None:
+        """Remove those of the keys from `latest` that this group has changed, since `hide_lease` does not."""
+        for key in keys:
+            if key in self._overlay:
+                self._set(key, None)
+
+    def hide_lease(self, lease: int) -> None:
+        """Hide the stored keys of a lease. Their rows of `latest` stay until they are swept (leases.py)."""
+        self._stored = self._sub > 0
+        self.ended = self.ended | {lease: self.current_revision + 1}
+
+    @property
+    def request_changes(self) -> int:
+        """How many changes the current request has made."""
+        return self._sub
+
+    @property
+    def changed_keys(self) -> int:
+        """How many rows of `latest` the commit will write one by one."""
+        return len(self._overlay)
 
     def compact(self, revision: int) -> None:
         assert self.compact_revision < revision <= self.current_revision
@@ -456,7 +405,7 @@ class WriteGroup(Reader):
         if revision == self.current_revision:
             mark = self._live_keys, self._written + rows_bytes(self._rows_so_far())
         else:
-            mark = mark_at(self._store.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END))
+            mark = mark_at(self.store.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END))
         self._live = self._live.compacted(mark)
 
     @property
@@ -471,11 +420,11 @@ class WriteGroup(Reader):
         return not (self.leases.changes or self._cluster or auth.rows or auth.tokens)
 
     def get_cluster_row(self, row: bytes) -> bytes | None:
-        return self._cluster[row] if row in self._cluster else self._store.get(row)
+        return self._cluster[row] if row in self._cluster else self.store.get(row)
 
     def cluster_rows(self, low: bytes, high: bytes) -> list[tuple[bytes, bytes]]:
         """The rows of [low, high), in order."""
-        rows: dict[bytes, bytes | None] = dict(self._store.cluster_rows(low, high))
+        rows: dict[bytes, bytes | None] = dict(self.store.cluster_rows(low, high))
         rows.update({row: value for row, value in self._cluster.items() if low <= row < high})
         return [(row, value) for row, value in sorted(rows.items()) if value is not None]
 
@@ -490,7 +439,7 @@ class WriteGroup(Reader):
     def open_quotas(self) -> QuotaChanges:
         """Return the quotas, to set or remove one."""
         if self.quotas is None:
-            self.quotas = QuotaChanges(self._store.quotas)
+            self.quotas = QuotaChanges(self.store.quotas)
         return self.quotas
 
     def delete_cluster_row(self, row: bytes) -> None:
@@ -521,18 +470,24 @@ class WriteGroup(Reader):
     def size_bytes(self) -> int:
         """The size of the group's rows, including the spilled ones, without the overlay."""
         size: int = self._rows.size_in_bytes()
-        return size + self._written - self._store.live.written if self.spills else size
+        return size + self._written - self.store.live.written if self.spills else size
 
     async def spill(self, budget: Budget) -> None:
         """Write the rows collected so far. They stay invisible until the commit."""
         if self._rows.is_empty():
             return
-        await self._store.engine.settle(budget)
+        await self.store.engine.settle(budget)
         await fail_async("applyBeforeSpill")
         rows = self._rows_so_far()
         self._written += rows_bytes(rows)
-        self._store.write(rows)
-        self._rows = self._store.engine.batch()
+        self.store.write(rows)
+        self._rows = self.store.engine.batch()
+        self.spills += 1
+
+    def count_spilled(self, size: int) -> None:
+        """Count rows that have reached the engine without this group's batch."""
+        self.store.writes += 1
+        self._written += size
         self.spills += 1
 
     def _rows_so_far(self) -> WriteBatch:
@@ -551,7 +506,7 @@ class WriteGroup(Reader):
         totals.puts += self._puts
         totals.deletes += self.deletes
         totals.txns += self.txns
-        totals.rows_bytes += self._written - self._store.live.written
+        totals.rows_bytes += self._written - self.store.live.written
 
     def _put_format(self, batch: WriteBatch) -> None:
         """Raise the store's format if necessary, so that versions that cannot read the new rows refuse to open it."""
@@ -566,14 +521,14 @@ class WriteGroup(Reader):
             needed = schema.FORMAT_PREFIX_RETENTION
         if schema.FEATURE_LEVEL in self._cluster:
             needed = schema.LEVEL_FORMATS[self.feature_level]
-        if needed > self._store.format:
+        if needed > self.store.format:
             batch.put(schema.META_FORMAT, schema.pack_u64(needed))
-            self._store.format = needed
+            self.store.format = needed
 
     async def settle(self) -> None:
         """Wait until `commit` will not be delayed. The responses are sent next, and the RPC server counts them."""
-        if self._store.engine.crowded():
-            await self._store.engine.settle(self.budget())
+        if self.store.engine.crowded():
+            await self.store.engine.settle(self.budget())
         while self._meters:
             self._meters.pop().release()
 
@@ -609,7 +564,7 @@ class WriteGroup(Reader):
         """Make everything visible. Do not use the group afterwards."""
         batch = self._rows_so_far()
         self._written += rows_bytes(batch)
-        self._count(self._store.totals)
+        self._count(self.store.totals)
         self._put_latest(batch)
         self._put_other_rows(batch)
         self._written += self._permanent_bytes + self.ttls.added_bytes
@@ -618,8 +573,8 @@ class WriteGroup(Reader):
             self._written += LEASE_BYTES * change.granted
             self._live_keys += LEASE_BYTES * (change.granted - (change.row is None))
         live = self._live._replace(keys=self._live_keys, written=self._written)
-        live.put(batch, self._store.live, self.current_revision)
-        self._store.commit(
+        live.put(batch, self.store.live, self.current_revision)
+        self.store.commit(
             batch,
             StateRow(
                 applied_index=applied_index,
@@ -629,17 +584,17 @@ class WriteGroup(Reader):
                 entry_time=self.entry_time,
             ),
         )
-        if self._cleared or self.ended is not self._store.ended:
-            self._store.drop_counts()
+        if self._cleared or self.ended is not self.store.ended:
+            self.store.drop_counts()
         else:
-            self._store.update_counts(self._born, self._died)
+            self.store.update_counts(self._born, self.died)
         self.leases.committed()
         if self.quotas is not None:
             self.quotas.committed()
         self.ttls.committed()
         if schema.HISTORY in self._cluster or schema.ERASURES in self._cluster:
-            self._store.load_history()
-        self._store.live = live
-        self._store.feature_level = self.feature_level
-        self._store.auth = self.auth.table
-        self._store.seen.update(self._seen)
+            self.store.load_history()
+        self.store.live = live
+        self.store.feature_level = self.feature_level
+        self.store.auth = self.auth.table
+        self.store.seen.update(self._seen)

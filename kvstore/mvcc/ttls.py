@@ -7,8 +7,6 @@ A TTL counts only while its key has that mod revision. So every put or delete ca
 The two rows are always written and removed together, and a key has at most one pair.
 """
 
-from collections.abc import Iterator
-from heapq import merge
 from typing import Final, final
 
 from rocksdict import WriteBatch
@@ -22,7 +20,6 @@ NEVER: Final = 1 << 63  # later than every deadline
 LOOK_AHEAD_NS: Final = 1_000_000_000
 _ROWS_BYTES: Final = 64
 _KEY_AT: Final = 9
-_CHUNK: Final = 32
 
 
 def deadline_row(deadline: int, key: bytes = b"") -> bytes:
@@ -31,6 +28,10 @@ def deadline_row(deadline: int, key: bytes = b"") -> bytes:
 
 def split_deadline(row: bytes) -> tuple[int, bytes]:
     return schema.unpack_u64(row[1:_KEY_AT]), row[_KEY_AT:]
+
+
+def deadline_keys(rows: list[bytes]) -> list[bytes]:
+    return [row[_KEY_AT:] for row in rows]
 
 
 def ttl_rows(low: bytes, high: bytes | None) -> tuple[bytes, bytes]:
@@ -65,6 +66,7 @@ class Deadlines:
         self.floor = first[0] if first else deadline_row(NEVER)  # no row `t` is before this one
         self._earliest = split_deadline(self.floor)[0]
         self._is_exact = True  # `floor` is a stored row, or there is none
+        self.created = 0  # how many keys have got rows since the store was opened; the leader paces expiry by it
 
     def earliest(self, now: int) -> int:
         """Return the earliest deadline if it has passed, and otherwise a time after `now` that is not later than it."""
@@ -97,6 +99,7 @@ class TtlChanges:
         self._ttls: dict[bytes, bytes | None] = {}  # by key: the new value of its row `x`
         self._deadlines: dict[bytes, bool] = {}  # rows `t` that were added (True) or removed
         self._earliest = NEVER  # of the added deadlines
+        self._created = 0
         self.added_bytes = 0
         self.removed_bytes = 0
 
@@ -104,6 +107,11 @@ class TtlChanges:
         if key in self._ttls:
             return self._ttls[key]
         return self._engine.get(schema.TTL + key) if self._stored.is_used else None
+
+    def get_many(self, keys: list[bytes]) -> list[bytes | None]:
+        """Return `get` of each key. Together they are read faster."""
+        stored = self._engine.rows([schema.TTL + key for key in keys])
+        return list(map(self._ttls.get, keys, stored)) if self._ttls else stored
 
     def may_be_due(self, now: int) -> bool:
         return self._earliest <= now or self._stored.earliest(now) <= now
@@ -117,6 +125,7 @@ class TtlChanges:
             return
         if old is None:
             self.added_bytes += ttl_bytes(key)
+            self._created += 1
         else:
             self._deadlines[deadline_row(before, key)] = False
         self._deadlines[deadline_row(deadline, key)] = True
@@ -129,17 +138,21 @@ class TtlChanges:
             self._deadlines[deadline_row(schema.unpack_pair(ttl)[0], key)] = False
             self.removed_bytes += ttl_bytes(key)
 
-    def due(self, now: int) -> Iterator[bytes]:
-        """Yield the keys whose deadline has passed, the earliest first. Their TTLs may have been cancelled."""
-        end = deadline_row(now + 1)
-        added = sorted([row for row, is_added in self._deadlines.items() if is_added and row < end])
-        for row in merge(added, self._unchanged(end)):
-            yield row[_KEY_AT:]
-
-    def _unchanged(self, end: bytes) -> Iterator[bytes]:
+    def due(self, now: int, count: int) -> list[bytes]:
+        """Return the first `count` rows `t` whose deadline has passed. Their TTLs may have been cancelled."""
+        end, changed = deadline_row(now + 1), self._deadlines
         scan = self._engine.scan(self._stored.floor, end)
-        while rows := scan.keys(_CHUNK):
-            yield from [row for row in rows if row not in self._deadlines]
+        rows: list[bytes] = []
+        while len(rows) < count and not scan.done:
+            rows += [row for row in scan.keys(count) if row not in changed]
+        rows += [row for row, is_added in changed.items() if is_added and row < end]
+        return sorted(rows)[:count]
+
+    def remove_due(self, rows: list[bytes], keys: list[bytes]) -> None:
+        """Like `remove`, for rows that `due` has returned and their keys."""
+        self._ttls.update(dict.fromkeys(keys))
+        self._deadlines.update(dict.fromkeys(rows, False))
+        self.removed_bytes += _ROWS_BYTES * len(keys) + 2 * sum(map(len, keys))
 
     def write(self, batch: WriteBatch) -> None:
         for key, ttl in self._ttls.items():
@@ -155,3 +168,4 @@ class TtlChanges:
 
     def committed(self) -> None:
         self._stored.changed(self._deadlines)
+        self._stored.created += self._created

@@ -24,6 +24,7 @@ from kvstore.auth.table import Identity
 from kvstore.common.failpoints import fail_async
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
+from kvstore.mvcc.deletes import revoke
 from kvstore.mvcc.events import RevisionEvents
 from kvstore.mvcc.leases import LeaseChange
 from kvstore.mvcc.quotas import QuotaChanges
@@ -383,7 +384,7 @@ class Applier:
         if isinstance(leases, KvError):
             return leases
         for lease in leases:
-            await group.revoke(lease)
+            await revoke(group, lease)
             await attempts.worker_gone(self.tasks.lifecycle, group, lease)
             if group.end_request():
                 origins.append(encode_origin(group.revision_varint, position, encode_author(request.member), request))

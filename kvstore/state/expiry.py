@@ -1,11 +1,10 @@
 """Reads and renews TTLs, and deletes the keys that have expired."""
 
-from itertools import islice
 from typing import Final
 
 from kvstore.mvcc.store import Reader
 from kvstore.mvcc.transaction import WriteGroup
-from kvstore.mvcc.ttls import MILLISECOND, NEVER, deadline_in, ttl_rows
+from kvstore.mvcc.ttls import MILLISECOND, NEVER, deadline_in, deadline_keys, ttl_rows
 from kvstore.pb.keys_pb2 import ExpireRequest, KeysExpiry
 from kvstore.pb.kv_pb2 import KeyValue
 from raft.varint import varint
@@ -56,17 +55,27 @@ async def first_with_ttl(reader: Reader, low: bytes, high: bytes | None) -> byte
 
 def delete_expired(group: WriteGroup, request: KeysExpiry) -> None:
     """Delete the keys with the earliest deadlines, if these have passed, and remove the rows of cancelled TTLs."""
-    keys_left, bytes_left = min(request.limit, EXPIRED_KEYS_MAX), EXPIRED_BYTES_MAX
-    for key in islice(group.ttls.due(group.entry_time), keys_left):
+    limit, bytes_left = min(request.limit, EXPIRED_KEYS_MAX), EXPIRED_BYTES_MAX
+    rows = group.ttls.due(group.entry_time, limit)
+    keys = deadline_keys(rows)
+    group.read_ahead(keys)
+    expired: list[bytes] = []
+    kvs: list[bytes] = []
+    handled = 0
+    for ttl in group.ttls.get_many(keys):
         if bytes_left <= 0:
             break
-        kv, ttl = group.get_latest(key), group.ttls.get(key)
+        key = keys[handled]
+        kv = group.get_latest(key)
         if kv is not None and deadline_in(ttl, kv) != NEVER:
-            group.delete(key, kv)
-            group.deletes += 1
-        group.ttls.remove(key, ttl)
-        keys_left, bytes_left = keys_left - 1, bytes_left - len(kv or key)
-    for key in request.cancelled[:keys_left]:
+            expired.append(key)
+            kvs.append(kv)
+        handled += 1
+        bytes_left -= len(kv or key)
+    group.delete_many(expired, kvs)
+    group.deletes += len(expired)
+    group.ttls.remove_due(rows[:handled], keys[:handled])
+    for key in request.cancelled[: limit - handled]:
         if bytes_left <= 0:
             break
         kv, ttl = group.get_latest(key), group.ttls.get(key)

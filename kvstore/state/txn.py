@@ -19,6 +19,7 @@ from kvstore import errors
 from kvstore.common.key_ranges import range_bounds
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
+from kvstore.mvcc.deletes import delete_keys
 from kvstore.mvcc.encoding import KVS_TAG, PREV_KVS_TAG, RESPONSES_TAG, field, key_of, range_response
 from kvstore.mvcc.entry_cost import SHARE_BYTES, EntryCost
 from kvstore.mvcc.latest import latest_scan
@@ -389,7 +390,7 @@ class _Run:
         """Keys that have expired are deleted with the others, but the response neither counts nor returns them."""
         until = group.expired_until()
         if not until:
-            return await group.delete_range(low, high, None if prevs is None else partial(self._keep, prevs))
+            return await delete_keys(group, low, high, None if prevs is None else partial(self._keep, prevs))
         counts: list[int] = []
 
         def found(kvs: list[bytes]) -> None:
@@ -398,7 +399,7 @@ class _Run:
             if prevs is not None:
                 self._keep(prevs, unexpired)
 
-        await group.delete_range(low, high, found)
+        await delete_keys(group, low, high, found)
         return sum(counts)
 
     async def _range(self, group: WriteGroup | None, request: RangeRequest) -> bytes:

@@ -12,6 +12,7 @@ from random import Random
 
 import pytest
 
+from kvstore.mvcc import deletes
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
 from raft.testing.sim.rng import SimRng
@@ -43,6 +44,15 @@ def test_slice(first: int) -> None:
         assert outcome.ok, f"{outcome.violation}\nrepro: make sim LEVEL=member SEED={seed}"
         commits += outcome.commits
     assert commits > 50 * GROUP, "hardly anything was committed: the histories show nothing"
+
+
+@pytest.mark.parametrize("seed", [4, 5])
+def test_deletes_and_revokes_through_table_files(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A simulated store is small, so here every delete of two keys counts as big."""
+    for name in ("BIG_DELETE", "FILE_KEYS_MIN", "_CHUNK"):
+        monkeypatch.setattr(deletes, name, 1)
+    outcome = run(Plan.of(seed, seconds=4))
+    assert outcome.ok, outcome.violation
 
 
 @pytest.mark.plain_only("mypyc keeps the error of a coroutine that is closed")

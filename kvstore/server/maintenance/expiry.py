@@ -1,8 +1,8 @@
 """The leader has expired keys deleted, and the rows of cancelled TTLs removed.
 
-No request waits for this, since an expired key is absent for all of them. So the work is done in small entries, with
-rests between them, and other writes keep their latency however many keys expire at once. For each
-second that the deletions are behind, an entry takes one key more, so they catch up with any rate that clients sustain.
+No request waits for this, since an expired key is absent for all of them. So while clients write, the deletions go in
+small pieces, and the writes keep their latency however many keys expire at once. A piece takes one key more for each
+TTL that was created since the last one, so the deletions catch up with any rate that clients sustain.
 """
 
 import asyncio
@@ -21,7 +21,9 @@ SECOND: Final = 1_000_000_000
 POLL_SECONDS: Final = 0.1
 GATHER_SECONDS: Final = 0.02  # between entries while expiry keeps up, so that not every key has an entry of its own
 REFUSED_SECONDS: Final = 1.0
-BATCH_KEYS: Final = 32  # they take less than a millisecond to delete
+BUSY_KEYS: Final = 32  # they take half a millisecond to delete, which every write in flight waits for
+IDLE_KEYS: Final = 128
+IDLE_SECONDS: Final = 0.1  # without a request of anybody else
 BATCH_SECONDS: Final = 0.004  # the least time between the entries for a backlog
 
 SWEEP_KEYS: Final = 128
@@ -37,6 +39,9 @@ class KeyExpiry:
         self._replica = replica
         self._store = replica.store
         self._knows_time = knows_time
+        # As of the last piece: how many TTLs were created, and the sum of the members' request numbers.
+        self._created = self._requests = 0
+        self._busy_at = 0.0
 
     def _is_in_charge(self) -> bool:
         return self._store.deadlines.is_used and self._replica.leads and self._knows_time()
@@ -56,16 +61,24 @@ class KeyExpiry:
 
     async def _delete_due(self) -> None:
         store, now = self._store, self._replica.now
-        first, behind = now(), 0.0
+        self._created = store.deadlines.created
         while self._is_in_charge():
             began = now()
-            if not await self._propose(KeysExpiry(limit=min(BATCH_KEYS + int(behind), EXPIRED_KEYS_MAX))):
+            if not await self._propose(KeysExpiry(limit=self._next_limit())):
                 return
-            late_ns = store.last_entry_time - store.deadlines.earliest(store.last_entry_time)
-            if late_ns < 0:
+            if store.deadlines.earliest(store.last_entry_time) > store.last_entry_time:
                 return
-            behind = min(late_ns / SECOND, now() - first)  # an outage is no reason to hurry
             await asyncio.sleep(max(began + BATCH_SECONDS - now(), 0))
+
+    def _next_limit(self) -> int:
+        """Return how many keys the next piece may delete."""
+        now, created = self._replica.now(), self._store.deadlines.created
+        requests = sum([sequence for _, sequence in self._store.seen.values()])
+        if requests != self._requests + 1:  # one is the last piece
+            self._busy_at = now
+        keys = (BUSY_KEYS if now < self._busy_at + IDLE_SECONDS else IDLE_KEYS) + max(created - self._created, 0)
+        self._requests, self._created = requests, created
+        return min(keys, EXPIRED_KEYS_MAX)
 
     async def _propose(self, request: KeysExpiry) -> bool:
         """Returns whether the request was applied. If not, the rows are still there and will be found again."""

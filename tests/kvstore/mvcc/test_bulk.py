@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import delete_event, delete_events, key_value, range_response
-from kvstore.mvcc.leases import leases_of
+from kvstore.mvcc.encoding import delete_event, delete_events, key_value, leases_of, range_response
 from kvstore.mvcc.range import RangeResult, response_parts
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore
@@ -20,6 +19,13 @@ def test_deletions_in_bulk_have_the_rows_of_single_ones(keys: list[bytes]) -> No
     assert delete_events(keys, varint(300)) == [delete_event(key, varint(300)) for key in keys]
     assert schema.version_keys(keys, 300, 7) == [schema.version_key(key, 300, sub) for sub, key in enumerate(keys, 7)]
     assert schema.event_rows(300, 7, len(keys)) == [schema.event_row(300, sub) for sub, _ in enumerate(keys, 7)]
+
+
+@pytest.mark.parametrize("first", [0, 255, 256, 65_500, 2**24 - 1])
+def test_the_subs_of_deletions_in_bulk_carry_over(first: int) -> None:
+    subs = range(first, first + 600)
+    assert schema.version_keys([b"k"] * 600, 9, first) == [schema.version_key(b"k", 9, sub) for sub in subs]
+    assert schema.event_rows(9, first, 600) == [schema.event_row(9, sub) for sub in subs]
 
 
 @pytest.mark.parametrize("value", [b"", b"v" * 20, b"\x30\x05"])

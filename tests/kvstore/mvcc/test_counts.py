@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc import counts, transaction
+from kvstore.mvcc import counts, deletes
 from kvstore.mvcc.range import range_, range_small
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
@@ -47,7 +47,7 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(counts, "_CHUNK", 4)
     monkeypatch.setattr("kvstore.mvcc.range._CHUNK", 4)
     monkeypatch.setattr("kvstore.mvcc.range.SMALL_ROWS", 4)
-    monkeypatch.setattr(transaction, "BIG_DELETE", 25)
+    monkeypatch.setattr(deletes, "BIG_DELETE", 25)
 
 
 @pytest.mark.usefixtures("small_blocks")

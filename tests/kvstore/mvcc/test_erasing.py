@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from kvstore.mvcc import schema, transaction
+from kvstore.mvcc import deletes, schema
 from kvstore.mvcc.hash import corrupt_key, hash_kv
 from kvstore.mvcc.history import erasing
 from kvstore.mvcc.history.digest import digest
@@ -144,7 +144,7 @@ async def test_the_preview_of_a_large_range_is_a_lower_bound(state: State, monke
 async def test_files_of_all_levels_lose_the_values_while_writes_go_on(
     state: State, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transaction, "BIG_DELETE", 2)  # a range tombstone hides the rows of `latest`
+    monkeypatch.setattr(deletes, "BIG_DELETE", 2)  # a range tombstone hides the rows of `latest`
     store, engine, numbers = state.store, state.store.engine, count()
     engine._set({"max_bytes_for_level_base": "16384", "target_file_size_base": "16384"})
 

@@ -3,7 +3,7 @@
 import random
 from pathlib import Path
 
-from kvstore.mvcc import live, schema, transaction
+from kvstore.mvcc import deletes, live, schema
 from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.live import MARK_BYTES, load_live
 from kvstore.mvcc.store import PAGE_BYTES, MvccStore
@@ -66,7 +66,7 @@ async def test_a_snapshot_brings_its_size(tmp_path: Path) -> None:
 
 async def test_every_way_to_change_a_key_is_counted(tmp_path: Path) -> None:
     """After each random request, big deletes and large revokes among them, the size is that of the rows."""
-    was, transaction.BIG_DELETE = transaction.BIG_DELETE, 12
+    was, deletes.BIG_DELETE = deletes.BIG_DELETE, 12
     rng = random.Random(5)
     state = State(tmp_path / "s")
     try:
@@ -99,7 +99,7 @@ async def test_every_way_to_change_a_key_is_counted(tmp_path: Path) -> None:
         await state.apply(pb.CompactionRequest(revision=state.store.current_revision))
         assert state.store.live.total == live_bytes(state.store)
     finally:
-        transaction.BIG_DELETE = was
+        deletes.BIG_DELETE = was
         state.close()
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc import schema, transaction
+from kvstore.mvcc import deletes, schema
 from kvstore.mvcc.history import pruning
 from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.leases import LeaseSweeper
@@ -91,7 +91,7 @@ async def test_a_key_that_changed_often_is_looked_at_once(tmp_path: Path, monkey
 
 async def test_what_a_large_revoke_has_left_goes_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Rows of `latest` that are hidden but not yet removed may name events that are forgotten."""
-    monkeypatch.setattr(transaction, "BIG_DELETE", 3)
+    monkeypatch.setattr(deletes, "BIG_DELETE", 3)
     state = State(tmp_path / "s", options=StoreOptions(large_bytes=1))
     await state.apply(pb.LeaseGrantRequest(ID=7, TTL=60), *[pb.PutRequest(key=b"%d" % n, lease=7) for n in range(9)])
     await state.apply(pb.LeaseRevokeRequest(ID=7))

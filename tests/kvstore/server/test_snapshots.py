@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from kvstore.mvcc import schema
+from kvstore.mvcc.deletes import BIG_DELETE
 from kvstore.mvcc.hash import hash_kv
 from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.store import MvccStore, StoreOptions
-from kvstore.mvcc.transaction import BIG_DELETE
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest
 from kvstore.server.data import snapshots

@@ -18,8 +18,9 @@ from kvstore.embedded import Member
 from kvstore.mvcc import schema
 from kvstore.mvcc.ttls import ttl_rows
 from kvstore.pb.command_pb2 import FeatureLevel
+from kvstore.pb.keys_pb2 import KeysExpiry
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.server.maintenance.expiry import KeyExpiry
+from kvstore.server.maintenance.expiry import BUSY_KEYS, IDLE_KEYS, KeyExpiry
 from kvstore.state.command import Op
 from tests.kvstore.kvctl.processes import run
 from tests.kvstore.services.member import RunningMember
@@ -141,6 +142,21 @@ def test_kvctl(address: str, tmp_path: Path) -> None:
     done = kvctl("txn", stdin=b"\nincrement ctl/a --by -2\nexpire ctl/a --persist\nttl ctl/a\n")
     assert done.ok() == b"SUCCESS\n\n3\n\nOK\n\nno TTL\n"
     assert kvctl("expire", "ctl/none", "5s").code == 1
+
+
+async def test_expiry_yields_to_writes_but_keeps_up_with_new_ttls(tmp_path: Path) -> None:
+    async with RunningMember(tmp_path / "state") as member, Client(member.url, retry_writes=False) as client:
+        server = member.server
+        await server.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=schema.LEVEL_WRITES).SerializeToString())
+        expiry = KeyExpiry(server, lambda: True)
+        await client.txn(then=[txn.put(f"key/{number}", ttl=86_400) for number in range(7)])
+        assert expiry._next_limit() == BUSY_KEYS + 7
+        await expiry._propose(KeysExpiry())
+        server.clock += 1
+        assert expiry._next_limit() == IDLE_KEYS
+        await expiry._propose(KeysExpiry())
+        await client.put("other")
+        assert expiry._next_limit() == BUSY_KEYS
 
 
 async def test_the_leader_removes_cancelled_ttls_and_a_backlog(tmp_path: Path) -> None:

@@ -12,15 +12,17 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from itertools import count
 from pathlib import Path
 
 from google.protobuf.message import Message
 from rocksdict import WriteBatch
 
-from kvstore.mvcc import transaction
+from kvstore.mvcc import deletes, table_file, transaction
 from kvstore.mvcc.engine import Engine
 from kvstore.mvcc.history import pruning
 from kvstore.mvcc.history.pruning import Compactor
+from kvstore.mvcc.table_file import TableFile
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import HistoryCommand
 from tests.kvstore.state.support import Entry, State, entry
@@ -94,14 +96,37 @@ def die_at_write(point: int) -> None:
 
 
 async def delete(path: Path, point: int) -> None:
-    transaction.BIG_DELETE = 100  # type: ignore[misc]
-    transaction._CHUNK = 16  # type: ignore[misc]
+    deletes.BIG_DELETE = 100  # type: ignore[misc]
+    deletes._CHUNK = 16  # type: ignore[misc]
     transaction.SPILL_BYTES = 2000  # type: ignore[misc]
     state = State(path)
     entries = delete_entries()
     await state.feed(entries[:6])
     await state.store.flush()
     die_at_write(point)
+    await state.feed(entries[6:])
+
+
+async def ingest(path: Path, point: int) -> None:
+    """Die before or after each of the table files of a big delete is taken over, without a flush."""
+    deletes.BIG_DELETE = deletes.FILE_KEYS_MIN = 50  # type: ignore[misc]
+    deletes._CHUNK = 16  # type: ignore[misc]
+    deletes.FILE_BYTES = 5000  # type: ignore[misc]
+    real, points = Engine.ingest, count()
+
+    def dying(self: Engine, file: TableFile) -> None:
+        if next(points) == point:
+            os._exit(DIED)
+        real(self, file)
+        if next(points) == point:
+            # RocksDB links the file and then removes the old name, which a crash can leave behind.
+            os.link(max(path.glob("*.sst")), path / table_file.NAME)
+            os._exit(DIED)
+
+    Engine.ingest = dying  # type: ignore[method-assign]
+    state = State(path)
+    entries = delete_entries()
+    await state.feed(entries[:6])
     await state.feed(entries[6:])
 
 
@@ -144,7 +169,12 @@ async def flush(path: Path, point: int) -> None:
     os._exit(DIED)
 
 
-SCENARIOS: dict[str, Callable[[Path, int], object]] = {"delete": delete, "compact": compact, "flush": flush}
+SCENARIOS: dict[str, Callable[[Path, int], object]] = {
+    "delete": delete,
+    "ingest": ingest,
+    "compact": compact,
+    "flush": flush,
+}
 
 
 def main(name: str, folder: Path) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from kvstore import errors
 from kvstore.errors import KvError
-from kvstore.mvcc import transaction
+from kvstore.mvcc import deletes, transaction
 from kvstore.mvcc.events import read_events
 from kvstore.mvcc.range import range_, range_small
 from kvstore.mvcc.slices import Budget
@@ -213,9 +213,9 @@ async def test_sinks_are_told_in_order_and_after_the_batch_is_visible(tmp_path: 
 async def test_readers_never_see_half_of_a_big_delete(
     tmp_path: Path, in_txn: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transaction, "BIG_DELETE", 100)
+    monkeypatch.setattr(deletes, "BIG_DELETE", 100)
     monkeypatch.setattr(transaction, "SPILL_BYTES", 1000)
-    monkeypatch.setattr(transaction, "_CHUNK", 32)
+    monkeypatch.setattr(deletes, "_CHUNK", 32)
     ticks = iter(range(10**9))
     state = State(tmp_path / "s", options=StoreOptions(clock=lambda: next(ticks), slice_ns=1))
     everything = pb.RangeRequest(key=b"k", range_end=b"l", count_only=True)

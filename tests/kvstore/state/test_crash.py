@@ -4,7 +4,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from kvstore.mvcc import schema
+from kvstore.mvcc import schema, table_file
 from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.store import MvccStore
 from tests.kvstore.state.crash_child import COMPACTED, compaction_entries, delete_entries
@@ -52,6 +52,20 @@ async def test_a_big_delete_cut_off_at_any_slice_leaves_the_state_before_or_afte
         assert state_hash(state.store) == expected[8], f"crash point {path.name}, replayed from {index}"
         state.close()
     assert hidden > 5, "no crash left rows of a delete that is not visible"
+
+
+async def test_a_crash_between_the_table_files_of_a_big_delete_leaves_the_state_before(tmp_path: Path) -> None:
+    entries = delete_entries()
+    expected = await hashes_of(tmp_path / "reference", entries)
+    crashes = run_to_every_crash("ingest", tmp_path)
+    assert len(crashes) >= 4, "the delete wrote fewer than two files"
+    for path in crashes:
+        state = State(path)
+        assert not (path / table_file.NAME).exists()
+        assert state_hash(state.store) == expected[6], f"crash point {path.name}"
+        await state.feed(entries[6:])
+        assert state_hash(state.store) == expected[8], f"crash point {path.name}"
+        state.close()
 
 
 async def test_compaction_cut_off_anywhere_changes_no_answer_and_ends_the_same(tmp_path: Path) -> None:

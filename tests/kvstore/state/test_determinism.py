@@ -7,7 +7,7 @@ import pytest
 from google.protobuf.message import Message
 
 from kvstore.errors import KvError
-from kvstore.mvcc import transaction
+from kvstore.mvcc import deletes
 from kvstore.mvcc.hash import hash_kv
 from kvstore.mvcc.history.digest import digest
 from kvstore.mvcc.history.pruning import Compactor
@@ -58,7 +58,7 @@ async def test_three_members_agree_at_every_index(tmp_path: Path, seed: int, mon
     for which, member in enumerate(members):
         monkeypatch.setattr(applier_module, "GROUP_BYTES", [1, 1 << 30, 3000][which])
         # From which size a delete counts as big must not change what is compared.
-        monkeypatch.setattr(transaction, "BIG_DELETE", [transaction.BIG_DELETE, 1, 3][which])
+        monkeypatch.setattr(deletes, "BIG_DELETE", [deletes.BIG_DELETE, 1, 3][which])
         sweeper = LeaseSweeper(member.store)
         at = 0
         while at < len(entries):

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kvstore import errors
-from kvstore.mvcc import schema, transaction
+from kvstore.mvcc import deletes, schema
 from kvstore.mvcc.events import read_events
 from kvstore.mvcc.leases import LeaseChange, LeaseRow, LeaseSweeper, keys_of, read_leases
 from kvstore.mvcc.range import range_, range_small
@@ -182,7 +182,7 @@ COUNT = 30
 
 @pytest.fixture
 def small_is_big(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transaction, "BIG_DELETE", COUNT // 3)
+    monkeypatch.setattr(deletes, "BIG_DELETE", COUNT // 3)
 
 
 def names(count: int = COUNT) -> list[bytes]:
@@ -315,7 +315,7 @@ async def test_members_agree_on_leases(tmp_path: Path, monkeypatch: pytest.Monke
     entries: list[Entry] = [entry(1, 1, requests), entry(2, 100, [pb.LeaseRevokeRequest(ID=5)])]
     hashes = set()
     for which, big in enumerate((1, 10_000, 1)):
-        monkeypatch.setattr(transaction, "BIG_DELETE", big)
+        monkeypatch.setattr(deletes, "BIG_DELETE", big)
         member = State(tmp_path / str(which), member=which + 1)
         await member.feed(entries)
         if which == 2:

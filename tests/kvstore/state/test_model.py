@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from kvstore.errors import KvError
-from kvstore.mvcc import schema, transaction
+from kvstore.mvcc import deletes, schema
 from kvstore.mvcc.encoding import range_response
 from kvstore.mvcc.events import prev_kv, read_events
 from kvstore.mvcc.history.pruning import Compactor
@@ -86,7 +86,7 @@ async def test_random_requests_answer_as_the_model_does(
 ) -> None:
     """big: treat all deletes and revocations like those of a million keys, and all values as large."""
     if big:
-        monkeypatch.setattr(transaction, "BIG_DELETE", SMALL)
+        monkeypatch.setattr(deletes, "BIG_DELETE", SMALL)
     rng = Random(seed)
     options = StoreOptions(large_bytes=1 if big else schema.LARGE_BYTES)
     state, model = State(tmp_path / "s", options=options), Model()

@@ -9,7 +9,7 @@ from google.protobuf.message import Message
 
 from kvstore import errors
 from kvstore.errors import KvError
-from kvstore.mvcc import schema, transaction
+from kvstore.mvcc import deletes, schema
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
@@ -84,7 +84,7 @@ def a_request(rng: Random, store: MvccStore) -> Message:
 @pytest.mark.parametrize("seed", [*range(2), *[pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 12)]])
 async def test_random_requests(state: State, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(quota_commands, "STEP_KEYS", 2)
-    monkeypatch.setattr(transaction, "BIG_DELETE", 1 if seed % 2 else 10_000)
+    monkeypatch.setattr(deletes, "BIG_DELETE", 1 if seed % 2 else 10_000)
     rng, store, log = Random(seed), state.store, [entry(1, 1, [LEVEL])]
 
     async def apply(*requests: Message) -> Result:

@@ -9,7 +9,7 @@ import pytest
 from kvstore import errors
 from kvstore.client import txn
 from kvstore.errors import KvError
-from kvstore.mvcc import schema, transaction
+from kvstore.mvcc import deletes, schema
 from kvstore.mvcc.range import range_, range_small
 from kvstore.mvcc.range_stream import range_stream
 from kvstore.mvcc.store import EXPIRY_GRACE_NS
@@ -82,7 +82,7 @@ def _request(rng: Random):
 
 @pytest.mark.parametrize("seed", [0, 1, *[pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 20)]])
 async def test_random_requests_equal_the_model_however_entries_are_grouped(tmp_path, monkeypatch, seed) -> None:
-    monkeypatch.setattr(transaction, "BIG_DELETE", [10_000, 1][seed % 2])
+    monkeypatch.setattr(deletes, "BIG_DELETE", [10_000, 1][seed % 2])
     rng, model = Random(seed), TtlModel()
     single, grouped = State(tmp_path / "single"), State(tmp_path / "grouped", member=8)
     entries, sequence = [entry(1, 1, SETUP, time=SECOND)], len(SETUP) + 1

@@ -12,7 +12,7 @@ from kvstore import errors
 from kvstore.common.key_ranges import contains
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import KvError
-from kvstore.mvcc import entry_cost, schema, transaction
+from kvstore.mvcc import deletes, entry_cost, schema
 from kvstore.mvcc.entry_cost import COMPARES_TOO_COSTLY, COPIES_TOO_COSTLY
 from kvstore.mvcc.scans import Scan
 from kvstore.mvcc.store import MvccStore, StoreOptions
@@ -134,15 +134,15 @@ async def test_copies_by_ignore_value_are_limited(state: State) -> None:
 
 @pytest.mark.parametrize("how", ["range", "single", "revoke"])
 async def test_deleted_keys_are_not_read_again_and_again(state: State, rows_read: list[int], how: str) -> None:
-    count = transaction.BIG_DELETE + 1 if how == "revoke" else 2000
+    count = deletes.BIG_DELETE + 1 if how == "revoke" else 2000
     await state.apply(pb.LeaseGrantRequest(ID=1, TTL=100), *puts(count, lease=1))
-    deletes: dict[str, list[Message]] = {
+    requests: dict[str, list[Message]] = {
         "range": [DELETE.request_delete_range],
         "single": [pb.DeleteRangeRequest(key=b"k%05d" % at) for at in range(count)],
         "revoke": [pb.LeaseRevokeRequest(ID=1)],
     }
     rows_read.clear()
-    await state.apply(*deletes[how], *[pb.TxnRequest(compare=[EXISTS])] * 50, pb.TxnRequest(success=[DELETE] * 50))
+    await state.apply(*requests[how], *[pb.TxnRequest(compare=[EXISTS])] * 50, pb.TxnRequest(success=[DELETE] * 50))
     assert sum(rows_read) <= 2 * count
 
 
@@ -158,13 +158,13 @@ async def test_many_small_deletes_in_one_entry_count_as_a_big_one(state: State) 
     await state.apply(*puts(20_000))
     state.sinks.revisions.clear()
     await state.apply(*[pb.DeleteRangeRequest(key=b"k%02d" % at, range_end=b"k%02d" % (at + 1)) for at in range(20)])
-    assert sum(len(one.events) for one in state.sinks.revisions) <= transaction.BIG_DELETE
+    assert sum(len(one.events) for one in state.sinks.revisions) <= deletes.BIG_DELETE
     assert not state.store.scan_latest(b"k", None).rows(1)
 
 
 @pytest.mark.parametrize("seed", range(20))
 async def test_scans_of_a_group_match_a_dictionary(state: State, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
-    monkeypatch.setattr(transaction, "BIG_DELETE", 25)
+    monkeypatch.setattr(deletes, "BIG_DELETE", 25)
     rng = random.Random(seed)
     await state.apply(*puts(60))
     group, live = WriteGroup(state.store), {b"k%05d" % at for at in range(60)}
@@ -180,7 +180,7 @@ async def test_scans_of_a_group_match_a_dictionary(state: State, monkeypatch: py
             group.delete(key, prev)
             live.remove(key)
         else:
-            await group.delete_range(key, end, None)
+            await deletes.delete_keys(group, key, end, None)
             live = {one for one in live if not key <= one < end}
         group.end_request()
         low, high = b"k%05d" % rng.randrange(40), rng.choice([None, b"k%05d" % rng.randrange(70)])

@@ -12,7 +12,8 @@ only that file begins with them.
 import sys
 import weakref
 from bisect import bisect_left, insort
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from struct import Struct
 from typing import Any, Final, TypeAlias, final
@@ -40,6 +41,8 @@ class MemoryBatch:
         self.changes.append((key, None, value))
         self._size += len(key) + len(value) + _ROW_BYTES
 
+    __setitem__ = put
+
     def delete(self, key: bytes) -> None:
         self.changes.append((key, None, None))
         self._size += len(key) + _ROW_BYTES
@@ -53,6 +56,22 @@ class MemoryBatch:
 
     def is_empty(self) -> bool:
         return not self.changes
+
+
+@final
+class MemoryFile:
+    """Stands in for a TableFile."""
+
+    def __init__(self) -> None:
+        self.batch = MemoryBatch()
+
+    def add(self, rows: list[bytes], values: list[bytes]) -> None:
+        for row, value in zip(rows, values, strict=True):
+            assert self.batch.is_empty() or row > self.batch.changes[-1][0], "the rows of a file must be in order"
+            self.batch.put(row, value)
+
+    async def finish(self) -> None:
+        await in_thread(lambda: None)
 
 
 @final
@@ -218,6 +237,19 @@ class MemoryEngine:
             self._table = self._table.copy()
         self._table.apply(batch)
         self._rows.unflushed.append(batch)
+
+    def unchecked_rows(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
+        return iter([(row, self._table.values[row]) for row in self._table.keys if low <= row < high])
+
+    def table_file(self) -> nullcontext[MemoryFile]:
+        return nullcontext(MemoryFile())
+
+    def ingest(self, file: MemoryFile) -> None:
+        self.write(file.batch)
+        self._flush()
+
+    def has_few_files(self) -> bool:
+        return True
 
     def crowded(self) -> bool:
         return False

@@ -1,0 +1,218 @@
+"""Deletes of ranges and revokes of leases, which may cover any number of keys and therefore work in slices.
+
+A small one deletes key by key. A big one writes its rows of `versions` and `events` before the commit, where nobody
+sees them, and removes its keys from `latest` in one step: a delete by a range tombstone, a revoke by a mark
+(leases.py). Watchers read its events from the store. The result is the same.
+
+The group must not be used until a function of this module has returned.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Final, final
+
+from kvstore.common.failpoints import fail_async
+from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import delete_events, leases_of
+from kvstore.mvcc.latest import latest_scan
+from kvstore.mvcc.leases import lease_of
+from kvstore.mvcc.scans import CHUNK_BYTES, LARGE, large_kv
+from kvstore.mvcc.slices import Budget
+from kvstore.mvcc.table_file import TableFile
+from kvstore.mvcc.transaction import WriteGroup
+from raft.varint import varint
+
+# A delete or revoke is big if it takes its group above so many keys or bytes.
+BIG_DELETE: Final = 10_000
+BIG_DELETE_BYTES: Final = 16 << 20
+FILE_KEYS_MIN: Final = 30_000  # for fewer deletions, a table file saves less than its flush and its fsyncs cost
+FILE_BYTES: Final = 16 << 20  # the keys of a file wait in memory, where they take about as much
+_DELETION_BYTES: Final = 45  # about the size of a deletion's two rows, without the key that each contains
+_CHUNK: Final = 256
+
+_Found = tuple[list[bytes], list[bytes]]  # some keys, and their KeyValues
+
+
+async def delete_keys(
+    group: WriteGroup, low: bytes, high: bytes | None, found: Callable[[list[bytes]], None] | None
+) -> int:
+    """Delete the live keys of [low, high), and return their number. `found` gets their KeyValues, some at a time."""
+    budget = group.budget()
+    scan = _KeyScan(group, low, high)
+    waiting: list[_Found] = []  # found so far, while the delete may still turn out to be small
+    count, size, before = 0, group.deleted_bytes, max(group.request_changes, len(group.died))
+    unseen, is_big = _UnseenRows(group, budget), False
+    while not scan.done:
+        keys, kvs = scan.next()
+        waiting.append((keys, kvs))
+        count += len(keys)
+        if found is not None:
+            found(kvs)
+        if keys and not is_big:
+            size += sum(map(len, kvs))
+            is_big = before + count > BIG_DELETE or size > BIG_DELETE_BYTES
+        if is_big:
+            for keys, kvs in waiting:
+                for lease in leases_of(kvs):
+                    group.leases.deleted_unseen(lease)
+                await unseen.add(keys, kvs)
+            waiting = []
+        await budget.pause_if_spent()
+    group.skip_stored(low, high)
+    if is_big:
+        await unseen.write()
+        group.clear(low, high)
+    for keys, kvs in waiting:
+        await _delete_each(group, keys, kvs, budget)
+    return count
+
+
+async def revoke(group: WriteGroup, lease: int) -> None:
+    """Revoke a lease and delete its keys, in key order."""
+    budget = group.budget()
+    keys: list[bytes] = []  # found so far, while the revoke may still turn out to be small
+    kvs: list[bytes] = []
+    # If an earlier revoke of this id has left hidden rows, they must stay hidden.
+    unseen, is_big = _UnseenRows(group, budget), bool(group.ended.get(lease))
+    size = 0
+    for key in _read_ahead(group, group.leases.keys(lease)):
+        kv = group.get_latest(key)
+        if kv is not None and lease_of(kv) == lease:
+            keys.append(key)
+            kvs.append(kv)
+            size += len(kv)
+            group.deletes += 1
+        # Many small leases in one group are as much work as a large one.
+        is_big = is_big or group.deleted_bytes + size > BIG_DELETE_BYTES or group.changed_keys + len(keys) > BIG_DELETE
+        if is_big and (size > BIG_DELETE_BYTES or len(keys) >= _CHUNK):
+            group.hide_changed(keys)
+            await unseen.add(keys, kvs)
+            keys, kvs, size = [], [], 0
+        if budget.spent():
+            await budget.pause()
+    if is_big:
+        group.hide_changed(keys)
+        await unseen.add(keys, kvs)
+        await unseen.write()
+        group.hide_lease(lease)
+    else:
+        await _delete_each(group, keys, kvs, budget)
+    group.leases.end(lease, group.current_revision + 1 if is_big else 0)
+
+
+def _read_ahead(group: WriteGroup, keys: Iterator[bytes]) -> Iterator[bytes]:
+    while some := list(islice(keys, _CHUNK)):
+        group.read_ahead(some)
+        yield from some
+
+
+async def _delete_each(group: WriteGroup, keys: list[bytes], kvs: list[bytes], budget: Budget) -> None:
+    for at in range(0, len(keys), _CHUNK):
+        group.delete_many(keys[at : at + _CHUNK], kvs[at : at + _CHUNK])
+        await group.spill_if_large(budget)
+        await budget.pause_if_spent()
+
+
+@final
+class _KeyScan:
+    """The live keys of a range. If the group has no changes there, all but the first are read without checks."""
+
+    def __init__(self, group: WriteGroup, low: bytes, high: bytes | None) -> None:
+        self._engine = group.store.engine
+        self._scan = group.scan_latest(low, high)
+        self._at, self._high = schema.latest_rows(low, high)
+        self._may_skip_checks = self._scan.is_unfiltered
+        self._unchecked: Iterator[tuple[bytes, bytes]] | None = None
+
+    @property
+    def done(self) -> bool:
+        return self._scan.done
+
+    def next(self) -> _Found:
+        """Return the next keys. There may be none before the end."""
+        if self._unchecked is not None:
+            return self._next_unchecked(self._unchecked)
+        rows = self._scan.rows(_CHUNK)
+        if self._may_skip_checks and not self._scan.done:
+            self._at = rows[-1][0] + b"\0"
+            self._unchecked = self._engine.unchecked_rows(self._at, self._high)
+        return [row[1:] for row, _ in rows], [kv for _, kv in rows]
+
+    def _next_unchecked(self, rows: Iterator[tuple[bytes, bytes]]) -> _Found:
+        keys: list[bytes] = []
+        kvs: list[bytes] = []
+        size = 0
+        for row, value in islice(rows, _CHUNK):
+            kv = large_kv(self._engine, value) if value[0] == LARGE else value
+            keys.append(row[1:])
+            kvs.append(kv)
+            size += len(kv)
+            if size >= CHUNK_BYTES:
+                break
+        if keys:
+            self._at = schema.LATEST + keys[-1] + b"\0"
+        else:  # this is the end, or a read has failed: an ordinary scan of the rest tells which
+            self._scan = latest_scan(self._engine.scan(self._at, self._high), {})
+            self._unchecked, self._may_skip_checks = None, False
+        return keys, kvs
+
+
+@final
+class _UnseenRows:
+    """Writes the rows of `versions` and `events` for consecutive deletions, whose keys must come in order.
+
+    Many of them go into a table file, which costs less than half as much as the way through the memtable.
+    """
+
+    def __init__(self, group: WriteGroup, budget: Budget) -> None:
+        self._group = group
+        self._budget = budget
+        self._chunks: list[tuple[list[bytes], int]] = []  # keys without rows so far, and the sub of the first one
+        self._count = 0  # of these keys
+        self._size = 0  # of their rows
+
+    async def add(self, keys: list[bytes], kvs: list[bytes]) -> None:
+        for at in range(0, len(keys), _CHUNK):
+            some = keys[at : at + _CHUNK]
+            self._chunks.append((some, self._group.count_deletions(some, kvs[at : at + _CHUNK])))
+            self._count += len(some)
+            self._size += _DELETION_BYTES * len(some) + 2 * sum(map(len, some))
+            if self._size >= FILE_BYTES:
+                await self.write()
+            await self._budget.pause_if_spent()
+
+    async def write(self) -> None:
+        """Write the rows of all deletions that were added."""
+        group, engine = self._group, self._group.store.engine
+        if self._count >= FILE_KEYS_MIN and engine.has_few_files():
+            await self._write_file()
+        else:
+            for keys, first_sub in self._chunks:
+                await engine.hold_compactions()
+                group.put_deletions(keys, first_sub)
+                await group.spill_if_large(self._budget)
+                await self._budget.pause_if_spent()
+        self._chunks, self._count, self._size = [], 0, 0
+
+    async def _write_file(self) -> None:
+        group, store = self._group, self._group.store
+        await store.engine.hold_compactions()
+        # The file is durable at once, so all earlier rows are made durable first: a crash must leave no gap.
+        await group.spill(self._budget)
+        with store.engine.table_file() as file:
+            await asyncio.gather(store.engine.flush(), self._fill(file))
+            await file.finish()
+            await fail_async("applyBeforeSpill")
+            store.engine.ingest(file)
+        group.count_spilled(self._size)
+
+    async def _fill(self, file: TableFile) -> None:
+        revision = self._group.current_revision + 1
+        mod = varint(revision)
+        for keys, first_sub in self._chunks:
+            file.add(schema.event_rows(revision, first_sub, len(keys)), delete_events(keys, mod))
+            await self._budget.pause_if_spent()
+        for keys, first_sub in self._chunks:
+            file.add(schema.version_keys(keys, revision, first_sub), [schema.TOMBSTONE] * len(keys))
+            await self._budget.pause_if_spent()

@@ -1,0 +1,64 @@
+"""TableFile: sorted rows that are written to a file of RocksDB's format, which the database then takes over."""
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, final
+
+from rocksdict import BlockBasedOptions, DBCompressionType, IngestExternalFileOptions, Options, Rdict, SstFileWriter
+
+from kvstore.mvcc.slices import in_thread
+
+NAME: Final = "incoming"  # in the store's directory, where RocksDB ignores it
+
+
+def remove_table_file(directory: Path) -> None:
+    """After a crash the name may be a second link to a file that is in use, so it must never be overwritten."""
+    (directory / NAME).unlink(missing_ok=True)
+
+
+@final
+class TableFile:
+    """Use one at a time. All methods raise what `failed` returns."""
+
+    def __init__(self, directory: Path, table: BlockBasedOptions, failed: Callable[[object], Exception]) -> None:
+        self._path = directory / NAME
+        self._failed = failed
+        options = Options(raw_mode=True)
+        options.set_block_based_table_factory(table)
+        options.set_compression_type(DBCompressionType.none())  # as in the first levels of the database
+        self._writer = SstFileWriter(options)
+        try:
+            remove_table_file(directory)
+            self._writer.open(str(self._path))
+        except Exception as error:  # rocksdict has no class of its own for these
+            raise failed(error) from error
+
+    def add(self, rows: list[bytes], values: list[bytes]) -> None:
+        """Add rows, which must be in order and after all earlier ones."""
+        writer = self._writer
+        try:
+            for row, value in zip(rows, values, strict=True):
+                writer[row] = value
+        except Exception as error:
+            raise self._failed(error) from error
+
+    async def finish(self) -> None:
+        try:
+            await in_thread(self._sync)  # RocksDB would hold the GIL while it waits for the disk
+            self._writer.finish()
+        except Exception as error:
+            raise self._failed(error) from error
+
+    def _sync(self) -> None:
+        with self._path.open("rb") as file:
+            os.fsync(file.fileno())
+
+    def move_into(self, db: Rdict) -> None:
+        """Add the finished file to the database, durably and in one step."""
+        options = IngestExternalFileOptions()
+        options.set_move_files(True)
+        try:
+            db.ingest_external_file([str(self._path)], options)
+        except Exception as error:
+            raise self._failed(error) from error
