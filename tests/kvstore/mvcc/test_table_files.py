@@ -100,7 +100,7 @@ async def test_a_full_disk_stops_the_delete_before_its_commit(tmp_path: Path, mo
     monkeypatch.setattr(TableFile, "_sync", full)
     state = await filled(tmp_path / "s")
     before = state_hash(state.store)
-    with pytest.raises(StoreError, match="No space left.*free or replace the disk"):
+    with pytest.raises(StoreError, match=r"No space left.*free or replace the disk"):
         await state.apply(DELETE)
     assert state_hash(state.store) == before
     assert not (tmp_path / "s" / table_file.NAME).exists()
@@ -130,6 +130,7 @@ async def test_a_corrupt_block_in_the_range_stops_the_delete(tmp_path: Path) -> 
     data[data.rindex(b"<400>")] ^= 1  # the rows of `latest` follow the events
     file.write_bytes(data)
     state = State(tmp_path / "s")
+    state.sequence = len(KEYS)
     with pytest.raises(StoreError, match="corrupt"):
         await state.delete(b"k", b"l")
     state.close()
