@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Final, final
 
-from kvstore.common.failpoints import fail_async
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import delete_events, leases_of
 from kvstore.mvcc.latest import latest_scan
@@ -203,7 +202,6 @@ class _UnseenRows:
         with store.engine.table_file() as file:
             await asyncio.gather(store.engine.flush(), self._fill(file))
             await file.finish()
-            await fail_async("applyBeforeSpill")
             store.engine.ingest(file)
         group.count_spilled(self._size)
 
