@@ -30,8 +30,7 @@ MODULES: Final = {
     "step transfer",
     "raft/storage": "cache directory file_system record recovery segment",
     "kvstore/common": "histogram key_ranges",
-    "kvstore/mvcc": "counts deletes encoding events history/records live page_counts range receipts scans schema store "
-    "transaction ttls versions",
+    "kvstore/mvcc": "deletes encoding events history/records live range receipts scans schema store transaction ttls",
     "kvstore/mvcc/watch": "catch_up encoding hub index",
     "kvstore/state": "applier checks command compares counters expiry keys operations origins plain_puts receipts txn",
     "kvstore/state/queues": "assignment attempts dispatch fast_path lifecycle queue_state rows submission "
@@ -52,11 +51,11 @@ PUBLIC_FILES: Final = ("raft/core/raw_node.py", "raft/node.py", "raft/ready.py",
 COPIED_FILES: Final = ("raft/core/", "raft/messages.py")
 # Limits that tests lower to reach rare paths. They lose their `Final`, or the compiler would inline their values.
 VARIABLE_LIMITS: Final = (
-    *("BIG_DELETE", "COUNTS_MAX", "DUE_BYTES_MAX", "ENTRY_REQUESTS_MAX", "EXPIRED_KEYS_MAX", "FORWARDED_REQUESTS_MAX"),
-    *("GROUP_BYTES", "LOOKED_MAX", "MEMORY_WAIT_SECONDS", "PROBE_SECONDS", "RECENT_BYTES", "RUNNING_MAX", "SHARE"),
-    *("SLOW_SECONDS", "SMALL_ROWS", "SPILL_BYTES", "STARTS_MAX", "TICK_SECONDS", "VERSIONS_MAX", "WAITING_BYTES_MAX"),
-    *("WAITING_REQUESTS_MAX", "WAIT_SECONDS", "WINDOW", "_CHUNK", "FILE_KEYS_MIN"),
-)
+    "BIG_DELETE COUNTS_MAX DUE_BYTES_MAX ENTRY_REQUESTS_MAX EXPIRED_KEYS_MAX FILE_BYTES FILE_KEYS_MIN "
+    "FORWARDED_REQUESTS_MAX GROUP_BYTES LOOKED_MAX MEMORY_WAIT_SECONDS PROBE_SECONDS RECENT_BYTES RUNNING_MAX SHARE "
+    "SLOW_SECONDS SMALL_ROWS SPILL_BYTES STARTS_MAX TICK_SECONDS VERSIONS_MAX WAITING_BYTES_MAX WAITING_REQUESTS_MAX "
+    "WAIT_SECONDS WINDOW _CHUNK "
+).split()
 
 
 def class_option(file: str, class_: ast.ClassDef) -> str | None:

@@ -63,6 +63,7 @@ class NodeConfig:
     # Where to fsync: inline is faster as long as an fsync takes less than half a millisecond, a thread keeps the
     # loop free.
     sync: Literal["inline", "thread"] = "inline"
+    inline_bytes_max: int | None = None  # a save with more bytes of entries always goes to the thread
     # Thrifty replication (raft/thrifty_replication.py): members outside the fastest majority get their entries in
     # batches, delayed by at most this long. Followers may also batch entries for this long before they apply them
     # (raft/apply.py). 0 disables both.

@@ -446,7 +446,9 @@ class Node(Copyable):
     async def _save(self, ready: Ready, has_sent: bool) -> None:
         hard_state = ready.hard_state or self._unsaved
         self._unsaved = None
-        if self._config.sync == "thread":
+        limit = self._config.inline_bytes_max
+        is_large = limit is not None and sum([len(entry.data) for entry in ready.entries]) > limit
+        if is_large or self._config.sync == "thread":
             await self._runtime.run(self._storage.save, hard_state, ready.entries, True)
             return
         if has_sent:

@@ -88,6 +88,7 @@ from raft.types import NO_NODE, Role
 log = structlog.get_logger(__name__)
 
 THRIFT_SECONDS: Final = 0.005  # a few entries of a lone client
+INLINE_BYTES_MAX: Final = 64 << 10  # a larger save of the log takes long enough to apply an entry meanwhile
 PUBLISH_RETRY_SECONDS: Final = 0.5
 
 
@@ -101,6 +102,7 @@ def node_config(member_id: int, config: ServerConfig) -> NodeConfig:
         tick_seconds=config.heartbeat_interval / 1000,
         initial_election_tick_advance=config.initial_election_tick_advance,
         sync="thread" if config.sync == "thread" else "inline",
+        inline_bytes_max=INLINE_BYTES_MAX,
         thrift_seconds=THRIFT_SECONDS,
         snapshot_bytes_per_second=config.snapshot_bytes_per_second,
         catch_up_bytes=config.snapshot_catchup_bytes,

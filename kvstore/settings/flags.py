@@ -120,7 +120,7 @@ _SERVED: Final = [
         "sync",
         "choice:inline|thread",
         "inline",
-        "Whether the Raft log's fsync runs on the event loop or in a thread.",
+        "Whether the Raft log's fsync of up to 64 KiB runs on the event loop or in a thread.",
         MEMBER,
     ),
     Setting(

@@ -12,6 +12,7 @@ The test decides when a save ends. When a node crashes, its unfinished save is l
 
 import asyncio
 import random
+import threading
 from collections.abc import Callable
 
 import pytest
@@ -258,6 +259,20 @@ async def test_entries_leave_for_the_followers_before_the_leaders_own_fsync() ->
         leader.node.propose(b"x")
         await until(lambda: leader.machine.commands == [b"x"])
         assert arrived == [[ident(follower) for follower in followers]]
+
+
+async def test_only_a_large_save_leaves_the_event_loop() -> None:
+    async with Cluster(1, storage=Disk, node={"inline_bytes_max": 3}) as cluster:
+        leader = await cluster.leader()
+        threads: dict[bytes, threading.Thread] = {}
+        disk_of(leader).before_save = lambda entries: threads.update(
+            {entry.data: threading.current_thread() for entry in entries}
+        )
+        for data in b"abc", b"abcd":
+            leader.node.propose(data)
+            await until(lambda: data in leader.machine.commands)  # noqa: B023
+        assert threads[b"abc"] is threading.current_thread()
+        assert threads[b"abcd"] is not threading.current_thread()
 
 
 async def test_a_moved_commit_index_alone_costs_no_write() -> None:

@@ -40,6 +40,7 @@ from raft.types import NodeId, Term
 log = structlog.get_logger(__name__)
 
 ENTRY_BYTES_MAX: Final = 512 * 1024  # followers append, and apply works, in pieces of this size
+FULL_BYTES: Final = 128 * 1024  # such an entry waits for nothing: saving it overlaps with applying the one before
 ENTRY_REQUESTS_MAX: Final = 1_000  # apply writes their changes in one step, which takes 3 ms
 WAITING_REQUESTS_MAX: Final = 10_000  # of our own clients, from arrival to answer
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024  # not yet handed to the node; as much again for forwarded requests
@@ -199,7 +200,7 @@ class Batcher(ProposalSource):
             due.setdefault(proposal.timeout, []).append(sequence)
         for timeout, sequences in due.items():
             self._deadlines.add(sequences, now + (self._timeout if timeout is None else timeout))
-        return not self._gathers or self._is_full(ENTRY_BYTES_MAX) or self._linger.is_filled(self._queued)
+        return not self._gathers or self._is_full(FULL_BYTES) or self._linger.is_filled(self._queued)
 
     def _is_full(self, bytes_max: int) -> bool:
         """Whether the waiting requests fill an entry."""
@@ -252,7 +253,7 @@ class Batcher(ProposalSource):
         if level is None:
             return []
         limit = min(bytes_max, ENTRY_BYTES_MAX)
-        if not self._is_full(limit) and self._should_wait(leading):
+        if not self._is_full(min(limit, FULL_BYTES)) and self._should_wait(leading):
             self._gathers = True
             return []
         fail("batchBeforeTake")

@@ -263,6 +263,7 @@ async def test_a_big_delete_is_read_back(watched: Watched) -> None:
     assert watched.hub.unsynced_count == 0
 
 
+@pytest.mark.plain_only("it replaces a function that compiled code calls directly")
 async def test_a_fleet_that_comes_back_reads_the_store_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Fifty clients that lack the same events need no more reads than one, even if one of them is slow."""
     small = Watched(tmp_path / "state", WatchLimits(recent_events_max=4, catch_up_bytes=300))
