@@ -199,9 +199,10 @@ def test_a_leader_waits_for_its_last_entry_unless_the_next_is_full() -> None:
     world.add(b"a")
     world.batcher.receive(OTHER, [forwarded(1)])
     assert world.take() is None
-    world.batcher.add([world.caller.put(key, bytes(300 * 1024)) for key in (b"big", b"more")], 0.0)
+    world.batcher.add([world.caller.put(b"big", bytes(300 * 1024))], 0.0)
     assert keys(world.take()) == [b"a", b"f1"]  # beside a forward, `big` is over our half
     assert keys(world.take()) == [b"big"]
+    world.batcher.add([world.caller.put(b"more", bytes(100 * 1024))], 0.0)
     assert world.take() is None
     world.unapplied = 0
     assert keys(world.take()) == [b"more"]
