@@ -1,6 +1,7 @@
 """`make bench-growth`: measures puts/s and p99 by the number of keys, members and connections.
 
     python -m bench.growth [--quick] [--only SYSTEM] [--what keys,members,connections] [--keys N]
+    python -m bench.growth --tenfold [--keys N]    gets and puts at a tenth of the keys and at all (tenfold.py)
 
 All puts are of new keys. For keys and members there are 100 connections with 10 calls each, for connections one call
 on each.
@@ -14,7 +15,7 @@ import sys
 from collections.abc import AsyncIterator
 from typing import Any, Final
 
-from bench import plots, report
+from bench import plots, report, tenfold
 from bench.__main__ import event_loop
 from bench.clusters import cluster
 from bench.measure import QUICK, Effort, Numbers, RefusedError, Scene, closed, restart, seed
@@ -131,9 +132,13 @@ def main() -> int:
     parser.add_argument(
         "--keys", type=int, default=max(KEYS), help="maximum number of keys; ten million need 25 GB of disk"
     )
+    parser.add_argument("--tenfold", action="store_true", help="only compare a member with one of a tenth of its keys")
     options = parser.parse_args()
     names = [name for name in SERIES if name in options.what.split(",")]
     effort = dataclasses.replace(QUICK, keys=QUICK_KEYS) if options.quick else Effort(keys=options.keys)
+    if options.tenfold:
+        event_loop()(tenfold.measure(effort, 2 if options.quick else tenfold.TURNS))
+        return 0
     commit, progress = report.commit(), Progress()
     results: list[dict[str, Any]] = []
 

@@ -50,6 +50,7 @@ from kvstore.common.histogram import COMMITS
 from kvstore.mvcc import schema
 from kvstore.mvcc.blob_files import corrupt_blob
 from kvstore.mvcc.cache_size import CACHE_BYTES_MIN
+from kvstore.mvcc.cold_reads import ColdReads
 from kvstore.mvcc.disk_threads import DiskThreads, Rows
 from kvstore.mvcc.scans import LARGE, Scan, ScanBack, large_kv
 from kvstore.mvcc.slices import Budget, in_thread
@@ -172,7 +173,8 @@ def _past_cache(db: Rdict) -> Rdict:
     return handle
 
 
-def _close(handle: Rdict, db: Rdict) -> None:
+def _close(cold: ColdReads, handle: Rdict, db: Rdict) -> None:
+    cold.close()
     try:
         handle.close()
     finally:
@@ -219,7 +221,8 @@ class Engine:
         self._push_at = 0.0
         self._reads = 0
         self._past_cache = _past_cache(self._db)
-        self._close = partial(_close, self._past_cache, self._db)
+        self.cold = ColdReads(self._db)
+        self._close = partial(_close, self.cold, self._past_cache, self._db)
         self._property = self._db.property_int_value
         self._cleans_blobs = False
         self._must_clean_blobs = False  # during a defragmentation or an erasure, however little garbage there is

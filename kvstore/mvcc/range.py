@@ -20,6 +20,7 @@ from kvstore.common.key_ranges import range_bounds
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import key_of, range_response, without_value
 from kvstore.mvcc.events import stored_kv
+from kvstore.mvcc.lookahead import Lookahead
 from kvstore.mvcc.meter import Meter, unmetered
 from kvstore.mvcc.page_counts import PageEnd
 from kvstore.mvcc.slices import Budget
@@ -122,8 +123,12 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
     strips_early = request.keys_only and request.sort_target != RangeRequest.VALUE
     kvs: list[bytes] = []
     count = unpruned_bytes = 0
+    lookahead = Lookahead(reader, request, fetch_max)
+    await lookahead.advance([])
     while not request.count_only and not source.ended and (not fetch_max or len(kvs) < fetch_max):
         chunk = source.kvs(min(_CHUNK, fetch_max - len(kvs)) if fetch_max else _CHUNK)
+        if not source.ended:
+            await lookahead.advance(chunk)
         count += len(chunk)
         size = sum(map(len, chunk))
         meter.examine(len(chunk) * (2 if sorts else 1) + source.passed_over, size)

@@ -283,6 +283,7 @@ class ReadView(EngineReader):
         self.ended = store.ended
         self.auth = store.auth
         self.erasures = store.erasures
+        self.cold = engine.cold
         self._store = store
         self._writes = store.writes
         self._expired_until = store.expired_until()

@@ -9,7 +9,8 @@ followed by a body that apply or the store has already encoded.
         with max-staleness         -> the same, if what it has is known to be no older; else as the others
 
 A small read is served at once. A read that may be long gets a task, which reads a fixed view in slices. The revision in
-the header of a read is that of the state that was read, not the requested one.
+the header of a read is that of the state that was read, not the requested one. While rows come from the disk, a read
+that may need it waits for threads first (mvcc/cold_reads.py), and is then served from the state of that moment.
 """
 
 import asyncio
@@ -25,6 +26,7 @@ from kvstore.auth.table import NOBODY, AuthTable, Identity
 from kvstore.common.histogram import RANGES, REQUESTS, Histogram
 from kvstore.common.memory_budget import SMALL_BYTES, STALE_SECONDS
 from kvstore.errors import MALFORMED, NOT_SUPPORTED_FOR_LEARNER, RESPONSE_MEMORY_FULL, Code, KvError
+from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import field, point_response, range_response
 from kvstore.mvcc.meter import Meter
 from kvstore.mvcc.range import range_, range_small, response_parts
@@ -288,8 +290,8 @@ class KvService:
         ranges = sum([not isinstance(request, TxnRequest) for _, request in reads])
         REQUESTS["RANGE", False].observe(Histogram.now() - began, ranges)
 
-    def _read_now(self, reads: list[tuple[Call, Read]], began: float) -> None:
-        """began: when the reads came in."""
+    def _read_now(self, reads: list[tuple[Call, Read]], began: float, may_wait: bool = True) -> None:
+        """began: when the reads came in. may_wait: whether to leave it to threads to wait for the disk."""
         store = self._server.store
         header = self._server.header(store.current_revision)
         guarded = store.auth.enabled
@@ -300,6 +302,10 @@ class KvService:
         later: list[tuple[Call, Read]] = []
         for at, (call, request) in enumerate(reads):
             if at == upto:
+                if may_wait and store.engine.cold.is_active():
+                    together -= len(reads) - at
+                    self._read_cold(reads[at:], began)
+                    break
                 upto += READ_AHEAD if at else FIRST_READS
                 ahead = store.read_unexpired([key for _, key in reads[at:upto] if isinstance(key, bytes)])
             if call.cancelled:
@@ -332,17 +338,51 @@ class KvService:
                 call.reply(response)
         if later:
             self._background.start(self._read_paced(later, began))
-        if together:
-            now = Histogram.now()
-            RANGES[True].observe((now - since) / len(reads), together)
-            REQUESTS["RANGE", True].observe(now - began, together)
+        _measure_together(together, len(reads), began, since)
+
+    def _read_cold(self, reads: list[tuple[Call, Read]], began: float) -> None:
+        """Answer the reads that need no file, and start tasks for the others."""
+        store = self._server.store
+        at_once: list[tuple[Call, Read]] = []
+        waiting: list[tuple[Call, Read]] = []
+        rows: list[bytes] = []
+        for call, request in reads:
+            key = _single_key(request)
+            if not key and not isinstance(request, bytes):
+                self._background.start(self._read_long(call, request, began))
+            elif store.engine.cold.is_in_memory(schema.LATEST + key) or not self._may_read(call, request):
+                at_once.append((call, request))
+            else:
+                waiting.append((call, request))
+                rows.append(schema.LATEST + key)
+        if waiting:
+            self._background.start(self._read_warmed(waiting, rows, began))
+        self._read_now(at_once, began, False)
+
+    def _may_read(self, call: Call, request: Read) -> bool:
+        """A refusal must not wait for the disk, or its delay would reveal that the key exists."""
+        try:
+            if self._server.store.auth.enabled:
+                self._check_read(call, request, self._server.store.auth)
+        except KvError:
+            return False
+        return True
+
+    async def _read_warmed(self, reads: list[tuple[Call, Read]], rows: list[bytes], began: float) -> None:
+        try:
+            await self._server.store.engine.cold.warm(rows)
+            self._read_now(reads, began, False)
+        except Exception:  # nothing above would answer the callers
+            log.exception("read failed")
+            for call, _ in reads:
+                call.fail(UNEXPECTED)
 
     async def _read_paced(self, reads: list[tuple[Call, Read]], began: float) -> None:
         """Answer one read in each turn of the loop, since thousands of large values would hold it for seconds."""
         for read in reads:
             async with self._paced_reads:
                 try:
-                    self._read_now([read], began)
+                    self._read_now([read], began, False)
                 except Exception:  # nothing above would answer the caller
                     log.exception("read failed")
                     read[0].fail(UNEXPECTED)
@@ -411,6 +451,13 @@ class KvService:
         await self._background.stop()
 
 
+def _single_key(request: Read) -> bytes:
+    """Return the key if the request reads only that key's newest value, and otherwise b""."""
+    if isinstance(request, bytes):
+        return request
+    return request.key if isinstance(request, RangeRequest) and not request.range_end and request.revision <= 0 else b""
+
+
 def _small_response(store: MvccStore, header: bytes, request: Read) -> bytes | None:
     """Return the response if it can be read in one step."""
     if isinstance(request, bytes):
@@ -427,6 +474,14 @@ def _measure(request: Read, began: float, since: float, good: bool) -> None:
         REQUESTS["RANGE", good].observe(now - began)
     else:
         REQUESTS["READONLY_TXN", good].observe(now - since)  # as in etcd, without the barrier
+
+
+def _measure_together(answered: int, reads: int, began: float, since: float) -> None:
+    """Measure those of a list of reads that were answered at once."""
+    if answered:
+        now = Histogram.now()
+        RANGES[True].observe((now - since) / reads, answered)
+        REQUESTS["RANGE", True].observe(now - began, answered)
 
 
 def request_id_of(call: Call) -> str:

@@ -34,6 +34,7 @@ from kvstore.pb.command_pb2 import Request
 from kvstore.state import alarms, auth, cluster
 from kvstore.state.command import UnknownRequest, parse_batch
 from kvstore.state.leases import leases_to_revoke
+from kvstore.state.named_keys import named_keys
 from kvstore.state.operations import NO_RESULT, Result, apply_operation, try_fast_path
 from kvstore.state.origins import encode_author, encode_origin, encode_plain_origin, encode_record
 from kvstore.state.plain_puts import Run, runs_of, time_of
@@ -220,6 +221,8 @@ class Applier:
                 if not at % READ_AHEAD:
                     if origins:
                         await budget.pause_if_spent()
+                    if self._store.engine.cold.is_active():
+                        await self._store.engine.cold.warm_for_apply(run.keys[at : at + READ_AHEAD])
                     group.read_ahead(run.keys[at : at + READ_AHEAD])
                 position, guard = len(revisions), run.guards.get(at) if run.guards else None
                 result: Result | None
@@ -255,8 +258,8 @@ class Applier:
         fast_path_ok = not (self._alarms or group.auth.table.enabled)
         requests = batch.requests[:]
         for position, request in enumerate(requests):
-            if not position % READ_AHEAD and len(requests) > 1:
-                _read_ahead(group, requests[position : position + READ_AHEAD])
+            if not position % READ_AHEAD:
+                await self._prefetch(group, requests[position : position + READ_AHEAD])
             member, sequence = request.member, request.sequence
             identity = (request.boot, sequence)
             if member != source:
@@ -292,6 +295,12 @@ class Applier:
         if origins:
             group.put_record(encode_record(entry.index, entry.term, group.entry_time, origins))
         return results
+
+    async def _prefetch(self, group: WriteGroup, requests: list[Request]) -> None:
+        if self._store.engine.cold.is_active():
+            await self._store.engine.cold.warm_for_apply(named_keys(requests))
+        if len(requests) > 1:
+            _read_ahead(group, requests)
 
     def _try_fast(self, group: WriteGroup, request: Request, ours: bool, has_key: bool) -> Result | None:
         """`try_fast_path`, which also serves plain puts with a key. Returns None, and changes nothing, otherwise."""

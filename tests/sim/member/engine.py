@@ -191,6 +191,14 @@ class MemoryIterator:
 
 
 @final
+class NoDisk:
+    """Stands in for ColdReads, since all rows are in memory."""
+
+    def is_active(self) -> bool:
+        return False
+
+
+@final
 class MemoryEngine:
     """Has the methods of kvstore.mvcc.engine.Engine."""
 
@@ -200,6 +208,7 @@ class MemoryEngine:
         rows.open = True
         self.path = path
         self.read_only = False
+        self.cold = NoDisk()
         self._process = process
         self._rows = rows
         self._table = rows.durable.copy()

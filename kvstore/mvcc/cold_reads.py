@@ -1,0 +1,120 @@
+"""Keeps the event loop from waiting for the disk.
+
+The loop reads the store itself, because a read from memory takes a few microseconds and the way to a thread and back a
+hundred. The kernel counts what each thread has fetched from a disk. While these counts grow quickly, a caller first
+awaits threads that read the same rows, and then finds them in the caches. The threads return nothing, so they affect
+only timing, never a result.
+"""
+
+import asyncio
+import resource
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from time import monotonic
+from typing import Any, Final, final
+
+from rocksdict import Rdict
+
+from kvstore.mvcc import schema
+from kvstore.mvcc.scans import LARGE
+
+WAITING_MAX: Final = 4096  # rows; with more, the loop reads for itself, which slows the clients down
+_BLOCKS_MIN: Final = 128  # of 512 bytes, about ten rows: fewer in a second are not worth slowing down all other reads
+_ACTIVE_SECONDS: Final = 2.0
+_CHECK_SECONDS: Final = 0.001
+_THREADS: Final = 8
+_JOB_ROWS_MAX: Final = 32
+_THIS_THREAD: Final = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)  # only Linux counts by thread
+
+
+def _usage() -> tuple[int, int]:
+    """Return how many blocks this thread has fetched from a disk, and how many of its page faults needed one."""
+    usage = resource.getrusage(_THIS_THREAD)
+    return usage.ru_inblock, usage.ru_majflt
+
+
+@final
+class ColdReads:
+    def __init__(self, db: Rdict) -> None:
+        self._db: Any = db  # the stub does not tell the results of its overloads apart
+        # Every write and every linearizable read waits for apply, so apply does not queue behind readers.
+        self._for_apply = ThreadPoolExecutor(_THREADS, "cold-apply")
+        self._for_readers = ThreadPoolExecutor(_THREADS, "cold-read")
+        self._waiting = 0  # rows of readers
+        self._usage = _usage()  # of the loop, at the last check
+        self._blocks = 0  # fetched in the second that ends at `_count_until`
+        self._count_until = 0.0
+        self._check_at = 0.0
+        self._active_until = 0.0
+        self._is_closed = False
+
+    def is_active(self) -> bool:
+        """Whether rows have recently come from the disk. Call this only on the event loop."""
+        now = monotonic()
+        if now >= self._check_at:
+            self._check_at = now + _CHECK_SECONDS
+            self._usage = self._count_since(self._usage)
+        return now < self._active_until and not self._is_closed
+
+    def _count_since(self, before: tuple[int, int]) -> tuple[int, int]:
+        """Count what this thread has fetched, and return its usage. A count that is lost in a race does no harm."""
+        usage = _usage()
+        if usage[0] > before[0] and usage[1] == before[1]:  # a page fault fetches program code, not rows
+            now = monotonic()
+            if now >= self._count_until:
+                self._blocks, self._count_until = 0, now + 1
+            self._blocks += usage[0] - before[0]
+            if self._blocks >= _BLOCKS_MIN:
+                self._active_until = now + _ACTIVE_SECONDS
+        return usage
+
+    def is_in_memory(self, row: bytes) -> bool:
+        """Whether RocksDB can read a row, and the large value that it may name, without any file."""
+        may_exist, value = self._db.key_may_exist(row, fetch=True)
+        if value is None:
+            return not may_exist
+        return not _names_event(row, value) or self.is_in_memory(value)
+
+    async def warm_for_apply(self, keys: list[bytes]) -> None:
+        """Bring the newest values of these keys into the caches."""
+        rows = [schema.LATEST + key for key in dict.fromkeys(keys)]
+        await self._warm(self._for_apply, [row for row in rows if not self.is_in_memory(row)])
+
+    async def warm(self, rows: list[bytes]) -> None:
+        """Bring rows into the caches, with the large values that they name, unless too many are waiting."""
+        if self._waiting < WAITING_MAX:
+            self._waiting += len(rows)
+            try:
+                await self._warm(self._for_readers, rows)
+            finally:
+                self._waiting -= len(rows)
+
+    async def _warm(self, threads: ThreadPoolExecutor, rows: list[bytes]) -> None:
+        if rows and not self._is_closed:
+            run = asyncio.get_running_loop().run_in_executor
+            size = min(len(rows) // _THREADS + 1, _JOB_ROWS_MAX)
+            await asyncio.gather(*[run(threads, self._read, rows[at : at + size]) for at in range(0, len(rows), size)])
+
+    def _read(self, rows: list[bytes]) -> None:
+        """Runs in a thread. Only a `get` of a list releases the GIL."""
+        if self._is_closed:
+            return
+        before = _usage()
+        with suppress(Exception):  # the caller's own read reports the error
+            events = [row for row in rows if row[0] == LARGE]
+            latest = [row for row in rows if row[0] != LARGE]
+            values = self._db.get(latest) if latest else []
+            events += [value for row, value in zip(latest, values, strict=True) if _names_event(row, value)]
+            for event in events:  # one at a time, since each may have megabytes
+                self._db.get([event])
+        self._count_since(before)
+
+    def close(self) -> None:
+        """Wait for the reads that have begun. The database must not be closed before."""
+        self._is_closed = True
+        self._for_apply.shutdown()
+        self._for_readers.shutdown()
+
+
+def _names_event(row: bytes, value: bytes | None) -> bool:
+    return value is not None and row.startswith(schema.LATEST) and value[0] == LARGE

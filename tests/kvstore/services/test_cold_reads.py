@@ -1,0 +1,171 @@
+"""While rows come from the disk, threads wait for it, and the event loop serves everything else."""
+
+import asyncio
+import math
+import threading
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from typing import Any
+
+import pytest
+from rocksdict import DbClosedError
+
+from kvstore.mvcc import cold_reads, schema
+from kvstore.mvcc.engine import Engine, StoreCorrupt
+from kvstore.pb import rpc_pb2 as pb
+from tests.kvstore.services.test_services import Peer, peer  # noqa: F401
+from tests.support.waiting import until
+
+SMALL, LARGE = b"s" * 4000, b"l" * 5000  # each row of a small value ends a block
+
+
+class StuckDisk:
+    """Stands in for the database of the threads. Their reads do not return until `resumed` is set."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._db = engine._db
+        self.key_may_exist = self._db.key_may_exist
+        self.asked: list[bytes] = []
+        self.resumed = threading.Event()
+        engine.cold._db, engine.cold._active_until, engine.cold._check_at = self, math.inf, math.inf
+
+    def get(self, rows: list[bytes]) -> Any:
+        self.asked += rows
+        self.resumed.wait()
+        return self._db.get(rows)
+
+
+@pytest.fixture
+async def disk(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[StuckDisk]:  # noqa: F811
+    """The keys `small` and `large` are in files, at revisions 2 and 3, and `warm` is in memory."""
+    monkeypatch.setattr(cold_reads, "_ACTIVE_SECONDS", math.inf)
+    await peer.put(b"small", SMALL)
+    await peer.put(b"large", LARGE)
+    await peer.server.store.flush()
+    await peer.put(b"warm")
+    stuck = StuckDisk(peer.server.store.engine)
+    yield stuck
+    stuck.resumed.set()
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        pb.RangeRequest(key=b"large"),
+        pb.RangeRequest(key=b"small", serializable=True),
+        pb.RangeRequest(key=b"small", limit=1),
+        pb.RangeRequest(key=b"large", revision=3),
+        pb.RangeRequest(key=b"l", range_end=b"t"),
+        pb.RangeRequest(key=b"l", range_end=b"t", revision=3, limit=1),
+    ],
+    ids=["large", "serializable", "with options", "past", "range", "past page"],
+)
+async def test_warm_calls_pass_a_read_that_waits_for_the_disk(peer, disk, request_):  # noqa: F811
+    read = peer.kv.Range(request_)
+    await until(lambda: disk.asked)
+    await peer.put(b"warm", b"again")
+    assert (await peer.kv.Range(pb.RangeRequest(key=b"warm"))).kvs[0].value == b"again"
+    assert not (await peer.kv.Range(pb.RangeRequest(key=b"absent"))).kvs
+    assert not read.done()
+    disk.resumed.set()
+    found = await read
+    assert (schema.event_row(3, 0) in disk.asked) == request_.key.startswith(b"l")
+    peer.server.store.engine.cold._active_until = 0
+    usual = await peer.kv.Range(request_)
+    assert found.kvs
+    assert (found.kvs, found.count, found.more) == (usual.kvs, usual.count, usual.more)
+
+
+def _update(key: bytes) -> pb.TxnRequest:
+    return pb.TxnRequest(success=[pb.RequestOp(request_put=pb.PutRequest(key=key, value=b"new"))])
+
+
+@pytest.mark.parametrize(
+    ("method", "request_"),
+    [
+        ("Put", pb.PutRequest(key=b"large", value=b"new")),
+        ("Put", pb.PutRequest(key=b"large", value=b"new", prev_kv=True)),
+        ("DeleteRange", pb.DeleteRangeRequest(key=b"large")),
+        ("Txn", _update(b"large")),
+        ("Txn", pb.TxnRequest(success=[pb.RequestOp(request_txn=_update(b"large"))])),
+    ],
+    ids=["plain put", "put", "delete", "txn", "nested txn"],
+)
+async def test_apply_waits_for_the_disk_off_the_loop_and_keeps_its_order(peer, disk, method, request_):  # noqa: F811
+    first = getattr(peer.kv, method)(request_)
+    await until(lambda: disk.asked)
+    second = peer.kv.Put(pb.PutRequest(key=b"warm", value=b"later"))
+    assert (await peer.kv.Range(pb.RangeRequest(key=b"warm", serializable=True))).header.revision == 4
+    disk.resumed.set()
+    assert [(await write).header.revision for write in (first, second)] == [5, 6]
+    assert disk.asked == [b"llarge", schema.event_row(3, 0)]
+
+
+async def test_a_get_that_has_waited_answers_from_one_state(peer, disk):  # noqa: F811
+    read = peer.kv.Range(pb.RangeRequest(key=b"small"))
+    await until(lambda: disk.asked)
+    peer.server.store.engine.cold._active_until = 0
+    await peer.put(b"small", b"new")
+    disk.resumed.set()
+    found = await read
+    assert (found.header.revision, found.kvs[0].value) == (5, b"new")
+
+
+async def test_the_loop_reads_for_itself_when_too_many_rows_wait(peer, disk, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(cold_reads, "WAITING_MAX", 1)
+    read = peer.kv.Range(pb.RangeRequest(key=b"large"))
+    await until(lambda: disk.asked)
+    assert (await peer.kv.Range(pb.RangeRequest(key=b"small"))).kvs[0].value == SMALL
+    assert disk.asked == [b"llarge"]
+    read.cancel()
+
+
+@pytest.fixture
+async def engine(tmp_path):
+    engine = Engine(tmp_path)
+    batch = engine.batch()
+    for number in range(100):
+        batch.put(b"l%03d" % number, SMALL)
+    engine.write(batch)
+    await engine.flush()
+    yield engine
+    with suppress(DbClosedError):
+        engine.close()
+
+
+async def test_closing_waits_for_the_threads(engine):
+    stuck = StuckDisk(engine)
+    warming = asyncio.create_task(engine.cold.warm([b"l050"]))
+    await until(lambda: stuck.asked)
+    closing = asyncio.create_task(asyncio.to_thread(engine._close))  # as after a snapshot has replaced the store
+    try:
+        await until(lambda: not engine.cold.is_active())
+        assert engine.get(b"l001") == SMALL
+    finally:
+        stuck.resumed.set()
+        await asyncio.gather(warming, closing)
+    await engine.cold.warm([b"l060"])
+
+
+async def test_damage_is_reported_by_the_read_itself(engine):
+    [table] = engine.path.glob("*.sst")
+    with table.open("r+b") as file:
+        file.write(bytes(100))
+    await engine.cold.warm([b"l000"])
+    with pytest.raises(StoreCorrupt):
+        engine.get_latest(b"000")
+
+
+async def test_only_many_recent_reads_of_the_disk_send_reads_to_threads(engine, monkeypatch):
+    def is_active(seconds: float, blocks: int, faults: int) -> bool:
+        monkeypatch.setattr(cold_reads, "monotonic", lambda: seconds)
+        monkeypatch.setattr(cold_reads, "_usage", lambda: (blocks, faults))
+        return engine.cold.is_active()
+
+    assert not is_active(1, 0, -1)
+    assert not is_active(2, 100, -1)
+    assert not is_active(4, 200, -1)
+    assert not is_active(4.1, 5000, 0)  # a page fault
+    assert is_active(4.2, 5100, 0)
+    assert is_active(5, 5100, 0)
+    assert not is_active(7, 5100, 0)
