@@ -151,6 +151,7 @@ BANS = [
             only=(
                 "kvstore/mvcc/slices.py",  # the clock only says when to let the loop run, never what is done
                 "kvstore/mvcc/disk_threads.py",  # the same rows come, in the same order
+                "kvstore/mvcc/cold_reads.py",  # its threads only fill caches
             ),
         )
         for folder in ("kvstore/mvcc/", "kvstore/state/")
