@@ -10,6 +10,8 @@ TYPED := raft kvstore
 PYTEST := $(BIN)/pytest -rfEs
 # One more than there are cores: tests often wait for their members.
 WORKERS ?= $(shell expr $$(nproc 2>/dev/null || echo 2) + 1)
+COMPILED_TESTS := tests/test_builds.py $(addprefix tests/kvstore/, client/test_keyed_writes.py state/test_determinism.py \
+	state/test_ttls.py services/test_subscriptions.py mvcc/test_watch.py)
 # The newest Python for which all our dependencies have wheels; rocksdict has none for 3.15.
 NEWEST_PYTHON ?= 3.14
 NEWEST := build/python-$(NEWEST_PYTHON)
@@ -238,7 +240,7 @@ docs: $(DEV_READY) ## build the manual into build/site, with search; a broken li
 	cp tools/zensical.toml build
 	cd build && ../$(BIN)/uv run --no-project --with-requirements ../tools/docs-requirements.lock zensical build --strict
 
-.PHONY: build test-compiled
+.PHONY: build test-compiled test-compiled-fast
 build: $(DEV_READY) ## a wheel in dist/ whose hot path is compiled (a C compiler, Python's headers; three minutes)
 	$(BIN)/python -m tools.build_compiled
 
@@ -247,6 +249,11 @@ test-compiled: build ## the whole suite on the compiled wheel
 	$(MAKE) -C build/compiled install
 	cd build/compiled && $(PIP) --force-reinstall *.whl
 	$(MAKE) -C build/compiled test
+
+# tcc makes slow code, but needs seconds where gcc needs minutes.
+test-compiled-fast: $(DEV_READY) ## many kinds of requests on an unoptimized compiled build, in a minute (tcc)
+	CC=tcc LDSHARED="tcc -shared" $(BIN)/python -m tools.build_compiled build/unoptimized
+	cd build/compiled && PYTHONPATH=$$PWD ../../$(PYTEST) -m "not long" $(COMPILED_TESTS) $(ARGS)
 
 docker: ## build the image (needs a container engine; COMPILE_KVSTORE=0 for the plain build)
 	$(ENGINE) build --build-arg COMPILE_KVSTORE=$(COMPILE_KVSTORE) -f deploy/Dockerfile -t $(IMAGE) .

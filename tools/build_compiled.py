@@ -1,4 +1,4 @@
-"""`make build`: writes the compiled wheel to dist/, by the switch in setup.py.
+"""`make build`: writes the compiled wheel to dist/, or to the folder that is given, by the switch in setup.py.
 
 It also leaves a copy of the checkout in build/compiled with the wheel unpacked over it, where tests and benchmarks run
 with the compiled modules.
@@ -24,16 +24,16 @@ def copy_checkout(to: Path) -> None:
         shutil.copy(ROOT / file, to / file, follow_symlinks=False)
 
 
-def main() -> None:
+def main(folder: str = "dist") -> None:
     copy_checkout(COPY)
     build = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--no-build-isolation", "."]
     subprocess.run(build, cwd=COPY, check=True, env=os.environ | {"COMPILE_KVSTORE": "1"})
     [wheel] = COPY.glob("*.whl")
     with zipfile.ZipFile(wheel) as packed:
         packed.extractall(COPY, [name for name in packed.namelist() if ".dist-info/" not in name])
-    (ROOT / "dist").mkdir(exist_ok=True)
-    print(shutil.copy(wheel, ROOT / "dist"))
+    (ROOT / folder).mkdir(exist_ok=True)
+    print(shutil.copy(wheel, ROOT / folder))
 
 
 if __name__ == "__main__":
-    main()
+    main(*sys.argv[1:])

@@ -101,8 +101,9 @@ class UnaryUnary(_MultiCallable):
         extra: list[tuple[bytes, bytes]] = headers.encode(metadata) if metadata else []
         if key:
             extra.append((_KEY, key.encode()))
+        timeout = float(timeout)  # a compiled stream refuses numbers of other types
         stream = UnaryResponse(self._method, timeout, extra, False, IDENTITY)
-        stream.start_waking(request, timeout, wake_seconds)
+        stream.start_waking(request, timeout, float(wake_seconds))
         return stream
 
     @staticmethod
