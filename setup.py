@@ -46,9 +46,9 @@ MODULES: Final = {
 }
 FILES: Final = [f"{folder}/{name}.py" for folder, names in MODULES.items() for name in names.split()]
 # Plain Python may extend the classes of these files, and abstract classes. Calls of their methods are a little slower.
-PUBLIC_FILES: Final = ("raft/core/raw_node.py", "raft/node.py", "raft/ready.py", "raft/types.py")
-# A copy or a pickle of a RawNode includes instances of the classes in these files.
-COPIED_FILES: Final = ("raft/core/", "raft/messages.py")
+# A copy of a RawNode includes the core's classes, so they need this too. mypyc's `serializable=True` is no alternative:
+# with it, `__init__` does not run when plain code creates an instance.
+PUBLIC_FILES: Final = ("raft/core/", "raft/messages.py", "raft/node.py", "raft/ready.py", "raft/types.py")
 # Limits that tests lower to reach rare paths. They lose their `Final`, or the compiler would inline their values.
 VARIABLE_LIMITS: Final = (
     *("BIG_DELETE", "COUNTS_MAX", "DUE_BYTES_MAX", "ENTRY_REQUESTS_MAX", "EXPIRED_KEYS_MAX", "FILE_BYTES"),
@@ -65,9 +65,7 @@ def class_option(file: str, class_: ast.ClassDef) -> str | None:
         return "native_class=False"
     if "IntEnum" in bases:
         return None
-    if "ABC" in bases or file in PUBLIC_FILES:
-        return "allow_interpreted_subclasses=True"
-    return "serializable=True" if file.startswith(COPIED_FILES) else None
+    return "allow_interpreted_subclasses=True" if "ABC" in bases or file.startswith(PUBLIC_FILES) else None
 
 
 def check_awaits(file: str, module: ast.Module) -> None:

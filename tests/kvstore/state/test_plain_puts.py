@@ -91,7 +91,9 @@ def test_runs_are_all_that_protobuf_finds_even_in_damaged_batches():
         if runs := runs_of(bytes(raw)):
             read += 1
             requests = [request_in(bytes(raw), run, at) for run in runs for at in range(len(run.keys))]
-            assert RequestBatch.FromString(bytes(raw)) == RequestBatch(format=1, time=time_of(raw), requests=requests)
+            assert RequestBatch.FromString(bytes(raw)) == RequestBatch(
+                format=1, time=time_of(bytes(raw)), requests=requests
+            )
     assert read > 3000
 
 
