@@ -32,7 +32,8 @@ flags = st.booleans()
 
 
 def fields(message: Message) -> dict[str, object]:
-    return {"class": type(message), **{name: getattr(message, name) for name in type(message).__slots__}}
+    names = getattr(message, "__mypyc_attrs__", None) or type(message).__slots__
+    return {"class": type(message), **{name: getattr(message, name) for name in names}}
 
 
 @st.composite

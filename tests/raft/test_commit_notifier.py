@@ -22,7 +22,7 @@ class World:
     def call_later(self, seconds: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
         assert self.timer is None, "one timer is enough"
         self.timer = callback
-        return create_autospec(asyncio.TimerHandle, instance=True)
+        return create_autospec(asyncio.TimerHandle, instance=True, **{"cancel.return_value": None})
 
     def _wake(self) -> None:
         self.woken += 1

@@ -67,7 +67,7 @@ class World:
 
     def _later(self, seconds: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
         self.wait_is_over = callback
-        return create_autospec(asyncio.TimerHandle, instance=True)
+        return create_autospec(asyncio.TimerHandle, instance=True, **{"cancel.return_value": None})
 
     def _wake(self) -> None:
         self.woken += 1
