@@ -49,6 +49,7 @@ def _function(parameters: str) -> Callable[..., int]:
 
 
 @pytest.mark.parametrize("is_served", [False, True], ids=["in the code", "over HTTP"])
+@pytest.mark.plain_only("`inspect` cannot read the signatures of some compiled functions")
 def test_no_public_name_is_gone(is_served: bool) -> None:
     names = [line for line in FILE.read_text().splitlines() if line.startswith(("metric ", "route ")) is is_served]
     gone = missing(names, served() if is_served else static())

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
-from unittest.mock import create_autospec
+from unittest.mock import Mock
 
 import pytest
 
@@ -22,7 +22,7 @@ class World:
     def call_later(self, seconds: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
         assert self.timer is None, "one timer is enough"
         self.timer = callback
-        return create_autospec(asyncio.TimerHandle, instance=True, **{"cancel.return_value": None})
+        return Mock(spec=asyncio.TimerHandle, cancel=lambda: None)
 
     def _wake(self) -> None:
         self.woken += 1

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
-from unittest.mock import create_autospec
+from unittest.mock import Mock
 
 import pytest
 
@@ -67,7 +67,7 @@ class World:
 
     def _later(self, seconds: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
         self.wait_is_over = callback
-        return create_autospec(asyncio.TimerHandle, instance=True, **{"cancel.return_value": None})
+        return Mock(spec=asyncio.TimerHandle, cancel=lambda: None)
 
     def _wake(self) -> None:
         self.woken += 1
