@@ -246,9 +246,8 @@ build: $(DEV_READY) ## a wheel in dist/ whose hot path is compiled (a C compiler
 
 # The copy has a .venv of its own, so that the programs that tests start come from the wheel too.
 test-compiled: build ## the whole suite on the compiled wheel
-	$(MAKE) -C build/compiled install
-	cd build/compiled && $(PIP) --force-reinstall *.whl
-	$(MAKE) -C build/compiled test
+	cd build/compiled && make install && $(PIP) --force-reinstall *.whl
+	cd build/compiled && make test
 
 # tcc makes slow code, but needs seconds where gcc needs minutes.
 test-compiled-fast: $(DEV_READY) ## many kinds of requests on an unoptimized compiled build, in a minute (tcc)
