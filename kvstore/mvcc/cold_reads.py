@@ -1,9 +1,10 @@
 """Keeps the event loop from waiting for the disk.
 
 The loop reads the store itself, because a read from memory takes a few microseconds and the way to a thread and back a
-hundred. The kernel counts what each thread has fetched from a disk. While these counts grow quickly, a caller first
-awaits threads that read the same rows, and then finds them in the caches. The threads return nothing, so they affect
-only timing, never a result.
+hundred. Once the loop has waited long for the disk, a caller first awaits threads that read the same rows, and then
+finds them in the caches. The threads return nothing, so they affect only timing, never a result.
+
+A read may also be slow for lack of a core. The kernel counts what each thread has fetched, which tells the two apart.
 """
 
 import asyncio
@@ -19,9 +20,10 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.scans import LARGE
 
 WAITING_MAX: Final = 4096  # rows; with more, the loop reads for itself, which slows the clients down
-_BLOCKS_MIN: Final = 128  # of 512 bytes, about ten rows: fewer in a second are not worth slowing down all other reads
+SLOW_READ_SECONDS: Final = 0.0001
+_WAITED_SECONDS_MIN: Final = 0.02  # in a second; shorter waits are not worth slowing down all other reads
+_BLOCKS_MIN: Final = 128  # of 512 bytes, about ten rows: the threads go on while they fetch so many in a second
 _ACTIVE_SECONDS: Final = 2.0
-_CHECK_SECONDS: Final = 0.001
 _THREADS: Final = 8
 _JOB_ROWS_MAX: Final = 32
 _THIS_THREAD: Final = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)  # only Linux counts by thread
@@ -33,6 +35,11 @@ def _usage() -> tuple[int, int]:
     return usage.ru_inblock, usage.ru_majflt
 
 
+def _fetched(before: tuple[int, int], after: tuple[int, int]) -> int:
+    """Return the blocks between two results of `_usage`. A page fault fetches program code, not rows."""
+    return max(after[0] - before[0], 0) if after[1] == before[1] else 0
+
+
 @final
 class ColdReads:
     def __init__(self, db: Rdict) -> None:
@@ -41,32 +48,33 @@ class ColdReads:
         self._for_apply = ThreadPoolExecutor(_THREADS, "cold-apply")
         self._for_readers = ThreadPoolExecutor(_THREADS, "cold-read")
         self._waiting = 0  # rows of readers
-        self._usage = _usage()  # of the loop, at the last check
-        self._blocks = 0  # fetched in the second that ends at `_count_until`
+        self._usage = _usage()  # of the loop, after its last slow read
+        # In the second that ends at `_count_until`: how long the loop has waited, and what the threads have fetched.
+        self._waited = 0.0
+        self._blocks = 0
         self._count_until = 0.0
-        self._check_at = 0.0
         self._active_until = 0.0
         self._is_closed = False
 
     def is_active(self) -> bool:
-        """Whether rows have recently come from the disk. Call this only on the event loop."""
-        now = monotonic()
-        if now >= self._check_at:
-            self._check_at = now + _CHECK_SECONDS
-            self._usage = self._count_since(self._usage)
-        return now < self._active_until and not self._is_closed
+        """Whether rows have recently come from the disk."""
+        return monotonic() < self._active_until and not self._is_closed
 
-    def _count_since(self, before: tuple[int, int]) -> tuple[int, int]:
-        """Count what this thread has fetched, and return its usage. A count that is lost in a race does no harm."""
-        usage = _usage()
-        if usage[0] > before[0] and usage[1] == before[1]:  # a page fault fetches program code, not rows
-            now = monotonic()
-            if now >= self._count_until:
-                self._blocks, self._count_until = 0, now + 1
-            self._blocks += usage[0] - before[0]
-            if self._blocks >= _BLOCKS_MIN:
-                self._active_until = now + _ACTIVE_SECONDS
-        return usage
+    def note_slow_read(self, seconds: float) -> None:
+        """A read on the event loop has taken longer than SLOW_READ_SECONDS."""
+        before, self._usage = self._usage, _usage()
+        if _fetched(before, self._usage):
+            self._count(seconds, 0)
+
+    def _count(self, waited: float, blocks: int) -> None:
+        """A count that is lost in a race of threads does no harm."""
+        now = monotonic()
+        if now >= self._count_until:
+            self._waited, self._blocks, self._count_until = 0.0, 0, now + 1
+        self._waited += waited
+        self._blocks += blocks
+        if self._waited >= _WAITED_SECONDS_MIN or self._blocks >= _BLOCKS_MIN:
+            self._active_until = now + _ACTIVE_SECONDS
 
     def is_in_memory(self, row: bytes) -> bool:
         """Whether RocksDB can read a row, and the large value that it may name, without any file."""
@@ -107,7 +115,8 @@ class ColdReads:
             events += [value for row, value in zip(latest, values, strict=True) if _names_event(row, value)]
             for event in events:  # one at a time, since each may have megabytes
                 self._db.get([event])
-        self._count_since(before)
+        if blocks := _fetched(before, _usage()):
+            self._count(0.0, blocks)
 
     def close(self) -> None:
         """Wait for the reads that have begun. The database must not be closed before."""

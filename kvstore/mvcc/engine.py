@@ -27,6 +27,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from struct import error as StructError
+from time import perf_counter
 from typing import Final, cast, final
 
 from rocksdict import (
@@ -50,7 +51,7 @@ from kvstore.common.histogram import COMMITS
 from kvstore.mvcc import schema
 from kvstore.mvcc.blob_files import corrupt_blob
 from kvstore.mvcc.cache_size import CACHE_BYTES_MIN
-from kvstore.mvcc.cold_reads import ColdReads
+from kvstore.mvcc.cold_reads import SLOW_READ_SECONDS, ColdReads
 from kvstore.mvcc.disk_threads import DiskThreads, Rows
 from kvstore.mvcc.scans import LARGE, Scan, ScanBack, large_kv
 from kvstore.mvcc.slices import Budget, in_thread
@@ -231,28 +232,32 @@ class Engine:
         self._hold_until = 0.0  # until this time of the loop
 
     def get(self, row: bytes) -> bytes | None:
+        began = perf_counter()
         try:
             value: bytes | None = self._db_get(row)
         except Exception as error:
             raise self.unreadable(error, row) from error
+        if (seconds := perf_counter() - began) > SLOW_READ_SECONDS:
+            self.cold.note_slow_read(seconds)
         return value
 
     def get_latest(self, key: bytes) -> bytes | None:
         """The encoded KeyValue of a live key."""
-        try:
-            kv: bytes | None = self._db_get(b"l" + key)
-        except Exception as error:
-            raise self.unreadable(error) from error
+        kv = self.get(b"l" + key)
         return large_kv(self, kv) if kv is not None and kv[0] == LARGE else kv
 
     def latest_rows(self, keys: list[bytes]) -> list[bytes | None]:
         """The rows of `latest` as they are stored. Together they take a third to two thirds of the time."""
         self._reads += 1
         get = cast("Callable[[list[bytes]], Rows]", (self._past_cache if self._reads % _CACHED_READS else self._db).get)
+        began = perf_counter()
         try:
-            return self._threads.read(get, [b"l" + key for key in keys])
+            rows = self._threads.read(get, [b"l" + key for key in keys])
         except Exception as error:
             raise self.unreadable(error) from error
+        if (seconds := perf_counter() - began) > SLOW_READ_SECONDS:
+            self.cold.note_slow_read(seconds)
+        return rows
 
     def rows(self, rows: list[bytes]) -> list[bytes | None]:
         """Read rows together and past the cache: it is for rows that are needed once, or mostly do not exist."""

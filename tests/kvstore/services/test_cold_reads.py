@@ -1,6 +1,7 @@
 """While rows come from the disk, threads wait for it, and the event loop serves everything else."""
 
 import asyncio
+import itertools
 import math
 import threading
 from collections.abc import AsyncIterator
@@ -27,7 +28,7 @@ class StuckDisk:
         self.key_may_exist = self._db.key_may_exist
         self.asked: list[bytes] = []
         self.resumed = threading.Event()
-        engine.cold._db, engine.cold._active_until, engine.cold._check_at = self, math.inf, math.inf
+        engine.cold._db, engine.cold._active_until = self, math.inf
 
     def get(self, rows: list[bytes]) -> Any:
         self.asked += rows
@@ -156,16 +157,32 @@ async def test_damage_is_reported_by_the_read_itself(engine):
         engine.get_latest(b"000")
 
 
-async def test_only_many_recent_reads_of_the_disk_send_reads_to_threads(engine, monkeypatch):
-    def is_active(seconds: float, blocks: int, faults: int) -> bool:
+async def test_only_long_waits_for_the_disk_send_reads_to_threads(engine, monkeypatch):
+    def is_active(seconds: float, blocks: int, faults: int, waited: float) -> bool:
         monkeypatch.setattr(cold_reads, "monotonic", lambda: seconds)
         monkeypatch.setattr(cold_reads, "_usage", lambda: (blocks, faults))
+        engine.cold.note_slow_read(waited)
         return engine.cold.is_active()
 
-    assert not is_active(1, 0, -1)
-    assert not is_active(2, 100, -1)
-    assert not is_active(4, 200, -1)
-    assert not is_active(4.1, 5000, 0)  # a page fault
-    assert is_active(4.2, 5100, 0)
-    assert is_active(5, 5100, 0)
-    assert not is_active(7, 5100, 0)
+    assert not is_active(1, 0, -1, 0.5)
+    assert not is_active(2, 9000, -1, 0.015)  # a fast disk
+    assert not is_active(4, 9100, -1, 0.015)
+    assert not is_active(4.1, 9100, -1, 0.5)  # no core was free
+    assert not is_active(4.1, 9500, 0, 0.5)  # a page fault
+    assert is_active(4.2, 9508, 0, 0.015)
+    assert is_active(5, 9508, 0, 0.001)
+    assert not is_active(7, 9508, 0, 0.001)
+
+
+@pytest.mark.parametrize(
+    "read", [lambda engine: engine.get_latest(b"001"), lambda engine: engine.latest_rows([b"001"])]
+)
+async def test_slow_reads_are_noticed(engine, monkeypatch, read):
+    clock = itertools.count()
+    monkeypatch.setattr("kvstore.mvcc.engine.perf_counter", lambda: next(clock))
+    monkeypatch.setattr(cold_reads, "_usage", lambda: (8 * next(clock), 0))
+    monkeypatch.setattr(cold_reads, "_ACTIVE_SECONDS", math.inf)
+    engine.cold._usage = 0, 0
+    assert not engine.cold.is_active()
+    read(engine)
+    assert engine.cold.is_active()
