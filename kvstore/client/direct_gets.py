@@ -40,21 +40,24 @@ class DirectGets:
     def get(self, thread: LoopThread, key: Bytes, timeout: float) -> GetResult | None:
         """Return the result, or None if the get must take the usual way."""
         request = RangeRequest(key=to_bytes(key)).SerializeToString()
+        began, wait_seconds = time.perf_counter(), WAIT_SHARE * slow_seconds(timeout)
         if not self._lock.acquire(blocking=False):
             return None
         try:
-            response = self._call(thread, request, timeout)
+            response = self._call(thread, request, timeout, wait_seconds)
         except BaseException as error:
             self._drop()
             self._paused_until = time.monotonic() + PAUSE_SECONDS
-            if isinstance(error, OSError):
+            # A TimeoutError that comes too early for the socket is the program's own, from a signal handler.
+            is_early = time.perf_counter() < began + wait_seconds / 2
+            if isinstance(error, OSError) and not (is_early and isinstance(error, TimeoutError) and not error.errno):
                 return None
             raise
         finally:
             self._lock.release()
         return None if response is None else GetResult.of(RangeResponse.FromString(response))
 
-    def _call(self, thread: LoopThread, request: bytes, timeout: float) -> bytes | None:
+    def _call(self, thread: LoopThread, request: bytes, timeout: float, wait_seconds: float) -> bytes | None:
         now, endpoint = time.monotonic(), self._pool.preferred
         if now > self._last + IDLE_SECONDS or endpoint is not self._endpoint:
             self._drop()
@@ -69,7 +72,7 @@ class DirectGets:
         headers, credentials = trace_headers(), self._pool.credentials
         if credentials is not None and credentials.token:
             headers = [("token", credentials.token), *(headers or ())]
-        response: bytes = self._connection.call(request, headers, timeout, WAIT_SHARE * slow_seconds(timeout))
+        response: bytes = self._connection.call(request, headers, timeout, wait_seconds)
         return response
 
     def _drop(self) -> None:

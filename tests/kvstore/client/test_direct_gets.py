@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
+from unittest import mock
 
 import grpc
 import pytest
@@ -12,6 +13,7 @@ from kvstore import errors as table
 from kvstore.client import SyncClient, direct_gets, errors, hedge
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import ChannelTls, default_front
+from kvstore.rpc.client.direct import DirectConnection
 from tests.kvstore.client.fake import FakeMember, Script, answer, die, hang
 from tests.kvstore.client.test_keyed_writes import Member, fail
 from tests.support.certificates import Certificates
@@ -76,6 +78,15 @@ async def test_after_a_failure_gets_take_the_usual_way(script: Script, monkeypat
         usual = await address_of_get(client)
         assert [await address_of_get(client) for _ in range(5)] == [usual] * 5
         assert len(member.arrived) <= 7, "the second connection is not opened again"
+
+
+async def test_the_timeout_error_of_a_signal_handler_reaches_the_caller(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Member(peer) as member, connect(member.url) as client:
+        usual = await address_of_get(client)
+        monkeypatch.setattr(DirectConnection, "call", mock.Mock(side_effect=TimeoutError("alarm")))
+        with pytest.raises(TimeoutError, match="alarm"):
+            await address_of_get(client)
+        assert await address_of_get(client) == usual
 
 
 async def test_a_get_moves_on_when_its_member_dies() -> None:
