@@ -8,6 +8,7 @@ A read may also be slow for lack of a core. The kernel counts what each thread h
 """
 
 import asyncio
+import math
 import resource
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -20,6 +21,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.scans import LARGE
 
 WAITING_MAX: Final = 4096  # rows; with more, the loop reads for itself, which slows the clients down
+APPLY_BYTES_MAX: Final = 64 << 20  # of large values in one wait; a txn may name gigabytes that it never reads
 SLOW_READ_SECONDS: Final = 0.0001
 _WAITED_SECONDS_MIN: Final = 0.02  # in a second; shorter waits are not worth slowing down all other reads
 _BLOCKS_MIN: Final = 128  # of 512 bytes, about ten rows: the threads go on while they fetch so many in a second
@@ -38,6 +40,14 @@ def _usage() -> tuple[int, int]:
 def _fetched(before: tuple[int, int], after: tuple[int, int]) -> int:
     """Return the blocks between two results of `_usage`. A page fault fetches program code, not rows."""
     return max(after[0] - before[0], 0) if after[1] == before[1] else 0
+
+
+@final
+class _Allowance:
+    """How many bytes of large values the threads of one wait may still read. A count lost in a race does no harm."""
+
+    def __init__(self, bytes_max: float) -> None:
+        self.bytes_left = bytes_max
 
 
 @final
@@ -86,24 +96,25 @@ class ColdReads:
     async def warm_for_apply(self, keys: list[bytes]) -> None:
         """Bring the newest values of these keys into the caches."""
         rows = [schema.LATEST + key for key in dict.fromkeys(keys)]
-        await self._warm(self._for_apply, [row for row in rows if not self.is_in_memory(row)])
+        await self._warm(self._for_apply, [row for row in rows if not self.is_in_memory(row)], APPLY_BYTES_MAX)
 
     async def warm(self, rows: list[bytes]) -> None:
         """Bring rows into the caches, with the large values that they name, unless too many are waiting."""
         if self._waiting < WAITING_MAX:
             self._waiting += len(rows)
             try:
-                await self._warm(self._for_readers, rows)
+                await self._warm(self._for_readers, rows, math.inf)
             finally:
                 self._waiting -= len(rows)
 
-    async def _warm(self, threads: ThreadPoolExecutor, rows: list[bytes]) -> None:
+    async def _warm(self, threads: ThreadPoolExecutor, rows: list[bytes], bytes_max: float) -> None:
         if rows and not self._is_closed:
             run = asyncio.get_running_loop().run_in_executor
             size = min(len(rows) // _THREADS + 1, _JOB_ROWS_MAX)
-            await asyncio.gather(*[run(threads, self._read, rows[at : at + size]) for at in range(0, len(rows), size)])
+            jobs, allowance = [rows[at : at + size] for at in range(0, len(rows), size)], _Allowance(bytes_max)
+            await asyncio.gather(*[run(threads, self._read, job, allowance) for job in jobs])
 
-    def _read(self, rows: list[bytes]) -> None:
+    def _read(self, rows: list[bytes], allowance: _Allowance) -> None:
         """Runs in a thread. Only a `get` of a list releases the GIL."""
         if self._is_closed:
             return
@@ -114,7 +125,9 @@ class ColdReads:
             values = self._db.get(latest) if latest else []
             events += [value for row, value in zip(latest, values, strict=True) if _names_event(row, value)]
             for event in events:  # one at a time, since each may have megabytes
-                self._db.get([event])
+                if allowance.bytes_left > 0:
+                    size = len(self._db.get([event])[0] or b"")
+                    allowance.bytes_left -= size
         if blocks := _fetched(before, _usage()):
             self._count(0.0, blocks)
 

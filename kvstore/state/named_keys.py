@@ -22,7 +22,7 @@ def named_keys(requests: list[Request]) -> list[bytes]:
             keys += _keys_of(request.keys)
         if len(keys) > _KEYS_MAX:
             break
-    return [key for key in keys if key]
+    return [key for key in keys if key][:_KEYS_MAX]
 
 
 def _keys_of(op: AnyOp) -> list[bytes]:

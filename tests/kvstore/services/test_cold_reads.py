@@ -102,6 +102,18 @@ async def test_apply_waits_for_the_disk_off_the_loop_and_keeps_its_order(peer, d
     assert disk.asked == [b"llarge", schema.event_row(3, 0)]
 
 
+async def test_apply_fetches_few_of_the_values_that_a_txn_only_names(peer, disk, monkeypatch):  # noqa: F811
+    keys = [b"named%d" % number for number in range(100)]
+    disk.resumed.set()
+    for key in keys:
+        await peer.put(key, LARGE)
+    await peer.server.store.flush()
+    monkeypatch.setattr(cold_reads, "APPLY_BYTES_MAX", len(LARGE))
+    gets = [pb.RequestOp(request_range=pb.RangeRequest(key=key)) for key in keys]
+    await peer.kv.Txn(pb.TxnRequest(success=[pb.RequestOp(request_put=pb.PutRequest(key=b"warm"))], failure=gets))
+    assert 0 < sum(row.startswith(schema.EVENT) for row in disk.asked) <= cold_reads._THREADS
+
+
 async def test_a_get_that_has_waited_answers_from_one_state(peer, disk):  # noqa: F811
     read = peer.kv.Range(pb.RangeRequest(key=b"small"))
     await until(lambda: disk.asked)
