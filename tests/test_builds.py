@@ -233,7 +233,8 @@ class Commands(raft.SmallStateMachine):
 async def running(kind: type[raft.Node], storage: Any, machine: Commands, **more: Any) -> AsyncIterator[raft.Node]:
     """Run a cluster of one, whose settings have other types than their annotations."""
     core = Config(node_id=Number.ONE, pre_vote=1, check_quorum=0, append_bytes_max=1e6, apply_bytes_max=float("inf"))
-    config = NodeConfig(core=core, tick_seconds=Fraction(1, 200), thrift_seconds=False, catch_up_bytes=1e6)
+    sizes = {"catch_up_bytes": 1e6, "inline_bytes_max": 1e6}
+    config = NodeConfig(core=core, tick_seconds=Fraction(1, 200), thrift_seconds=False, **sizes)
     storage.load()
     storage.reset(0, 0, ALONE, bytearray(b"context"))
     loaded = Loaded(HardState(0, 0, 0), ALONE, (), memoryview(b"context"))
