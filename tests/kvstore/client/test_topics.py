@@ -244,6 +244,7 @@ async def test_a_short_list_of_tasks_is_of_one_moment(client: Client, monkeypatc
 
         monkeypatch.setattr(Budget, "pause_if_spent", meanwhile)
         running, after = await client.tasks.find("kvstore/subscription/mail", "running")
+        monkeypatch.undo()  # or the next apply would call `meanwhile`, and wait for its own successor
         assert ([one.id for one in running], after) == ([first.task], "")
 
 
