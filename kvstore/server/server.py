@@ -163,7 +163,8 @@ class KvServer:
         self.alarms = Alarms(self, self.versions)
         self.quota = Quota(self, self.alarms)
         self.corruption = Corruption(self, calls, self.peers, self.alarms)
-        self.defragmenter = Defragmenter(self)
+        self.compactor = Compactor(member.store)
+        self.defragmenter = Defragmenter(self, self.compactor)
         self.eraser = Eraser(self, calls, self.peers, self.features, member.storage, member.folders)
         self.history = HistoryPruner(self, self.features)
         self.leases = Leases(self, calls)
@@ -172,7 +173,6 @@ class KvServer:
         self._hard_commit = member.loaded.hard_state.commit
 
         self._batcher = self._make_batcher(member.bootstraps_with_features)
-        self.compactor = Compactor(member.store)
         self.housekeeper = Housekeeper(member.store, self.compactor, config.snapshot_count)
         self.snapshots = Snapshots(member.store, member.folders, self.cluster_id)
         self.state_source = StateSource(self, calls, self.snapshots, self.peers.traffic)

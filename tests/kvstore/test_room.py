@@ -1,5 +1,6 @@
 """Maintenance is refused beforehand, with the amount that it needs, if it would take the last disk space or memory."""
 
+import asyncio
 import errno
 import os
 from pathlib import Path
@@ -11,8 +12,10 @@ from kvstore.common.memory_budget import available_bytes
 from kvstore.errors import Code, KvError
 from kvstore.member.exits import explain
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.history_pb2 import HistoryBudget
 from raft.errors import StorageError
 from tests.kvstore.server.live import Live
+from tests.support.waiting import until
 
 MIB = 1 << 20
 
@@ -60,3 +63,23 @@ def test_a_lack_of_descriptors_is_not_called_a_disk_failure() -> None:
     line = explain(StorageError(f"/data/log: append failed: {OSError(errno.EMFILE, os.strerror(errno.EMFILE))}"))
     assert line.startswith("out of file descriptors")
     assert "the disk failed" not in line
+
+
+async def test_defragmenting_waits_until_pruned_history_is_deleted(tmp_path: Path) -> None:
+    async with Live(tmp_path, 1) as live:
+        [member] = live.running
+        server = member.server
+        await server.history.set(HistoryBudget(bytes=0), "", 0)
+        for _ in range(3):
+            written = await member.kv.Put(pb.PutRequest(key=b"key", value=os.urandom(MIB)))
+        server.compactor.running = True  # as if it were still busy with earlier history
+        await member.kv.Compact(pb.CompactionRequest(revision=written.header.revision))
+        await until(lambda: server.store.first_revision)
+        defragmenting = asyncio.create_task(server.defragmenter.run())
+        await asyncio.sleep(0)
+        assert server.defragmenter.running
+        assert not server.store.engine._must_clean_blobs, "RocksDB must not begin to merge yet"
+        server.compactor.running = False
+        server.housekeeper.visible()
+        await defragmenting
+        assert server.compactor.done_revision == server.store.first_revision

@@ -14,6 +14,7 @@ from kvstore.common.histogram import DEFRAGMENTS
 from kvstore.common.room import require_disk, require_memory
 from kvstore.errors import TOO_MANY_REQUESTS
 from kvstore.mvcc.engine import BUFFER_BYTES
+from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.history.retention import history_bytes
 from kvstore.server.replica import Replica
 
@@ -26,8 +27,9 @@ PROGRESS_SECONDS: Final = 5.0  # between lines in the log about a long run
 
 @final
 class Defragmenter:
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, compactor: Compactor) -> None:
         self._replica = replica
+        self._compactor = compactor
         self._one = asyncio.Lock()
         self._waiting = 0
 
@@ -49,6 +51,9 @@ class Defragmenter:
 
     async def _run(self) -> None:
         replica = self._replica
+        pruned = replica.store.first_revision
+        while self._compactor.done_revision < pruned:  # noqa: ASYNC110  # rows that still exist would be kept
+            await asyncio.sleep(POLL_SECONDS)
         engine, begun = replica.store.engine, replica.now()
         before = engine.size_bytes()
         # The merged files exist beside the old ones for a while. They hold what is still in use, small values twice.

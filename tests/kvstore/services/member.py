@@ -126,7 +126,7 @@ class FakeServer:
         self.clocks = Clocks(self, self.leader_calls, self.peers, self.features, lambda: int(self.clock * 1e9))  # type: ignore[arg-type]
         self.alarms = Alarms(self, self.versions)  # type: ignore[arg-type]
         self.quota = Quota(self, self.alarms)  # type: ignore[arg-type]
-        self.defragmenter = Defragmenter(self)  # type: ignore[arg-type]
+        self.defragmenter = Defragmenter(self, self.compactor)  # type: ignore[arg-type]
         self.history = HistoryPruner(self, self.features)  # type: ignore[arg-type]
         self.leases.role_changed(True, self.raft_term)
         self.auth = Auth(self, auth)  # type: ignore[arg-type]
