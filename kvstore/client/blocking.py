@@ -42,7 +42,7 @@ class _Handover(Generic[R]):
     which cost as much as the call itself.
     """
 
-    __slots__ = ("_call", "_task", "ended", "error", "result")
+    __slots__ = ("_call", "_task", "ended", "error", "has_ended", "result")
 
     result: R
 
@@ -50,6 +50,7 @@ class _Handover(Generic[R]):
         self._call = call
         self._task: asyncio.Task[None] | None = None
         self.error: BaseException | None = None
+        self.has_ended = False
         self.ended = threading.Lock()  # held until the coroutine has ended
         self.ended.acquire()
 
@@ -63,7 +64,7 @@ class _Handover(Generic[R]):
             self.error = concurrent.futures.CancelledError()
         except BaseException as error:  # raised in the waiting thread
             self.error = error
-        self._task = None
+        self._task, self.has_ended = None, True
         self.ended.release()
 
     def cancel(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -88,8 +89,9 @@ class LoopThread:
             loop.call_soon_threadsafe(handover.start, loop)
             handover.ended.acquire()
         except BaseException:
-            loop.call_soon_threadsafe(handover.cancel, loop)
-            handover.ended.acquire(timeout=INTERRUPTED_SECONDS)
+            if not handover.has_ended:  # or else this thread may hold the lock already
+                loop.call_soon_threadsafe(handover.cancel, loop)
+                handover.ended.acquire(timeout=INTERRUPTED_SECONDS)
             raise
         if handover.error is None:
             return handover.result
