@@ -5,7 +5,7 @@ from contextlib import aclosing
 from typing import Final, TypeVar, final
 
 from kvstore.common.memory_budget import Reservation, ResponseBudget
-from kvstore.errors import KvError
+from kvstore.errors import REQUEST_CANCELED, KvError
 
 _KV_OVERHEAD_BYTES: Final = 256  # a bytes object, its list slots, and what sorting or joining needs for it
 _STREAMED_COPIES: Final = 5  # as read, parsed, in the response and encoded, and the next part while it is read
@@ -49,13 +49,18 @@ class Allowance:
 class Meter:
     """Meters one response. `examine` and `keep` raise KvError. Call `release` before the response is sent."""
 
-    __slots__ = ("_allowance", "_memory")
+    __slots__ = ("_allowance", "_is_cancelled", "_memory")
 
-    def __init__(self, budget: ResponseBudget, allowance: Allowance | None = None) -> None:
+    def __init__(
+        self, budget: ResponseBudget, allowance: Allowance | None = None, is_cancelled: Callable[[], bool] = bool
+    ) -> None:
+        self._is_cancelled = is_cancelled
         self._memory = Reservation(budget)
         self._allowance = allowance
 
     def examine(self, keys: int, size: int) -> None:
+        if self._is_cancelled():
+            raise REQUEST_CANCELED.fresh()
         if self._allowance is not None:
             self._allowance.charge(keys, size)
 

@@ -420,7 +420,7 @@ class KvService:
         """Answer the read. Returns False if other responses leave no memory for it. Raises KvError."""
         async with self._long_reads:
             await asyncio.sleep(0)  # or any number of reads that are too short to pause would run in one turn
-            meter = Meter(self._server.store.responses)
+            meter = Meter(self._server.store.responses, None, lambda: call.cancelled)
             try:
                 parts = [b""] if call.cancelled else await self._response(call, request, meter)
             except KvError as error:

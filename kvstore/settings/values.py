@@ -113,7 +113,7 @@ class Values:
         except ValueError:
             raise self.error(flag, f"{text!r} is not a whole number") from None
         if not low <= value <= high:
-            limits = f"between {low} and {high}" if high < _INT_MAX else f"at least {low}"
+            limits = f"between {low} and {high}" if high < _INT_MAX or value > high else f"at least {low}"
             raise self.error(flag, f"must be {limits}, not {value}")
         return value
 

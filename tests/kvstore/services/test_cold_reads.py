@@ -13,6 +13,7 @@ from rocksdict import DbClosedError
 
 from kvstore.mvcc import cold_reads, schema
 from kvstore.mvcc.engine import Engine, StoreCorrupt
+from kvstore.mvcc.meter import Meter
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.services.test_services import Peer, peer  # noqa: F401
 from tests.support.waiting import until
@@ -198,3 +199,16 @@ async def test_slow_reads_are_noticed(engine, monkeypatch, read):
     assert not engine.cold.is_active()
     read(engine)
     assert engine.cold.is_active()
+
+
+async def test_a_range_stops_when_its_caller_has_gone(peer, disk, monkeypatch):  # noqa: F811
+    sizes = []
+    release = Meter.release
+    monkeypatch.setattr(Meter, "release", lambda meter: (sizes.append(meter.size), release(meter)))
+    read = peer.kv.Range(pb.RangeRequest(key=b"l", range_end=b"t"))
+    await until(lambda: disk.asked)
+    read.cancel()
+    await peer.put(b"warm")  # which follows the cancellation on the connection
+    disk.resumed.set()
+    await until(lambda: sizes)
+    assert sizes == [0]
