@@ -11,7 +11,7 @@ PYTEST := $(BIN)/pytest -rfEs
 # One more than there are cores: tests often wait for their members.
 WORKERS ?= $(shell expr $$(nproc 2>/dev/null || echo 2) + 1)
 COMPILED_TESTS := tests/test_builds.py tests/raft/test_codec.py $(addprefix tests/kvstore/, client/test_keyed_writes.py \
-	state/test_determinism.py state/test_ttls.py services/test_subscriptions.py mvcc/test_watch.py)
+	state/test_determinism.py state/test_ttls.py state/test_plain_puts.py services/test_subscriptions.py mvcc/test_watch.py)
 # The newest Python for which all our dependencies have wheels; rocksdict has none for 3.15.
 NEWEST_PYTHON ?= 3.14
 NEWEST := build/python-$(NEWEST_PYTHON)

@@ -124,10 +124,12 @@ def _read_request(data: bytes, at: int, runs: list[Run]) -> int:
     else:
         key_start, key_end, value_start = _put(data, start, end)
         value_end = end
+    if key_end == _NO:  # before any slice: compiled code raises an error for one that ends before it begins
+        return _NO
     run.sequences.append(sequence)
     run.keys.append(data[key_start:key_end])
     run.values.append(data[value_start:value_end])
-    return _NO if key_end == _NO else end
+    return end
 
 
 def _put(data: bytes, at: int, end: int) -> tuple[int, int, int]:
