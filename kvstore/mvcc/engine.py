@@ -27,7 +27,6 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from struct import error as StructError
-from time import perf_counter
 from typing import Final, cast, final
 
 from rocksdict import (
@@ -47,7 +46,7 @@ from rocksdict import WriteOptions as RocksWriteOptions
 
 from kvstore.common.descriptors import store_files_max
 from kvstore.common.failpoints import fail, fail_async
-from kvstore.common.histogram import COMMITS
+from kvstore.common.histogram import COMMITS, Histogram
 from kvstore.mvcc import schema
 from kvstore.mvcc.blob_files import corrupt_blob
 from kvstore.mvcc.cache_size import CACHE_BYTES_MIN
@@ -57,6 +56,7 @@ from kvstore.mvcc.scans import LARGE, Scan, ScanBack, large_kv
 from kvstore.mvcc.slices import Budget, in_thread
 from kvstore.mvcc.table_file import TableFile, remove_table_file
 
+_now = Histogram.now  # it only measures
 BUFFER_BYTES: Final = 32 << 20  # of a memtable
 _BUFFERS_MAX: Final = 3  # one being written, two being flushed
 _FILES_MERGED: Final = 8  # files of level 0 that start a compaction
@@ -232,12 +232,12 @@ class Engine:
         self._hold_until = 0.0  # until this time of the loop
 
     def get(self, row: bytes) -> bytes | None:
-        began = perf_counter()
+        began = _now()
         try:
             value: bytes | None = self._db_get(row)
         except Exception as error:
             raise self.unreadable(error, row) from error
-        if (seconds := perf_counter() - began) > SLOW_READ_SECONDS:
+        if (seconds := _now() - began) > SLOW_READ_SECONDS:
             self.cold.note_slow_read(seconds)
         return value
 
@@ -250,12 +250,12 @@ class Engine:
         """The rows of `latest` as they are stored. Together they take a third to two thirds of the time."""
         self._reads += 1
         get = cast("Callable[[list[bytes]], Rows]", (self._past_cache if self._reads % _CACHED_READS else self._db).get)
-        began = perf_counter()
+        began = _now()
         try:
             rows = self._threads.read(get, [b"l" + key for key in keys])
         except Exception as error:
             raise self.unreadable(error) from error
-        if (seconds := perf_counter() - began) > SLOW_READ_SECONDS:
+        if (seconds := _now() - began) > SLOW_READ_SECONDS:
             self.cold.note_slow_read(seconds)
         return rows
 

@@ -5,6 +5,8 @@ from collections.abc import Callable
 from itertools import pairwise
 from typing import Any
 
+import pytest
+
 from raft.core.raw_node import RawNode
 from tests.raft.nodes import Cluster, turns
 
@@ -22,6 +24,7 @@ def watched(raw: RawNode, clock: Any, times: list[int]) -> Callable[[int], None]
     return tick
 
 
+@pytest.mark.plain_only("it replaces a method of a compiled class")
 async def test_ticks_of_nodes_that_start_together_do_not_stay_together() -> None:
     """Otherwise two of them could campaign at the same moment again and again, and split the votes."""
     times: dict[int, list[int]] = {1: [], 2: []}

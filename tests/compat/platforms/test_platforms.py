@@ -68,6 +68,7 @@ def test_the_client_needs_nothing_that_windows_lacks(tmp_path):
     assert "works on win32" in run_program([sys.executable], tmp_path, **imitating(WINDOWS, tmp_path))
 
 
+@pytest.mark.plain_only("compiled code knows its platform from the build")
 def test_a_local_cluster_needs_nothing_that_macos_lacks(tmp_path):
     flags = ["--tour", f"--base-port={ports_in_a_row(6)}", f"--data-dir={tmp_path / 'data'}"]
     assert "That was the tour." in run([sys.executable, "-m", "kvstore", "local", *flags], **imitating(MACOS, tmp_path))

@@ -192,7 +192,7 @@ async def test_only_long_waits_for_the_disk_send_reads_to_threads(engine, monkey
 )
 async def test_slow_reads_are_noticed(engine, monkeypatch, read):
     clock = itertools.count()
-    monkeypatch.setattr("kvstore.mvcc.engine.perf_counter", lambda: next(clock))
+    monkeypatch.setattr("kvstore.mvcc.engine._now", lambda: next(clock))
     monkeypatch.setattr(cold_reads, "_usage", lambda: (8 * next(clock), 0))
     monkeypatch.setattr(cold_reads, "_ACTIVE_SECONDS", math.inf)
     engine.cold._usage = 0, 0

@@ -18,6 +18,7 @@ from tests.kvstore.server.live import Live
 from tests.kvstore.services.member import RunningMember
 
 
+@pytest.mark.plain_only("it replaces a method of a compiled class")
 async def test_a_renewal_may_be_answered_after_the_job_has_ended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

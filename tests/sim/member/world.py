@@ -6,6 +6,7 @@ leader, nothing is logged as an error, and no member dies without a reason.
 
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, final
 
@@ -112,7 +113,8 @@ class World(Environment):
             self.mark("watch_cut")
             cut(watcher, next_revision)
 
-        hub._cut = observed_cut  # type: ignore[method-assign]
+        with suppress(AttributeError):  # the methods of a compiled hub cannot be replaced
+            hub._cut = observed_cut  # type: ignore[method-assign]
         self._observe_autopilot(member, server)
         server.store.on_swap.append(lambda: self.mark("snapshot_installed"))
         depute = server.catching_up.depute
