@@ -93,7 +93,7 @@ def runs_of(batch: bytes) -> list[Run]:
     return runs if at == len(batch) else []
 
 
-def _read_request(data: bytes, at: int, runs: list[Run]) -> int:
+def _read_request(data: bytes, at: int, runs: list[Run]) -> int:  # noqa: PLR0911
     """Add the request at `at` to `runs`. Returns the position where it ends, or _NO."""
     at, end = _content(data, at, _REQUEST)
     if end == _NO:
