@@ -21,7 +21,8 @@ SECOND: Final = 1_000_000_000
 POLL_SECONDS: Final = 0.1
 GATHER_SECONDS: Final = 0.02  # between entries while expiry keeps up, so that not every key has an entry of its own
 REFUSED_SECONDS: Final = 1.0
-BUSY_KEYS: Final = 32  # they take half a millisecond to delete, which every write in flight waits for
+BUSY_KEYS: Final = 48  # they take half a millisecond to delete, which every write in flight waits for
+BUSY_SECONDS: Final = 0.02  # between such pieces, so that most entries have none and keep their fast path
 IDLE_KEYS: Final = 128
 IDLE_SECONDS: Final = 0.1  # without a request of anybody else
 BATCH_SECONDS: Final = 0.004  # the least time between the entries for a backlog
@@ -68,7 +69,11 @@ class KeyExpiry:
                 return
             if store.deadlines.earliest(store.last_entry_time) > store.last_entry_time:
                 return
-            await asyncio.sleep(max(began + BATCH_SECONDS - now(), 0))
+            rest = BUSY_SECONDS if self._is_busy(began) else BATCH_SECONDS
+            await asyncio.sleep(max(began + rest - now(), 0))
+
+    def _is_busy(self, now: float) -> bool:
+        return now < self._busy_at + IDLE_SECONDS
 
     def _next_limit(self) -> int:
         """Return how many keys the next piece may delete."""
@@ -76,7 +81,7 @@ class KeyExpiry:
         requests = sum([sequence for _, sequence in self._store.seen.values()])
         if requests != self._requests + 1:  # one is the last piece
             self._busy_at = now
-        keys = (BUSY_KEYS if now < self._busy_at + IDLE_SECONDS else IDLE_KEYS) + max(created - self._created, 0)
+        keys = (BUSY_KEYS if self._is_busy(now) else IDLE_KEYS) + max(created - self._created, 0)
         self._requests, self._created = requests, created
         return min(keys, EXPIRED_KEYS_MAX)
 
