@@ -63,16 +63,18 @@ async def _ask(connection: Connection, path: str, message: bytes) -> bytes:
 
 
 async def expiry(scene: Scene) -> Numbers:
-    """Puts at a fixed rate, first before any key expires and then while a million do so in one minute."""
+    """Puts at a fixed rate, first before any key expires and then while a million do so in one minute.
+
+    Both windows have the same length, since a shorter one would see fewer of the flushes that the puts cause.
+    """
     count = scene.effort.keys // TXN_KEYS * TXN_KEYS
     seconds = count / KEYS_PER_SECOND
-    quiet_seconds = min(seconds, 4 * scene.effort.seconds)
-    first = time.monotonic() + count / LOAD_KEYS_PER_SECOND + SLACK_SECONDS + quiet_seconds
+    first = time.monotonic() + count / LOAD_KEYS_PER_SECOND + SLACK_SECONDS + seconds
     connections = await connect([scene.leader_url], CLIENTS, scene.members.context)
     try:
         await _load(scene, connections, count, first)
-        await asyncio.sleep(first - 1 - quiet_seconds - time.monotonic())
-        quiet = await _puts(scene, connections, quiet_seconds)
+        await asyncio.sleep(first - 1 - seconds - time.monotonic())
+        quiet = await _puts(scene, connections, seconds)
         if time.monotonic() > first:
             raise RefusedError("loading took so long that keys expired in the quiet window")
         await asyncio.sleep(first - time.monotonic())
