@@ -18,14 +18,12 @@ README: Final = report.CHECKOUT / "README.md"
 PAGE: Final = report.CHECKOUT / "docs/reference/benchmarks.md"
 BUILDS: Final = {"plain": "`pip install .`", "compiled": "`make build`"}  # and the command that produces each
 HEADLINES: Final = {  # the rows of the README
-    "put-1": "writes, 1 client",
-    "put-50": "writes, 50 clients",
-    "get-lin-50": "linearizable reads, 50 clients",
-    "watch-fanout": "watch events, 1,000 watchers",
-    "lease-keepalive": "lease renewals, 50 clients",
-    "rss-1m": "memory per member, 1,000,000 keys",
-    "restart-1m": "restart of all members, 1,000,000 keys",
-    "failover": "write outage after `kill -9` of the leader",
+    "go-put-1": "puts, 1 client",
+    "go-put-50": "puts, 50 connections",
+    "go-get-50": "linearizable gets, 50 connections",
+    "go-kubernetes": "updates, watches and lists as Kubernetes makes them",
+    "go-big-reads": "p99 of a put beside big reads",
+    "go-big-delete": "longest put during a delete of 300,000 keys",
 }
 
 Runs = dict[str, list[Result]]  # by build
@@ -70,6 +68,7 @@ def section(build: str, results: list[Result]) -> str:
 
 def headline(runs: Runs) -> str:
     """Return the table of the README, with its caption."""
+    runs = {build: [one for one in results if one["measure"] in HEADLINES] for build, results in runs.items()}
     lines = {build: {line.row.name: line for line in measured(results)} for build, results in runs.items()}
     rows = [["", *(f"{build} build ({BUILDS[build]})" for build in runs)], ["---", *["--:"] * len(runs)]]
     rows += [[label, *(_cell(lines[build].get(name)) for build in runs)] for name, label in HEADLINES.items()]
@@ -78,7 +77,7 @@ def headline(runs: Runs) -> str:
     etcd = _listed([report.release(results) for results in runs.values()])
     return "\n".join(f"| {' | '.join(row)} |" for row in rows) + (
         f"\n\nEach cell is the ratio of kvstore to etcd {etcd} in the same run, followed by both figures.\n"
-        f"Three members and the project's own load generator share one machine ({_machines(everything)}).\n"
+        f"Three members and etcd's own Go client share one machine ({_machines(everything)}).\n"
         f"Measured: {commits}.\n"
         "The machine's speed differed between the runs, so compare the builds by their ratios."
     )

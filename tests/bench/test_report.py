@@ -108,17 +108,17 @@ def test_a_run_changes_the_tree_only_on_request(tree: Path) -> None:
 
 def test_publishing_replaces_only_the_measured_rows_of_its_build(tree: Path) -> None:
     for results_ in (
-        run("abc", "put-1", 100, 110) + run("abc", "put-50", 100, 900),
-        run("abc-compiled", "put-50", 200, 600),
-        run("def", "put-50", 400, 800),
+        run("abc", "go-put-1", 100, 110) + run("abc", "go-put-50", 100, 900),
+        run("abc-compiled", "go-put-50", 200, 600),
+        run("def", "go-put-50", 400, 800),
     ):
         conclude(results_, ROWS, Namespace(publish=True))
     readme, page = ((tree / name).read_text().replace("\N{MULTIPLICATION SIGN}", "x") for name in ("README", "PAGE"))
-    assert "| writes, 1 client | **1.10x** (110/s vs. 100/s) | not measured |" in readme
-    assert "| writes, 50 clients | **2.00x** (800/s vs. 400/s) | **3.00x** (600/s vs. 200/s) |" in readme
+    assert "| puts, 1 client | **1.10x** (110/s vs. 100/s) | not measured |" in readme
+    assert "| puts, 50 connections | **2.00x** (800/s vs. 400/s) | **3.00x** (600/s vs. 200/s) |" in readme
     assert "plain build at abc and def; compiled build at abc." in readme
     assert "Measured at abc against etcd 3.7.4, on a machine." in page
-    assert page.count("\n| put-") == 3
+    assert page.count("\n| go-put-") == 3
     assert "must" not in page
 
 
