@@ -347,7 +347,8 @@ def left_behind(names: list[str]) -> list[Point]:
     flushes = names[:compacted].count("store: flush")
     return [
         ("save: pwritev segment", 30, "torn"),
-        ("segment change: create new segment", changes, "after"),
+        # An early one: after a compaction, whose moment differs between runs, spares are used instead of new files.
+        ("segment change: create new segment", 2, "after"),
         ("segment change: pwritev new segment", changes, "torn"),
         ("segment change: rename new segment", changes, "before"),
         ("segment change: rename new segment", changes, "after"),
