@@ -11,7 +11,7 @@ import pytest
 
 from kvstore import errors
 from kvstore.common.idempotency import BAD_KEY, IDEMPOTENCY_KEY, KEY_REUSED, KEYED_METHODS, RETENTION_MS
-from kvstore.errors import Code
+from kvstore.errors import Code, KvError
 from kvstore.gateway.access import Access
 from kvstore.gateway.rpc import Gateway
 from kvstore.mvcc import schema
@@ -207,7 +207,13 @@ async def test_keys_need_the_feature_level_and_the_handshake_does_not_raise_it(t
         for member in (first, second):
             report_without(member, "feature_level")
         await start(first, second)
-        error = await refused(caller(first)("KV/Put", PUT, "k"))
+
+        async def final_refusal() -> KvError | None:
+            """Until the members have connected, the first cannot ask the second for its version."""
+            error = await refused(caller(first)("KV/Put", PUT, "k"))
+            return None if error.code is Code.UNAVAILABLE else error
+
+        error = await until(final_refusal)
         assert (error.code, "idempotency keys" in error.message) == (Code.FAILED_PRECONDITION, True)
         await second.stop()
         second.prepare = lambda _: None

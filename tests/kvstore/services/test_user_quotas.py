@@ -134,7 +134,11 @@ async def test_a_new_leader_continues_the_count(tmp_path: Path, monkeypatch: pyt
     async with Live(tmp_path, 3) as live, Client([one.url for one in live.running]) as client:
         await asyncio.gather(*[client.put(f"k/{number:02}", "v") for number in range(30)])
         assert (await client.set_prefix_quota("k/", max_keys=30)).counting
-        await (await live.leader(healthy=False)).stop()
+        first = await live.leader(healthy=False)
+        term = first.server.raft_term
+        await first.stop()
+        # Or else the new leader could apply an old step with the new size, and finish before its follower.
+        await until(lambda: all(one.server.store.applied_term > term for one in live.running), "a new term")
         monkeypatch.setattr(quota_commands, "STEP_KEYS", 10)
         tables = [one.server.store.quotas for one in live.running]
         await until(lambda: all(b"k/" in one.prefixes and not one.prefixes[b"k/"].uncounted for one in tables), "count")
