@@ -211,6 +211,10 @@ etcd-tests: $(DEV_READY) ## etcd's own end-to-end tests on our members, an hour 
 kubernetes: $(DEV_READY) ## an API server of Kubernetes on our members and on etcd's, 15 minutes (Go); docs/internals/compatibility-suites.md
 	$(BIN)/python -m tests.compat.suites.kubernetes $(ARGS)
 
+.PHONY: h2spec
+h2spec: $(DEV_READY) ## HTTP/2 conformance of a member, beside etcd's (Go); docs/internals/compatibility-suites.md
+	$(BIN)/python -m tests.compat.suites.h2spec $(ARGS)
+
 .PHONY: backend-tests
 backend-tests: $(DEV_READY) ## other frameworks' own tests on our backends and on theirs (micromamba; ARGS="--suite django")
 	$(BIN)/python -m tests.compat.backends $(ARGS)

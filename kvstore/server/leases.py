@@ -118,6 +118,7 @@ class Leases:
         self._timeout = replica.config.request_timeout
         self._call_timeout = replica.config.election_timeout / 1000  # of one attempt: by then another member may lead
         self.expired = 0  # leases that this member has found to be expired
+        self.applied_term = 0  # of the last entry before those whose changes are reported next
         self.lessor = Lessor(replica.config.election_timeout / 1000, replica.config.lease_checkpoint)
         self.ttl_min = ttl_min(replica.config)
         self._asked: list[_KeepAlive] = []
@@ -168,7 +169,7 @@ class Leases:
         """Changes of leases have been applied."""
         if self._loading is not None:
             self._loading.update(change.lease for change in changes)
-        self.lessor.changed(changes, self._replica.now())
+        self.lessor.changed(changes, self._replica.now(), self.applied_term)
 
     # Leadership
 

@@ -12,7 +12,7 @@ even after its TTL has passed. While the proposal is in flight, a keep-alive has
 
 Expiry. A grant or a keep-alive sets `lease.expiry`. A promotion sets one number for all leases, `_floor`: a lease lives
 until its own expiry or `_floor` plus the time that the log gives it, whichever is later. So a promotion costs the
-same for one lease and for a million.
+same for one lease and for a million. Once this leader has granted or renewed a lease, only its own expiry counts.
 
 Each lease is in one slot of a timer wheel, which says when to check it again: at its expiry or in a minute, whichever
 comes first. A keep-alive only moves the expiry and does not touch the wheel; when the slot is due, a lease that is
@@ -50,7 +50,7 @@ CHECKPOINT_RETRY_SECONDS: Final = 10.0
 VISITS_MAX: Final = 2000  # leases looked at in one step, which takes about 1 ms
 STALL_SECONDS: Final = 1.0  # between two ticks: more means that this process was stalled
 RETRY_SECONDS: Final = 3.0  # until a revocation with an unknown outcome is proposed again
-BYTES_PER_LEASE: Final = 190  # measured: the object, its numbers, and its places in table and wheel
+BYTES_PER_LEASE: Final = 200  # measured: the object, its numbers, and its places in table and wheel
 
 UNKNOWN: Final = 0  # results of `renew` that are not a TTL
 REVOKING: Final = -1
@@ -61,13 +61,14 @@ Outcome = Callable[[int | KvError], None]  # answers a keep-alive that waits for
 
 @final
 class Lease:
-    __slots__ = ("expiry", "id", "remaining", "ttl")
+    __slots__ = ("expiry", "id", "remaining", "term", "ttl")
 
     def __init__(self, id_: int, row: LeaseRow) -> None:
         self.id = id_
         self.ttl = row.ttl
         self.remaining = row.remaining
-        self.expiry = 0.0  # since the last promotion; see `_floor`
+        self.expiry = 0.0
+        self.term = -1  # in which this member, as the leader, last granted or renewed the lease
 
 
 @final
@@ -123,8 +124,8 @@ class Lessor:
         """Forget all leases."""
         self._leases = {}
 
-    def changed(self, changes: list[LeaseChange], now: float) -> None:
-        """Take over changes that have been applied, in their order."""
+    def changed(self, changes: list[LeaseChange], now: float, term: int) -> None:
+        """Take over changes that have been applied, in their order. None of them is from a term before `term`."""
         for id_, row, granted in changes:
             if row is None:
                 self.revoked += 1
@@ -138,6 +139,8 @@ class Lessor:
                 lease = self._leases[id_] = Lease(id_, row)
                 lease.expiry = now + row.ttl
                 if self.term:
+                    if term == self.term:  # the holder of an earlier leader's grant needs time to find this one
+                        lease.term = term
                     self._place(lease, now)
             elif id_ in self._leases:
                 lease = self._leases[id_]
@@ -179,6 +182,8 @@ class Lessor:
                 outcome(LEADER_CHANGED)
 
     def _expiry(self, lease: Lease) -> float:
+        if lease.term == self.term:
+            return lease.expiry
         return max(lease.expiry, self._floor + (lease.remaining or lease.ttl))
 
     def renew(self, id_: int, now: float) -> int:
@@ -194,7 +199,7 @@ class Lessor:
         if lease.remaining or id_ in self._checkpointing:
             self._clearing.add(id_)
             return CHECKPOINTED
-        lease.expiry = now + lease.ttl
+        lease.expiry, lease.term = now + lease.ttl, self.term
         self.renewed += 1
         return lease.ttl
 

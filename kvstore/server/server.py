@@ -490,6 +490,7 @@ class KvServer:
 
     def applied(self, index: int, term: int) -> None:
         self._batcher.applied(term)
+        self.leases.applied_term = term
         self.housekeeper.visible()
         self.quota.applied()
         self.history.applied()

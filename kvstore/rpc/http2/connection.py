@@ -1,7 +1,8 @@
 """Parse and validate the frames that a client sends after the preface (RFC 9113 sections 5 and 6).
 
-A stream is closed when the server has finished it or either side has reset it. Later frames on it are ignored, since
-the client may not know yet. Priorities and server push are not supported.
+A stream is closed when the server has finished it or either side has reset it. Later data on it is ignored if the
+server may have reset it, since the client may not know yet. Priorities are validated but have no effect, and server
+push is not supported.
 
 Receive windows are reopened as soon as data is read, so the receiver must bound what it buffers.
 """
@@ -66,6 +67,11 @@ class Receiver(Protocol):
     def on_pong(self, opaque: bytes) -> None: ...
 
 
+def _check_priority(stream_id: int, payload: bytes) -> None:
+    if not stream_id or stream_id == int.from_bytes(payload[:4], "big") & NUMBER_MAX:
+        raise Violation(f"an invalid priority for stream {stream_id}")
+
+
 @final
 class Connection:
     def __init__(
@@ -88,6 +94,8 @@ class Connection:
         self._begun = (0, 0)  # the stream and flags of that block
         self._last_id = 0
         self._last_served = NUMBER_MAX  # the last stream ID in our GOAWAY
+        self._last_reset = 0  # the highest stream ID that we have reset
+        self._cancelled = 0  # the stream that the client has reset last
         self._is_ending = False
         self._received = 0  # bytes since the window was last reopened
         self._receiving: dict[int, int] = {}  # the same for each stream that the client has not half-closed
@@ -164,7 +172,7 @@ class Connection:
         """Reset a stream and drop its queued data."""
         if stream_id in self._receiving or stream_id in self.outbox.windows:
             self._close(stream_id)
-            self.outbox.send_reset(stream_id, reason)
+            self._send_reset(stream_id, reason)
 
     def discard(self) -> None:
         """The socket is closed: free what is queued."""
@@ -202,6 +210,7 @@ class Connection:
             if flags & HAS_PRIORITY:
                 if len(payload) < _SIZES[PRIORITY]:
                     raise Violation("a priority is cut off", Reason.FRAME_SIZE_ERROR)
+                _check_priority(stream_id, payload)
                 payload = payload[_SIZES[PRIORITY] :]
             self._begun = (stream_id, flags)
         elif not self._fragments or stream_id != self._begun[0]:
@@ -224,13 +233,17 @@ class Connection:
         if stream_id <= self._last_id:
             if fields.is_trailer and flags & END_STREAM:
                 self._data(stream_id, END_STREAM, b"", receiver)
+            elif stream_id in self._receiving:
+                self._refuse(stream_id, Reason.PROTOCOL_ERROR)
+            elif fields.is_request and stream_id not in outbox.windows:
+                raise Violation(f"a request on stream {stream_id}, although stream {self._last_id} has begun")
             else:
-                self._refuse(stream_id, Reason.PROTOCOL_ERROR if stream_id in self._receiving else Reason.STREAM_CLOSED)
+                self._refuse(stream_id, Reason.STREAM_CLOSED)
             return
         self._last_id = stream_id
         if not fields.is_request or len(outbox.windows) >= self._streams_max or stream_id > self._last_served:
             self._wasted(1)
-            outbox.send_reset(stream_id, Reason.REFUSED_STREAM if fields.is_request else Reason.PROTOCOL_ERROR)
+            self._send_reset(stream_id, Reason.REFUSED_STREAM if fields.is_request else Reason.PROTOCOL_ERROR)
             return
         outbox.windows[stream_id] = outbox.first_window
         self._receiving[stream_id] = 0
@@ -252,6 +265,10 @@ class Connection:
             self._check_begun(stream_id)
             if stream_id in self.outbox.windows:
                 self._refuse(stream_id, Reason.STREAM_CLOSED)
+            elif stream_id > self._last_reset or stream_id == self._cancelled:  # the client knows that it is closed
+                self._cancelled = 0
+                self._wasted(1)
+                self._send_reset(stream_id, Reason.STREAM_CLOSED)
         elif self._missing and not self._keeps_length(stream_id, len(payload), is_last):
             self._refuse(stream_id, Reason.PROTOCOL_ERROR)
         elif is_last:
@@ -285,6 +302,10 @@ class Connection:
         self._wasted(1)
         self.reset(stream_id, reason)
 
+    def _send_reset(self, stream_id: int, reason: Reason) -> None:
+        self._last_reset = max(self._last_reset, stream_id)
+        self.outbox.send(RST_STREAM, 0, stream_id, number(int(reason)))
+
     def _close(self, stream_id: int) -> None:
         self._receiving.pop(stream_id, None)
         self._missing.pop(stream_id, None)
@@ -314,6 +335,9 @@ class Connection:
         elif kind == RST_STREAM:
             self._check_begun(stream_id)
             self._close(stream_id)
+            self._cancelled = stream_id
+        elif kind == PRIORITY:
+            _check_priority(stream_id, payload)
         elif kind == SETTINGS:
             self._settings(flags, payload)
         elif kind == GOAWAY:

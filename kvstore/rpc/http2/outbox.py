@@ -24,11 +24,9 @@ from kvstore.rpc.http2.frames import (
     HEADERS,
     NUMBER_MAX,
     PAYLOAD_BYTES_MAX,
-    RST_STREAM,
     Reason,
     Violation,
     frame,
-    number,
 )
 from kvstore.rpc.http2.hpack import NO_TABLE, encode
 from kvstore.rpc.wire.headers import Headers
@@ -158,9 +156,6 @@ class Outbox:
         made = frame(kind, flags, stream_id, payload)
         self._frames.append(made)
         self.framed_bytes += len(made)
-
-    def send_reset(self, stream_id: int, reason: Reason) -> None:
-        self.send(RST_STREAM, 0, stream_id, number(int(reason)))
 
     def drop(self, stream_id: int) -> bool:
         """Drop a stream and its queued data. Return whether it was open."""

@@ -63,6 +63,10 @@ class Acceptor(asyncio.Protocol):
         session.data_received(received[len(PREFACE) :])
 
     def _http1(self, received: bytes) -> None:
+        line, is_whole, _ = received.partition(b"\n")
+        if is_whole and line.strip() and b" HTTP/" not in line:
+            self._transport.close()  # it is no version of HTTP, so the client could not read a response
+            return
         self._leave()
         if self._shared.http1 is not None:
             self._shared.http1.take(self._transport, received)

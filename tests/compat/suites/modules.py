@@ -13,6 +13,7 @@ from pathlib import Path
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "kvstore-judges"
 ETCD = "3.7.4"
 KUBERNETES = "0.37.2"
+H2SPEC = "2.2.1"
 PARTS = {name: f"go.etcd.io/etcd/{name}/v3" for name in ("server", "etcdctl", "etcdutl", "tests")}
 Go = Callable[..., str]  # runs `go` with these arguments in a folder
 
@@ -47,6 +48,17 @@ def apiserver(release: str) -> Path:
     if not (folder / "apiserver").exists():
         go("build", "-o", "apiserver", module)
     return folder / "apiserver"
+
+
+def h2spec() -> Path:
+    """The program h2spec."""
+    module = "github.com/summerwind/h2spec"
+    folder, go = _module("h2spec", f"{H2SPEC}+incompatible", module)
+    if not (folder / "h2spec").exists():
+        # It has no go.mod, so nothing else pins its libraries.
+        go("get", "golang.org/x/net@v0.62.0", "github.com/spf13/cobra@v1.10.2", "github.com/fatih/color@v1.19.0")
+        go("build", "-o", "h2spec", f"{module}/cmd/h2spec")
+    return folder / "h2spec"
 
 
 def _module(name: str, release: str, *needs: str) -> tuple[Path, Go]:

@@ -4,6 +4,7 @@ Breaking a rule about connections ends the connection, and breaking one about st
 on serving.
 """
 
+import asyncio
 import struct
 from collections.abc import Awaitable, Callable
 
@@ -87,7 +88,14 @@ OF_THE_CONNECTION: dict[str, tuple[bytes, set[int]]] = {
         frame(WINDOW, 0, 0, b"\x7f\xff\xff\xff") * 2,
         {FLOW_CONTROL},
     ),
+    "PRIORITY on stream 0": (frame(PRIORITY, 0, 0, b"\0\0\0\x01\x10"), {PROTOCOL}),
+    "HEADERS on a stream below the last": (headers(5, flags=WHOLE) + headers(3), {PROTOCOL}),
     # By the letter these are errors of a stream, but a server may be stricter (section 5.4.2).
+    "PRIORITY of a stream on itself": (headers(1, CHAT) + frame(PRIORITY, 0, 1, b"\0\0\0\x01\x10"), {PROTOCOL}),
+    "HEADERS that depend on their stream": (
+        frame(HEADERS, END_HEADERS | PRIORITY_FLAG, 1, b"\x80\0\0\x01\x10" + SPLIT),
+        {PROTOCOL},
+    ),
     "WINDOW_UPDATE of 0 on a stream": (headers(1, CHAT) + frame(WINDOW, 0, 1, bytes(4)), {PROTOCOL}),
     "WINDOW_UPDATE over 2**31-1 on a stream": (
         headers(1, CHAT) + frame(WINDOW, 0, 1, b"\x7f\xff\xff\xff") * 2,
@@ -155,10 +163,6 @@ IGNORED: dict[str, bytes] = {
     "unknown flags": frame(PING, ACK | 0x16, 0, b"12345678"),
     "unknown settings": frame(SETTINGS, 0, 0, setting(0xFF, 1)),
     "a PING answer nobody asked for": frame(PING, ACK, 0, b"12345678"),
-    "PRIORITY on stream 0": frame(PRIORITY, 0, 0, b"\0\0\0\0\x10"),  # libnghttp2 ignores PRIORITY
-    "PRIORITY of a stream on itself": headers(1, CHAT) + frame(PRIORITY, 0, 1, b"\0\0\0\x01\x10"),
-    # libnghttp2 takes it for a stream that has just been closed.
-    "HEADERS on a stream below the last": headers(5, flags=WHOLE) + headers(3),
     "PRIORITY on an idle stream": frame(PRIORITY, 0, 77, b"\0\0\0\0\x10"),
     "padding": headers(1, CHAT) + frame(DATA, PADDED, 1, b"\x03" + message(b"x") + bytes(3)),
     "HEADERS with a priority": frame(HEADERS, END_HEADERS | PRIORITY_FLAG, 1, b"\0\0\0\0\x10" + block(CHAT)),
@@ -223,6 +227,13 @@ async def test_a_wrong_preface_ends_the_connection(front: Front, hello: bytes) -
             continue
 
 
+async def test_another_protocol_gets_no_response(front: Front) -> None:
+    reader, writer = await asyncio.open_connection("127.0.0.1", front.port)
+    writer.write(b"HELLO THERE\r\n\r\n")
+    assert await reader.read() == b""
+    writer.close()
+
+
 async def test_a_preface_without_settings(front: Front) -> None:
     async with await Socket.open(front.port, PREFACE + frame(PING, 0, 0, bytes(8))) as peer:
         assert await peer.verdict() == ("goaway", PROTOCOL)
@@ -241,10 +252,17 @@ async def test_a_preface_in_pieces(front: Front) -> None:
     "end", [data(1, message(b"x")), frame(RST, 0, 1, b"\0\0\0\x08") + data(1, message(b"x"))], ids=["ended", "reset"]
 )
 async def test_data_on_a_closed_stream(front: Front, end: bytes) -> None:
-    """An error of the stream or, if the server has forgotten the stream, of the connection; after a reset, nothing."""
     async with await Socket.open(front.port) as peer:
         peer.send(headers(1), end, data(1, message(b"x")))
-        assert await peer.verdict() in {("goaway", STREAM_CLOSED), ("reset", STREAM_CLOSED), ("fine", 0)}
+        assert await peer.verdict() == ("reset", STREAM_CLOSED)
+
+
+async def test_data_in_transit_is_ignored_after_a_reset_by_the_server(front: Front) -> None:
+    async with await Socket.open(front.port) as peer:
+        peer.send(headers(1, without(b":path")))
+        assert await peer.verdict() == ("reset", PROTOCOL)
+        peer.send(data(1, message(b"x")))
+        assert await peer.verdict() == ("fine", 0)
 
 
 @pytest.mark.parametrize(("length", "ok"), [(0, True), (5, False)], ids=["empty", "of a PING's"])

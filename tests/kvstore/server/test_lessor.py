@@ -19,6 +19,7 @@ from kvstore.server.lessor import (
 
 START = 1000.0  # a monotonic clock may start at any number
 EXTEND = 1.0  # an election timeout
+TERM = 7
 SLACK = 2 * SLOT_SECONDS
 
 
@@ -33,13 +34,13 @@ class Leader:
         self.lessor = Lessor(EXTEND, checkpoints)
         self.lessor.load([(lease, LeaseRow(ttl, 0)) for lease, ttl in (leases or {}).items()])
         self.now = START
-        self.lessor.promote(7, START)
+        self.lessor.promote(TERM, START)
         self.revoked: dict[int, float] = {}
         self.checkpoints: list[tuple[int, int]] = []
         self.applies = True
 
     def grant(self, *leases: int, ttl: int) -> None:
-        self.lessor.changed([granted(lease, ttl) for lease in leases], self.now)
+        self.lessor.changed([granted(lease, ttl) for lease in leases], self.now, TERM)
 
     def run(self, seconds: float, step: float = SLOT_SECONDS) -> None:
         end = self.now + seconds
@@ -57,10 +58,10 @@ class Leader:
             self.checkpoints += due.checkpoints
             self.revoked |= dict.fromkeys(due.revokes, self.now)
             if self.applies:
-                self.lessor.changed([LeaseChange(lease, None, False) for lease in due.revokes], self.now)
+                self.lessor.changed([LeaseChange(lease, None, False) for lease in due.revokes], self.now, TERM)
                 for lease, left in due.checkpoints:
                     row = LeaseRow(self.lessor.time_to_live(lease, self.now)[1], left)
-                    self.lessor.changed([LeaseChange(lease, row, False)], self.now)
+                    self.lessor.changed([LeaseChange(lease, row, False)], self.now, TERM)
         return found
 
     def renew(self, lease: int) -> int:
@@ -68,7 +69,7 @@ class Leader:
         ttl = self.lessor.renew(lease, self.now)
         if ttl == CHECKPOINTED:
             row = LeaseRow(self.lessor.time_to_live(lease, self.now)[1], 0)
-            self.lessor.changed([LeaseChange(lease, row, False)], self.now)
+            self.lessor.changed([LeaseChange(lease, row, False)], self.now, TERM)
             ttl = self.lessor.renew(lease, self.now)
         return ttl
 
@@ -128,6 +129,16 @@ def test_a_new_leader_gives_every_lease_its_full_ttl() -> None:
     assert leader.revoked
 
 
+def test_what_a_new_leader_grants_or_renews_gets_only_its_ttl() -> None:
+    leader = Leader(leases={1: 5})
+    assert leader.renew(1) == 5
+    leader.grant(2, ttl=5)
+    leader.lessor.changed([granted(3, 5)], START, TERM - 1)  # the previous leader's grant is applied only now
+    leader.run(8)
+    for lease, seconds in {1: 5, 2: 5, 3: 5 + EXTEND}.items():
+        assert seconds <= leader.revoked[lease] - START <= seconds + SLACK
+
+
 def test_leading_again_forgets_what_was_seen_before(leader: Leader) -> None:
     """Another member led in between, and its keep-alives are not known here."""
     leader.grant(1, ttl=5)
@@ -144,7 +155,7 @@ def test_leading_again_forgets_what_was_seen_before(leader: Leader) -> None:
 
 def test_followers_keep_no_time() -> None:
     lessor = Lessor(EXTEND)
-    lessor.changed([granted(1, 2)], START)
+    lessor.changed([granted(1, 2)], START, TERM)
     assert not lessor.tick(START + 100).revokes
     assert lessor.ids() == [1]
 
@@ -175,7 +186,7 @@ def test_a_keep_alive_waits_for_a_revoke_under_way(leader: Leader) -> None:
     assert leader.renew(1) == REVOKING
     reported: list[int | KvError] = []
     leader.lessor.when_revoked(1, reported.append)
-    leader.lessor.changed([LeaseChange(1, None, False)], leader.now)
+    leader.lessor.changed([LeaseChange(1, None, False)], leader.now, TERM)
     assert reported == [UNKNOWN]
     leader.lessor.when_revoked(2, reported.append)
     leader.lessor.demote()
@@ -202,7 +213,7 @@ def test_a_revoke_that_fails_is_proposed_again(leader: Leader, unknown: bool) ->
 def test_a_lease_granted_again_under_its_id_is_another_one(leader: Leader) -> None:
     leader.grant(1, ttl=3)
     leader.run(2)
-    leader.lessor.changed([LeaseChange(1, None, False), granted(1, 20)], leader.now)
+    leader.lessor.changed([LeaseChange(1, None, False), granted(1, 20)], leader.now, TERM)
     at = leader.now
     leader.run(19)
     assert not leader.revoked
@@ -213,7 +224,7 @@ def test_a_lease_granted_again_under_its_id_is_another_one(leader: Leader) -> No
 def test_gone_leases_leave_the_wheel(leader: Leader) -> None:
     for _ in range(200):
         leader.grant(*range(100), ttl=9_000_000_000)
-        leader.lessor.changed([LeaseChange(lease, None, False) for lease in range(100)], leader.now)
+        leader.lessor.changed([LeaseChange(lease, None, False) for lease in range(100)], leader.now, TERM)
         leader.run(1)
     assert sum(map(len, leader.lessor._slots.values())) <= 100 * 62  # of one minute
     assert len(leader.lessor) == 0
@@ -243,10 +254,10 @@ def test_checkpoints_of_long_leases_only() -> None:
     (checkpoint,) = [checkpoint for checkpoint in leader.checkpoints if checkpoint[0] != 1]
     assert checkpoint[0] == 2
     assert 690 <= checkpoint[1] <= 700
-    leader.lessor.changed([LeaseChange(2, LeaseRow(1000, checkpoint[1]), False)], leader.now)
+    leader.lessor.changed([LeaseChange(2, LeaseRow(1000, checkpoint[1]), False)], leader.now, TERM)
     # The checkpoint in the log must be cleared before a keep-alive is answered.
     assert leader.lessor.renew(2, leader.now) == CHECKPOINTED
-    leader.lessor.changed([LeaseChange(2, LeaseRow(1000, 0), False)], leader.now)
+    leader.lessor.changed([LeaseChange(2, LeaseRow(1000, 0), False)], leader.now, TERM)
     assert leader.renew(2) == 1000
 
 

@@ -1,0 +1,75 @@
+"""Runs h2spec, the conformance suite for HTTP/2, against one etcd member and one kvstore member on loopback.
+
+    python -m tests.compat.suites.h2spec [--release 3.7.4] [--results FOLDER]
+
+Each member is tested with and without TLS. h2spec's reports are kept in the results folder, and a later run resumes
+from there. The exit code is 1 if kvstore does not pass a case that etcd passes.
+"""
+
+import argparse
+import html
+import re
+import subprocess
+import sys
+import tempfile
+from collections import Counter
+from pathlib import Path
+
+from tests.compat.suites import modules
+from tests.support.cluster import Cluster
+from tests.support.ports import free_ports
+
+MODES = ("tls", "plain")
+STREAMS = 100  # h2spec opens one stream more than the limit, which is billions by default
+# Not parsed as XML, because h2spec does not escape its error messages.
+CASE = re.compile(r'<testcase package="(.*?)" classname="(.*?)" time=".*?">(.*?)</testcase>', re.DOTALL)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.compat.suites.h2spec", description=__doc__.splitlines()[0])
+    parser.add_argument("--release", default=modules.ETCD, help="the release of etcd")
+    parser.add_argument("--results", type=Path, default=Path("build/h2spec"), help="where h2spec's reports go")
+    options = parser.parse_args()
+    etcd = modules.programs(options.release)[0] / "etcd"
+    theirs = {mode: run([str(etcd)], mode, options.results / f"etcd-{options.release}") for mode in MODES}
+    ours = {mode: run(None, mode, options.results / "kvstore") for mode in MODES}
+    print(f"\n| h2spec {modules.H2SPEC} | cases | etcd {options.release} passes | kvstore passes |\n|---|---|---|---|")
+    for mode in MODES:
+        print(f"| {mode} | {len(theirs[mode])} | {sum(theirs[mode].values())} | {sum(ours[mode].values())} |")
+    missed = [
+        f"{mode}: {case}" for mode in MODES for case, passed in theirs[mode].items() if passed and not ours[mode][case]
+    ]
+    for case in missed:
+        print(f"only etcd passes {case}")
+    return 1 if missed else 0
+
+
+def run(program: list[str] | None, mode: str, results: Path) -> dict[str, bool]:
+    """Return whether each case has passed. A skipped case has not. Without a program, kvstore is tested."""
+    report = results / f"{mode}.xml"
+    if not report.exists():
+        results.mkdir(parents=True, exist_ok=True)
+        h2spec, (tls_port,) = modules.h2spec(), free_ports(1)
+        with tempfile.TemporaryDirectory() as folder:
+            cluster = Cluster(1, Path(folder), program=program)
+            (member,) = cluster.members
+            member.arguments += [
+                f"--listen-client-urls={member.client_url},https://127.0.0.1:{tls_port}",
+                "--auto-tls",
+                f"--max-concurrent-streams={STREAMS}",
+            ]
+            target = (
+                ["--tls", "--insecure", f"--port={tls_port}"] if mode == "tls" else [f"--port={member.client_port}"]
+            )
+            with cluster, report.with_suffix(".log").open("w") as log:
+                command = [h2spec, "--host=127.0.0.1", *target, "--strict", f"--junit-report={report}"]
+                subprocess.run(command, stdout=log, stderr=log, check=False)
+    cases, numbers = {}, Counter[str]()
+    for section, title, problem in CASE.findall(report.read_text(errors="replace")):
+        numbers[section] += 1
+        cases[f"{section}/{numbers[section]} {html.unescape(title)}"] = not problem.strip()
+    return cases
+
+
+if __name__ == "__main__":
+    sys.exit(main())
