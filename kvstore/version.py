@@ -1,7 +1,7 @@
 """The version of kvstore, and the version of etcd that clients are told.
 
-Clients choose features by etcd's version, and some convert its parts to numbers, so it must be digits and dots. 3.6.0
-is the oldest version that has all fields of kvstore's answers.
+Clients choose features by etcd's version, and some convert its parts to numbers, so it must be digits and dots. It is
+the release whose API and tests kvstore is compared with.
 """
 
 import os
@@ -9,8 +9,8 @@ from importlib.machinery import PathFinder
 from typing import Final
 
 VERSION: Final = "0.1.0"  # the same as in pyproject.toml
-ETCD_VERSION: Final = "3.6.0"  # "version" in StatusResponse and in GET /version
-CLUSTER_VERSION: Final = "3.6.0"
+ETCD_VERSION: Final = "3.7.4"  # "version" in StatusResponse and in GET /version
+CLUSTER_VERSION: Final = "3.7.0"
 
 
 def is_compiled() -> bool:

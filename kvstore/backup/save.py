@@ -105,7 +105,8 @@ class Pinned:
         self.has_tasks = bool(store.scan(rows.TASK, rows.after(rows.TASK)).keys(1))
         self.has_ttls = ttls.has_ttls(self.view)
         version = read_versions(store.get).cluster or (0, 0)
-        self.storage_version = long(version) if version >= schema.FIRST_WITH_VERSION else ""
+        # etcd 3.7 has the file format of 3.6, but 3.6 would refuse a file that is marked as 3.7.
+        self.storage_version = long(schema.FIRST_WITH_VERSION) if version >= schema.FIRST_WITH_VERSION else ""
 
     def close(self) -> None:
         self.view.close()

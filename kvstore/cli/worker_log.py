@@ -19,7 +19,7 @@ def set_up(level: str, package: str) -> object:
     """Set up logging in a worker or a child. `package` is the app's. Returns a value for `fast_logger`."""
     _buffer_lines("stdout")
     _buffer_lines("stderr")
-    logs.set_up(level, "auto")
+    logs.set_up(level, "auto", with_caller=False)  # `JsonLines` could not afford it
     if level == "debug":  # the root logger stays at info, because libraries log secrets at this level
         logging.getLogger(package).setLevel(logging.DEBUG)
     return _configuration()

@@ -1,6 +1,6 @@
 """Checks the URLs of a member.
 
-They are http://host:port or https://host:port. For clients there are also unix://PATH and, with TLS, unixs://PATH. As
+They are http://host:port or https://host:port. There are also unix://PATH and, for clients with TLS, unixs://PATH. As
 at etcd, everything after the two slashes is the path: unix:///run/kvstore.sock, or unix://localhost:2379 in the working
 directory.
 """
@@ -18,8 +18,15 @@ def unix_path(url: str) -> str:
     return path if scheme in ("unix", "unixs") else ""
 
 
+def peer_url_problem(url: str) -> str:
+    """Why `url` cannot be a peer URL; "" if it can."""
+    if not unix_path(url):
+        return url_problem(url)
+    return "members do not use TLS on a Unix socket; use unix://" if is_secure(url) else ""
+
+
 def url_problem(url: str) -> str:
-    """Why `url` cannot be a member's URL; "" if it can."""
+    """Why `url` cannot be a member's TCP URL; "" if it can."""
     try:
         parts = urlsplit(url)
         port = parts.port

@@ -26,7 +26,7 @@ from kvstore.common.failpoints import FailpointError, arm_all
 from kvstore.member import logs
 from kvstore.member.exits import FAILED, NeedsRepair, die
 from kvstore.member.exits import explain as explain  # noqa: PLC0414 -- programs import it from here
-from kvstore.member.tls import channel_tls, make_certificates, server_tls, tls_problem
+from kvstore.member.tls import channel_tls, make_certificates, peer_port_tls, server_tls, tls_problem
 from kvstore.settings.config import ServerConfig
 from kvstore.version import is_compiled
 
@@ -138,7 +138,7 @@ async def _run(
     store_options = _store_options(config, members, die)
     peers: dict[str, Any] = {
         "channel_factory": partial(make_peer_channel, front=front, tls=channel_tls(config.peer_tls)),
-        "server_factory": partial(make_peer_server, front=front, tls=server_tls(config.peer_tls)),
+        "server_factory": partial(make_peer_server, front=front, tls=peer_port_tls(config)),
     }
     member = await _unless_stopped(open_member(config, store_options=store_options, **peers), stopping)
     if member is None:

@@ -1,7 +1,7 @@
 """Sets up the log of a member, which goes to stderr.
 
-It is JSON unless stderr is a terminal, with the keys of etcd's log (level, ts, logger, msg), so that the same tools can
-read it. What libraries log with `logging` has the same format.
+It is JSON unless stderr is a terminal, with the keys of etcd's log (level, ts, logger, msg, caller), so that the same
+tools can read it. What libraries log with `logging` has the same format.
 """
 
 import logging
@@ -23,7 +23,7 @@ LEVELS: Final = {
 FIRST_KEYS: Final = ("level", "ts", "logger", "msg")
 
 
-def set_up(level: str, style: str) -> None:
+def set_up(level: str, style: str, *, with_caller: bool = True) -> None:
     """level: one of LEVELS. style: auto, json or console."""
     console = style == "console" or (style == "auto" and sys.stderr.isatty())
     shared: list[Any] = [
@@ -42,7 +42,8 @@ def set_up(level: str, style: str) -> None:
         wrapper_class=structlog.stdlib.BoundLogger,
         cache_logger_on_first_use=True,
     )
-    render: list[Any] = [structlog.stdlib.ProcessorFormatter.remove_processors_meta]
+    render: list[Any] = [_add_caller] if with_caller and not console else []
+    render.append(structlog.stdlib.ProcessorFormatter.remove_processors_meta)
     if console:
         render.append(structlog.dev.ConsoleRenderer(exception_formatter=structlog.dev.plain_traceback))
     else:
@@ -78,6 +79,13 @@ def leave_to_program() -> None:
             logger_factory=structlog.stdlib.LoggerFactory(),
             wrapper_class=structlog.stdlib.BoundLogger,
         )
+
+
+def _add_caller(_: object, __: str, event: dict[str, Any]) -> dict[str, Any]:
+    """Add the file and line that logged the event. Compiled code has no frames, so there it is the nearest caller."""
+    record = event["_record"]
+    event["caller"] = f"{'/'.join(record.pathname.split('/')[-2:])}:{record.lineno}"
+    return event
 
 
 def _first_keys_first(_: object, __: str, event: dict[str, Any]) -> dict[str, Any]:

@@ -7,6 +7,7 @@ import ssl
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from kvstore.common.urls import is_secure
 from kvstore.rpc.address import host_of, host_port
 from kvstore.rpc.certificate_policy import Allowed
 from kvstore.rpc.tls import ChannelTls, ServerTls, TlsVersions
@@ -33,6 +34,11 @@ def server_tls(files: TlsFiles | None) -> ServerTls | None:
         of_its_address=files.of_its_address,
         versions=TlsVersions(minimum=files.minimum, maximum=files.maximum, ciphers=files.ciphers),
     )
+
+
+def peer_port_tls(config: ServerConfig) -> ServerTls | None:
+    """If the port's URLs have no TLS, the certificate is only for calls to peers that have https:// URLs."""
+    return server_tls(config.peer_tls) if any(map(is_secure, config.listen_peer_urls)) else None
 
 
 def channel_tls(files: TlsFiles | None) -> ChannelTls | None:

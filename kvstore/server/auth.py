@@ -65,7 +65,9 @@ _CHECKS: Final[dict[str, Callable[[bytes, int], object]]] = {
     "/etcdserverpb.KV/Put": lambda request, _: check_put(PutRequest.FromString(request)),
     "/etcdserverpb.KV/DeleteRange": lambda request, _: check_delete_range(DeleteRangeRequest.FromString(request)),
     "/etcdserverpb.KV/Txn": lambda request, max_ops: check_txn(TxnRequest.FromString(request), max_ops),
-    "/etcdserverpb.Cluster/MemberAdd": lambda request, _: good_peer_urls(MemberAddRequest.FromString(request).peerURLs),
+    "/etcdserverpb.Cluster/MemberAdd": lambda request, _: good_peer_urls(
+        MemberAddRequest.FromString(request).peerURLs, allow_unix=True
+    ),
 }
 
 

@@ -1,7 +1,9 @@
 """etcdserverpb.Cluster: lists and changes the members. As in etcd, the headers of this service have no revision."""
 
+from collections.abc import Iterable
 from typing import Any
 
+from kvstore.common.urls import unix_path
 from kvstore.errors import MEMBER_NOT_FOUND, KvError
 from kvstore.pb.command_pb2 import MemberChange
 from kvstore.pb.peer_pb2 import ChangeMembersResponse
@@ -37,7 +39,7 @@ class ClusterService(ClusterServicer):
         )
 
     async def MemberAdd(self, request: MemberAddRequest, context: Any) -> MemberAddResponse:
-        urls = good_peer_urls(request.peerURLs)
+        urls = self._peer_urls(request.peerURLs)
         await check_root(self._server, context)
         done = await self._change(MemberChange.ADD, Member(peerURLs=urls, isLearner=request.isLearner))
         return MemberAddResponse(header=self._server.header_message(0), member=done.member, members=done.members)
@@ -50,7 +52,7 @@ class ClusterService(ClusterServicer):
     async def MemberUpdate(self, request: MemberUpdateRequest, context: Any) -> MemberUpdateResponse:
         await check_root(self._server, context)
         try:
-            urls = good_peer_urls(request.peerURLs)
+            urls = self._peer_urls(request.peerURLs)
         except KvError:
             await self._server.linearizable()
             if request.ID not in {member.id for member in self._server.cluster.members()}:
@@ -63,6 +65,14 @@ class ClusterService(ClusterServicer):
         await check_root(self._server, context)
         done = await self._change(MemberChange.PROMOTE, Member(ID=request.ID))
         return MemberPromoteResponse(header=self._server.header_message(0), members=done.members)
+
+    def _peer_urls(self, urls: Iterable[str]) -> list[str]:
+        """Only a cluster that already uses Unix sockets accepts them.
+
+        Any other may span machines, or have members of earlier builds, which would exit on applying such a URL.
+        """
+        known = [url for member in self._server.cluster.members() for url in member.peer_urls]
+        return good_peer_urls(urls, allow_unix=any(map(unix_path, known)))
 
     async def _change(self, op: MemberChange.Op.ValueType, member: Member) -> ChangeMembersResponse:
         return await self._server.membership.change(MemberChange(op=op, member=member))

@@ -85,6 +85,7 @@ class PeersService(PeersServicer):
     async def RaiseFeatureLevel(self, request: RaiseFeatureLevelRequest, context: Any) -> FeaturesResponse:
         await check_root(self._server, context)
         await self._server.features.require_level(f"feature level {schema.LEVEL_NEWEST}")
+        await self._server.versions.advance()
         return await self.Features(FeaturesRequest(), context)
 
     async def CorrectTime(self, request: CorrectTimeRequest, context: Any) -> CorrectTimeResponse:

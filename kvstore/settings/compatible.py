@@ -10,11 +10,15 @@ from typing import Final
 from kvstore.settings.values import Setting
 
 OTHER: Final = "For compatibility with etcd"
+_INSTEAD_OF_DISCOVERY: Final = (
+    "kvstore does not use a discovery service: list the members with --initial-cluster, or with --join and "
+    "--bootstrap-expect, or find them in DNS with --discovery-srv"
+)
 
 
-def _unsupported(flag: str, kind: str, *accepts: str) -> Setting:
+def _unsupported(flag: str, kind: str, *accepts: str, instead: str = "") -> Setting:
     default = accepts[0] if accepts else ""
-    return Setting(flag, kind, default, "Not supported.", OTHER, accepts=accepts or ("",))
+    return Setting(flag, kind, default, "Not supported.", OTHER, accepts=accepts or ("",), instead=instead)
 
 
 def _ignored(flag: str, kind: str = "text", *accepts: str) -> Setting:
@@ -48,10 +52,10 @@ COMPATIBLE: Final = [
     _unsupported("wal-dir", "text"),
     _unsupported("enable-v2v3", "text"),
     _unsupported("proxy", "text", "off", "false"),  # YAML reads off as false
-    _unsupported("discovery", "text"),
-    _unsupported("discovery-proxy", "text"),
-    _unsupported("discovery-endpoints", "text"),
-    _unsupported("discovery-token", "text"),
+    *[
+        _unsupported(flag, "text", instead=_INSTEAD_OF_DISCOVERY)
+        for flag in ("discovery", "discovery-proxy", "discovery-endpoints", "discovery-token")
+    ],
     _ignored("experimental-enable-lease-checkpoint-persist", "bool"),  # always done
     _ignored("enable-v2", "bool"),  # test suites pass it to every etcd; there is no v2 API
     _ignored("logger", "text", "zap"),

@@ -18,7 +18,7 @@ from typing import Final
 from kvstore.auth.settings import AuthSettings, parse_auth_token
 from kvstore.common.durations import UNIT_SECONDS
 from kvstore.common.memory_budget import LIMIT_MIN
-from kvstore.common.urls import url_problem
+from kvstore.common.urls import is_secure, peer_url_problem, unix_path, url_problem
 from kvstore.settings.compatible import GATES
 from kvstore.settings.flags import LOCAL_CLIENT, LOCAL_PEER, REQUEST_BYTES_MAX, SETTINGS
 from kvstore.settings.tls import TlsFiles, tls_files
@@ -250,6 +250,8 @@ def _check_supported(setting: Setting, text: str, origin: str) -> str:
     if value not in setting.accepts:
         allowed = " or ".join(repr(value) for value in setting.accepts if value)
         hint = f"; omit it or set it to {allowed}" if allowed else "; omit it"
+        if setting.instead:
+            hint += f". {setting.instead}"
         raise SettingsError(f"{origin}={text}: not supported by this version{hint}")
     return ""
 
@@ -317,7 +319,7 @@ def _check_listeners(values: Values) -> None:
             if address in seen and not address.endswith(":0"):
                 raise values.error(flag, f"{url} is already used by --{seen[address]}")
             seen[address] = flag
-    if len({url.partition("://")[0] for url in values.urls("listen-peer-urls")}) > 1:
+    if len({is_secure(url) for url in values.urls("listen-peer-urls")}) > 1:
         raise values.error("listen-peer-urls", "give either http:// or https:// URLs, not both")
     for url in values.urls("listen-metrics-urls"):
         if url.startswith("unixs://"):  # there a certificate must name the client's address, and a Unix socket has none
@@ -350,6 +352,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         raise values.error(
             "election-timeout", f"{election} ms must be at least 5 times --heartbeat-interval ({heartbeat} ms)"
         )
+    _check_unix_peers(values)
     joined, discovery = _joined(values), _discovery(values)
     joins = bool(joined or discovery.domain)
     listen_peer_urls = (
@@ -442,6 +445,13 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
     )
 
 
+def _check_unix_peers(values: Values) -> None:
+    urls = (*values.urls("listen-peer-urls"), *values.urls("initial-advertise-peer-urls"))
+    for flag in ("join", "discovery-srv"):
+        if values.text(flag) and any(map(unix_path, urls)):
+            raise values.error(flag, "does not work with unix:// peer URLs; use --initial-cluster")
+
+
 def _joined(values: Values) -> tuple[str, ...]:
     """Return the peer URLs of --join. An address without a scheme gets the scheme of this member's peer port."""
     scheme = values.urls("listen-peer-urls")[0].partition("://")[0]
@@ -490,7 +500,7 @@ def _initial_cluster(
     members: dict[str, list[str]] = {}
     for part in text.split(","):
         member, separator, url = part.strip().partition("=")
-        problem = url_problem(url) if separator else "expected name=url"
+        problem = peer_url_problem(url) if separator else "expected name=url"
         if problem:
             raise values.error("initial-cluster", f"{part.strip()!r}: {problem}")
         members.setdefault(member, []).append(url)

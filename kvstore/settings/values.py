@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final, TypeAlias
 
 from kvstore.common.durations import parse_duration
-from kvstore.common.urls import unix_path, url_problem
+from kvstore.common.urls import peer_url_problem, unix_path, url_problem
 
 SECONDS_MAX: Final = 10**8  # three years: a larger number without a unit cannot mean seconds
 _INT_MAX: Final = 2**62  # no error mentions this limit
@@ -31,6 +31,7 @@ class Setting:
     help: str
     panel: str  # the section of the help text that lists it
     accepts: tuple[str, ...] | None = None  # None: the setting is supported; else only these values are accepted
+    instead: str = ""  # what to use in place of an unsupported setting
     ignored: bool = False  # any value is accepted, and has no effect
     alias: str = ""  # the real flag, if this is only another name
     former_choices: tuple[str, ...] = ()  # still accepted, but not shown in help texts and errors
@@ -136,8 +137,10 @@ class Values:
         if not urls and self._settings[flag].default:
             raise self.error(flag, "a URL is required")
         for url in urls:
-            is_local = unix_path(url) != "" and not flag.endswith("peer-urls")  # members are on other machines
-            problem = "" if is_local else url_problem(url)
+            if flag.endswith("peer-urls"):
+                problem = peer_url_problem(url)
+            else:
+                problem = "" if unix_path(url) else url_problem(url)
             if problem:
                 raise self.error(flag, f"{url!r}: {problem}")
         return tuple(sorted(urls))

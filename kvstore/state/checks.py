@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 
 from kvstore import errors
 from kvstore.common.duration_limit import DURATION_MS_MAX
-from kvstore.common.urls import url_problem
+from kvstore.common.urls import peer_url_problem, url_problem
 from kvstore.errors import Code, KvError
 from kvstore.pb.keys_pb2 import IncrementRequest, KeysOp, KeysPutRequest, KeysTxnRequest
 from kvstore.pb.rpc_pb2 import (
@@ -44,11 +44,12 @@ _SORT_ORDERS: Final = frozenset(RangeRequest.SortOrder.values())
 _SORT_TARGETS: Final = frozenset(RangeRequest.SortTarget.values())
 
 
-def good_peer_urls(urls: Iterable[str]) -> list[str]:
+def good_peer_urls(urls: Iterable[str], *, allow_unix: bool = False) -> list[str]:
     """Validate and sort peer URLs. As in etcd, there must be at least one, each like http://host:port."""
     found = sorted([url.strip() for url in urls])
+    problem = peer_url_problem if allow_unix else url_problem
     if not 0 < len(found) <= PEER_URLS_MAX or any(
-        len(url) > URL_LENGTH_MAX or url_problem(url) or url.endswith("/") for url in found
+        len(url) > URL_LENGTH_MAX or problem(url) or url.endswith("/") for url in found
     ):
         raise errors.MEMBER_BAD_URLS.fresh()
     return found

@@ -53,6 +53,7 @@ BACKOFF_SECONDS_MIN: Final = 0.05  # before the first retry, as a restarted proc
 BACKOFF_SECONDS_MAX: Final = 1.0  # bounds the time to reconnect after a partition
 BACKOFF_GRAIN: Final = 1024  # how many values the random part of a wait can have
 SCHEMES: Final = ("http", "https")
+UNIX: Final = "unix://"  # the rest of such a URL is the path of a Unix socket
 
 Arguments: TypeAlias = list[tuple[str, Any]]  # options of gRPC, by its names
 
@@ -100,24 +101,26 @@ def default_channel(url: str, arguments: Arguments) -> grpc.aio.Channel:
 
 
 def address_of(url: str) -> str:
-    """Convert "http[s]://host:port" to "host:port". Raises ConfigError."""
+    """Convert "http[s]://host:port" to "host:port", and "unix://PATH" to "unix:PATH". Raises ConfigError."""
+    if url.startswith(UNIX) and url != UNIX:
+        return "unix:" + url.removeprefix(UNIX)
     parts = urlsplit(url)
     try:
         port = parts.port
     except ValueError as error:
         raise ConfigError(f"{url}: {error}") from error
     if parts.scheme not in SCHEMES or not parts.hostname or port is None or parts.path not in {"", "/"}:
-        raise ConfigError(f"{url}: a peer URL must be http://host:port or https://host:port")
+        raise ConfigError(f"{url}: a peer URL must be http://host:port, https://host:port or unix://PATH")
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
     return f"{host}:{port}"
 
 
 def _check_schemes(listen_urls: list[str], server_factory: ServerFactory) -> None:
     """Check that a port uses TLS exactly if its URL says so, or it could be less protected than intended."""
-    schemes = {urlsplit(url).scheme for url in listen_urls}
-    if len(schemes) > 1:
+    uses_tls = {url.startswith("https://") for url in listen_urls}
+    if len(uses_tls) > 1:
         raise ConfigError("the peer port must use TLS on all of its addresses or on none")
-    if "https" in schemes and server_factory is default_server:
+    if any(uses_tls) and server_factory is default_server:
         raise ConfigError("https:// needs a server_factory with a certificate")
 
 
@@ -187,7 +190,8 @@ class GrpcTransport(Transport):
                 raise OSError(errno.EADDRINUSE, f"cannot listen on {address}: {error}") from error
             if not port:
                 raise OSError(errno.EADDRINUSE, f"cannot listen on {address}")
-            self.listening.append(f"{url.partition('://')[0]}://{address.rpartition(':')[0]}:{port}")
+            bound = f"{url.partition('://')[0]}://{address.rpartition(':')[0]}:{port}"
+            self.listening.append(url if url.startswith(UNIX) else bound)
         await server.start()
         self._server = server
         self._connect()
@@ -407,17 +411,20 @@ class _Link:
     async def _probe_process(self, url: str) -> None:
         """After a stream has closed, check whether the peer's process has exited, in which case its host refuses.
 
-        This uses a plain TCP connection, because gRPC does not distinguish a refusal from a timeout.
+        This uses a plain connection, because gRPC does not distinguish a refusal from a timeout.
         """
         on_unreachable = self._transport.on_unreachable
         if not self._lost or on_unreachable is None:
             return
-        host, _, port = address_of(url).rpartition(":")
         try:
             async with asyncio.timeout(BACKOFF_SECONDS_MIN):
-                _, writer = await asyncio.open_connection(host.strip("[]"), int(port))
+                if url.startswith(UNIX):
+                    _, writer = await asyncio.open_unix_connection(url.removeprefix(UNIX))
+                else:
+                    host, _, port = address_of(url).rpartition(":")
+                    _, writer = await asyncio.open_connection(host.strip("[]"), int(port))
             writer.close()
-        except ConnectionRefusedError:
+        except (ConnectionRefusedError, FileNotFoundError):
             on_unreachable(self._node_id)
         except OSError:
             return  # a timeout, for example; check again after the next attempt

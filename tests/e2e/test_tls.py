@@ -217,7 +217,7 @@ def test_http_on_a_port_of_its_own_asks_for_a_certificate_as_well(
     with make_cluster(1, tls=own, flags=flags) as cluster:
         url = f"https://127.0.0.1:{own_port}"
         assert get(f"{url}/health", own) == (200, '{"health":"true","reason":""}')
-        assert json.loads(get(f"{url}/version", own)[1])["etcdserver"] == "3.6.0"
+        assert json.loads(get(f"{url}/version", own)[1])["etcdserver"] == "3.7.4"
         for who in (None, "other"):
             with pytest.raises(OSError, match=r".*"):
                 get(f"{url}/health", own, who)

@@ -1,15 +1,17 @@
-"""Tests client connections over a Unix socket: with every client, over HTTP, and after a kill -9."""
+"""Tests connections over a Unix socket: with every client, over HTTP, between members, and after a kill -9."""
 
 import http.client
 import socket
 import subprocess
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from kvstore.client import Client
 from tests.compat.conformance.etcd import BIN
-from tests.support.cluster import Cluster, clean_environment
+from tests.support.certificates import Certificates
+from tests.support.cluster import Cluster, Member, clean_environment
 
 
 class _Connection(http.client.HTTPConnection):
@@ -54,6 +56,25 @@ async def test_clients_come_by_a_unix_socket(tmp_path_factory: pytest.TempPathFa
         assert member.stop() == 0
         assert not path.exists()
         assert not pages.exists()
+
+
+def test_members_meet_on_unix_sockets(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """A peer certificate has no effect on a URL without TLS."""
+    folder = tmp_path_factory.mktemp("unix")
+
+    def make(*arguments: Any) -> Member:
+        member = Member(*arguments)
+        member.peer_url = f"unix://{folder / member.name}.peer"
+        return member
+
+    pair = Certificates(folder).server
+    flags = [f"--peer-cert-file={pair.cert}", f"--peer-key-file={pair.key}"]
+    with Cluster(1, folder, make=make, flags=flags) as cluster:
+        added = cluster.add_member()
+        cluster.start()
+        added.kill()
+        cluster.start()
+        assert _run(str(BIN / "etcdctl"), "--endpoints", added.client_url, "put", "color", "green") == "OK\n"
 
 
 def test_http_beside_grpc_on_one_socket(tmp_path_factory: pytest.TempPathFactory) -> None:

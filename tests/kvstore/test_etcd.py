@@ -81,7 +81,7 @@ class Started:
         """As pifpaf does; every line is JSON with etcd's keys."""
         assert self.process.stderr is not None
         for line in self.process.stderr:
-            assert {"level", "ts", "msg"} <= set(json.loads(line))
+            assert {"level", "ts", "caller", "msg"} <= set(json.loads(line))
             if re.search(text, line):
                 return
         raise AssertionError(f"{text!r} was never said")

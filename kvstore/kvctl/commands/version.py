@@ -2,9 +2,9 @@
 
 from kvstore.kvctl.formats import write
 from kvstore.kvctl.session import Session
-from kvstore.version import VERSION
+from kvstore.version import ETCD_VERSION, VERSION
 
-API_VERSION = "3.6"
+API_VERSION = ETCD_VERSION.rpartition(".")[0]
 
 
 async def version(_: Session) -> None:

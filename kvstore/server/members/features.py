@@ -244,7 +244,7 @@ class FeatureGate:
         deadline = replica.now() + BOOTSTRAP_SECONDS
         while replica.leads and replica.node.term == term:
             others = [member.id for member in peers.table() if member.id != replica.member_id]
-            views = await _query(self._calls, peers, others)
+            views = await query_members(self._calls, peers, others)
             older = [peers.name_of(one) for one, view in views.items() if view is not None and not supports_level(view)]
             missing = [one for one, view in views.items() if view is None]
             voters = {voter.id for voter in peers.voters()}
@@ -265,10 +265,11 @@ def _refusal(code: Code, feature: Feature, reason: str) -> KvError:
 
 async def query_started(replica: Replica, calls: LeaderCalls, peers: Peers) -> dict[int, MemberView | None]:
     """Return what each other member that has ever started reports about itself, or None if it does not respond."""
-    return await _query(calls, peers, [one.id for one in peers.table() if one.name and one.id != replica.member_id])
+    started = [one.id for one in peers.table() if one.name and one.id != replica.member_id]
+    return await query_members(calls, peers, started)
 
 
-async def _query(calls: LeaderCalls, peers: Peers, members: Iterable[int]) -> dict[int, MemberView | None]:
+async def query_members(calls: LeaderCalls, peers: Peers, members: Iterable[int]) -> dict[int, MemberView | None]:
     async def query(member: int) -> tuple[int, MemberView | None]:
         request = MembersRequest().SerializeToString()
         try:

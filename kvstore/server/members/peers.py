@@ -23,7 +23,7 @@ from typing import Final, final
 import structlog
 from google.protobuf.message import DecodeError
 
-from kvstore.common.urls import url_problem
+from kvstore.common.urls import peer_url_problem
 from kvstore.errors import MALFORMED, NO_LEADER, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
@@ -113,7 +113,7 @@ class ReportedMembers:
         if not all(member.id and member.peer_urls for member in self.members):
             raise ValueError("a member without id or URLs")
         for url in [url for member in self.members for url in member.peer_urls]:
-            if problem := url_problem(url):
+            if problem := peer_url_problem(url):
                 raise ValueError(f"{url}: {problem}")
 
 

@@ -5,6 +5,9 @@
 Nothing is decided while a member is unreachable, because its version is unknown. During a downgrade the cluster version
 changes to the target at once, so that older members can read what is written from then on. The downgrade is complete
 when all members run the target version (as in etcd 3.6). Features that etcd lacks are gated in features.py.
+
+A member does not start if the cluster version is above its own. So that an upgrade can be rolled back, a cluster goes
+beyond ROLLBACK_VERSION only if it is created at the newest feature level, or if an operator asks for it.
 """
 
 import asyncio
@@ -13,9 +16,10 @@ from typing import Final, final
 import structlog
 
 from kvstore.errors import CLUSTER_VERSION_UNAVAILABLE, NO_INFLIGHT_DOWNGRADE, NOT_CAPABLE, KvError
+from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import ClusterVersion
 from kvstore.pb.rpc_pb2 import DowngradeInfo, DowngradeRequest, DowngradeResponse
-from kvstore.server.members.features import query_started
+from kvstore.server.members.features import query_members
 from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
@@ -28,6 +32,7 @@ log = structlog.get_logger(__name__)
 POLL_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.2  # instead, until there is a first decision
 OWN: Final = parse_minor(ETCD_VERSION) or (0, 0)
+ROLLBACK_VERSION: Final = (3, 6)  # what earlier builds of kvstore report
 
 
 @final
@@ -38,11 +43,14 @@ class ClusterVersions:
         self._peers = peers
         self._changed = asyncio.Event()
         self._decided = asyncio.Event()
+        self._limit = ROLLBACK_VERSION  # up to which an existing cluster's version rises by itself
         self.refresh()
 
     def refresh(self) -> None:
         """The version or the members may have changed in the state."""
         self.state = read_versions(self._replica.store.get)
+        if self.state.target is not None:  # cancelling the downgrade restores the version before it
+            self._limit = max(self._limit, (self.state.target[0], self.state.target[1] + 1))
         if self.state.cluster is not None:
             self._decided.set()
         self._changed.set()
@@ -89,16 +97,19 @@ class ClusterVersions:
         log.info("downgrade", action=DowngradeRequest.DowngradeAction.Name(request.action), version=request.version)
         return DowngradeResponse.FromString(result.body)
 
+    async def advance(self, limit: Minor = OWN) -> None:
+        """Raise the cluster version as far as `limit` and the members' versions allow. Failures are only logged."""
+        try:
+            await self._decide(limit)
+        except KvError as error:
+            log.debug("could not change the cluster version", reason=error.message)
+
     # While this member leads
 
     async def run(self) -> None:
         while True:
             self._changed.clear()
-            if self._replica.leads:
-                try:
-                    await self._decide()
-                except KvError as error:
-                    log.debug("could not change the cluster version", reason=error.message)
+            await self.poll()
             undecided = self.state.cluster is None
             try:
                 async with asyncio.timeout(RETRY_SECONDS if undecided else POLL_SECONDS):
@@ -106,12 +117,18 @@ class ClusterVersions:
             except TimeoutError:
                 continue
 
-    async def _decide(self) -> None:
+    async def poll(self) -> None:
+        store = self._replica.store
+        if self._replica.leads and store.seen:  # the first request decides a new cluster's feature level
+            is_new = self.state.cluster is None and store.feature_level >= schema.LEVEL_NEWEST
+            await self.advance(OWN if is_new else self._limit)
+
+    async def _decide(self, limit: Minor) -> None:
         found = await self._query_versions()
         if found is None:
             return
         state = self.state
-        wanted = min(found) if state.target is None else state.target
+        wanted = min(*found, limit) if state.target is None else state.target
         if may_become(state, wanted):
             request = ClusterVersion(version=long(wanted))
             await self._replica.propose_one(Op.CLUSTER_VERSION, request.SerializeToString())
@@ -123,7 +140,9 @@ class ClusterVersions:
 
     async def _query_versions(self) -> list[Minor] | None:
         """Return the versions of all members that have ever started, or None if one of them does not report it."""
-        views = await query_started(self._replica, self._calls, self._peers)
+        peers, own = self._peers, self._replica.member_id
+        started = [one.id for one in peers.table() if one.id != own and (one.name or peers.answers(one.id))]
+        views = await query_members(self._calls, peers, started)
         found = [None if view is None else parse_minor(view.version) for view in views.values()]
         known = [one for one in found if one is not None]
         return [OWN, *known] if len(known) == len(found) else None

@@ -35,6 +35,7 @@ DIFFERENT_RPCS = {
 }
 
 CHECKPOINT = "Lease checkpoints also survive a restart."
+UNIX_PEERS = "unixs:// is not supported. A member with a unix:// URL can only be added to a cluster that has one."
 OTHER_DATA = "A member with data refuses to start if the listed members belong to another cluster. etcd does not."
 
 DIFFERENT_SETTINGS = {
@@ -49,10 +50,10 @@ DIFFERENT_SETTINGS = {
         "are used."
     ),
     "experimental-enable-lease-checkpoint": CHECKPOINT,
-    "initial-advertise-peer-urls": "unix:// is not supported.",
+    "initial-advertise-peer-urls": UNIX_PEERS,
     "initial-cluster": OTHER_DATA,
     "initial-cluster-token": OTHER_DATA,
-    "listen-peer-urls": "unix:// is not supported.",
+    "listen-peer-urls": UNIX_PEERS,
     "log-format": "The default is `auto`. `kvstore-etcd` uses etcd's default.",
     "metrics": "`extensive` measures unary calls only.",
     "name": "A member refuses to start if its data directory has another name. etcd adopts the new name.",
@@ -109,7 +110,7 @@ ENDPOINTS = {
     "/readyz/non_learner": "",
     "/readyz/serializable_read": "",
     "/metrics": "Text format only.",
-    "/version": "Reports 3.6.0; clients select features by this version.",
+    "/version": "Reports 3.7.4; clients select features by this version.",
     "/v3/kv/range": "Returns 405 because it needs POST, like etcd 3.5 (501 since 3.6).",
     "/v3beta/kv/range": "The same as /v3/.",
     "/debug/vars": "Has `kvstore` instead of Go's `memstats`.",

@@ -41,7 +41,7 @@ class Members(Cluster):
             program=[str(program)] if program else None,
             peer_ports=peer_ports(size),
         )
-        self.version = "3.5.1" if program else "3.6.0"  # in `endpoint status`
+        self.version = "3.5.1" if program else "3.7.4"  # in `endpoint status`
         self.client_urls = self.endpoints
         self.peer_urls = [member.peer_url for member in self.members]
 

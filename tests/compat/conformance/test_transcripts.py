@@ -7,7 +7,7 @@ What differs on purpose, so the normaliser names it instead of comparing it:
 
 | what | why |
 |---|---|
-| version in status | we answer as etcd 3.6.0, for clients that choose their calls by it; recorded was 3.5.1 |
+| version in status | we answer as etcd 3.7.4, for clients that choose their calls by it; recorded was 3.5.1 |
 | hash of hashkv | hashes our own rows; that it is equal or different among members is compared |
 | sizes, raft index, term, ids, ports, times | they differ between two runs of one etcd too |
 """

@@ -100,7 +100,7 @@ async def test_the_file_is_what_etcd_would_have(tmp_path: Path, seed: int, physi
     state.close()
 
 
-@pytest.mark.parametrize(("cluster", "storage"), [("", ""), ("3.5.0", ""), ("3.6.0", "3.6.0"), ("3.10.0", "3.10.0")])
+@pytest.mark.parametrize(("cluster", "storage"), [("", ""), ("3.5.0", ""), ("3.6.0", "3.6.0"), ("3.7.0", "3.6.0")])
 async def test_the_file_tells_its_storage_version(tmp_path: Path, cluster: str, storage: str) -> None:
     """`etcdutl snapshot status` and the client both show it. Databases before 3.6 have none."""
     state = State(tmp_path / "s")

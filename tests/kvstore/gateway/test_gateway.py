@@ -87,7 +87,7 @@ async def test_health_version_and_what_is_not_there(live: Live) -> None:
         assert answer.short == HEALTHY
         assert answer.headers["content-type"] == PLAIN
     version = await ask(app, "/version")
-    assert version.short == (200, '{"etcdserver":"3.6.0","etcdcluster":"3.6.0","storage":"3.6.0"}')
+    assert version.short == (200, '{"etcdserver":"3.7.4","etcdcluster":"3.7.0","storage":"3.7.0"}')
     assert version.headers["content-type"] == "application/json"
     for part in json.loads(version.body).values():
         assert [int(digits) for digits in part.split(".")]  # some clients do this
@@ -174,7 +174,7 @@ async def test_metrics_tell_the_state(live: Live) -> None:
     assert found["etcd_debugging_mvcc_watch_stream_total"] == found["etcd_debugging_mvcc_watcher_total"] == 1
     assert found["etcd_mvcc_db_total_size_in_bytes"] > 0
     assert found[f'etcd_server_id{{server_id="{leader.id:x}"}}'] == 1
-    assert found['etcd_cluster_version{cluster_version="3.6"}'] == 1
+    assert found['etcd_cluster_version{cluster_version="3.7"}'] == 1
     peers = {
         f'etcd_network_active_peers{{Local="{leader.id:x}",Remote="{one:x}"}}' for one in server.transport.connected()
     }

@@ -67,17 +67,17 @@ def test_defrag(cluster: Cluster) -> None:
 def test_downgrade(cluster: Cluster) -> None:
     if cluster.kind != "kvstore":
         pytest.skip("not applicable: etcd 3.5.1 never answers a downgrade that it enables")
-    assert kvctl(cluster, "downgrade", "validate", "3.5").ok() == b"Downgrade validate success, cluster version 3.6\n"
+    assert kvctl(cluster, "downgrade", "validate", "3.6").ok() == b"Downgrade validate success, cluster version 3.7\n"
     kvctl(cluster, "downgrade", "validate", "3.3").failed(
         1, "invalid downgrade target version", "below the cluster version"
     )
     kvctl(cluster, "downgrade", "validate", "x").failed(1, "wrong downgrade target version format", "such as 3.5")
-    assert kvctl(cluster, "downgrade", "cancel").ok() == b"Downgrade cancel success, cluster version 3.6\n"
-    assert json.loads(kvctl(cluster, "downgrade", "enable", "3.5", "-w", "json").ok())["version"] == "3.6"
+    assert kvctl(cluster, "downgrade", "cancel").ok() == b"Downgrade cancel success, cluster version 3.7\n"
+    assert json.loads(kvctl(cluster, "downgrade", "enable", "3.6", "-w", "json").ok())["version"] == "3.7"
     # It is a job until it is over or cancelled, also after the cluster's version has gone down.
-    kvctl(cluster, "downgrade", "enable", "3.4").failed(1)
+    kvctl(cluster, "downgrade", "enable", "3.5").failed(1)
     (status,) = json.loads(kvctl(cluster, "endpoint", "status", "-w", "json").ok())[:1]
-    assert status["Status"]["downgradeInfo"] == {"enabled": True, "targetVersion": "3.5.0"}
+    assert status["Status"]["downgradeInfo"] == {"enabled": True, "targetVersion": "3.6.0"}
     assert kvctl(cluster, "downgrade", "cancel").ok().startswith(b"Downgrade cancel success, cluster version 3.")
 
 
@@ -90,8 +90,8 @@ def test_the_client(cluster: Cluster) -> None:
             status = await client.status(cluster.endpoints[0])
             assert status.db_size_in_use > 0
             if cluster.kind == "kvstore":
-                assert (status.db_size_quota, status.storage_version, status.downgrade) == (2 << 30, "3.6.0", "")
-                assert (await client.downgrade("validate", "3.5")).version == "3.6"
+                assert (status.db_size_quota, status.storage_version, status.downgrade) == (2 << 30, "3.7.0", "")
+                assert (await client.downgrade("validate", "3.6")).version == "3.7"
             with pytest.raises(InvalidRequest):
                 await client.downgrade("validate", "1.0")
 

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.client import Client
 from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.server.data.directory import BootstrapError, open_member
@@ -22,52 +23,68 @@ def all_at(live: Live, cluster: tuple[int, int], target: tuple[int, int] | None 
 
 async def test_downgrade_and_back(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
-        await until(lambda: all_at(live, (3, 6)), "a cluster version")
+        await until(lambda: all_at(live, (3, 7)), "a cluster version")
         follower = await live.follower()
-        wrong = await refused(follower.maintenance.Downgrade(pb.DowngradeRequest(version="3.6")))
+        wrong = await refused(follower.maintenance.Downgrade(pb.DowngradeRequest(version="3.7")))
         assert wrong == KvError(wrong.code, "etcdserver: invalid downgrade target version")
-        answer = await follower.maintenance.Downgrade(pb.DowngradeRequest(action=ENABLE, version="3.5"))
-        assert (answer.version, answer.header.member_id, answer.header.revision) == ("3.6", follower.id, 1)
-        await until(lambda: all_at(live, (3, 5), (3, 5)), "the lower version")
+        answer = await follower.maintenance.Downgrade(pb.DowngradeRequest(action=ENABLE, version="3.6"))
+        assert (answer.version, answer.header.member_id, answer.header.revision) == ("3.7", follower.id, 1)
+        await until(lambda: all_at(live, (3, 6), (3, 6)), "the lower version")
         status = await follower.maintenance.Status(pb.StatusRequest())
         assert (status.storageVersion, status.downgradeInfo.enabled, status.downgradeInfo.targetVersion) == (
-            "3.5.0",
+            "3.6.0",
             True,
-            "3.5.0",
+            "3.6.0",
         )
         await follower.maintenance.Downgrade(pb.DowngradeRequest(action=CANCEL))
-        await until(lambda: all_at(live, (3, 6)), "the version that all have")
+        await until(lambda: all_at(live, (3, 7)), "the version that all have")
         status = await follower.maintenance.Status(pb.StatusRequest())
         assert not status.downgradeInfo.enabled
         again = await follower.maintenance.Downgrade(pb.DowngradeRequest(action=CANCEL, version="x"))
-        assert (again.version, again.header.member_id) == ("3.6", follower.id)
-        assert all_at(live, (3, 6))
+        assert (again.version, again.header.member_id) == ("3.7", follower.id)
+        assert all_at(live, (3, 7))
 
 
 async def test_two_end_one_downgrade(tmp_path: Path) -> None:
     """The second one finds the downgrade already ended, either at once or when its request is applied."""
     async with Live(tmp_path, 1) as live:
         [member] = live.running
-        await until(lambda: all_at(live, (3, 6)), "a cluster version")
-        await member.maintenance.Downgrade(pb.DowngradeRequest(action=ENABLE, version="3.5"))
+        await until(lambda: all_at(live, (3, 7)), "a cluster version")
+        await member.maintenance.Downgrade(pb.DowngradeRequest(action=ENABLE, version="3.6"))
         answers = await asyncio.gather(
             *[member.maintenance.Downgrade(pb.DowngradeRequest(action=CANCEL)) for _ in range(5)]
         )
-        assert {answer.version for answer in answers} <= {"3.5", "3.6"}
-        await until(lambda: all_at(live, (3, 6)), "no downgrade")
+        assert {answer.version for answer in answers} <= {"3.6", "3.7"}
+        await until(lambda: all_at(live, (3, 7)), "no downgrade")
 
 
 async def test_a_downgrade_ends_when_all_are_older(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The members of 3.5 are ours, which report that version."""
+    """The members of 3.6 are ours, which report that version."""
     monkeypatch.setattr(versions, "POLL_SECONDS", 0.1)
     async with Live(tmp_path, 3) as live:
-        await until(lambda: all_at(live, (3, 6)), "a cluster version")
+        await until(lambda: all_at(live, (3, 7)), "a cluster version")
         leader = await live.leader()
-        await leader.maintenance.Downgrade(pb.DowngradeRequest(action=ENABLE, version="3.5"))
-        await until(lambda: all_at(live, (3, 5), (3, 5)), "the lower version")
-        monkeypatch.setattr(versions, "OWN", (3, 5))
-        monkeypatch.setattr(peers, "ETCD_VERSION", "3.5.0")
-        await until(lambda: all_at(live, (3, 5)), "the end of the downgrade")
+        await leader.maintenance.Downgrade(pb.DowngradeRequest(action=ENABLE, version="3.6"))
+        await until(lambda: all_at(live, (3, 6), (3, 6)), "the lower version")
+        monkeypatch.setattr(versions, "OWN", (3, 6))
+        monkeypatch.setattr(peers, "ETCD_VERSION", "3.6.0")
+        await until(lambda: all_at(live, (3, 6)), "the end of the downgrade")
+
+
+async def test_an_upgraded_cluster_can_be_rolled_back_until_it_is_raised(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(peers, "ETCD_VERSION", "3.6.0")
+    async with Live(tmp_path, 3) as live:
+        await until(lambda: all_at(live, (3, 6)), "the older members' version")
+        leader, follower = await live.leader(), await live.follower()
+        await follower.server.versions.advance()
+        monkeypatch.undo()
+        await leader.server.versions.poll()
+        assert all_at(live, (3, 6))
+        async with Client([follower.url]) as client:
+            await client.raise_feature_level()
+        await until(lambda: all_at(live, (3, 7)), "the newer version")
 
 
 async def test_nothing_is_decided_while_a_started_member_is_away(
@@ -81,19 +98,19 @@ async def test_nothing_is_decided_while_a_started_member_is_away(
         monkeypatch.setattr(type(leader.config), "request_timeout", 0.3)
         raised = pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, alarm=pb.AlarmType.NOSPACE)
         assert (await refused(leader.maintenance.Alarm(raised))).message == "etcdserver: not capable"
-        enable = pb.DowngradeRequest(action=ENABLE, version="3.5")
+        enable = pb.DowngradeRequest(action=ENABLE, version="3.6")
         error = await refused(leader.maintenance.Downgrade(enable))
         assert error.message == "etcdserver: cluster version not found during downgrade"
-        monkeypatch.setattr(peers, "ETCD_VERSION", "3.6.0")
-        await until(lambda: all_at(live, (3, 6)), "a cluster version")
+        monkeypatch.setattr(peers, "ETCD_VERSION", "3.7.0")
+        await until(lambda: all_at(live, (3, 7)), "a cluster version")
         assert (await leader.maintenance.Alarm(raised)).alarms
 
 
 async def test_an_older_member_does_not_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Live(tmp_path, 1) as live:
         (member,) = live.running
-        await until(lambda: all_at(live, (3, 6)), "a cluster version")
+        await until(lambda: all_at(live, (3, 7)), "a cluster version")
         await member.stop()
-        monkeypatch.setattr("kvstore.server.data.directory.ETCD_VERSION", "3.5.9")
-        with pytest.raises(BootstrapError, match=r"at version 3\.6\.0 and this member at 3\.5\.9"):
+        monkeypatch.setattr("kvstore.server.data.directory.ETCD_VERSION", "3.6.9")
+        with pytest.raises(BootstrapError, match=r"at version 3\.7\.0 and this member at 3\.6\.9"):
             await open_member(member.config)

@@ -110,7 +110,7 @@ class FakeServer:
         self.leader_calls = LocalCalls(self)  # type: ignore[arg-type]
         self.leases = Leases(self, self.leader_calls)  # type: ignore[arg-type]
         rows = self.store.engine.batch()
-        rows.put(b"cversion", b"3.6.0")
+        rows.put(b"cversion", b"3.7.0")
         self.store.write(rows)
         self.url = "http://c:1"
         self.cluster = SimpleNamespace(

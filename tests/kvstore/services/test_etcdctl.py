@@ -83,7 +83,7 @@ async def test_watch(etcdctl: Etcdctl) -> None:
 async def test_members_and_endpoints(etcdctl: Etcdctl) -> None:
     await etcdctl("put", "k", "1")
     [status] = json.loads(await etcdctl("endpoint", "status", "-w", "json"))
-    assert (status["Status"]["version"], status["Status"]["header"]["revision"]) == ("3.6.0", 2)
+    assert (status["Status"]["version"], status["Status"]["header"]["revision"]) == ("3.7.4", 2)
     [hashes] = json.loads(await etcdctl("endpoint", "hashkv", "-w", "json"))
     assert hashes["HashKV"]["hash"] != 0
     assert "a1, started, m1, http://p:1, http://127.0.0.1:" in await etcdctl("member", "list")

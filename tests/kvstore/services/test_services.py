@@ -270,7 +270,7 @@ async def test_a_reader_that_stops_reading_costs_its_budget_only(peer: Peer) -> 
 async def test_status(peer: Peer) -> None:
     await peer.put(b"k")
     status = await peer.maintenance.Status(pb.StatusRequest())
-    assert (status.header, status.version, status.storageVersion) == (header(2), "3.6.0", "3.6.0")
+    assert (status.header, status.version, status.storageVersion) == (header(2), "3.7.4", "3.7.0")
     assert (status.leader, status.raftTerm, status.raftIndex, status.raftAppliedIndex) == (0xA1, 5, 1, 1)
     assert list(status.errors) == []
     peer.server.leader_id = 0

@@ -383,7 +383,7 @@ KNOWN: Final = {
         fits=lambda seen: seen.ours == "UNKNOWN: election: not leader" and seen.etcd.startswith("CampaignResponse"),
     ),
     "unix urls": Known(
-        "A peer URL with unix:// or without a host",
+        "A peer URL without a host, or with unix:// in a cluster on TCP",
         "Accepts it",
         "Rejects it, because no other member could reach it (not generated)",
     ),
