@@ -121,6 +121,18 @@ properties: $(DEV_READY) ## both property tests at once, with new seeds for MINU
 	$(BIN)/python -m tests.properties.isolation --minutes $(MINUTES) & \
 		$(BIN)/python -m tests.properties.apply --minutes $(MINUTES); result=$$?; wait $$! && exit $$result
 
+.PHONY: fuzz fuzz-compiled
+fuzz: MINUTES = 20
+fuzz: $(DEV_READY) build/atheris ## coverage-guided fuzzing of our parsers, MINUTES each; resumes (TARGET="hpack http2")
+	PYTHONPATH=build/atheris $(BIN)/python -m tests.fuzz.guided $(TARGET) --minutes $(MINUTES)
+
+fuzz-compiled: build ## replay the corpora of `make fuzz` on the compiled modules
+	cd build/compiled && ../../$(BIN)/python -m tests.fuzz.guided $(TARGET) --minutes 0 --corpora ../fuzz
+
+build/atheris: tools/fuzz-requirements.lock | $(DEV_READY)
+	rm -rf $@
+	$(UV) --target $@ -r $<
+
 mutants: $(DEV_READY) ## reintroduce known bugs one by one: the simulator must find each; resumes (ARGS=--compiled)
 	$(BIN)/python -m tests.sim.mutants $(ARGS)
 
@@ -236,6 +248,8 @@ lock: $(DEV_READY) ## pin the newest versions pyproject.toml allows, with hashes
 		--upgrade --quiet --no-annotate --custom-compile-command "make lock" -o tools/compile-requirements.lock
 	$(BIN)/uv pip compile --group docs --universal --python-version 3.11 --generate-hashes --upgrade --quiet --no-annotate \
 		--custom-compile-command "make lock" -o tools/docs-requirements.lock
+	$(BIN)/uv pip compile --group fuzz --python-version 3.11 --generate-hashes --upgrade --quiet --no-annotate \
+		--custom-compile-command "make lock" -o tools/fuzz-requirements.lock
 
 .PHONY: docs
 docs: $(DEV_READY) ## build the manual into build/site, with search; a broken link fails

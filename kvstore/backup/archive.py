@@ -19,6 +19,7 @@ from kvstore.backup.codec import BackupError, Decoder, PieceFile, is_encoded
 KIND: Final = "backup"
 FILE_NAME: Final = "kvstore-{}-{}.db"  # time, revision
 _STORE_FILE: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}")
+_SURROGATE: Final = re.compile("[\ud800-\udfff]")  # JSON can express them, but they cannot be printed
 
 OnProgress = Callable[[int], None]  # called with the number of the store's bytes processed since the last call
 
@@ -56,8 +57,12 @@ class Header:
             kind = field.type if field.type in (int, str, bool) else dict
             if type(found.get(field.name)) is not kind:
                 raise ValueError(f"its header has no valid {field.name}")
+            if kind is int and not 0 <= found[field.name] < 2**64:
+                raise ValueError(f"the {field.name} in its header is out of range")
+            if kind is str and _SURROGATE.search(found[field.name]):
+                raise ValueError(f"the {field.name} in its header is not text")
         for name, size in found["files"].items():
-            if not _STORE_FILE.fullmatch(name) or type(size) is not int or size < 0:
+            if not _STORE_FILE.fullmatch(name) or type(size) is not int or not 0 <= size < 2**64:
                 raise ValueError(f"its header lists the invalid file {name[:200]!r}")
         return cls(**{field.name: found[field.name] for field in fields(cls)})
 

@@ -147,7 +147,7 @@ class Decoder:
         try:
             self.header: dict[str, Any] = json.loads(text)
             self.is_encrypted = bool(self.header.pop("encrypted"))
-        except (ValueError, KeyError, TypeError, AttributeError) as error:
+        except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
             raise self.corrupt("its header is invalid") from error
 
     def pieces(self) -> Iterator[bytes]:

@@ -67,7 +67,10 @@ def load(reader: BboltReader, store: MvccStore, bump: int, on_progress: OnProgre
 def _compact_revision(meta: dict[bytes, bytes]) -> int:
     """Return the revision of etcd's last requested compaction, whether or not it had finished."""
     names = (schema.SCHEDULED_COMPACTION, schema.FINISHED_COMPACTION)
-    return max([schema.split_revision(meta[name])[0] for name in names if name in meta], default=0)
+    nothing = schema.revision_row(0, 0)  # etcd accepts a compaction to revision 0, and records it
+    return max(
+        [schema.split_revision(meta[name])[0] for name in names if meta.get(name, nothing) != nothing], default=0
+    )
 
 
 @final
@@ -177,7 +180,7 @@ class _Loading:
             self._write()
             try:
                 Ledger(TaskRows(self._store))  # a member would not start with rows that it cannot read
-            except (AssertionError, DecodeError, StructError, UnicodeDecodeError) as error:
+            except (AssertionError, DecodeError, KeyError, StructError, UnicodeDecodeError) as error:
                 raise BboltError(f"the rows of tasks are invalid: {error}") from error
 
     def _load_ttls(self) -> int:

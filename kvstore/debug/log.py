@@ -77,7 +77,8 @@ def contents(entry: Entry, show_values: bool) -> dict[str, Any]:
 
 def _change(context: bytes) -> dict[str, Any]:
     change = MemberChange.FromString(context)
-    return {"op": MemberChange.Op.Name(change.op), **plain(change, True)}
+    op = MemberChange.Op.Name(change.op) if change.op in MemberChange.Op.values() else change.op
+    return {"op": op, **plain(change, True)}
 
 
 def _batch(data: bytes, show_values: bool) -> dict[str, Any]:

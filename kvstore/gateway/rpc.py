@@ -14,7 +14,7 @@ import asyncio
 import json
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Mapping, MutableMapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, final
@@ -105,7 +105,7 @@ class Gateway:
         try:
             origin = origin_of(scope)
             serve = self._stream if route.server_streaming else self._call
-            await _while_connected(serve(route, body, origin, send), body)
+            await _while_connected(serve(route, body, origin, send), body.gone())
         except KvError as error:
             _free_frames(error)
             await _respond(send, HTTP_STATUS[error.code], error_document(error), *_retry_headers(error))
@@ -248,9 +248,9 @@ class _Body:
             pass
 
 
-async def _while_connected(work: Coroutine[Any, Any, None], body: _Body) -> None:
-    """Run `work`, and cancel it if the client closes the connection."""
-    tasks = [asyncio.create_task(work), asyncio.create_task(body.gone())]
+async def _while_connected(work: Coroutine[Any, Any, None], gone: Coroutine[Any, Any, None]) -> None:
+    """Run `work`, and cancel it if `gone` returns first, which means that the client has closed the connection."""
+    tasks = [asyncio.create_task(work), asyncio.create_task(gone)]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         if not tasks[0].done():
@@ -295,25 +295,12 @@ class _WebSocket:
         await self._send_text(await self._gateway.call_unary(route, await anext(self._chunks(), b""), origin))
 
     async def _stream(self, route: Route, origin: Origin) -> None:
-        chunks: asyncio.Queue[bytes | None] = asyncio.Queue(maxsize=1)
-        reading = asyncio.create_task(self._read(chunks))
-        try:
-            requests = self._gateway.requests(route, _taken(chunks))
-            first = await anext(requests, None)
-            forwarding = asyncio.create_task(self._forward(route, first, requests, origin))
-            try:
-                await asyncio.wait([reading, forwarding], return_when=asyncio.FIRST_COMPLETED)
-                if not forwarding.done():
-                    raise _Disconnected
-                await forwarding
-            finally:
-                forwarding.cancel()
-                await asyncio.gather(forwarding, return_exceptions=True)
-        finally:
-            reading.cancel()
-            await asyncio.gather(reading, return_exceptions=True)
+        chunks: asyncio.Queue[bytes] = asyncio.Queue(maxsize=1)
+        await _while_connected(self._forward(route, _taken(chunks), origin), self._read(chunks))
 
-    async def _forward(self, route: Route, first: bytes | None, requests: AsyncIterator[bytes], origin: Origin) -> None:
+    async def _forward(self, route: Route, chunks: AsyncIterator[bytes], origin: Origin) -> None:
+        requests = self._gateway.requests(route, chunks)
+        first = await anext(requests, None)
         try:
             async with aclosing(self._gateway.call_stream(route, first, requests, origin)) as responses:
                 async for document in responses:
@@ -321,14 +308,11 @@ class _WebSocket:
         except KvError as error:
             await self._send_text(stream_error_document(error))
 
-    async def _read(self, chunks: "asyncio.Queue[bytes | None]") -> None:
+    async def _read(self, chunks: "asyncio.Queue[bytes]") -> None:
         """Queue incoming messages until the client disconnects."""
-        try:
+        with suppress(_Disconnected):
             async for chunk in self._chunks():
                 await chunks.put(chunk)
-        except _Disconnected:
-            if chunks.empty():
-                chunks.put_nowait(None)
 
     async def _chunks(self) -> AsyncGenerator[bytes, None]:
         while True:
@@ -342,9 +326,9 @@ class _WebSocket:
         await self._send({"type": "websocket.send", "text": document.decode()})
 
 
-async def _taken(chunks: "asyncio.Queue[bytes | None]") -> AsyncIterator[bytes]:
-    while (chunk := await chunks.get()) is not None:
-        yield chunk
+async def _taken(chunks: "asyncio.Queue[bytes]") -> AsyncIterator[bytes]:
+    while True:
+        yield await chunks.get()
 
 
 def origin_of(scope: Scope, token: str = "") -> Origin:

@@ -16,7 +16,7 @@ from starlette.routing import Route
 from kvstore.gateway.health import failure
 
 FOLDER: Final = Path(__file__).parents[1] / "ui"
-NAME: Final = re.compile(r"[a-z-]+\.(html|js|css|svg)")
+NAME: Final = re.compile(r"[a-z-]{1,64}\.(html|js|css|svg)")
 TYPES: Final = {
     "html": "text/html; charset=utf-8",
     "js": "text/javascript; charset=utf-8",

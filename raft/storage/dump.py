@@ -6,11 +6,12 @@ read only on request.
 """
 
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
 from zlib import crc32
 
+from raft.storage.directory import file_name
 from raft.storage.record import (
     FORMATS,
     HEAD,
@@ -27,8 +28,6 @@ from raft.storage.record import (
     find_later_batch,
 )
 from raft.types import Configuration, Entry, EntryKind, HardState, Index, Term
-
-_TYPES: Final = frozenset(RecordType)
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +57,7 @@ class LogImage:
     context: bytes = b""
     last_index: Index = 0
     last_term: Term = 0
-    _places: dict[Index, tuple[Path, int, int, Term, int]] = field(default_factory=dict)
+    _places: dict[Index, tuple[Path, int, int, Term, int]] = field(default_factory=dict)  # in ascending order
 
     @property
     def first_index(self) -> Index:
@@ -67,9 +66,7 @@ class LogImage:
     def entries(self, low: Index, high: Index) -> Iterator[Entry]:
         """The entries of the log from `low` to `high`, as far as they exist. Raises OSError."""
         low, high = max(low, self.first_index), min(high, self.last_index)
-        for index in range(low, high + 1):
-            if index not in self._places:
-                continue  # in a segment that is missing
+        for index in [index for index in self._places if low <= index <= high]:
             path, offset, length, term, kind = self._places[index]
             with path.open("rb") as file:
                 file.seek(offset)
@@ -80,7 +77,9 @@ class LogImage:
         for path in self.segments:
             data = path.read_bytes()
             read = decode_origin(data)
-            yield from [_origin_record(path, data, read), *_records(path, data, read)]
+            yield _origin_record(path, data, read)
+            with suppress(Malformed):  # it is in `problems`
+                yield from _records(path, data, read)
 
     def _take(self, record: Record) -> None:
         """Apply a record, as recovery does."""
@@ -91,9 +90,7 @@ class LogImage:
         elif record.type is RecordType.STATE:
             self.hard_state = HardState(record.term, VOTE.unpack(record.body)[0], record.index)
         elif record.type is RecordType.TRUNCATE:
-            for index in range(record.index + 1, self.last_index + 1):
-                self._places.pop(index, None)
-            self.last_index, self.last_term = record.index, record.term
+            self._cut(record.index, record.term)
         elif record.type is RecordType.COMPACT:
             self.compacted_index, self.compacted_term = record.index, record.term
             self.configuration, self.context = decode_configuration(record.body)
@@ -103,7 +100,12 @@ class LogImage:
         self.hard_state = origin.hard_state
         self.compacted_index, self.compacted_term = origin.compacted_index, origin.compacted_term
         self.configuration, self.context = origin.configuration, origin.context
-        self.last_index, self.last_term = origin.base_index, origin.base_term
+        self._cut(origin.base_index, origin.base_term)
+
+    def _cut(self, index: Index, term: Term) -> None:
+        while self._places and next(reversed(self._places)) > index:
+            self._places.popitem()
+        self.last_index, self.last_term = index, term
 
 
 def read_log(path: Path) -> LogImage:
@@ -112,18 +114,24 @@ def read_log(path: Path) -> LogImage:
     origins = _origins(image, sorted(path.glob("*.log")))
     chain: int | None = None
     for file, read in origins:
-        if chain is not None and read.previous != chain:
+        if chain is not None and (read.previous, read.origin.base_index) != (chain, image.last_index):
             image.problems.append(f"{file.name}: does not continue the segment before it")
         data = file.read_bytes()
         image.segments.append(file)
         image._begin(read)
         chain, end = read.crc, read.end
-        for record in _records(file, data, read):
-            image._take(record)
-            end = record.offset + HEAD_SIZE + len(record.body)
-            chain = int(HEAD.unpack_from(data, record.offset)[0])
-        _look_behind(image, file, data, end, read, is_last=file == origins[-1][0])
-    if image.first_index <= image.last_index and image.first_index not in image._places:
+        try:
+            for record in _records(file, data, read):
+                image._take(record)
+                end = record.offset + HEAD_SIZE + len(record.body)
+                chain = int(HEAD.unpack_from(data, record.offset)[0])
+        except Malformed as error:
+            image.problems.append(f"{file.name}: corrupt at byte {end}, or written by a later version: {error}")
+        else:
+            _look_behind(image, file, data, end, read, is_last=file == origins[-1][0])
+    if image.compacted_index > image.last_index:
+        image.problems.append(f"it ends at entry {image.last_index}, but is compacted up to {image.compacted_index}")
+    elif image.first_index <= image.last_index and image.first_index not in image._places:
         image.problems.append(f"entries from {image.first_index} on are missing")
     return image
 
@@ -143,6 +151,8 @@ def _origins(image: LogImage, files: list[Path]) -> list[tuple[Path, OriginRead]
         except Malformed as error:
             image.problems.append(f"{file.name}: {error}")
             break
+        if file.name != file_name(read.origin.segment_id):
+            image.problems.append(f"{file.name}: this is segment {read.origin.segment_id}")
         if found and read.origin.segment_id != found[-1][1].origin.segment_id - 1:
             image.problems.append(f"{file.name}: left over from before a gap")
             break
@@ -161,15 +171,23 @@ def _origin_record(path: Path, data: bytes, read: OriginRead) -> Record:
 
 
 def _records(path: Path, data: bytes, read: OriginRead) -> Iterator[Record]:
-    """The records up to the first that is bad or of an unknown type."""
-    offset, chain, tag = read.end, read.crc, read.origin.tag
+    """The records up to the first bad one. Raises Malformed at one that is intact, but that recovery would refuse."""
+    offset, chain, tag, last = read.end, read.crc, read.origin.tag, read.origin.base_index
     while offset + HEAD_SIZE <= len(data):
         crc, previous, found_tag, _, length, type_, kind, _, index, term = HEAD.unpack_from(data, offset)
         stop = offset + HEAD_SIZE + length
         whole = previous == chain and found_tag == tag and stop <= len(data)
-        if not whole or crc32(memoryview(data)[offset + 4 : stop]) != crc or type_ not in _TYPES or kind not in KINDS:
+        if not whole or crc32(memoryview(data)[offset + 4 : stop]) != crc:
             return
-        yield Record(path, offset, RecordType(type_), index, term, EntryKind(kind), data[offset + HEAD_SIZE : stop])
+        body, kind = data[offset + HEAD_SIZE : stop], kind if type_ == RecordType.ENTRY else EntryKind.NOOP
+        is_next_entry = type_ == RecordType.ENTRY and kind in KINDS and index == last + 1
+        if is_next_entry or (type_ == RecordType.TRUNCATE and index < last):
+            last = index
+        elif type_ == RecordType.COMPACT and index <= last:
+            decode_configuration(body)
+        elif type_ != RecordType.STATE or length != VOTE.size:
+            raise Malformed(f"a record of type {type_}, kind {kind} and index {index} after entry {last}")
+        yield Record(path, offset, RecordType(type_), index, term, EntryKind(kind), body)
         chain, offset = crc, stop
 
 

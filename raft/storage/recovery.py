@@ -57,6 +57,9 @@ class Recovery:
             oldest = self.segments[0]
             if self.compacted[0] < oldest.start - 1:
                 raise corrupt_log(oldest.path, 0, f"the segments with the entries before {oldest.start} are missing")
+            if self.compacted[0] > self.last_index:
+                what = f"the log ends at entry {self.last_index}, but is compacted up to {self.compacted[0]}"
+                raise corrupt_log(self.segments[-1].path, self.segments[-1].end, what)
             self._repair(self.segments[-1], data)
 
     def _open_needed(self) -> list[tuple[Segment, OriginRead]]:
@@ -93,6 +96,8 @@ class Recovery:
         if self.segments and read.previous != self.chain:
             before = self.segments[-1]
             raise corrupt_log(before.path, before.end, f"a bad record (segment {origin.segment_id} follows)")
+        if self.segments and origin.base_index != self.last_index:
+            raise corrupt_log(segment.path, 0, f"a segment after entry {origin.base_index}, not {self.last_index},")
         self.segments.append(segment)
         self.hard_state = origin.hard_state
         self.compacted = (origin.compacted_index, origin.compacted_term)

@@ -100,8 +100,11 @@ def parse_yaml(text: str) -> list[Node]:
     """Return the documents. They are composed but not constructed, so `no` and `010` stay text."""
     import yaml
 
+    documents: list[yaml.Node] = []
     try:
-        documents = list(yaml.compose_all(text, yaml.SafeLoader))
+        loader = yaml.SafeLoader(text)
+        while loader.check_node() and (document := loader.get_node()):
+            documents.append(document)
     except yaml.MarkedYAMLError as error:
         marks = ((error.context, error.context_mark), (error.problem, error.problem_mark))
         causes = [f"line {mark.line + 1}: {cause}" for cause, mark in marks if cause and mark]
@@ -109,6 +112,9 @@ def parse_yaml(text: str) -> list[Node]:
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
         raise Unreadable(f"line {line}: not valid YAML: {error.reason}") from None
+    except (ValueError, OverflowError):  # the library converts them without a check
+        cause = "the number in an escape sequence or a directive is too large"
+        raise Unreadable(f"line {loader.line + 1}: not valid YAML: {cause}") from None
     return list(map(_Yaml(EXPANSION_MAX + _NODE_BYTES * len(text)).node, documents))
 
 

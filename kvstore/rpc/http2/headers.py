@@ -96,13 +96,16 @@ class Heads:
             rest, _, value = block.rpartition(self._key_literal)
             head = self._by_block.get(rest)
             if rest and head is not None and _is_string(value):
-                return Head(head.fields, head.timeout, decode_huffman(value[1:]) if value[0] & 0x80 else value[1:])
+                return Head(head.fields, head.timeout, _string(value))
         changes = self._decoder.changes
-        head = self._head_of(self._decoder.decode(block))
+        headers = self._decoder.decode(block)
+        last = headers[-1] if headers else None
+        head = self._head_of(headers)
         if self._decoder.changes != changes:
             self._by_block.clear()
         elif head.key:
-            self._remember_without_key(block, head)
+            if last is not None and last[0] == KEY and KEY not in head.fields.found:
+                self._remember_without_key(block, head)
         else:
             self._by_block[block] = head
             self._bytes += len(block) + ENTRY_BYTES
@@ -113,7 +116,7 @@ class Heads:
     def _remember_without_key(self, block: bytes, head: Head) -> None:
         for literal in _KEY_LITERALS:
             rest, _, value = block.rpartition(literal)
-            if rest and _is_string(value):
+            if rest and _is_string(value) and _string(value) == head.key:  # a value may contain the same bytes
                 self._key_literal = literal
                 self._by_block[rest] = Head(head.fields, head.timeout)
                 self._bytes += len(rest) + ENTRY_BYTES
@@ -141,6 +144,10 @@ class Heads:
 def _is_string(data: bytes) -> bool:
     """Whether the bytes are exactly one short string of HPACK that is not empty."""
     return 1 < len(data) < 128 and data[0] & 0x7F == len(data) - 1
+
+
+def _string(data: bytes) -> bytes:
+    return decode_huffman(data[1:]) if data[0] & 0x80 else data[1:]
 
 
 def _pop_key(headers: list[Header]) -> bytes:

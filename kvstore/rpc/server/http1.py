@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, Final, final
 
 import structlog
-from h11 import IDLE, SEND_BODY, Request
+from h11 import IDLE, SEND_BODY, SEND_RESPONSE, Request
 from uvicorn.config import Config
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.protocols.websockets.wsproto_impl import WSProtocol
@@ -40,6 +40,10 @@ log = structlog.get_logger(__name__)
 POLL_SECONDS: Final = 1.0
 SMALL_BYTES: Final = 16 * 1024  # larger writes are not joined with others, which would copy them
 BUSY: Final = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
+INVALID: Final = (
+    b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain; charset=utf-8\r\nconnection: close\r\n\r\n"
+    b"Invalid HTTP request received."
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -252,6 +256,14 @@ class _Connection(H11Protocol):
         # After an error uvicorn leaves its timer running, which would keep this object alive.
         self._unset_keepalive_if_required()
 
+    def send_400_response(self, msg: str) -> None:
+        """An invalid body may arrive after the response has begun, or just before it. uvicorn expects neither."""
+        if self.cycle is not None:
+            self.cycle.disconnected = True
+        if self.conn.our_state in (IDLE, SEND_RESPONSE):
+            self.transport.write(INVALID)
+        self.transport.close()
+
     def handle_websocket_upgrade(self, event: Request) -> None:
         self._handover.closed(self)  # another object takes its place
         super().handle_websocket_upgrade(event)
@@ -280,13 +292,18 @@ class _WebSocket(WSProtocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as uvicorn has it
         super().connection_made(transport)
+        transport.set_protocol(self)  # uvicorn does it only if the handshake raises no error, and our slot would leak
         if not self._handover.opened(self):
             transport.write(BUSY)
             transport.close()
 
     def data_received(self, data: bytes) -> None:
         if not self.transport.is_closing():
-            super().data_received(data)
+            try:
+                super().data_received(data)
+            except UnicodeError:  # wsproto decodes some headers of the handshake without checking them
+                self.transport.write(INVALID)
+                self.transport.close()
             # Older versions of uvicorn have no buffer. A pong leaves its length as it is, and is no progress.
             if hasattr(self, "buffer") and self.buffer.length != self._upload.size:
                 self._upload.hold(self.buffer.length)

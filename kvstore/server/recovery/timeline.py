@@ -13,7 +13,7 @@ can be restored. TIME is the cluster time of the file's last entry, in nanosecon
 
 import re
 import secrets
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from struct import Struct
@@ -23,6 +23,7 @@ from urllib.parse import unquote, urlsplit
 from kvstore.backup import archive, codec
 from kvstore.backup.bucket import TIMEOUT, Bucket, BucketError
 from kvstore.server.recovery.replay import entry_time
+from raft.storage.record import KINDS
 from raft.types import Entry, EntryKind
 
 FOLDER: Final = "log"
@@ -108,6 +109,14 @@ def last_restorable(base: Base, parts: Iterable[Part]) -> int:
     return chain[-1].last if chain else base.last
 
 
+def _up_to(size: int, decoder: codec.Decoder) -> Iterator[bytes]:
+    for piece in decoder.pieces():
+        size -= len(piece)
+        if size < 0:
+            raise decoder.corrupt("it holds more than its name says")
+        yield piece
+
+
 @final
 class Timeline:
     """The files of one timeline."""
@@ -175,14 +184,18 @@ class Timeline:
     def read(self, part: Part, key: bytes | None) -> Contents:
         with self.bucket.open(part.name) as file:
             decoder = codec.Decoder(file, self.bucket.url(part.name), KIND, key)
-            body = b"".join(decoder.pieces())
-        header = decoder.header
-        if header.get("name") != part.name:
-            raise decoder.corrupt(f"it was written as {header.get('name')}")
+            header = decoder.header
+            if header.get("name") != part.name:
+                raise decoder.corrupt(f"it was written as {header.get('name')}")
+            # A few compressed bytes can stand for gigabytes, so no more is read than the name announces.
+            size = part.data_bytes + _ENTRY_HEAD.size * (part.last - part.first + 1)
+            body = b"".join(_up_to(size, decoder))
         entries: list[Entry] = []
         at = 0
         while at + _ENTRY_HEAD.size <= len(body):
             term, kind, size = _ENTRY_HEAD.unpack_from(body, at)
+            if kind not in KINDS:
+                raise codec.BackupError(f"{decoder.name} has an entry of the unknown kind {kind}; use a newer version")
             at += _ENTRY_HEAD.size + size
             entries.append(Entry(part.first + len(entries), term, body[at - size : at], EntryKind(kind)))
         if at != len(body) or len(entries) != part.last - part.first + 1:

@@ -163,8 +163,9 @@ async def test_a_lease_that_is_gone_holds_no_key(tmp_path: Path) -> None:
         ({}, 5, 0),
         ({b"finishedCompactRev": key_row(9), b"scheduledCompactRev": key_row(9)}, 9, 9),
         ({b"scheduledCompactRev": key_row(5)}, 5, 5),
+        ({b"finishedCompactRev": key_row(0), b"scheduledCompactRev": key_row(0)}, 5, 0),
     ],
-    ids=["never compacted", "above all keys that are left", "at the newest"],
+    ids=["never compacted", "above all keys that are left", "at the newest", "etcdctl compact 0"],
 )
 async def test_revisions(tmp_path: Path, meta: dict[bytes, bytes], revision: int, compact: int) -> None:
     store = load_buckets(tmp_path, {**FILE, b"meta": meta})

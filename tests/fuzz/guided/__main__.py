@@ -1,0 +1,96 @@
+"""`make fuzz`: fuzz each parser for some minutes of CPU time, and print a table. Exits with 1 if there is a finding.
+
+A run resumes as long as the code is the same. After a change the time starts again, but the corpus stays.
+"""
+
+import argparse
+import hashlib
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.fuzz.guided.targets import NAMES
+from tests.fuzz.guided.worker import read_result, save_finding, update_result
+
+SOURCES = ("kvstore", "raft", "tests/fuzz/guided")
+
+
+def code_digest() -> str:
+    files = sorted(file for source in SOURCES for file in Path(source).rglob("*.py"))
+    return hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()
+
+
+def findings(folder: Path) -> list[Path]:
+    return sorted(folder.glob("findings/*.txt"))
+
+
+def prepare(folder: Path, digest: str) -> None:
+    """If the code has changed, forget the results. The inputs of findings join the corpus, and so are checked again."""
+    for part in ("corpus", "findings"):
+        (folder / part).mkdir(parents=True, exist_ok=True)
+    if read_result(folder).get("code") == digest:
+        return
+    for report in findings(folder):
+        data = report.with_suffix("")
+        data.replace(folder / "corpus" / hashlib.sha1(data.read_bytes()).hexdigest())
+        report.unlink()
+    commit = subprocess.run(["git", "describe", "--always", "--dirty"], capture_output=True, text=True, check=False)
+    update_result(folder, code=digest, commit=commit.stdout.strip(), seconds=0, inputs=0, lines=0, reached=0)
+
+
+def work(name: str, folder: Path, *seconds: str) -> None:
+    """Run a worker. If it does not exit normally, the input that it was checking is a finding."""
+    command = [sys.executable, "-m", "tests.fuzz.guided.worker", name, str(folder), *seconds]
+    (folder / "current").write_bytes(b"")
+    with (folder / "log").open("w") as log:
+        code = subprocess.run(command, stdout=log, stderr=log, check=False).returncode
+    if code:
+        text = (folder / "log").read_text(errors="replace")[-5000:]
+        save_finding(folder, f"exit{code}", (folder / "current").read_bytes(), text)
+
+
+def row(folder: Path) -> str:
+    result = read_result(folder)
+    reached = f"{result['reached']:,} of {result['lines']:,}" if result["lines"] else ""
+    corpus = len(list((folder / "corpus").iterdir()))
+    cells = (
+        f"`{folder.name}`",
+        result["commit"],
+        f"{result['seconds'] / 60:.1f}",
+        f"{result['inputs']:,}",
+        f"{corpus:,}",
+    )
+    return f"| {' | '.join(cells)} | {reached} | {len(findings(folder))} |"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="tests.fuzz.guided", description=__doc__)
+    parser.add_argument("targets", nargs="*", metavar="TARGET", help=f"default: all of {', '.join(NAMES)}")
+    parser.add_argument(
+        "--minutes", type=float, default=20, help="for each target; with 0, the corpus is only replayed"
+    )
+    parser.add_argument("--corpora", type=Path, help="add the corpora of another checkout's build/fuzz first")
+    options = parser.parse_args()
+    if unknown := set(options.targets) - set(NAMES):
+        parser.error(f"{', '.join(sorted(unknown))}: the targets are {', '.join(NAMES)}")
+    folders, digest = [Path("build/fuzz", name) for name in options.targets or NAMES], code_digest()
+    print("| target | commit | minutes | inputs | corpus | lines reached | findings |\n|---|---|--:|--:|--:|--:|--:|")
+    for folder in folders:
+        prepare(folder, digest)
+        if options.corpora:
+            shutil.copytree(options.corpora / folder.name / "corpus", folder / "corpus", dirs_exist_ok=True)
+        if read_result(folder)["seconds"] < 60 * options.minutes:
+            update_result(folder, lines=0)
+            work(folder.name, folder, str(60 * options.minutes))
+        if options.corpora or not read_result(folder)["lines"]:
+            work(folder.name, folder)
+        print(row(folder), flush=True)
+    reports = [report for folder in folders for report in findings(folder)]
+    for report in reports:
+        print(f"finding: {report}")
+    sys.exit(bool(reports))
+
+
+if __name__ == "__main__":
+    main()

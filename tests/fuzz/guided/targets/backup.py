@@ -1,0 +1,103 @@
+"""Complete backups and the parts of a shipped log. The pieces are flags, the header and the body.
+
+The target adds the checksums, and compresses and encrypts if the flags say so. What is read must be what was written,
+and a file that has changed after that must be refused.
+"""
+
+import io
+import json
+from contextlib import suppress
+from pathlib import Path
+
+from cryptography.cobblestone import Cobblestone256Encryptor
+from zstandard import ZstdCompressor
+
+from kvstore.backup import archive, codec
+from kvstore.backup.bucket import Bucket
+from kvstore.common.times import shown_ns
+from kvstore.server.recovery import timeline
+from raft.types import Entry, EntryKind
+from tests.fuzz.guided.support import CUT, chunks, scratch
+
+MODULES = ("kvstore.backup.codec", "kvstore.backup.archive", "kvstore.server.recovery.timeline")
+WORDS = (b"9" * 20, b"[" * 64, b"\\ud800", b"\\n", b"../", b"null", b"1e9", b"-", b"\x02\x00\x10\x00" * 16)
+
+IS_PART, COMPRESS, ENCRYPT = 1, 2, 4
+KEY = bytes(32)
+PART = timeline.Part(last=2, first=1, data_bytes=5, time=9)
+
+
+def seeds() -> list[bytes]:
+    header = archive.Header(
+        **{"cluster_id": 1, "member": "m", "index": 5, "term": 2, "revision": 4, "compact_revision": 0},
+        **{"time_ns": 1_800_000_000 * 10**9, "version": "1", "is_current": True, "files": {"CURRENT": 3, "a.sst": 300}},
+    )
+    files = {0: (archive.KIND, b"".join(codec.encode(archive.KIND, header.to_json(), [b"abc", bytes(300)])))}
+    with scratch() as folder:
+        entries = [Entry(1, 1, b"", EntryKind.NOOP), Entry(2, 1, b"hello", EntryKind.CONFIGURATION)]
+        timeline.Timeline(Bucket(folder)).write(PART, timeline.Contents("t", "", entries, False), None)
+        files[IS_PART] = timeline.KIND, (folder / PART.name).read_bytes()
+    found = []
+    for flag, (kind, data) in files.items():
+        plain, stored = (codec.Decoder(io.BytesIO(data), "seed", kind) for _ in range(2))
+        body = b"".join(plain.pieces())
+        for more, content in ((0, b"".join(stored.blocks())), (COMPRESS, body), (COMPRESS | ENCRYPT, body)):
+            text = json.dumps({**plain.header, "encrypted": bool(more & ENCRYPT)}).encode()
+            found.append(CUT.join([bytes([flag | more, 0, 40]), text, content]))
+    return found
+
+
+def check(data: bytes) -> bool:
+    start, header, body = [*data.split(CUT, 2), b"", b""][:3]
+    flags = int.from_bytes(start[:1])
+    read = _read_part if flags & IS_PART else _read_backup
+    content = bytearray(_file(flags, header, body))
+    with scratch() as folder:
+        try:
+            found = read(folder, content)
+        except codec.BackupError:
+            return False
+        assert not flags & COMPRESS or found == body
+        content[int.from_bytes(start[1:3]) % len(content)] ^= 1 + int.from_bytes(start[3:4]) % 255
+        for damaged in (content, _file(flags, header, body)[:-1]):
+            with suppress(codec.BackupError):
+                read(folder, damaged)
+                raise AssertionError("a damaged file was accepted")
+    return True
+
+
+def _file(flags: int, header: bytes, body: bytes) -> bytes:
+    first_line = f"kvstore {timeline.KIND if flags & IS_PART else archive.KIND} 1\n".encode()
+    if flags & COMPRESS:
+        body = ZstdCompressor().compress(body)
+    if flags & ENCRYPT:
+        encryptor = Cobblestone256Encryptor(KEY, first_line + header)
+        body = encryptor.update(body) + encryptor.finalize()
+    chain = codec._Chain(first_line)
+    blocks = [header, *chunks(body, 200), b""]
+    return first_line + b"".join(codec._BLOCK_HEAD.pack(len(one), chain.next(one)) + one for one in blocks)
+
+
+def _read_backup(folder: Path, content: bytes) -> bytes:
+    (folder / "a.db").write_bytes(content)
+    for listed in archive.list_backups(Bucket(folder)):
+        if listed.header:  # what kvctl prints
+            f"{listed.header.file_name} {shown_ns(listed.header.time_ns)} {listed.header.member}".encode()
+    archive.Archive(io.BytesIO(content), "a.db", KEY).verify()
+    backup = archive.Archive(io.BytesIO(content), "a.db", KEY)
+    if backup.header.store_bytes > codec.PIECE_BYTES:
+        raise codec.BackupError("too large for the scratch folder")
+    with scratch() as store:
+        backup.unpack(store)
+        assert {path.name: path.stat().st_size for path in store.iterdir()} == backup.header.files
+        return b"".join((store / name).read_bytes() for name in backup.header.files)
+
+
+def _read_part(folder: Path, content: bytes) -> bytes:
+    (folder / timeline.PARTS).mkdir(exist_ok=True)
+    (folder / PART.name).write_bytes(content)
+    files = timeline.Timeline(Bucket(folder))
+    files.fits_key(PART, KEY)
+    entries = files.read(PART, KEY).entries
+    files.check(PART)
+    return b"".join(timeline._ENTRY_HEAD.pack(one.term, one.kind, len(one.data)) + one.data for one in entries)

@@ -1,0 +1,62 @@
+"""HPACK and the header cache. The pieces are the header blocks of one connection.
+
+Both must give the headers that the hpack library gives, and refuse the blocks that it refuses.
+"""
+
+import hpack
+
+from kvstore.rpc.http2.frames import Violation
+from kvstore.rpc.http2.headers import KEY, Head, Heads
+from kvstore.rpc.http2.hpack import Decoder, encode
+from kvstore.rpc.wire.headers import ENTRY_BYTES, Header
+from tests.fuzz.guided.support import CUT
+
+MODULES = ("kvstore.rpc.http2.hpack", "kvstore.rpc.http2.headers")
+WORDS = (b"\x00\x0f" + KEY, b"\x00\x0cgrpc-timeout", b"\x00\x02te", b"\x0f\x0d", b"\x3f\xe1\x1f")
+
+TIMEOUT = b"grpc-timeout"
+REQUEST = [(b":method", b"POST"), (b":scheme", b"http"), (b":path", b"/a"), (b"content-type", b"application/grpc")]
+OUR_LIMITS = ("more than", "comes too late", "a number that is too long")  # RFC 7541 allows them; the library's differ
+
+
+def seeds() -> list[bytes]:
+    calls = [[*REQUEST, (TIMEOUT, b"%dS" % (number // 2)), (KEY, b"k%d" % number)] for number in range(4)]
+    other = [*REQUEST, (b"token", b"t" * 60), (b"content-length", b"12"), (b"te", b"trailers")]
+    indexing, small = hpack.Encoder(), hpack.Encoder()
+    small.header_table_size = 100
+    return [
+        CUT.join(encode(headers) for headers in [*calls, other, other]),
+        CUT.join(indexing.encode(headers) for headers in [*calls, other, other]),
+        CUT.join(small.encode(headers, huffman=False) for headers in calls),
+        CUT.join([encode([(KEY, b"k"), (b"a", encode([(KEY, b"k")]))])] * 2),
+    ]
+
+
+def check(data: bytes) -> bool:
+    decoder, heads, library = Decoder(), Heads(), hpack.Decoder(max_header_list_size=1 << 30)
+    for block in data.split(CUT):
+        try:
+            expected = [(bytes(name), bytes(value)) for name, value in library.decode(block, raw=True)]
+        except hpack.HPACKError:
+            expected = None
+        try:
+            head = heads.read(block)
+        except Violation as violation:
+            assert expected is None or any(limit in str(violation) for limit in OUR_LIMITS)  # noqa: PT017
+            return False
+        assert decoder.decode(block) == expected
+        assert _comparable(_joined(head)) == _comparable(expected)
+        lower = [(name.lower(), value) for name, value in expected if name]
+        assert hpack.Decoder(1 << 30).decode(encode(lower), raw=True) == lower
+    return True
+
+
+def _joined(head: Head) -> list[Header]:
+    timeout = [(TIMEOUT, head.timeout)] if head.timeout is not None and len(head.timeout) < ENTRY_BYTES else []
+    return [*head.fields.headers, *timeout, (KEY, head.key)]
+
+
+def _comparable(headers: list[Header]) -> tuple[list[Header], list[Header]]:
+    """The cache keeps the order of all headers but two, and an empty key counts as none."""
+    moved = [header for header in headers if header[0] in (TIMEOUT, KEY) and header != (KEY, b"")]
+    return [header for header in headers if header[0] not in (TIMEOUT, KEY)], sorted(moved)

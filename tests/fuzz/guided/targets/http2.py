@@ -1,0 +1,149 @@
+"""The gRPC server, from frames to handlers. A piece is a frame: type, flags, stream (a byte each), payload.
+
+The connection must report the same events however the bytes are split into reads. The server must write valid frames,
+and hold nothing after the client has left.
+"""
+
+from functools import partial
+from typing import Any
+
+import hpack
+
+from kvstore.common.memory_budget import ResponseBudget
+from kvstore.rpc.http2 import frames
+from kvstore.rpc.http2.connection import PROBE, Connection
+from kvstore.rpc.http2.frames import CONTINUATION, DATA, END_HEADERS, END_STREAM, HEAD, HEAD_BYTES, HEADERS, RST_STREAM
+from kvstore.rpc.http2.headers import Head
+from kvstore.rpc.http2.hpack import encode
+from kvstore.rpc.options import ServerOptions
+from kvstore.rpc.server.base import Call
+from kvstore.rpc.server.native import NativeServer
+from kvstore.rpc.server.session import ServerSession
+from kvstore.rpc.wire import framing
+from tests.fuzz.guided.support import CUT, Responder, Wire, chunks, run
+
+MODULES = (
+    *(f"kvstore.rpc.http2.{name}" for name in ("connection", "frames", "headers", "outbox")),
+    *(f"kvstore.rpc.server.{name}" for name in ("request_parsing", "session", "fast_path")),
+    "kvstore.rpc.wire.framing",
+)
+WORDS = (PROBE, b"\x7f\xff\xff\xff", encode([(b"grpc-timeout", b"1n")]), encode([(b"content-length", b"7")]))
+
+RAW = 0xFF  # in place of a type: the rest of the piece is sent as it is
+NEXT_READ = 0xFE  # likewise: the server responds before it reads on
+
+
+def seeds() -> list[bytes]:
+    def request(path: bytes, *more: tuple[bytes, bytes]) -> bytes:
+        start = [(b":method", b"POST"), (b":scheme", b"http"), (b":path", path)]
+        return encode([*start, (b"content-type", b"application/grpc"), *more])
+
+    call = request(b"/s/Call", (b"grpc-timeout", b"9S"), (b"a-bin", b"YQ"), (b"client-api-version", b"3.7"))
+    chat, hello = request(b"/s/Chat", (b"grpc-encoding", b"gzip")), framing.frame(b"hello")
+    sessions = [
+        [(HEADERS, END_HEADERS, 1, call), (DATA, END_STREAM, 1, hello), (frames.PING, 0, 0, PROBE)],
+        [
+            (HEADERS, frames.PADDED | frames.HAS_PRIORITY, 1, b"\1\0\0\0\0\7" + chat[:9] + b"\0"),
+            (CONTINUATION, END_HEADERS, 1, chat[9:]),
+            (DATA, 0, 1, framing.compressed_frame(bytes(40_000), framing.GZIP) * 2 + hello[:7]),
+            (NEXT_READ, 0, 0, b""),
+            (DATA, frames.PADDED, 1, b"\1" + hello[7:] + b"\0"),
+            (frames.WINDOW_UPDATE, 0, 0, frames.number(70_000)),
+            (frames.WINDOW_UPDATE, 0, 1, frames.number(70_000)),
+            (HEADERS, END_HEADERS | END_STREAM, 1, b""),
+        ],
+        [
+            (frames.SETTINGS, 0, 0, b"\0\4\0\0\0\3\0\1\0\0\0\0"),
+            (HEADERS, END_HEADERS, 1, request(b"/s/Call", (b"content-length", b"10"))),
+            (DATA, 0, 1, hello[:3]),
+            (DATA, END_STREAM, 1, hello[3:]),
+            (NEXT_READ, 0, 0, b""),
+            (HEADERS, END_HEADERS, 3, chat),
+            (RST_STREAM, 0, 3, frames.number(8)),
+            (frames.GOAWAY, 0, 0, bytes(8)),
+        ],
+    ]
+    return [CUT.join(bytes(head) + payload for *head, payload in session) for session in sessions]
+
+
+def check(data: bytes) -> bool:
+    reads = [frames.frame(frames.SETTINGS, 0, 0, b"")]
+    for piece in data.split(CUT):
+        kind, flags, stream_id = piece[:3].ljust(3, b"\0")
+        if kind == NEXT_READ:
+            reads.append(b"")
+        else:
+            reads[-1] += piece[1:] if kind == RAW else frames.frame(kind, flags, stream_id, piece[3:])
+    assert _Events(reads).events == _Events(chunks(b"".join(reads), 5 + len(data) % 50)).events
+    return DATA in _check_output(run(_serve(reads)))
+
+
+def _options(**more: Any) -> ServerOptions:
+    """The limits are low enough for a short input to reach them."""
+    return ServerOptions(
+        max_concurrent_streams=4, metadata_bytes_max=1000, stream_window_bytes=1000, pending_calls_max=3, **more
+    )
+
+
+class _Events:
+    """What a connection reports and sends for these reads."""
+
+    def __init__(self, reads: list[bytes]) -> None:
+        self.events: list[object] = []
+        connection = Connection(_options(), lambda: 0.0)
+        try:
+            for data in filter(None, reads):
+                connection.receive(data, self)
+        except frames.Violation as violation:
+            self.events.append(str(violation))
+        self.events.append(connection.take())
+
+    def on_request(self, stream_id: int, head: Head) -> None:
+        self.events.append((stream_id, head.fields.headers, head.timeout, head.key))
+
+    def on_data(self, stream_id: int, data: bytes, is_last: bool) -> None:
+        self.events.append((stream_id, data, is_last))
+
+    def on_ping(self) -> None:
+        self.events.append("ping")
+
+    def on_pong(self, opaque: bytes) -> None:
+        self.events.append(opaque)
+
+
+def _echo(calls: list[Call]) -> None:
+    for call in calls:
+        assert all(isinstance(name, str) for name in call.metadata)
+        call.reply(call.request)
+
+
+async def _serve(reads: list[bytes]) -> bytes:
+    responses, uploads = ResponseBudget(100_000), ResponseBudget(2000)
+    server = NativeServer(_options(responses=responses, uploads=uploads))
+    server.add_calls("/s/Call", _echo)
+    server.add_stream("/s/Chat", partial(Responder, bytes))
+    server._server.add_generic_rpc_handlers((server._unknown,))
+    written = await Wire(ServerSession(server._shared)).exchange(reads)
+    assert (server._shared.calls_open, responses.used, uploads.used) == (0, 0, 0)
+    return written
+
+
+def _check_output(written: bytes) -> set[int]:
+    """Return the types of the frames."""
+    kinds, begun, ended, at = set(), set(), set(), 0
+    while at < len(written):
+        first, flags, stream_id = HEAD.unpack_from(written, at)
+        size, kind = divmod(first, 256)
+        at += HEAD_BYTES + size
+        assert size <= frames.PAYLOAD_BYTES_MAX
+        kinds.add(kind)
+        if kind == HEADERS:
+            headers = hpack.Decoder().decode(written[at - size : at])
+            assert (headers[0][0] == ":status") == (stream_id not in begun)
+            begun.add(stream_id)
+        if kind in (HEADERS, DATA):
+            assert stream_id in begun - ended
+        if kind == RST_STREAM or (kind in (HEADERS, DATA) and flags & END_STREAM):
+            ended.add(stream_id)
+    assert at == len(written)
+    return kinds

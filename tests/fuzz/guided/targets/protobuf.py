@@ -1,0 +1,147 @@
+"""The protobuf that we parse or encode by hand. The input is offered to each fast path.
+
+A fast path must leave the bytes to the protobuf library, or find the same fields as the library does. What we encode
+must mean the same to the library.
+"""
+
+from types import FunctionType, SimpleNamespace
+from typing import Any, TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from kvstore.mvcc import encoding
+from kvstore.pb.command_pb2 import Request, RequestBatch
+from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.pb.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
+from kvstore.services.kv import KvService
+from kvstore.state import command
+from kvstore.state.command import Op
+from kvstore.state.plain_puts import is_guarded_put, is_plain_put, runs_of, time_of
+from raft import codec, messages
+from raft.errors import MalformedMessage
+from raft.pb.peer_pb2 import MessageBatch
+from raft.types import Entry, EntryKind
+from raft.varint import varint
+
+MODULES = ("kvstore.state.plain_puts", "kvstore.state.command", "kvstore.mvcc.encoding", "raft.codec", "raft.varint")
+WORDS = (b"\x80\x00", b"\x81\x80\x00", b"\xff" * 9 + b"\x01", b"\xff" * 8 + b"\x7f")
+
+M = TypeVar("M", bound=Message)
+
+
+def seeds() -> list[bytes]:
+    put, txn, kv = PutRequest(key=b"k", value=b"v"), _guarded(b"k", b"v", 300), KeyValue(key=b"k", value=b"v", lease=-1)
+    requests = [put, PutRequest(key=b"k" * 130, value=b"v"), txn, _guarded(b"k", b"v", 0, has_get=True)]
+    raw = [(Op.TXN if isinstance(one, TxnRequest) else Op.PUT, one.SerializeToString()) for one in requests]
+    wrapped = [command.encode_request(op, data, 7, 1 + at // 2, at + 1) for at, (op, data) in enumerate(raw)]
+    entries = [Entry(5, 2, b"a", EntryKind.COMMAND), Entry(6, 3, b"", EntryKind.NOOP)]
+    peers = [
+        messages.AppendEntries(1, 2, 3, 4, 2, entries, 4, 1, 2),
+        messages.AppendEntriesResponse(1, 2, 3, 4, True, 5, 2, 1),
+        messages.RequestVote(1, 2, 3, 4, 2, True, False),
+        messages.Heartbeat(1, 2, 3, 4, 1, 2, True),
+        messages.RequestVoteResponse(1, 2, 3, True, True),
+        messages.HeartbeatResponse(1, 2, 3, 4),
+        messages.ReadIndex(1, 2, 3, 4),
+        messages.ReadIndexResponse(1, 2, 3, 4, 5),
+        messages.TimeoutNow(1, 2, 3),
+        messages.Forward(1, 2, 3, [b"a"]),
+    ]
+    return [
+        *(data for _, data in raw),
+        *(one.SerializeToString() for one in (kv, RangeRequest(key=b"k"), RangeRequest(key=b"k", serializable=True))),
+        command.encode_batch(9, wrapped),
+        command.encode_batch(9, [command.encode_request(*raw[0], 7, 1, 1, claim=b"claim")]),
+        *(codec.encode_batch([one]) for one in peers),
+    ]
+
+
+def check(data: bytes) -> bool:
+    # In a batch of its own, the input needs no lengths around it that fit.
+    batches = [command.encode_batch(9, [command.encode_request(op, data, 7, 1, 1)]) for op in (Op.PUT, Op.TXN)]
+    accepted = [_check_batch(one) for one in (data, command.encode_batch(9, [data]), *batches)]
+    assert accepted[2:] == [is_plain_put(data), is_guarded_put(data)]
+    return any([*accepted, _check_range(data), _check_key_value(data), _check_frame(data)])
+
+
+def _parsed(kind: type[M], data: bytes) -> M | None:
+    try:
+        return kind.FromString(data)
+    except DecodeError:
+        return None
+
+
+def _guarded(key: bytes, value: bytes, revision: int, has_get: bool = False) -> TxnRequest:
+    return TxnRequest(
+        compare=[Compare(key=key, target=Compare.MOD, mod_revision=revision)],
+        success=[RequestOp(request_put=PutRequest(key=key, value=value))],
+        failure=[RequestOp(request_range=RangeRequest(key=key))] * has_get,
+    )
+
+
+def _check_batch(data: bytes) -> bool:
+    runs = runs_of(data)
+    if not runs:
+        try:
+            command.decode_batch(data)
+        except command.CommandError:
+            return False
+        return False
+    batch, expected = RequestBatch.FromString(data), RequestBatch(format=command.FORMAT, time=time_of(data))
+    for run in runs:
+        claims = dict(zip(run.claimed, run.claims, strict=True))
+        for at, (sequence, key, value) in enumerate(zip(run.sequences, run.keys, run.values, strict=True)):
+            assert key
+            request = expected.requests.add(member=run.member, boot=run.boot, sequence=sequence, claim=claims.get(at))
+            if guard := run.guards.get(at):
+                whole = Request.FromString(data[guard.start : guard.end])
+                request.txn.CopyFrom(_guarded(key, value, guard.mod_revision, bool(whole.txn.failure)))
+                assert whole == request
+            else:
+                request.put.CopyFrom(PutRequest(key=key, value=value))
+    assert batch == expected
+    return True
+
+
+def _check_range(data: bytes) -> bool:
+    if not isinstance(KvService.range, FunctionType):
+        return True  # a compiled method takes no stand-in for its service
+    reads: list[list[Any]] = []
+    service = SimpleNamespace(_read=lambda *lists: reads.extend(lists))
+    KvService.range(service, [SimpleNamespace(request=data, fail=lambda _: None)])
+    for serializable, found in zip((True, False), reads, strict=True):
+        for _, read in found:
+            request = RangeRequest(key=read, serializable=serializable) if isinstance(read, bytes) else read
+            assert request.key
+            assert request == RangeRequest.FromString(data)
+    return any(reads)
+
+
+def _check_key_value(data: bytes) -> bool:
+    kv = _parsed(KeyValue, data)
+    if kv is None or not kv.key:
+        return False
+    kv.DiscardUnknownFields()
+    kv.erased = False
+    for name in ("create_revision", "mod_revision", "version"):
+        setattr(kv, name, max(1, getattr(kv, name)))
+    mod = varint(kv.mod_revision)
+    ours = encoding.key_value(kv.key, varint(kv.create_revision), mod, kv.version, kv.value, kv.lease)
+    assert ours == kv.SerializeToString()
+    assert encoding.leases_of([ours]) == {kv.lease} - {0}
+    put, [delete] = encoding.put_event(ours), encoding.delete_events([kv.key], mod)
+    assert (encoding.event_kv(put), encoding.is_erased(put)) == (ours, False)
+    assert KeyValue.FromString(encoding.event_kv(delete)) == KeyValue(key=kv.key, mod_revision=kv.mod_revision)
+    assert encoding.event_key(put) == encoding.event_key(delete) == kv.key
+    return True
+
+
+def _check_frame(data: bytes) -> bool:
+    try:
+        decoded = codec.decode_batch(data)
+    except MalformedMessage:
+        return False
+    expected = MessageBatch.FromString(data)
+    expected.DiscardUnknownFields()
+    assert MessageBatch.FromString(codec.encode_batch(decoded)) == expected
+    return bool(decoded)

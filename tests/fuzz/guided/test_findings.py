@@ -1,0 +1,69 @@
+"""Inputs of the kinds that once broke a parser. The targets' own checks judge them."""
+
+import pytest
+
+from kvstore.backup import schema
+from kvstore.rpc.http2.headers import KEY
+from kvstore.rpc.http2.hpack import encode
+from raft.storage.record import RecordType
+from tests.fuzz.guided.support import CUT
+from tests.fuzz.guided.targets import backup, hpack, http1, raft_log, snapshot
+from tests.fuzz.guided.targets.http1 import UPGRADE, head
+from tests.fuzz.guided.targets.raft_log import NEW_FILE, PIECE
+
+CHUNKED = b"transfer-encoding: chunked"
+HTTP1 = {
+    "a subprotocol that is not ASCII": head(b"GET /v3/watch", UPGRADE + b"\xb9"),
+    "a host that is not IDNA": head(b"GET /v3/watch", UPGRADE).replace(b"a:1", b"\xff"),
+    "a WebSocket closes within its first request": head(b"GET /v3/watch", UPGRADE)
+    + CUT
+    + b"\x81\x81abcd\x1a\x88\x80abcd",
+    "an invalid chunk before the response": head(b"POST /x", CHUNKED) + b"x\r\n",
+    "an invalid chunk after the response": head(b"POST /x", CHUNKED) + CUT + b"x\r\n",
+    "an invalid chunk in a stream": head(b"POST /v3/watch", CHUNKED) + b"2\r\n{}\r\n" + CUT + b"x\r\n",
+    "an invalid chunk of HEAD": head(b"HEAD /x", CHUNKED) + b"x\r\n",
+    "a name too long for a file": head(b"GET /ui/" + b"a" * 300 + b".js"),
+}
+
+
+@pytest.mark.parametrize("name", HTTP1)
+def test_http1(name: str) -> None:
+    http1.check(HTTP1[name])
+
+
+def test_a_header_value_that_looks_like_an_idempotency_key() -> None:
+    assert hpack.check(CUT.join(encode([(KEY, b"k"), (b"a", encode([(KEY, key)]))]) for key in (b"k", b"c")))
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [(b'"time_ns": ', b'"time_ns": 99999999'), (b'"m"', b'"\\ud800"'), (b'"m"', b"[" * 100_000)],
+    ids=["time", "surrogate", "nesting"],
+)
+def test_header_of_a_backup(old: bytes, new: bytes) -> None:
+    assert not backup.check(backup.seeds()[0].replace(old, new))
+
+
+def test_a_shipped_entry_of_an_unknown_kind() -> None:
+    assert not backup.check(backup.seeds()[-1].replace(b"\1\2\0\0\0\5hello", b"\1\x09\0\0\0\5hello"))
+
+
+def test_a_task_whose_worker_is_missing() -> None:
+    worker = bytes([snapshot.BUCKETS.index(schema.TASKS), 9]) + b"o"
+    assert not snapshot.check(snapshot.seeds()[-1].replace(worker, worker[:-1] + b"p"))
+
+
+@pytest.mark.parametrize(
+    "record",
+    [
+        PIECE.pack(0, RecordType.STATE, 0, 1, 1),
+        PIECE.pack(0, RecordType.COMPACT, 0, 1, 1),
+        PIECE.pack(0, RecordType.ENTRY, 0, 2**62, 1),
+        PIECE.pack(0, 99, 0, 1, 1),
+        PIECE.pack(0, RecordType.TRUNCATE, 0, 0, 0),
+        PIECE.pack(NEW_FILE, RecordType.SEGMENT, 0, 2**62, 1) + b"\2".ljust(60, b"\0"),
+    ],
+    ids=["no vote", "no configuration", "gap", "unknown type", "truncated before the start", "gap between segments"],
+)
+def test_a_log_record_that_is_intact_but_impossible(record: bytes) -> None:
+    assert not raft_log.check(raft_log.seeds()[0] + CUT + record)
