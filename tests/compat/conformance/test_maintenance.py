@@ -89,7 +89,7 @@ def urls(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[str]]:
 
 @pytest.fixture
 def sides(urls: list[str]) -> Iterator[list[Side]]:
-    both = [Side(url.removeprefix("http://"), minor) for url, minor in zip(urls, (5, 6), strict=True)]
+    both = [Side(url.removeprefix("http://"), minor) for url, minor in zip(urls, (5, 7), strict=True)]
     yield both
     for side in both:
         side.close()

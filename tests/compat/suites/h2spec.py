@@ -2,8 +2,8 @@
 
     python -m tests.compat.suites.h2spec [--release 3.7.4] [--results FOLDER]
 
-Each member is tested with and without TLS. h2spec's reports are kept in the results folder, and a later run resumes
-from there. The exit code is 1 if kvstore does not pass a case that etcd passes.
+Each member is tested with and without TLS. h2spec's reports are kept in the results folder, and a later run reuses
+etcd's. The exit code is 1 if kvstore does not pass a case that etcd passes.
 """
 
 import argparse
@@ -47,7 +47,8 @@ def main() -> int:
 def run(program: list[str] | None, mode: str, results: Path) -> dict[str, bool]:
     """Return whether each case has passed. A skipped case has not. Without a program, kvstore is tested."""
     report = results / f"{mode}.xml"
-    if not report.exists():
+    if program is None or not report.exists():
+        report.unlink(missing_ok=True)
         results.mkdir(parents=True, exist_ok=True)
         h2spec, (tls_port,) = modules.h2spec(), free_ports(1)
         with tempfile.TemporaryDirectory() as folder:
