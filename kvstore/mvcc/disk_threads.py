@@ -27,6 +27,8 @@ class DiskThreads:
         self._threads = ThreadPoolExecutor(_THREADS, "store")  # which start when they are needed
         self._under_way: Future[None] | None = None
         self._sizes: dict[str, int] = {}  # of the newest files
+        self._names: list[str] = []  # of these files
+        self._listed = 0  # the folder's time of modification when they were listed
 
     def read(self, get: Callable[[list[bytes]], Rows], rows: list[bytes]) -> Rows:
         """Read rows. If the first ones seem to come from the disk, the others are read in parallel."""
@@ -48,13 +50,19 @@ class DiskThreads:
         if _sync_file_range is None or (self._under_way is not None and not self._under_way.done()):
             return
         with suppress(OSError):  # a file may be gone, and RocksDB reports a disk that fails
-            # Not in the thread, which would wait for the GIL after each name.
-            names = [name for name in os.listdir(self._path) if name.endswith((".sst", ".blob"))]
-            names.sort(key=lambda name: (name.index("."), name))
-            before, self._sizes = self._sizes, {name: (self._path / name).stat().st_size for name in names[-_GROWING:]}
+            before, self._sizes = self._sizes, {name: (self._path / name).stat().st_size for name in self._newest()}
             grown = [self._path / name for name, size in self._sizes.items() if size > before.get(name, 0)]
             if grown:
                 self._under_way = self._threads.submit(_begin_writing, grown)
+
+    def _newest(self) -> list[str]:
+        """Return the names of the newest files. A large store has thousands, so they are listed only after a change."""
+        changed = self._path.stat().st_mtime_ns
+        if changed != self._listed:
+            # Not in the thread, which would wait for the GIL after each name.
+            names = sorted([name for name in os.listdir(self._path) if name.endswith((".sst", ".blob"))])
+            self._listed, self._names = changed, sorted(names, key=lambda name: name.index("."))[-_GROWING:]
+        return self._names
 
     def close(self) -> None:
         self._threads.shutdown()

@@ -68,7 +68,9 @@ _PUSH_SECONDS: Final = 0.01  # how often growing files are written back to the d
 _WRITE_RATE_MAX: Final = 3200 << 20  # bytes a second. RocksDB begins at a twentieth, and doubles it in 7 s if it must
 _BLOBS_CHECKED: Final = 0.25  # of the blob files, the oldest: what is alive in them moves when a compaction meets it
 _GARBAGE_MAX: Final = 0.5  # of these files; with more, a compaction begins
-_GARBAGE_KEPT: Final = 0.2  # of all blob files; with less garbage, compactions move no values
+# Of all blob files; with less garbage, compactions move no values. While a large share of the history is being pruned,
+# many files are garbage in part, and moving the rest of them would be in vain.
+_GARBAGE_KEPT: Final = 1 / 3
 _MERGE_ALL: Final = {"level0_file_num_compaction_trigger": "1", "ttl": "1"}
 _CLEAN_ALL: Final = {"blob_garbage_collection_age_cutoff": "1", "blob_garbage_collection_force_threshold": "1e-15"}
 _MERGE_NORMALLY: Final = {
@@ -486,6 +488,10 @@ class Engine:
 
     def _failed(self, what: object) -> StoreError:
         return StoreError(f"cannot write to the store in {self.path} ({what}): free or replace the disk, then restart")
+
+    def estimated_rows(self) -> int:
+        """Roughly how many rows there are. It differs between members."""
+        return self._property("rocksdb.estimate-num-keys") or 0
 
     def size_bytes(self) -> int:
         """The size of all files and memtables."""

@@ -5,10 +5,11 @@ decides on F). This module deletes the rows, in time slices. It keeps all that a
 since F, and each key's newest change before F if that is a put. Only keys that have changed since the last run can have
 rows to delete, and the events since then name these keys. So the work depends on the number of changes, not of keys. If
 prefixes have their own maximum ages, F differs by key (horizon.py), and keys with the same revisions to cover are
-handled together.
+handled together. If the changes are many for the size of the store, it is cheaper to sweep all rows of `versions`: that
+needs no seek for each key, and reads no values.
 
-A row records the progress. It is written together with the deletions, so a crash costs one slice at most. Nothing that
-clients or other members can see depends on it.
+A row records the progress. It is written together with the deletions, so a crash costs one slice at most, or the reads
+of one sweep. Nothing that clients or other members can see depends on it.
 
 Earlier versions deleted the rows of `versions` up to C and kept all events. In a store that such a version has used,
 these rows are first rebuilt from the events, newest first (`_index`). The progress of that is kept in the row that the
@@ -28,6 +29,7 @@ from kvstore.mvcc.encoding import event_key, event_kv, is_delete
 from kvstore.mvcc.engine import Engine
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.live import MARK_BYTES, delete_marks, put_mark
+from kvstore.mvcc.scans import Scan
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import HistoryHorizon
@@ -37,6 +39,7 @@ _EVENTS: Final = 128  # read at once
 _VERSIONS: Final = 256
 _BATCH_BYTES: Final = 32 << 10
 _HANDLED_MAX: Final = 50_000  # keys; they take some MB
+_SWEPT_ROWS_MAX: Final = 32  # of the store, for each pruned revision; with more, following the events is cheaper
 
 
 class _Swapped(Exception):
@@ -116,6 +119,26 @@ class Compactor:
         steps = self._done.beside(store.horizon)
         begin, target = min((done, due) for _, done, due in steps if done < due)
         goal = Horizon.of((key, target if (done, due) == (begin, target) else 0) for key, done, due in steps)
+        if engine.estimated_rows() < (target - begin) * _SWEPT_ROWS_MAX:
+            await self._sweep(engine, goal, target, budget)
+        else:
+            await self._follow_events(engine, goal, begin, target, budget)
+        await fail_async("compactBeforeFinish")
+        batch, reached = engine.batch(), self._done.raised(goal)
+        if (first := min(reached.revisions)) > begin:
+            batch.delete_range(schema.record_row(0), schema.record_row(first))
+            delete_marks(batch, engine, first)
+        await self._save_progress(engine, batch, reached, budget)
+
+    async def _sweep(self, engine: Engine, goal: Horizon, target: int, budget: Budget) -> None:
+        batch = engine.batch()
+        for low, high, revision in zip(goal.keys, [*goal.keys[1:], None], goal.revisions, strict=True):
+            if revision:
+                batch = await self._remove(engine, engine.scan(*schema.version_rows(low, high)), target, batch, budget)
+        await self._save_progress(engine, batch, self._done, budget)
+
+    async def _follow_events(self, engine: Engine, goal: Horizon, begin: int, target: int, budget: Budget) -> None:
+        store = self._store
         handled: set[bytes] = set()  # keys that are done, so that later events of them can be skipped
         scan = store.scan(schema.event_from(begin), schema.event_from(target + 1))
         while rows := scan.rows(_EVENTS):
@@ -125,37 +148,37 @@ class Compactor:
             for _, event in rows:
                 if (key := event_key(event)) in handled or not goal.at(key) or _creates(event):
                     continue
-                batch = await self._remove(engine, key, target, batch, budget)
+                # The scan ends with the key: after it there may be many deleted rows, which RocksDB would search.
+                versions = store.scan(schema.version_from(key, target), schema.version_end(schema.version_prefix(key)))
+                batch = await self._remove(engine, versions, target, batch, budget)
                 handled.add(key)
             # The last revision may have more events, so it does not count as done yet.
             reached = goal.capped(schema.split_event(rows[-1][0])[0] - 1)
             await self._save_progress(engine, batch, self._done.raised(reached), budget)
-        await fail_async("compactBeforeFinish")
-        batch, reached = engine.batch(), self._done.raised(goal)
-        if (first := min(reached.revisions)) > begin:
-            batch.delete_range(schema.record_row(0), schema.record_row(first))
-            delete_marks(batch, engine, first)
-        await self._save_progress(engine, batch, reached, budget)
 
-    async def _remove(self, engine: Engine, key: bytes, target: int, batch: WriteBatch, budget: Budget) -> WriteBatch:
-        """Add the removals for one key to the batch. Returns the batch to use next."""
-        # The scan ends with the key: after it there may be many deleted rows, which RocksDB would search.
-        scan = self._store.scan(schema.version_from(key, target), schema.version_end(schema.version_prefix(key)))
-        rows = scan.rows(_VERSIONS)
-        if not rows:
-            return batch
-        newest, mark = rows.pop(0)
-        while rows:
-            for row, _ in rows:
-                self._delete_change(batch, row, target)
+    async def _remove(
+        self, engine: Engine, versions: Scan, target: int, batch: WriteBatch, budget: Budget
+    ) -> WriteBatch:
+        """Add the removals for the keys of a scan of `versions` to the batch. Returns the batch to use next."""
+        at_target = schema.pack_u64(schema.REVISION_MAX - target)
+        prefix = deletion = b""  # of the key at hand; the row of its newest change up to `target`, if that deleted it
+        while rows := versions.rows(_VERSIONS):
+            for row, mark in rows:
+                if row[-12:-4] < at_target:  # a later revision
+                    continue
+                if row[:-12] == prefix:
+                    self._delete_change(batch, row, target)
+                    continue
+                # A deletion goes last: without it, an older version that is not removed yet would be the newest.
+                if deletion:
+                    self._delete_change(batch, deletion, target)
+                prefix, deletion = row[:-12], row if mark == schema.TOMBSTONE else b""
             if batch.size_in_bytes() >= _BATCH_BYTES:
                 await self._save_progress(engine, batch, self._done, budget)
                 batch = engine.batch()
             await budget.pause_if_spent()
-            rows = scan.rows(_VERSIONS)
-        if mark == schema.TOMBSTONE:
-            # The deletion goes last: without it, an older version that is not removed yet would be the newest.
-            self._delete_change(batch, newest, target)
+        if deletion:
+            self._delete_change(batch, deletion, target)
         return batch
 
     def _delete_change(self, batch: WriteBatch, version: bytes, target: int) -> None:

@@ -76,6 +76,9 @@ async def test_what_is_kept_equals_a_model(tmp_path: Path, seed: int, monkeypatc
 
     monkeypatch.setattr(pruning, "fail_async", crash)
     monkeypatch.setattr(pruning, "_EVENTS", 8)
+    monkeypatch.setattr(pruning, "_SWEPT_ROWS_MAX", seed % 2 * 10**6)
+    monkeypatch.setattr(pruning, "_VERSIONS", 4)
+    monkeypatch.setattr(pruning, "_BATCH_BYTES", 100)
     for compact in (50, 100, 150, 200):
         prefixes = [b"", *rng.sample([b"k0", b"k1", b"k11", b"k2", b"k25\0"], 3)]
         wanted = {prefix: rng.randrange(3, compact + 20) for prefix in prefixes}

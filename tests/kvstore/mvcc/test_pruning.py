@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.mvcc import deletes, schema
+from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.history import pruning
 from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.leases import LeaseSweeper
@@ -33,8 +34,12 @@ def events(state: State) -> list[tuple[int, int]]:
 
 
 @pytest.mark.usefixtures("small_steps")
+@pytest.mark.parametrize("swept", [0, 10**6], ids=["by events", "by a sweep"])
 @pytest.mark.parametrize("seed", range(4))
-async def test_what_is_left_is_what_a_question_can_reach(tmp_path: Path, seed: int) -> None:
+async def test_what_is_left_is_what_a_question_can_reach(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, swept: int
+) -> None:
+    monkeypatch.setattr(pruning, "_SWEPT_ROWS_MAX", swept)
     rng = random.Random(seed)
     state = State(tmp_path / "s")
     store, compactor = state.store, Compactor(state.store)
@@ -73,6 +78,7 @@ async def test_what_is_left_is_what_a_question_can_reach(tmp_path: Path, seed: i
 
 async def test_a_key_that_changed_often_is_looked_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pruning, "_EVENTS", 4)
+    monkeypatch.setattr(pruning, "_SWEPT_ROWS_MAX", 0)
     state = State(tmp_path / "s")
     await state.apply(*[pb.PutRequest(key=key) for _ in range(50) for key in (b"a", b"b")])
     await state.forget(state.store.current_revision)
@@ -86,6 +92,24 @@ async def test_a_key_that_changed_often_is_looked_at_once(tmp_path: Path, monkey
     monkeypatch.setattr(state.store, "scan", counted)
     await Compactor(state.store).run()
     assert [low[:2] for low in looked_at if low[:1] == schema.VERSION] == [b"va", b"vb"]
+    state.close()
+
+
+@pytest.mark.parametrize(("unchanged", "reads_events"), [(0, False), (2000, True)])
+async def test_values_are_read_only_if_few_keys_have_changed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, unchanged: int, reads_events: bool
+) -> None:
+    state = State(tmp_path / "s")
+    compactor = Compactor(state.store)
+    await state.apply(pb.PutRequest(key=b"hot"), *[pb.PutRequest(key=b"%d" % number) for number in range(unchanged)])
+    await state.forget(state.store.current_revision)
+    await compactor.run()
+    await state.apply(*[pb.PutRequest(key=b"hot") for _ in range(20)])
+    await state.forget(state.store.current_revision)
+    read: list[bytes] = []
+    monkeypatch.setattr(pruning, "event_key", lambda event: read.append(event) or event_key(event))
+    await compactor.run()
+    assert (bool(read), len(events(state))) == (reads_events, unchanged + 1)
     state.close()
 
 

@@ -282,6 +282,9 @@ class MemoryEngine:
     def on_unused(self, call: Callable[[Callable[[], None]], None]) -> None:
         weakref.finalize(self, _unused, self._process, call, self._rows).atexit = False
 
+    def estimated_rows(self) -> int:
+        return len(self._table.keys)
+
     def size_bytes(self) -> int:
         return sum(map(len, self._table.keys)) + sum(map(len, self._table.values.values()))
 
