@@ -33,6 +33,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--quick", action="store_true", help="run one short round as a smoke test")
     parser.add_argument("--rounds", type=int, help=f"default {ROUNDS}")
     parser.add_argument("--seconds", type=float, help="length of each measurement window")
+    parser.add_argument("--no-history", action="store_true", help="in the objects rows, keep no history, like etcd")
     parser.add_argument("--only", choices=SYSTEMS, help="measure this system only")
     parser.add_argument(
         "--publish",
@@ -79,7 +80,7 @@ def main() -> int:
 
 def _run(options: argparse.Namespace, rows: list[Row], name: str, release: str, results: list[dict[str, Any]]) -> bool:
     """Fills `results`; false when it was interrupted."""
-    effort = QUICK if options.quick else Effort()
+    effort = Effort(**{**vars(QUICK if options.quick else Effort()), "history": not options.no_history})
     if options.seconds:
         effort = Effort(**{**vars(effort), "seconds": options.seconds})
     rounds = options.rounds or (1 if options.quick else ROUNDS)

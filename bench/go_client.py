@@ -8,6 +8,7 @@ from typing import Final
 from bench import measure
 from bench.external import NotInstalledError, run
 from bench.measure import Numbers, RefusedError, Scene
+from kvstore.client import Client
 from tests.compat.clients.programs import Missing, built
 
 SOURCES: Final = Path(__file__).with_name("go")
@@ -47,6 +48,9 @@ async def load(scene: Scene, workload: str, clients: int, share: float = 0.0, **
 async def large_store(scene: Scene) -> Numbers:
     """Updates and lists 150,000 pods, and then measures the member's memory, disk space and restart."""
     await measure.seed(scene, 100)  # the restart reads one of these
+    if not scene.effort.history and scene.members.system == "kvstore":
+        async with Client(scene.members.urls) as client:
+            await client.set_history_retention(size=0)
     numbers = await load(scene, "objects", CALLERS, 0.15, Updates=scene.effort.updates)
     await asyncio.sleep(min(SETTLE_SECONDS, numbers["seconds"]))
     sizes = await measure.sizes(scene)

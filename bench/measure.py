@@ -41,6 +41,7 @@ class Effort:
     h2load: int = 100_000  # requests
     tasks: int = 1000  # submitted at a time
     updates: int = 10  # of each object in the large store
+    history: bool = True  # whether kvstore keeps what is compacted there, as it does by default
 
 
 QUICK: Final = Effort(seconds=1.0, keys=20_000, seed=5000, watchers=100, kills=1, h2load=5000, tasks=200, updates=2)

@@ -5,6 +5,8 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -135,13 +137,25 @@ func largeStore(task Task) Figures {
 
 // pod returns 15 kB of JSON like that of a pod: containers whose fields are the same everywhere, but have random ids.
 func pod(number int) string {
-	text := fmt.Appendf(make([]byte, 0, 16<<10), `{"kind":"Pod","name":"app-%d","containers":[`, number)
-	for len(text) < 15_000 {
-		text = fmt.Appendf(text, container, rand.IntN(1000), rand.Uint64(), rand.Uint64(), rand.Uint64(), rand.Uint64(),
+	var text strings.Builder
+	text.Grow(16 << 10)
+	fmt.Fprintf(&text, `{"kind":"Pod","name":"app-%d","containers":[`, number)
+	for all := containers(); text.Len() < 15_000; {
+		text.WriteString(all[rand.IntN(len(all))])
+	}
+	text.WriteString("{}]}")
+	return text.String()
+}
+
+// containers are formatted in advance, because that would take as much CPU time as the call.
+var containers = sync.OnceValue(func() []string {
+	all := make([]string, 20_000)
+	for i := range all {
+		all[i] = fmt.Sprintf(container, rand.IntN(1000), rand.Uint64(), rand.Uint64(), rand.Uint64(), rand.Uint64(),
 			rand.IntN(4000), rand.IntN(8192), rand.IntN(65536), rand.Uint64(), rand.Uint64(), rand.IntN(24), rand.IntN(60))
 	}
-	return string(text[:len(text)-1]) + "]}"
-}
+	return all
+})
 
 const container = `{"name":"service-%d","image":"registry.example/team/service@sha256:%016x%016x%016x%016x",` +
 	`"resources":{"limits":{"cpu":"%dm","memory":"%dMi"}},"ports":[{"containerPort":%d,"protocol":"TCP"}],` +
