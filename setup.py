@@ -28,9 +28,11 @@ MODULES: Final = {
     "thrifty_replication ticker types varint waiters",
     "raft/core": "election following log membership progress quorum raw_node reads replication roles snapshots state "
     "step transfer",
-    "raft/storage": "cache directory file_system record recovery segment",
+    "raft/storage": "cache directory disk_log file_system record recovery segment",
+    "kvstore/auth": "changes",
     "kvstore/common": "histogram key_ranges",
-    "kvstore/mvcc": "deletes encoding events history/records live range receipts scans schema store transaction ttls",
+    "kvstore/mvcc": "counts deletes encoding events history/records latest live lookahead page_counts range "
+    "receipts scans schema store transaction ttls versions",
     "kvstore/mvcc/watch": "catch_up encoding hub index",
     "kvstore/state": "applier checks command compares counters expiry keys operations origins plain_puts receipts txn",
     "kvstore/state/queues": "assignment attempts dispatch fast_path lifecycle queue_state rows submission "
@@ -48,13 +50,16 @@ FILES: Final = [f"{folder}/{name}.py" for folder, names in MODULES.items() for n
 # Plain Python may extend the classes of these files, and abstract classes. Calls of their methods are a little slower.
 # A copy of a RawNode includes the core's classes, so they need this too. mypyc's `serializable=True` is no alternative:
 # with it, `__init__` does not run when plain code creates an instance.
-PUBLIC_FILES: Final = ("raft/core/", "raft/messages.py", "raft/node.py", "raft/ready.py", "raft/types.py")
+PUBLIC_FILES: Final = (
+    *("raft/core/", "raft/messages.py", "raft/node.py", "raft/ready.py", "raft/storage/disk_log.py", "raft/types.py"),
+)
 # Limits that tests lower to reach rare paths. They lose their `Final`, or the compiler would inline their values.
 VARIABLE_LIMITS: Final = (
     *("BIG_DELETE", "COUNTS_MAX", "DUE_BYTES_MAX", "ENTRY_REQUESTS_MAX", "EXPIRED_KEYS_MAX", "FILE_BYTES"),
     *("FILE_KEYS_MIN", "FORWARDED_REQUESTS_MAX", "GROUP_BYTES", "LOOKED_MAX", "MEMORY_WAIT_SECONDS", "PROBE_SECONDS"),
     *("RECENT_BYTES", "RUNNING_MAX", "SHARE", "SLOW_SECONDS", "SMALL_ROWS", "SPILL_BYTES", "STARTS_MAX"),
     *("TICK_SECONDS", "VERSIONS_MAX", "WAITING_BYTES_MAX", "WAITING_REQUESTS_MAX", "WAIT_SECONDS", "WINDOW", "_CHUNK"),
+    *("BLOCK_MAX", "_ROWS_MAX", "_ROWS_MIN"),
 )
 
 

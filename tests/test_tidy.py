@@ -77,7 +77,7 @@ BANS = [
         only=(
             "raft/runtime.py",
             "raft/failpoints.py",  # a stall that is asked for is one of the real process
-            "raft/storage/segmented.py",  # a lock: save() and compact() may run in the executor's threads
+            "raft/storage/disk_log.py",  # a lock: save() and compact() may run in the executor's threads
             "raft/testing/sim/rng.py",  # seeded streams of a simulation
         ),
     ),
