@@ -59,6 +59,7 @@ class DiskLog(LogStorage):
         file_system: FileSystem | None = None,
     ) -> None:
         assert 0 < segment_bytes <= 2**31, f"segment_bytes {segment_bytes}: offsets have 32 bits"
+        self.written_bytes: int = 0
         self._path = path
         self._segment_bytes = segment_bytes  # a larger save gets a segment of its own
         self._directory = LogDirectory(path, file_system if file_system is not None else OsFileSystem(), segment_bytes)
