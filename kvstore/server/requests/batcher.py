@@ -40,7 +40,7 @@ from raft.types import NodeId, Term
 log = structlog.get_logger(__name__)
 
 ENTRY_BYTES_MAX: Final = 512 * 1024  # followers append, and apply works, in pieces of this size
-FULL_BYTES: Final = 128 * 1024  # such an entry waits for nothing: saving it overlaps with applying the one before
+FULL_BYTES: Final = 128 * 1024  # such an entry is saved while the one before is applied; a third one keeps growing
 ENTRY_REQUESTS_MAX: Final = 1_000  # apply writes their changes in one step, which takes 3 ms
 WAITING_REQUESTS_MAX: Final = 10_000  # of our own clients, from arrival to answer
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024  # not yet handed to the node; as much again for forwarded requests
@@ -253,7 +253,8 @@ class Batcher(ProposalSource):
         if level is None:
             return []
         limit = min(bytes_max, ENTRY_BYTES_MAX)
-        if not self._is_full(min(limit, FULL_BYTES)) and self._should_wait(leading):
+        is_ahead = leading and self._unapplied() > ENTRIES_UNAPPLIED_MAX
+        if not self._is_full(limit if is_ahead else min(limit, FULL_BYTES)) and self._should_wait(leading):
             self._gathers = True
             return []
         fail("batchBeforeTake")

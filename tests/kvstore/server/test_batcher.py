@@ -193,6 +193,18 @@ def test_a_leader_merges_what_followers_forward(world: World) -> None:
     assert keys(world.take()) == [b"own", b"f1", b"f2", b"f3"]
 
 
+def test_a_third_entry_waits_until_it_cannot_grow() -> None:
+    world = World(request_bytes_max=LIMIT)
+    world.unapplied = 2
+    world.batcher.add([world.caller.put(b"big", bytes(300 * 1024))], 0.0)
+    assert world.take() is None
+    world.batcher.add([world.caller.put(b"more", bytes(300 * 1024))], 0.0)
+    assert keys(world.take()) == [b"big"]
+    assert world.take() is None
+    world.unapplied = 1
+    assert keys(world.take()) == [b"more"]
+
+
 def test_a_leader_waits_for_its_last_entry_unless_the_next_is_full() -> None:
     world = World(request_bytes_max=LIMIT)
     world.unapplied = 1
