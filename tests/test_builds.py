@@ -21,7 +21,7 @@ import pytest
 
 import raft
 from kvstore import rpc
-from kvstore.client import SyncClient, txn
+from kvstore.client import Client, SyncClient, txn
 from kvstore.client.errors import ClientError
 from kvstore.embedded import Member
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
@@ -77,7 +77,7 @@ def test_keys_and_values_may_be_any_bytes_or_text(client: SyncClient, kind: Any)
     assert client.get("key").value is None
 
 
-@pytest.mark.parametrize("timeout", [None, 0, 60, 60.0, Number.SIXTY, Fraction(121, 2), 10**12])
+@pytest.mark.parametrize("timeout", [None, 0, 60, 60.0, Number.SIXTY, Fraction(121, 2), 10**12, float("inf")])
 def test_a_timeout_may_be_any_number(client: SyncClient, timeout: Any) -> None:
     client.put("timed", "x", timeout=timeout)
     assert client.get("timed", limit=Number.ONE, timeout=timeout).value == b"x"
@@ -97,6 +97,12 @@ def test_a_timeout_may_be_any_number(client: SyncClient, timeout: Any) -> None:
 def test_bad_arguments_raise_the_same_errors(client: SyncClient, arguments: Any, error: type[Exception]) -> None:
     with pytest.raises(error):
         client.get(**{"key": "key"} | arguments)
+
+
+async def test_an_asynchronous_call_takes_an_infinite_timeout(member: Member) -> None:
+    async with Client([member.address], dial_timeout=60) as client:
+        await client.put("endless", "x", timeout=float("inf"))
+        assert (await client.get("endless", timeout=float("inf"))).value == b"x"
 
 
 async def test_a_channel_takes_metadata_in_any_pairs(member: Member) -> None:

@@ -210,7 +210,7 @@ class Call(Generic[Q, R]):
         if seconds <= 0 and response is None:
             raise DeadlineExceeded("the deadline expired before the request could be sent")
         # Round up so that calls have identical headers, which are much cheaper for both sides.
-        seconds = ceil(1000 * seconds) / 1000
+        seconds = ceil(1000 * min(seconds, 1e12)) / 1000  # the timeout may be infinite
         if self._pool.credentials is None:
             return self._send_once(endpoint, seconds) if response is None else response
         return endpoint.call_with_login(partial(self._send_once, endpoint, seconds), seconds, response)

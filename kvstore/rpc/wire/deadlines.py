@@ -9,6 +9,7 @@ import asyncio
 from typing import Final, Protocol
 
 GRAIN_SECONDS: Final = 0.02
+_NEVER: Final = 1e12  # seconds; an infinite deadline has no grain
 
 
 class Expiring(Protocol):
@@ -25,7 +26,7 @@ class Deadlines:
 
     def add(self, call: Expiring, when: float) -> int:
         """Add a deadline on the loop's clock. Return its grain, which `remove` needs and which is never 0."""
-        grain = int(when / GRAIN_SECONDS) + 1
+        grain = int(min(when, _NEVER) / GRAIN_SECONDS) + 1
         bucket = self._buckets.get(grain)
         if bucket is None:
             bucket = self._buckets[grain] = {}
