@@ -14,6 +14,7 @@ then. If a response is lost, the call is not retried, and the caller gets an err
 
 import asyncio
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeAlias, final
 
@@ -116,7 +117,8 @@ class LeaderCalls(ABC):
 class MemberChannels:
     """Asks other members over gRPC, in the name of this one.
 
-    A channel is opened when it is needed, and replaced when the member's URL has changed.
+    A channel is opened when it is needed, and replaced when the member's URL has changed. The channel to a removed
+    member is closed by a later call.
     """
 
     def __init__(
@@ -126,12 +128,14 @@ class MemberChannels:
         self._channel_factory = channel_factory
         self._urls_of = urls_of
         self._channels: dict[int, tuple[str, Any]] = {}  # by member: URL and channel
+        self._waiting: Counter[int] = Counter()  # calls without an answer, by member
 
     async def ask(self, member: int, method: str, request: bytes, timeout: float) -> bytes:
         """As LeaderCalls.ask."""
         own = self._identity
         identity = (FORMAT, own.cluster_id, own.node_id, member, own.instance)
         metadata = [(key, f"{value:x}") for key, value in zip(METADATA_KEYS, identity, strict=True)]
+        await self._close_removed()
         urls = self._urls_of(member)
         if not urls:
             raise TIMEOUT_CONNECTION_LOST.fresh()
@@ -141,7 +145,17 @@ class MemberChannels:
                 await channel.close()
             url, channel = urls[0], self._channel_factory(urls[0], CHANNEL_OPTIONS)
             self._channels[member] = (url, channel)
-        return await peer_calls.call(channel, f"/{SERVICE}/{method}", request, timeout, metadata)
+        self._waiting[member] += 1
+        try:
+            return await peer_calls.call(channel, f"/{SERVICE}/{method}", request, timeout, metadata)
+        finally:
+            self._waiting[member] -= 1
+
+    async def _close_removed(self) -> None:
+        """A channel with a call stays open, since a leader still answers the request that has removed it."""
+        removed = [one for one in self._channels if not self._waiting[one] and not self._urls_of(one)]
+        for _, channel in [self._channels.pop(one) for one in removed]:
+            await channel.close()
 
     async def close(self) -> None:
         channels, self._channels = list(self._channels.values()), {}

@@ -110,6 +110,26 @@ async def test_the_leader_answers_and_its_errors_arrive_as_they_are(peers: Peers
     assert await refused(peers.calls[1].call(TIME_TO_LIVE, b"bug", 5)) == UNEXPECTED
 
 
+async def test_the_channel_to_a_removed_member_is_closed_once_it_has_answered(peers: Peers) -> None:
+    """Otherwise it would stay connected to each new member that takes over the address."""
+    calls, is_asked, may_answer = peers.calls[1], asyncio.Event(), asyncio.Event()
+
+    async def late(request: bytes) -> bytes:
+        is_asked.set()
+        await may_answer.wait()
+        return b"late"
+
+    peers.calls[2].methods[MEMBERS] = late
+    asking = asyncio.create_task(calls.ask(2, MEMBERS, b"", 30))
+    await is_asked.wait()
+    del peers.urls[2]
+    await calls.ask(3, MEMBERS, b"", 30)
+    may_answer.set()
+    assert await asking == b"late"
+    await calls.ask(3, MEMBERS, b"", 30)
+    assert list(calls._channels._channels) == [3]
+
+
 async def test_once_more_when_another_leader_is_known_by_then(peers: Peers) -> None:
     peers.lead(2, 1)
     peers.lead(3, 2, 3)
