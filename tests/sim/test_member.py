@@ -12,7 +12,6 @@ from random import Random
 
 import pytest
 
-from kvstore.mvcc import deletes
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
 from raft.testing.sim.rng import SimRng
@@ -20,7 +19,7 @@ from tests.kvstore.state.support import State, state_hash
 from tests.kvstore.state.workload import a_write
 from tests.sim.member.checks import Truth
 from tests.sim.member.cli import chosen, shrink
-from tests.sim.member.engine import MemoryBatch, MemoryEngine, MemoryFile, RowsOnDisk
+from tests.sim.member.engine import MemoryBatch, MemoryEngine, RowsOnDisk
 from tests.sim.member.leases import check_leases
 from tests.sim.member.loop import SECOND, Process, SimLoop, Stuck
 from tests.sim.member.nemesis import Fault
@@ -47,16 +46,11 @@ def test_slice(first: int) -> None:
 
 
 @pytest.mark.parametrize("seed", [4, 5])
-def test_deletes_and_revokes_through_table_files(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A simulated store is small, so here every delete of two keys counts as big."""
-    for name in ("BIG_DELETE", "FILE_KEYS_MIN", "_CHUNK"):
-        monkeypatch.setattr(deletes, name, 1)
-    files: list[MemoryFile] = []
-    ingest = MemoryEngine.ingest
-    monkeypatch.setattr(MemoryEngine, "ingest", lambda engine, file: (files.append(file), ingest(engine, file)))
-    outcome = run(Plan.of(seed, seconds=4))
+def test_deletes_and_revokes_through_table_files(seed: int) -> None:
+    plan = Plan.of(seed, seconds=4)
+    outcome = run(replace(plan, options=replace(plan.options, big_deletes=True)))
     assert outcome.ok, outcome.violation
-    assert files
+    assert outcome.marks["big_delete"]
 
 
 @pytest.mark.plain_only("mypyc keeps the error of a coroutine that is closed")

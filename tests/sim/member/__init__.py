@@ -18,5 +18,6 @@ flushed) and the clients.
     ttls.py         TTLs on keys, and counters
     retries.py      writes that are repeated with an idempotency key
     checks.py       whether all answers were possible   marks.py       rare situations that must be met
-    cli.py          make sim LEVEL=member
+    joins.py        how new members reach the others
+    cli.py          make sim LEVEL=member               long_run.py    make sim-long
 """

@@ -2,10 +2,11 @@
 
 If the outcome of an addition is unknown, the new member is started as well: the addition may wait for it, and if there
 was none, nobody lets it in. A removed member must end by itself, when it applies its removal or when the others refuse
-it.
+it. A member that is started with --join must be admitted once the faults have stopped.
 """
 
 import asyncio
+from dataclasses import replace
 from typing import Any, Final, final
 
 from kvstore.errors import KvError
@@ -73,6 +74,11 @@ class Operator:
     async def _add(self, *, learner: bool) -> None:
         self._number += 1
         member = self._world.make_member(self._number, joins=self._world.members)
+        if learner and self._world.options.all_features and self._rng.chance(0.7):
+            through = self._rng.sample(self._world.members, min(2, len(self._world.members)))
+            member.config = replace(member.config, join=tuple(one.url for one in through), learner_forwards=True)
+            self._world.join(member)
+            return
         request = pb.MemberAddRequest(peerURLs=[member.url], isLearner=learner)
         response, outcome = await self._ask("add", request, pb.MemberAddResponse)
         if outcome is not Outcome.FAILED:
@@ -90,6 +96,8 @@ class Operator:
     async def settle(self) -> None:
         """After the last change, expect only the listed members to run."""
         world = self._world
+        while any(map(self._may_join, world.members)):
+            await asyncio.sleep(0.1)
         listed = None
         while listed is None:
             listed = await self._list()
@@ -103,6 +111,10 @@ class Operator:
                     world.leaving.append(member)
                 elif member.process is not None:
                     member.kill(power=False)  # it was never let in
+
+    def _may_join(self, member: Member) -> bool:
+        """Whether it still has to join, and a member that it knows of is left."""
+        return not member.id and any(one.id and one.url in member.config.join for one in self._world.members)
 
 
 async def want_voters(world: World) -> None:
@@ -124,29 +136,3 @@ async def want_voters(world: World) -> None:
         except KvError as error:
             world.note("client", f"wants {world.options.voters} voters: {error.message}")
         await asyncio.sleep(0.1)
-
-
-async def ask_members(world: World, url: str, timeout: float) -> bytes:
-    """Takes the place of kvstore.server.members.leader_calls.ask_members. Raises KvError."""
-    from kvstore.errors import TIMEOUT_CONNECTION_LOST
-
-    await asyncio.sleep(world.options.network_delay / 1e6)
-    member = next((one for one in world.by_name.values() if one.url == url), None)
-    end = world.network.ends.get(member.id) if member is not None else None
-    if end is None or not end.process.alive or end.process.paused or end.calls is None:
-        raise TIMEOUT_CONNECTION_LOST.fresh()
-    answer = end.process.spawn(_answer(end.calls))
-    try:
-        result: bytes | KvError = await asyncio.wait_for(asyncio.shield(answer), timeout)
-    except TimeoutError:
-        raise TIMEOUT_CONNECTION_LOST.fresh() from None
-    if isinstance(result, KvError):
-        raise result.fresh()
-    return result
-
-
-async def _answer(calls: Any) -> bytes | KvError:
-    try:
-        return bytes(await calls.answer("Members", b""))
-    except KvError as error:
-        return error

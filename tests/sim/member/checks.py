@@ -20,6 +20,7 @@ from kvstore.errors import COMPACTED, FUTURE_REVISION, KvError
 from kvstore.pb import history_pb2, keys_pb2, kv_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.state.command import decode_batch
+from kvstore.state.plain_puts import runs_of
 from raft.types import Entry, EntryKind
 from tests.kvstore.state.model import Keys, Model
 from tests.kvstore.state.ttl_model import TtlModel
@@ -45,6 +46,7 @@ class Truth:
         self.repeated = 0
         self.stale_revokes = 0
         self.repeated_keys = 0
+        self.guarded_puts = 0  # in entries that apply's fast path accepts
         self._keys: set[str] = set()
         self._time = 0
         seen: dict[int, tuple[int, int]] = {}
@@ -55,6 +57,7 @@ class Truth:
         for index in indexes:
             if log[index].kind == EntryKind.COMMAND:
                 batch = decode_batch(log[index].data)
+                self.guarded_puts += sum([len(run.guards) for run in runs_of(log[index].data)])
                 self._time = self.model.now = max(self._time, batch.time)
                 for request in batch.requests:
                     self._add(request, seen, log[index])
@@ -69,7 +72,7 @@ class Truth:
         key = request.claim[_KEY_AT:].decode()
         if key and not self._is_new(key):
             return
-        request_id = request.request_id or key
+        request_id = request.request_id or key or _value_of(request)
         op = request.WhichOneof("op")
         if op == "lease_grant":
             self._grant(request.lease_grant)
@@ -126,6 +129,11 @@ class Truth:
 
     def at(self, revision: int) -> Keys:
         return self.model.past[min(revision, self.model.revision)]
+
+
+def _value_of(request: Any) -> str:
+    """A txn as Kubernetes sends it has no request id, so the value that it puts identifies it."""
+    return str(request.txn.success[0].request_put.value.decode()) if request.txn.success else ""
 
 
 def check_requests(operations: list[Asked], truth: Truth) -> list[str]:

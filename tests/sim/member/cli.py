@@ -7,11 +7,12 @@ For each failing seed it prints the command that replays it. The exit code is 0 
 """
 
 import argparse
+from functools import partial
 from typing import Final
 
 from raft.testing.sim.campaign import Totals, line, play
 from raft.testing.sim.shrink import read_numbers, write_numbers
-from tests.sim.member.marks import MARKS
+from tests.sim.member.marks import ALL_MARKS, MARKS
 from tests.sim.member.options import SWITCHES
 from tests.sim.member.plan import SECONDS, Plan, run
 
@@ -33,11 +34,12 @@ def main(arguments: list[str], command: str) -> int:
     first, _, last = options.seeds.partition("..")
     if not last:
         return _one(options, command)
+    plan_of = partial(Plan.of, seconds=options.seconds, all_features=options.all_features)
     return play(
         range(int(first), int(last) + 1),
-        lambda seed: run(Plan.of(seed, options.seconds)),
-        Totals(MARKS, COUNTED),
-        lambda seed: _repro(command, Plan.of(seed, options.seconds), options.seconds),
+        lambda seed: run(plan_of(seed)),
+        Totals(ALL_MARKS if options.all_features else MARKS, COUNTED),
+        lambda seed: _repro(command, plan_of(seed), options.seconds),
         verbose=options.verbose,
         stop=options.stop,
     )
@@ -47,6 +49,7 @@ def _parser(command: str) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog=command, description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("seeds", nargs="?", default="1..100", help="SEED or FIRST..LAST")
     parser.add_argument("--seconds", type=float, default=SECONDS, help="duration of the faults in virtual time")
+    parser.add_argument("--all-features", action="store_true", help="use every feature, whatever the seed says")
     parser.add_argument("--verbose", action="store_true", help="print a line for every seed")
     parser.add_argument("--stop", action="store_true", help="stop at the first violation")
     parser.add_argument("--trace", action="store_true", help="print every event of one seed")
@@ -57,7 +60,7 @@ def _parser(command: str) -> argparse.ArgumentParser:
 
 
 def _repro(command: str, plan: Plan, seconds: float) -> str:
-    words = [command, str(plan.options.seed)]
+    words = [command, str(plan.options.seed), *["--all-features"] * plan.options.all_features]
     whole = Plan.of(plan.options.seed, seconds)
     for name in plan.off:
         whole = whole.without(name)
@@ -70,22 +73,22 @@ def _repro(command: str, plan: Plan, seconds: float) -> str:
     return " ".join(words)
 
 
-def chosen(seed: int, seconds: float, faults: str, off: str) -> Plan:
-    plan = Plan.of(seed, seconds)
+def chosen(seed: int, seconds: float, faults: str, off: str, *, all_features: bool = False) -> Plan:
+    plan = Plan.of(seed, seconds, all_features=all_features)
     for name in off.split(",") if off else []:
         plan = plan.without(name)
     return plan.only(read_numbers(faults)) if faults else plan
 
 
 def _one(options: argparse.Namespace, command: str) -> int:
-    plan = chosen(int(options.seeds), options.seconds, options.faults, options.off)
+    plan = chosen(int(options.seeds), options.seconds, options.faults, options.off, all_features=options.all_features)
     trace: list[str] = []
     outcome = run(plan, trace)
     if options.trace:
         print("\n".join([HEAD, *trace]))
     elif not outcome.ok:
         print("\n".join([HEAD, *trace[-_TRACE_TAIL:]]))
-    totals = Totals(MARKS, COUNTED)
+    totals = Totals(ALL_MARKS if options.all_features else MARKS, COUNTED)
     totals.add(outcome)
     print(plan.options)
     print(totals.report())
@@ -108,7 +111,7 @@ def shrink(plan: Plan, seconds: float) -> tuple[Plan, float]:
     seed = plan.options.seed
     kept = {fault.number for fault in plan.faults}
     while seconds > 1:
-        shorter = chosen(seed, seconds * 0.7, "", ",".join(plan.off)).only(kept)
+        shorter = chosen(seed, seconds * 0.7, "", ",".join(plan.off), all_features=plan.options.all_features).only(kept)
         if run(shorter).ok:
             break
         plan, seconds = shorter, seconds * 0.7

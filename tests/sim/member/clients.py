@@ -170,6 +170,27 @@ class Client:
             asked.saw = {key: KeyState.of(kvs[0]) if kvs else None}
             asked.wrote = {}
 
+    async def update_as_kubernetes(self) -> None:
+        """Send txns in the form that apply's fast path takes. Each expects the state that was last seen."""
+        world, rng = self._world, self._rng
+        known: dict[bytes, int] = {}  # mod revisions
+        while not world.stopping:
+            key = LOW + b"objects/%d" % rng.below(KEYS)
+            put = pb.PutRequest(key=key, value=self.value())
+            compare = pb.Compare(key=key, target=pb.Compare.MOD, mod_revision=known.get(key, 0))
+            request = pb.TxnRequest(compare=[compare], success=[pb.RequestOp(request_put=put)])
+            if rng.chance(0.7):
+                request.failure.add().request_range.key = key
+            asked = self.ask("guarded", rng.choice(world.members), request)
+            asked.request_id = put.value.decode()
+            response = await self.finish(asked, "Txn", pb.TxnResponse, metadata={"request-id": ""})
+            if response is not None and response.succeeded:
+                known[key] = response.header.revision
+            elif response is not None and response.responses:
+                known[key] = max([kv.mod_revision for kv in response.responses[0].response_range.kvs], default=0)
+            mean = world.options.think if response is not None else int(BACKOFF_SECONDS * SECOND)
+            await asyncio.sleep(rng.exponential(mean) / SECOND)
+
     async def _pair(self, member: Member, one: bytes, other: bytes) -> None:
         """Write two keys in one revision."""
         puts = [pb.PutRequest(key=key, value=self.value(), prev_kv=True) for key in (one, other)]

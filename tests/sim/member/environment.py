@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.sim.member.loop import MILLISECOND, SimLoop
-from tests.sim.member.marks import MARKS
+from tests.sim.member.marks import ALL_MARKS
 from tests.sim.member.network import Network
 from tests.sim.member.options import Options
 
@@ -39,7 +39,7 @@ class Environment:
             self._trace.append(line)
 
     def mark(self, name: str) -> None:
-        assert name in MARKS, f"no such mark: {name}"
+        assert name in ALL_MARKS, f"no such mark: {name}"
         self.marks[name] += 1
 
     def complain(self, text: str) -> None:

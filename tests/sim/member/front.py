@@ -292,6 +292,23 @@ class SimStream(Stream):
 
 
 @final
+class _Context:
+    """What generated servicers use of grpc's ServicerContext."""
+
+    def __init__(self, call: Call) -> None:
+        self._call = call
+
+    def invocation_metadata(self) -> list[tuple[str, str | bytes]]:
+        return list(self._call.metadata.items())
+
+    def auth_context(self) -> dict[str, list[bytes]]:
+        return {}
+
+    def peer(self) -> str:
+        return self._call.peer
+
+
+@final
 class SimRpc(RpcServer):
     """The RPC server of one life of a member."""
 
@@ -329,17 +346,20 @@ class SimRpc(RpcServer):
             task.add_done_callback(self._tasks.pop)
 
     async def _serve(self, method: Any, call: Call) -> None:
+        context = _Context(call)
         try:
             request = method.request_deserializer(call.request)
             if method.response_streaming:
-                parts = [method.response_serializer(one) async for one in method.unary_stream(request, None)]
+                parts = [method.response_serializer(one) async for one in method.unary_stream(request, context)]
                 # Each part with its length: the client takes them apart again.
                 call.reply(b"".join([len(part).to_bytes(4, "big") + part for part in parts]))
             else:
-                response = await method.unary_unary(request, None)
+                response = await method.unary_unary(request, context)
                 call.reply(method.response_serializer(response))
         except KvError as error:
             call.fail(error.with_traceback(None))
+        except Exception as error:  # nobody awaits this task, so the call would merely time out
+            self._env.complain(f"{call.method} raised {error!r}")
 
     async def start(self, urls: list[str]) -> list[str]:
         return urls

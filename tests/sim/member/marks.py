@@ -53,3 +53,11 @@ MARKS: Final = {
     "auth_changed": "a user or a role was changed",
     "txn_failed": "a comparison failed",
 }
+ALL_MARKS: Final = MARKS | {  # with --all-features
+    "member_joined": "a member was admitted with --join",
+    "message_consumed": "a message of a topic was acknowledged",
+    "pruned_under_faults": "history was pruned before the faults had ended",
+    "pruning_held": "a subscription held history back from pruning",
+    "guarded_put_fast": "an entry with Kubernetes' txns had the form that the fast path takes",
+    "big_delete": "a delete went through a table file",
+}

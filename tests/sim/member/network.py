@@ -203,6 +203,7 @@ class SimTransport(Transport):
         self.process = process
         self.identity = identity
         self.listening: list[str] = []
+        self.channel_factory = None  # joins.py needs none
         self.check_peer: Callable[[PeerIdentity], str | None] = lambda peer: None
         self.on_refused: Callable[[PeerRefused], None] = lambda error: None
         self.on_unreachable: Callable[[NodeId], None] | None = None

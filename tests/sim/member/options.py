@@ -83,6 +83,11 @@ class Options:
     administered: bool  # users and roles are changed
     safety: int  # how long there are faults
 
+    # These features are off in the usual runs, whose seeds the mutants and the tests rely on.
+    all_features: bool = False  # also --join, history retention and Kubernetes' txns
+    topics: bool = False  # the workers consume a pattern of topics instead of all keys
+    big_deletes: bool = False  # every delete of two keys counts as big
+
     def stream(self, concern: str) -> SimRng:
         return SimRng(self.seed, f"member {concern}")
 
@@ -161,6 +166,21 @@ def draw(seed: int, seconds: float) -> Options:
         voters=SimRng(seed, "member voters").choice([0, 0, 1, members // 2 + 1]),
         administered=SimRng(seed, "member administered").chance(0.4),
         safety=int(seconds * SECOND),
+    )
+
+
+def with_all_features(options: Options) -> Options:
+    """Switch on every feature. The seed still decides the faults, the settings, and what excludes something else."""
+    rng = options.stream("all features")
+    return replace(
+        options,
+        **dict.fromkeys(("all_features", "leases", "ttls", "tasks", "bounded", "retries", "administered"), True),
+        compactions=options.compactions or 1.0,
+        changes=0.3,
+        vote_after=options.vote_after or 1.0,
+        replace_after=0.1,
+        topics=rng.chance(0.7),
+        big_deletes=rng.chance(0.5),
     )
 
 

@@ -9,24 +9,28 @@ the end     the others come back. All must agree on the applied index, the state
 
 import asyncio
 import logging
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, Final, final
+from unittest.mock import patch
 
 import structlog
 from structlog.typing import EventDict
 
 from kvstore.backup.ttls import has_ttls
 from kvstore.errors import COMPACTED, FUTURE_REVISION, LEADER_CHANGED, TIMEOUT, KvError
+from kvstore.mvcc import deletes
 from kvstore.mvcc.hash import corrupt_key, hash_kv
 from kvstore.pb import history_pb2
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.server.members import static_join
 from tests.kvstore.state.support import live_bytes, state_hash
 from tests.sim.member import checks
 from tests.sim.member.admins import Administrator, check_users
-from tests.sim.member.changes import Operator, ask_members, want_voters
+from tests.sim.member.changes import Operator, want_voters
 from tests.sim.member.clients import Client, compact_now_and_then, read_a_little_old
 from tests.sim.member.clocks import check_times
+from tests.sim.member.engine import MemoryEngine, MemoryFile
+from tests.sim.member.joins import PeerPorts
 from tests.sim.member.leases import Holder, check_leases
 from tests.sim.member.loop import SECOND, Stuck
 from tests.sim.member.member import Member
@@ -68,21 +72,17 @@ class Phases:
         raft_log.addHandler(handler)
         level, raft_log.level = raft_log.level, logging.INFO if world.tracing else logging.ERROR
         asyncio.set_event_loop(world.loop)
-        real_ask, static_join.ask_members = static_join.ask_members, self._ask_members
         try:
-            world.loop.run_until_complete(self._main())
+            with PeerPorts(world).installed(), _big_deletes(world):
+                world.loop.run_until_complete(self._main())
         except Stuck as error:
             raise Violation(str(error)) from error
         finally:
-            static_join.ask_members = real_ask
             asyncio.set_event_loop(None)
             raft_log.removeHandler(handler)
             raft_log.propagate, raft_log.level = True, level
             structlog.reset_defaults()
             world.loop.bury()
-
-    async def _ask_members(self, url: str, timeout: float, channel_factory: object) -> bytes:
-        return await ask_members(self.world, url, timeout)
 
     async def _main(self) -> None:
         world = self.world
@@ -105,6 +105,8 @@ class Phases:
         if world.options.ttls:
             works = [TtlUser(world, 0).write(), TtlUser(world, 1).write(), TtlUser(world, 2).check_bound()]
             tasks += map(asyncio.ensure_future, works)
+        if world.options.all_features:
+            tasks += [asyncio.ensure_future(Client(world, 400 + n).update_as_kubernetes()) for n in range(2)]
         if world.options.bounded:
             tasks.append(asyncio.ensure_future(read_a_little_old(world)))
         if world.options.compactions:
@@ -113,6 +115,7 @@ class Phases:
             )
         while world.loop.now < world.options.safety:
             self._check(tasks)
+            _mark_pruning(world)
             await asyncio.sleep(0.1)
         await self._liveness(tasks)
         await self._end(tasks)
@@ -210,6 +213,8 @@ class Phases:
             await self._until(tasks, "tasks are done", patience, self._crew.is_done)
         await self._until(tasks, "leases end", patience, lambda: all(_leases(member) == 0 for member in world.members))
         await self._until(tasks, "keys expire", patience, lambda: not any(map(_has_ttls, world.members)))
+        if world.options.all_features:  # or members would still prune while they are compared
+            await self._until(tasks, "history is pruned", patience, lambda: all(map(_has_pruned, world.members)))
         voters = [member for member in world.members if member.server and not member.server.is_learner]
         await self._write(tasks, world.rng.choice(voters), patience)
         await self._until(tasks, "all have applied the same", patience, self._agree)
@@ -279,7 +284,8 @@ class Phases:
         request = history_pb2.ReadHistoryRequest(key=b"\0", range_end=b"\0")
         data = await member.link.call("/kvstore.v1.History/Read", request.SerializeToString(), 60.0)
         events = [change.event for change in checks.history_changes(data)]
-        expected = [event for revision in sorted(model.events) for event in model.events[revision]]
+        kept = [revision for revision in sorted(model.events) if revision >= store.first_revision]
+        expected = [event for revision in kept for event in model.events[revision]]
         if events != expected:
             world.complain(f"{member.name} tells a history of {len(events)} changes, the model has {len(expected)}")
 
@@ -347,6 +353,7 @@ def _mark_history(world: World, operations: list[Asked], truth: checks.Truth) ->
             world.mark("refused_in_apply")
     world.marks["repeated"] += truth.repeated
     world.marks["key_repeated"] += truth.repeated_keys
+    world.marks["guarded_put_fast"] += truth.guarded_puts
     world.marks["stale_revoke"] += truth.stale_revokes
     world.marks["expired_key_replaced"] += truth.model.replaced
     world.marks["lease_expired"] += sum([1 for ends in truth.lease_ends.values() if ends[0][1]])
@@ -367,6 +374,35 @@ def _mark_history(world: World, operations: list[Asked], truth: checks.Truth) ->
                 world.mark("watch_progress")
     if len(members) > 1:
         world.mark("watch_resumed")
+
+
+@contextmanager
+def _big_deletes(world: World) -> Iterator[None]:
+    """A simulated store is small, so the limits of a big delete must be too."""
+    if not world.options.big_deletes:
+        yield
+        return
+    ingest = MemoryEngine.ingest
+
+    def marked(engine: MemoryEngine, file: MemoryFile) -> None:
+        world.mark("big_delete")
+        ingest(engine, file)
+
+    with patch.multiple(deletes, BIG_DELETE=1, FILE_KEYS_MIN=1, _CHUNK=1), patch.object(MemoryEngine, "ingest", marked):
+        yield
+
+
+def _mark_pruning(world: World) -> None:
+    for member in world.members:
+        if member.server is not None and member.server.store.first_revision > 1:
+            world.mark("pruned_under_faults")
+            if member.server.history.held_bytes:
+                world.mark("pruning_held")
+
+
+def _has_pruned(member: Member) -> bool:
+    store = member.server.store if member.server is not None else None
+    return store is not None and max(store.first_revision, 1) >= store.compact_revision
 
 
 def _has_ttls(member: Member) -> bool:

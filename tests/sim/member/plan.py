@@ -11,7 +11,7 @@ from typing import Final
 
 from tests.sim.member.loop import SECOND
 from tests.sim.member.nemesis import Fault, draw_faults
-from tests.sim.member.options import Options, draw
+from tests.sim.member.options import Options, draw, with_all_features
 from tests.sim.member.phases import Phases, Violation
 from tests.sim.member.world import World
 
@@ -26,8 +26,8 @@ class Plan:
     off: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, seed: int, seconds: float = SECONDS) -> "Plan":
-        options = draw(seed, seconds)
+    def of(cls, seed: int, seconds: float = SECONDS, *, all_features: bool = False) -> "Plan":
+        options = with_all_features(draw(seed, seconds)) if all_features else draw(seed, seconds)
         return cls(options, draw_faults(options))
 
     def without(self, name: str) -> "Plan":

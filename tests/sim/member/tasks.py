@@ -1,18 +1,20 @@
-"""Clients that submit tasks, and workers that come and go. The workers also consume a subscription to all keys.
+"""Clients that submit tasks, and workers that come and go. The workers also consume all keys, or some topics.
 
 Each task completes once: exactly one attempt is told that it completed the task, and its result is the task's result.
 No attempt is assigned to two workers. After the faults stop, all tasks complete and all changes are consumed, each once
-and in order within its key. A schedule continues even if its next time was set in the past.
+and in order within its key. A schedule continues even if its next time was set in the past. Pruning
+the history must not take a change from the consumers.
 """
 
 import asyncio
 from dataclasses import dataclass, field
 from typing import Final, final
 
+from kvstore.common.topics import topic_key
 from kvstore.errors import LEASE_EXISTS, KvError
-from kvstore.pb import rpc_pb2
+from kvstore.pb import history_pb2, rpc_pb2
 from kvstore.pb import tasks_pb2 as pb
-from kvstore.pb.kv_pb2 import Event
+from kvstore.pb.kv_pb2 import Event, KeyValue
 from kvstore.server.requests.proposal import Proposal
 from kvstore.services.queues.dispatch import fed
 from kvstore.state.command import Op
@@ -20,7 +22,7 @@ from kvstore.state.queues.attempts import STALE_ATTEMPT
 from kvstore.state.queues.reads import read_status
 from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.schedules import NO_SCHEDULE, read_schedule
-from tests.sim.member.clients import BACKOFF_SECONDS
+from tests.sim.member.clients import BACKOFF_SECONDS, Client
 from tests.sim.member.leases import keep_alive
 from tests.sim.member.loop import SECOND
 from tests.sim.member.member import Member
@@ -38,6 +40,10 @@ _SET_SCHEDULE: Final = "/kvstore.v1.Tasks/SetSchedule"
 _DELETE_SCHEDULE: Final = "/kvstore.v1.Tasks/DeleteSchedule"
 _ACK: Final = "/kvstore.v1.Tasks/CompleteMany"
 _FAIL: Final = "/kvstore.v1.Tasks/Fail"
+_BUDGET: Final = "/kvstore.v1.History/Budget"
+_PATTERN: Final = "*.orders"
+_CONSUMED: Final = [topic_key(topic, key) for topic in ("eu.orders", "us.orders") for key in (b"a", b"b")]
+_IGNORED: Final = [topic_key("eu.prices", b"a")]
 
 
 @dataclass(slots=True)
@@ -67,6 +73,7 @@ class Crew:
             self._schedule(),
             *[self._work(number) for number in range(WORKERS)],
         ]
+        works += [self._publish(number) for number in range(2) if self._world.options.topics]
         return [asyncio.ensure_future(work) for work in works]
 
     def is_done(self) -> bool:
@@ -86,6 +93,9 @@ class Crew:
         for member in self._world.members:
             if member.server is not None:
                 ledger, newest = member.server.tasks.ledger, member.server.store.current_revision
+                if self._world.options.topics:
+                    rows = filter(None, map(member.server.store.get_latest, _CONSUMED))
+                    newest = max([KeyValue.FromString(row).mod_revision for row in rows], default=0)
                 source = ledger.sources.get(_QUEUES[-1])
                 self._newest = newest
                 return source is not None and source.place.revision >= newest and not fed(ledger, _QUEUES[-1])
@@ -94,6 +104,8 @@ class Crew:
     def check_read(self, events: "dict[int, list[Event]]") -> None:
         """events: by revision, all that have happened."""
         wanted = {(revision, sub) for revision, made in events.items() for sub in range(len(made))}
+        if self._world.options.topics:
+            wanted = {(revision, sub) for revision, sub in wanted if events[revision][sub].kv.key in _CONSUMED}
         wanted = {place for place in wanted if place[0] <= self._newest}
         handed = {place for place in self._handed if place[0] <= self._newest}
         if handed != wanted:
@@ -121,8 +133,22 @@ class Crew:
 
     async def _subscribe(self) -> None:
         subscription = pb.Subscription(name="all", key=b"\0", range_end=b"\0", retries=RETRIES, backoff_ms=50)
+        if self._world.options.topics:
+            subscription = pb.Subscription(name="all", pattern=_PATTERN, retries=RETRIES, backoff_ms=50)
         while not await self._ask(_SUBSCRIBE, pb.TaskSetSubscriptionRequest(subscription=subscription, keep=True)):
             await asyncio.sleep(BACKOFF_SECONDS)
+        # Only now, because a new subscription would begin after what is pruned.
+        nothing = history_pb2.HistoryBudgetRequest(budget=history_pb2.HistoryBudget(bytes=0))
+        while self._world.options.all_features and not await self._ask(_BUDGET, nothing):
+            await asyncio.sleep(BACKOFF_SECONDS)
+
+    async def _publish(self, number: int) -> None:
+        world, rng = self._world, self._world.options.stream(f"publisher {number}")
+        client = Client(world, 300 + number)
+        while not world.stopping:
+            request = rpc_pb2.PutRequest(key=rng.choice([*_CONSUMED, *_IGNORED]), value=client.value())
+            await client.finish(client.ask("publish", rng.choice(world.members), request), "Put", rpc_pb2.PutResponse)
+            await asyncio.sleep(rng.exponential(SECOND // 5) / SECOND)
 
     async def _submit(self) -> None:
         world, rng = self._world, self._rng
@@ -254,6 +280,8 @@ class Crew:
         if attempt.HasField("change") and response.completed:
             # The answer to the first one may be lost, and then only the repetition tells.
             self._read.setdefault(_place(attempt), (attempt.change.event.kv.key, []))[1].append(token)
+            if self._world.options.topics:
+                self._world.mark("message_consumed")
         elif response.completed and not response.repeated:
             self._logs[id_].completed.append(token)
 

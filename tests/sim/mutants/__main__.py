@@ -10,25 +10,12 @@ Results are kept in build/mutants.json, by the contents of the code and of the m
 import argparse
 import json
 import sys
-from hashlib import sha256
 
 from tests.sim.mutants.compiled import build
-from tests.sim.mutants.mutant import ROOT, Found, hunt, load_all
+from tests.sim.mutants.mutant import FOLDERS, ROOT, Found, hunt, load_all, source_of
 
 RESULTS = ROOT / "build" / "mutants.json"
-FOLDERS = {  # what a result depends on, by level
-    "raft": ["raft"],
-    "member": ["raft", "kvstore", "tests/sim/member"],
-    "gossip": ["raft/testing/sim", "kvstore/gossip", "tests/sim/gossip"],
-    "apply": ["kvstore", "tests/properties/apply"],
-    "isolation": ["kvstore", "tests/properties/isolation"],
-}
 LAST = {"raft": 200, "member": 60, "gossip": 60, "apply": 60, "isolation": 60}
-
-
-def source_of(level: str) -> str:
-    files = [path for folder in FOLDERS[level] for path in sorted((ROOT / folder).rglob("*.py"))]
-    return sha256(b"".join([path.read_bytes() for path in files])).hexdigest()
 
 
 def main(arguments: list[str]) -> int:

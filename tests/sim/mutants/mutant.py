@@ -22,6 +22,13 @@ from typing import NamedTuple
 ROOT = Path(__file__).parents[3]
 FOLDER = Path(__file__).parent
 MODULES = {"raft": "tests.sim", "apply": "tests.properties.apply", "isolation": "tests.properties.isolation"}
+FOLDERS = {  # what a result depends on, by level
+    "raft": ["raft"],
+    "member": ["raft", "kvstore", "tests/sim/member"],
+    "gossip": ["raft/testing/sim", "kvstore/gossip", "tests/sim/gossip"],
+    "apply": ["kvstore", "tests/properties/apply"],
+    "isolation": ["kvstore", "tests/properties/isolation"],
+}
 
 
 class Found(NamedTuple):
@@ -63,6 +70,11 @@ class Mutant:
             path = root / file
             if not any(path.parent.glob(f"{path.stem}.*.so")):  # that has it already (compiled.py)
                 path.write_text(self.edited(file, path.read_text()))
+
+
+def source_of(level: str) -> str:
+    files = [path for folder in FOLDERS[level] for path in sorted((ROOT / folder).rglob("*.py"))]
+    return sha256(b"".join([path.read_bytes() for path in files])).hexdigest()
 
 
 def load(path: Path) -> Mutant:

@@ -1,0 +1,111 @@
+"""python -m tests.sim.member.long_run MINUTES: simulates seed after seed with all features, on all cores.
+
+Each outcome is kept in build/sim under a hash of the code. The same command therefore resumes, until the runs together
+have taken MINUTES. The exit code is 0 only if no seed of this code has violated anything.
+"""
+
+import argparse
+import json
+import multiprocessing
+import os
+import signal
+import sys
+import time
+import traceback
+from collections import Counter
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+from queue import SimpleQueue
+from typing import Final
+
+from raft.testing.sim.campaign import INTERRUPTED, Totals, line
+from tests.jepsen.report import commit
+from tests.sim.member.cli import COUNTED
+from tests.sim.member.marks import ALL_MARKS
+from tests.sim.member.plan import Outcome, Plan, run
+from tests.sim.mutants.mutant import FOLDERS, ROOT, source_of
+
+RESULTS: Final = ROOT / "build" / "sim"
+TWICE_EVERY: Final = 50  # one in so many seeds is run twice, and must do the same
+
+
+def simulate(seed: int) -> Outcome:
+    """An exception counts as a violation of its seed, so that it does not end a run of hours."""
+    plan = Plan.of(seed, all_features=True)
+    try:
+        outcome = run(plan)
+        if outcome.ok and seed % TWICE_EVERY == 0 and run(plan).hash != outcome.hash:
+            return replace(outcome, violation="it does not do the same twice")
+    except Exception as error:
+        return Outcome(seed, 0, 0, 0, 0, 0, 0, 0, 0, Counter(), Counter(), f"{error!r}\n{traceback.format_exc()}")
+    return outcome
+
+
+class Journal:
+    """The outcomes so far, each with the seconds that the command has run since the one before."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self.outcomes: list[Outcome] = []
+        self.seconds = 0.0
+        for text in path.read_text().splitlines() if path.exists() else []:
+            seconds, fields = json.loads(text)
+            self.outcomes.append(Outcome(**fields))
+            self.seconds += seconds
+
+    def add(self, outcome: Outcome, seconds: float) -> None:
+        self._path.parent.mkdir(parents=True, exist_ok=True)
+        with self._path.open("a") as file:
+            file.write(json.dumps([seconds, vars(outcome)]) + "\n")
+        self.outcomes.append(outcome)
+        self.seconds += seconds
+
+
+def extend(journal: Journal, seconds: float, jobs: int) -> None:
+    done = {outcome.seed for outcome in journal.outcomes}
+    seeds = (seed for seed in count(1) if seed not in done)
+    finished: SimpleQueue[Outcome] = SimpleQueue()
+    running, last = 0, time.monotonic()
+    with multiprocessing.Pool(jobs, signal.signal, (signal.SIGINT, signal.SIG_IGN)) as pool:
+        while running or journal.seconds < seconds:
+            while running < jobs and journal.seconds < seconds:
+                pool.apply_async(simulate, (next(seeds),), callback=finished.put)
+                running += 1
+            outcome, now = finished.get(), time.monotonic()
+            journal.add(outcome, now - last)
+            running, last = running - 1, now
+            if not outcome.ok:
+                print(line(outcome), flush=True)
+
+
+def report(journal: Journal) -> str:
+    totals = Totals(ALL_MARKS, COUNTED)
+    lines = []
+    for outcome in journal.outcomes:
+        totals.add(outcome)
+        if not outcome.ok:
+            lines += [line(outcome), f"repro: make sim LEVEL=member SEED={outcome.seed} ARGS=--all-features"]
+    hours = sum(outcome.seconds for outcome in journal.outcomes) / 3600
+    summary = f"commit {commit(FOLDERS['member'])}: {hours:.2f} simulated hours in {journal.seconds / 60:.0f} minutes"
+    return "\n".join([*lines, totals.report(), summary])
+
+
+def main(arguments: list[str]) -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.sim.member.long_run", description=__doc__)
+    parser.add_argument("minutes", type=float)
+    parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="seeds at a time")
+    options = parser.parse_args(arguments)
+    journal = Journal(RESULTS / f"member-{source_of('member')[:12]}.jsonl")
+    print(f"{len(journal.outcomes):,} seeds in {journal.seconds / 60:.0f} minutes are recorded", flush=True)
+    code = 0
+    try:
+        extend(journal, options.minutes * 60, options.jobs)
+    except KeyboardInterrupt:
+        code = INTERRUPTED
+    print(report(journal))
+    return code if all(outcome.ok for outcome in journal.outcomes) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
