@@ -1,11 +1,12 @@
-"""`make bench-soak MINUTES=30`: does anything in our members grow under a long load?
+"""`make bench-soak`: do memory, disk and descriptors level off under a long load, with default settings?
 
-    python -m bench.soak [--minutes N] [--rate CALLS] [--history MB]
+    python -m bench.soak [--minutes N] [--rate CALLS] [--megabytes MIB_PER_SECOND] [--quota MIB]
 
-Clients put, get, change and list a fixed set of keys, while others watch all changes and renew leases. The history is
-compacted every minute and has a size limit, so what still grows is a leak. Each sample has the rate and latency of the
-calls, and the members' memory, disk, file descriptors, threads and asyncio tasks. At the end a table shows how fast
-each grows, and how much is left when the clients have gone.
+Clients put, get, change and list a fixed set of keys, while others watch them and renew leases. Programs use documents,
+TTLs, tasks and a topic (soak_programs.py), and the log is shipped. Nobody compacts, so the members must free space by
+themselves; the documents are written fast enough that they have to within a quarter of an hour.
+
+The exit code is 0 only if nothing failed and every resource that can level off has done so (soak_verdict.py).
 """
 
 import argparse
@@ -13,38 +14,38 @@ import asyncio
 import json
 import random
 import signal
-import statistics
 import sys
+import tempfile
 import time
+import urllib.request
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
+
+from prometheus_client.parser import text_string_to_metric_families
 
 from bench import plots, report
 from bench.__main__ import event_loop
-from bench.channel import CallFailedError, Channel, dial
-from bench.clusters import START_SECONDS, Members, cluster
+from bench.channel import Channel, dial
+from bench.clusters import Members, cluster
 from bench.load import Load, Operation, connect, disconnect
-from bench.measure import MIB, RefusedError, as_numbers, check
+from bench.measure import MIB, RefusedError, as_numbers
 from bench.messages import PUT, RANGE, TXN, VALUE_BYTES, field
+from bench.soak_programs import Programs
+from bench.soak_verdict import RESOURCES, Sample, has_passed, table
 from bench.streams import GRANT, TTL_SECONDS, Keeper, Watcher
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.pb.history_pb2 import HistoryBudget, HistoryBudgetRequest
 
 PREFIX: Final = b"soak/"
 KEYS: Final = 50_000
-CONNECTIONS, EACH = 100, 2
-SAMPLE_SECONDS: Final = 5.0
-COMPACT_EVERY_SECONDS: Final = 60.0
-HISTORY: Final = 1000  # revisions that a compaction keeps
-COMPACT: Final = "/etcdserverpb.KV/Compact"
-BUDGET: Final = "/kvstore.v1.History/Budget"
+CONNECTIONS: Final = 100
+SAMPLE_SECONDS: Final = 10.0
+SHIPPING_LAG_SECONDS_MAX: Final = 60.0  # as in the alert
 WATCHERS: Final = 20
 LEASES: Final = 50
 KEEP_ALIVE_SECONDS: Final = 0.5
 SETTLE_SECONDS: Final = 10.0  # after the clients have gone
-WARM_UP_SHARE: Final = 1 / 3  # of the samples, which do not count for the growth, since caches are filling
 EVER: Final = b"\x08\x01\x20" + b"\xff" * 9 + b"\x01"  # a comparison that is always true: version > -1
 
 
@@ -77,27 +78,46 @@ async def tasks(members: Members, number: int) -> int:
     return len(answer["tasks"])
 
 
-async def look(members: Members) -> dict[str, float]:
-    """The largest values of all members."""
+def metrics(url: str) -> dict[str, float]:
+    """A member's metrics, without their labels."""
+    with urllib.request.urlopen(f"{url}/metrics", timeout=30) as response:
+        families = text_string_to_metric_families(response.read().decode())
+    return {sample.name: sample.value for family in families for sample in family.samples}
+
+
+def folder_bytes(folder: Path) -> int:
+    total = 0
+    for path in folder.rglob("*"):
+        with suppress(FileNotFoundError):
+            total += path.lstat().st_size
+    return total
+
+
+async def look(members: Members, backups: Path) -> Sample:
+    """The largest values of all members; of the data directories, the mean."""
     processes = [Path(f"/proc/{pid}") for pid in members.pids]
+    each = [await asyncio.to_thread(metrics, url) for url in members.urls]
+
+    def most(name: str) -> float:
+        return max(one[name] for one in each)
+
     return {
         "rss_mb": max(members.rss_each()) / MIB,
-        "disk_mb": members.disk_bytes() / MIB,
+        "disk_mb": await asyncio.to_thread(members.disk_bytes) / MIB,
         "descriptors": max(len(list((process / "fd").iterdir())) for process in processes),
         "threads": max(len(list((process / "task").iterdir())) for process in processes),
         "tasks": max([await tasks(members, number) for number in range(members.size)]),
+        "idempotency_mb": most("kvstore_idempotency_bytes") / MIB,
+        "first_revision": most("kvstore_history_first_revision"),
+        "shipped_mb": await asyncio.to_thread(folder_bytes, backups) / MIB,
+        "shipping_lag": most("kvstore_log_shipping_lag_seconds"),
+        "shipping_failures": most("kvstore_log_shipping_failures_total"),
     }
 
 
-async def limit_history(members: Members, leader: int, size: int) -> None:
-    """Asked until all members have told their version: an older one would not know a budget."""
-    request = HistoryBudgetRequest(budget=HistoryBudget(bytes=size)).SerializeToString()
-    async with asyncio.timeout(START_SECONDS):
-        while True:
-            with suppress(CallFailedError):
-                await members.ask(leader, BUDGET, request)
-                return
-            await asyncio.sleep(0.1)
+def check_shipping(sample: Sample) -> None:
+    if sample["shipping_failures"] or sample["shipping_lag"] > SHIPPING_LAG_SECONDS_MAX:
+        raise RefusedError(f"log shipping lags {sample['shipping_lag']:.0f} s, {sample['shipping_failures']} failures")
 
 
 class Clients:
@@ -134,83 +154,47 @@ class Clients:
         await disconnect(list(self._channels))
 
 
-async def soak(
-    members: Members, leader: int, options: argparse.Namespace, keep: Callable[[dict[str, Any]], None]
-) -> None:
+async def soak(members: Members, backups: Path, options: argparse.Namespace, keep: Callable[[Sample], None]) -> None:
     """Gives the samples to `keep`. The first and the last are taken without clients."""
     task = asyncio.current_task()
     assert task is not None
-    await limit_history(members, leader, int(options.history * MIB))
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    keep({"phase": "before", "minute": 0.0, **await look(members)})
+    programs, began = Programs(members.urls, options.megabytes * MIB), time.monotonic()
+
+    async def sample(phase: str, **more: float) -> None:
+        found = {"phase": phase, "minute": (time.monotonic() - began) / 60, **more, **await look(members, backups)}
+        keep(found | {"finished_tasks": programs.done["tasks"]})
+        check_shipping(found)
+
+    await sample("before")
     clients, opened = Clients(), await connect(members.urls, CONNECTIONS)
-    began = compacted = time.monotonic()
-    writes = 0
-    pick = mixed()
+    writes, pick = 0, mixed()
     try:
         await clients.start(members)
-        while (now := time.monotonic()) - began < options.minutes * 60:
-            before = await members.state(leader)
-            load = Load(opened, pick, members.pids)
-            if options.rate:
-                measured = await load.paced(options.rate, SAMPLE_SECONDS)
-            else:
-                measured = await load.closed(CONNECTIONS * EACH, SAMPLE_SECONDS)
-            after = await members.state(leader)
-            if before is None or after is None:
-                raise RefusedError("the leader does not answer")
-            check(measured, before, after)
+        await programs.start()
+        while time.monotonic() - began < options.minutes * 60:
+            measured = await Load(opened, pick, members.pids).paced(options.rate, SAMPLE_SECONDS)
+            if measured.failed:
+                raise RefusedError(f"calls failed: {measured.failed}")
             writes += measured.writes
             await clients.check(writes)
-            numbers = {name: value for name, value in as_numbers(measured).items() if name != "histogram"}
-            keep({"phase": "load", "minute": (now - began) / 60, **numbers, **await look(members)})
-            if now - compacted > COMPACT_EVERY_SECONDS:
-                compacted = now
-                request = pb.CompactionRequest(revision=after.revision - HISTORY)
-                await members.ask(leader, COMPACT, request.SerializeToString())
+            await programs.check()
+            await sample("load", rate=measured.done / measured.seconds, p99_ms=as_numbers(measured)["p99_ms"])
+        await programs.finish()
     finally:
+        await programs.close()
         await clients.stop()
         await disconnect(opened)
+    print(", ".join(f"{name}: {count:,}" for name, count in programs.done.items()))
     await asyncio.sleep(SETTLE_SECONDS)
-    keep({"phase": "after", "minute": (time.monotonic() - began) / 60, **await look(members)})
+    await sample("after")
+    if not folder_bytes(backups):
+        raise RefusedError("the log was not shipped")
 
 
-GROWING: Final = {
-    "rss_mb": "MB",
-    "disk_mb": "MB",
-    "p99_ms": "ms",
-    "rate": "/s",
-    "descriptors": "",
-    "threads": "",
-    "tasks": "",
-}
-
-
-def slope(points: list[tuple[float, float]]) -> float:
-    """The growth per hour of (minute, value) after the warm-up, by least squares."""
-    chosen = points[int(len(points) * WARM_UP_SHARE) :]
-    if len(chosen) < 2:
-        return 0.0
-    return statistics.linear_regression([x for x, _ in chosen], [y for _, y in chosen]).slope * 60
-
-
-def summary(samples: list[dict[str, Any]]) -> str:
+def draw(samples: list[Sample]) -> list[Path]:
     loaded = [one for one in samples if one["phase"] == "load"]
-    edges = {one["phase"]: one for one in samples if one["phase"] != "load"}
-    lines = ["| | before | under load, median | growth per hour | after |", "|---|---|---|---|---|"]
-    for name, unit in GROWING.items():
-        points = [(one["minute"], one[name]) for one in loaded]
-        cells = [f"{edges[phase][name]:,.0f}" if name in edges.get(phase, {}) else "" for phase in ("before", "after")]
-        middle = f"{statistics.median(y for _, y in points):,.1f}" if points else ""
-        lines.append(f"| {name} {unit} | {cells[0]} | {middle} | {slope(points):+,.1f} | {cells[1]} |")
-    return "\n".join(lines)
-
-
-def draw(samples: list[dict[str, Any]]) -> list[Path]:
-    loaded = [one for one in samples if one["phase"] == "load"]
-    titles = {"rate": "operations/s", "p99_ms": "p99, ms", "rss_mb": "RSS of the largest member, MB"}
-    titles["disk_mb"] = "disk of a member, MB"
-    titles |= {"descriptors": "open descriptors", "threads": "threads", "tasks": "asyncio tasks"}
+    titles = {name: resource.title for name, resource in RESOURCES.items()} | {"p99_ms": "p99, ms"}
     found = []
     for name, title in titles.items():
         curve = {"kvstore": [(one["minute"], one[name]) for one in loaded]}
@@ -219,36 +203,43 @@ def draw(samples: list[dict[str, Any]]) -> list[Path]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="bench.soak", description="a long mixed load: does anything grow?")
-    parser.add_argument("--minutes", type=float, default=30.0)
-    parser.add_argument("--rate", type=float, help="calls per second (default: unlimited, 200 at a time)")
-    parser.add_argument("--history", type=float, default=200.0, help="MB of compacted history to retain")
+    parser = argparse.ArgumentParser(prog="bench.soak", description="a long mixed load: do the resources level off?")
+    parser.add_argument("--minutes", type=float, default=60.0)
+    parser.add_argument("--rate", type=float, default=300.0, help="calls per second to the small keys")
+    parser.add_argument("--megabytes", type=float, default=5.0, help="MiB of documents per second")
+    parser.add_argument("--quota", type=int, default=0, help="MiB, which also limits the history; 0: the default")
     options = parser.parse_args()
     commit = report.commit()
-    samples: list[dict[str, Any]] = []
+    samples: list[Sample] = []
 
-    def keep(sample: dict[str, Any]) -> None:
+    def keep(sample: Sample) -> None:
         samples.append({"bench": "soak", "system": "kvstore", "commit": commit, **sample})
         report.append(samples[-1:], f"{commit}-soak")
-        shown = [f"{name} {sample[name]:,.1f} {unit}" for name, unit in GROWING.items() if name in sample]
+        shown = [f"{name} {sample[name]:,.0f}" for name in (*RESOURCES, "first_revision", "p99_ms") if name in sample]
         print(f"{sample['phase']:6} {sample['minute']:6.1f} min  {'  '.join(shown)}", flush=True)
 
-    async def measure() -> None:
-        async with cluster("kvstore", admin=True) as (members, leader):
-            await soak(members, leader, options, keep)
+    async def measure(backups: Path) -> None:
+        # The benchmarks raise the quota, which 0 undoes.
+        flags = [f"--quota-backend-bytes={options.quota * MIB}", f"--backup-url={backups.as_uri()}"]
+        async with cluster("kvstore", admin=True, flags=flags) as (members, _):
+            try:
+                await soak(members, backups, options, keep)
+            finally:
+                print(f"the members' last warnings:\n{members.log_tail().strip() or 'none'}")
 
-    code = 0
+    is_complete = False
     try:
-        event_loop()(measure())
+        with tempfile.TemporaryDirectory(prefix="soak-") as folder:
+            event_loop()(measure(Path(folder)))
+        is_complete = True
     except (KeyboardInterrupt, asyncio.CancelledError):
         print("\ninterrupted; the results so far are kept")
     except RefusedError as error:
         print(f"stopped: {error}", file=sys.stderr)
-        code = 1
-    print(f"\n{summary(samples)}\n")
+    print(f"\n{table(samples)}\n")
     for path in draw(samples):
         print(f"plot: {path}")
-    return code
+    return 0 if is_complete and has_passed(samples) else 1
 
 
 if __name__ == "__main__":

@@ -1,32 +1,41 @@
-"""Tests the slopes, tables and plots of the growth and soak benchmarks."""
+"""Tests the verdicts, tables and plots of the growth and soak benchmarks."""
 
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from bench import growth, plots, soak
+from bench import growth, plots, soak, soak_verdict
 
 
-def test_the_slope_is_per_hour_and_leaves_the_warm_up_out() -> None:
-    filling = [(minute, 1000.0 - minute) for minute in range(10)]
-    steady = [(10 + minute, 500 + minute / 60) for minute in range(20)]
-    assert soak.slope([*filling, *steady]) == pytest.approx(1.0)
-    assert soak.slope([(0, 1.0)]) == 0
-
-
-def samples() -> list[dict[str, Any]]:
-    seen = {"rss_mb": 80.0, "disk_mb": 300.0, "descriptors": 40, "threads": 12, "tasks": 30}
-    load = [
-        {"phase": "load", "minute": minute, "rate": 1000.0, "p99_ms": 5.0, **seen, "tasks": 100 + minute}
-        for minute in range(9)
+def samples(minutes: int = 60, pruned_at: int = 15, leak: float = 0.0) -> list[dict[str, Any]]:
+    """The disk fills until history is pruned, and then rises and falls. leak: MiB of memory per minute."""
+    seen = {**dict.fromkeys(soak_verdict.RESOURCES, 10), "p99_ms": 5.0}
+    return [
+        {
+            **seen,
+            "phase": "load",
+            "minute": minute,
+            "first_revision": 1000 * (minute >= pruned_at),
+            "rss_mb": 200 + leak * minute,
+            "disk_mb": 50 * min(minute, pruned_at) + 70 * (minute % 4),
+            "shipped_mb": 100 * minute,
+        }
+        for minute in range(minutes)
     ]
-    return [{"phase": "before", "minute": 0.0, **seen}, *load, {"phase": "after", "minute": 9.0, **seen, "tasks": 31}]
 
 
-def test_the_soak_says_what_grows_and_what_is_left() -> None:
-    [row] = [line for line in soak.summary(samples()).splitlines() if line.startswith("| tasks")]
-    assert [cell.strip() for cell in row.split("|")[1:-1]] == ["tasks", "30", "104.0", "+60.0", "31"]
+def test_the_soak_tells_a_leak_from_a_store_that_fills() -> None:
+    assert soak_verdict.has_passed(samples())
+    assert "not judged: kept for three days" in soak_verdict.table(samples())
+    assert soak_verdict.verdict(samples(leak=1.0), "rss_mb") == soak_verdict.GROWS
+    assert not soak_verdict.has_passed(samples(leak=1.0))
+
+
+@pytest.mark.parametrize("found", [[], samples(minutes=20, pruned_at=1), samples(pruned_at=30)])
+def test_a_soak_without_a_steady_state_shows_nothing(found: list[dict[str, Any]]) -> None:
+    assert not soak_verdict.has_passed(found)
+    assert soak_verdict.NOT_SHOWN in soak_verdict.table(found).splitlines()[-1]
 
 
 def points() -> list[dict[str, Any]]:

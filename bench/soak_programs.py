@@ -1,0 +1,124 @@
+"""The programs of the soak test that use the Python client: documents, keys with a TTL, tasks and a topic.
+
+They leave what is stored to the defaults, so their writes have idempotency keys and finished tasks are kept for a day.
+"""
+
+import asyncio
+import itertools
+import random
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from typing import Final
+
+from bench.measure import RefusedError
+from kvstore.client import Client
+from kvstore.tasks import App, Worker, current
+
+DOCUMENTS: Final = 250
+DOCUMENT_BYTES: Final = 128 << 10
+RATE: Final = 25.0  # per second, of each kind of program but the documents
+WRITERS: Final = 20  # of each kind; so many that slow responses do not lower the rate
+TTL_SECONDS: Final = 10.0
+SESSIONS: Final = "sessions/"
+TOPIC: Final = "orders"
+TOPIC_KEYS: Final = 1000
+BACKLOG_MAX: Final = int(60 * RATE)
+DRAIN_SECONDS: Final = 60.0
+
+
+@App().task()
+async def invoice(number: int) -> int:
+    current().put(f"invoices/{number % TOPIC_KEYS}", str(number))
+    return number
+
+
+class Programs:
+    def __init__(self, urls: list[str], bytes_per_second: float) -> None:
+        self._app, self._client = App(urls), Client(urls)
+        self._open = AsyncExitStack()
+        self._app.functions[invoice.name] = invoice
+        self._worker = Worker(self._app, concurrency=WRITERS)
+        self._document_rate = bytes_per_second / DOCUMENT_BYTES
+        self._numbers = itertools.count()
+        self._is_over = False
+        self._writers: list[asyncio.Task[None]] = []
+        self._readers: list[asyncio.Task[None]] = []
+        self.done: Counter[str] = Counter()
+
+    async def start(self) -> None:
+        await self._open.enter_async_context(self._app)
+        await self._open.enter_async_context(self._client)
+        kinds = {"documents": self._document, "TTLs": self._session, "tasks": self._submit, "messages": self._publish}
+        for name, write in kinds.items():
+            rate = self._document_rate if name == "documents" else RATE
+            self._writers += [asyncio.create_task(self._repeat(name, write, rate / WRITERS)) for _ in range(WRITERS)]
+        self._readers = [asyncio.create_task(one) for one in (self._worker.run(), self._consume(), self._subscribe())]
+
+    async def _repeat(self, name: str, write: Callable[[int], Awaitable[None]], rate: float) -> None:
+        loop = asyncio.get_running_loop()
+        due = loop.time() + random.random() / rate
+        while not self._is_over:
+            await asyncio.sleep(max(0.0, due - loop.time()))
+            due += 1 / rate
+            await write(next(self._numbers))
+            self.done[name] += 1
+
+    async def _document(self, number: int) -> None:
+        """The value compresses to about a quarter, as JSON does."""
+        await self._client.put(f"documents/{number % DOCUMENTS}", random.randbytes(DOCUMENT_BYTES // 4) * 4)
+
+    async def _session(self, number: int) -> None:
+        await self._client.put(f"{SESSIONS}{number}", "user", ttl=TTL_SECONDS)
+
+    async def _submit(self, number: int) -> None:
+        await self._app.submit(invoice, number)
+
+    async def _publish(self, number: int) -> None:
+        await self._client.publish(TOPIC, str(number), key=str(number % TOPIC_KEYS), id=str(number))
+
+    async def _consume(self) -> None:
+        async with self._client.consume("group", topic=TOPIC, prefetch=100) as messages:
+            async for message in messages:
+                await messages.ack(message)
+                self.done["group"] += 1
+
+    async def _subscribe(self) -> None:
+        async with self._client.subscribe("ordered", topic=TOPIC) as changes:
+            async for change in changes:
+                await changes.ack(change)
+                self.done["ordered"] += 1
+
+    async def _backlogs(self) -> dict[str, int]:
+        queues = [one for one in await self._client.tasks.queues() if not one.name.startswith("kvstore/")]
+        return {
+            "tasks": sum(one.waiting + one.delayed + one.running for one in queues),
+            "messages of the group": max(self.done["messages"] - self.done["group"], 0),
+            "messages of the ordered subscription": max(self.done["messages"] - self.done["ordered"], 0),
+            "keys with a TTL": (await self._client.get(SESSIONS, prefix=True, count_only=True)).count,
+        }
+
+    async def check(self) -> None:
+        """Raise RefusedError if a program has failed or has fallen behind."""
+        for task in (*self._writers, *self._readers):
+            if task.done():
+                raise RefusedError(f"a program has stopped: {task.exception()!r}")
+        for name, count in (await self._backlogs()).items():
+            if count > BACKLOG_MAX:
+                raise RefusedError(f"{count} {name} are left")
+
+    async def finish(self) -> None:
+        """Stop writing, and wait until all tasks are done, all messages read, and all keys with a TTL gone."""
+        self._is_over = True
+        await asyncio.gather(*self._writers)
+        end = asyncio.get_running_loop().time() + DRAIN_SECONDS
+        while any((left := await self._backlogs()).values()):
+            if asyncio.get_running_loop().time() > end:
+                raise RefusedError(f"left at the end: {left}")
+            await asyncio.sleep(1)
+
+    async def close(self) -> None:
+        for task in (*self._writers, *self._readers):
+            task.cancel()
+        await asyncio.gather(*self._writers, *self._readers, return_exceptions=True)
+        await self._open.aclose()
