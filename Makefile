@@ -110,6 +110,10 @@ golden: $(DEV_READY) ## rewrite expected outputs: scripts, and transcripts from 
 sim: $(DEV_READY) ## simulate seeds FIRST..FIRST+N-1, or replay SEED=n (LEVEL=member: whole members, LEVEL=gossip; ARGS="--shrink")
 	$(BIN)/python -m tests.sim$(SIM_LEVEL) $(if $(SEED),$(SEED),$(FIRST)..$$(($(FIRST) + $(N) - 1))) $(ARGS)
 
+.PHONY: sim-long
+sim-long: $(DEV_READY) ## whole members with all features, on all cores for MINUTES in all; resumes
+	$(BIN)/python -m tests.sim.member.long_run $(MINUTES) $(ARGS)
+
 trace: $(DEV_READY) ## every event of the simulation of SEED=n, a line each (LEVEL=member)
 	@$(BIN)/python -m tests.sim$(SIM_LEVEL) $(or $(SEED),$(FIRST)) --trace $(ARGS)
 
@@ -147,8 +151,8 @@ jepsen: $(DEV_READY) ## members in containers or namespaces, faults, clients, ve
 	$(BIN)/python -m tests.jepsen --backend $(BACKEND) --workload $(WORKLOAD) --nemesis $(NEMESIS) --time $(TIME) \
 		--seed $(or $(SEED),$(FIRST)) --server $(SERVER) $(ARGS)
 
-jepsen-matrix: $(DEV_READY) ## every nemesis and workload, then all at random; resumes; docs/internals/fault-injection.md has the table (ARGS="--minutes 60")
-	$(BIN)/python -m tests.jepsen.matrix --backend $(BACKEND) $(ARGS)
+jepsen-matrix: $(DEV_READY) ## every nemesis and workload, an hour; resumes; docs/internals/fault-injection.md has the table (ARGS=--long)
+	COMPILE_KVSTORE=$(COMPILE_KVSTORE) $(BIN)/python -m tests.jepsen.matrix --backend $(BACKEND) $(ARGS)
 
 jepsen-availability: $(DEV_READY) ## how long writes stop when the leader is lost, for us and a real etcd (ARGS="--rounds 5")
 	$(BIN)/python -m tests.jepsen.availability --backend $(BACKEND) $(ARGS)
@@ -200,7 +204,8 @@ bench-relays: $(DEV_READY) ## what --relays takes off the leader, by the CPU tim
 bench-catch-up: $(DEV_READY) ## a fresh member joins four with 2 GB: time, the leader's share, p99 (ARGS="--gigabytes 0.2 --rounds 1")
 	$(BIN)/python -m bench.catching_up $(ARGS)
 
-bench-soak: $(DEV_READY) ## our members under a full mixed load for MINUTES: does anything grow?
+bench-soak: MINUTES = 60
+bench-soak: $(DEV_READY) ## keys, tasks, topics, TTLs and log shipping for an hour: do memory, disk and descriptors level off?
 	$(BIN)/python -m bench.soak --minutes $(MINUTES) $(ARGS)
 
 .PHONY: first-hour

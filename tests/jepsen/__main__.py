@@ -51,6 +51,8 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--clients", type=int, default=15)
     parser.add_argument("--rate", type=float, default=300.0, help="total operations per second")
     parser.add_argument("--operations", type=int, default=0, help="stop after this many; --time is then a limit")
+    parser.add_argument("--turns", type=int, default=0, help="go on until each fault was injected this often")
+    parser.add_argument("--tested", type=nemeses, default="", help="faults whose self-test is skipped")
     parser.add_argument("--out", type=Path, default=ROOT / "build" / "jepsen")
     parser.add_argument("--fault-seconds", type=bounds, default=FAULT_SECONDS, help="duration of a fault: MIN,MAX")
     parser.add_argument("--server", choices=SERVERS, default=SERVERS[0])
@@ -79,6 +81,8 @@ def main(arguments: list[str]) -> int:
         server=given.server,
         fault_seconds=given.fault_seconds,
         operations=given.operations,
+        turns=given.turns,
+        tested=given.tested,
     )
     other = "" if given.server == SERVERS[0] else f"{given.server}-"
     path = given.out / f"{other}{given.workload}-{given.seed}"

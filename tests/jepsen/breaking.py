@@ -27,6 +27,7 @@ class Breaking:
     writer: Writer
     alive: Callable[[], None]  # raises when the clients are gone
     seconds: tuple[float, float] = FAULT_SECONDS
+    turns: int = 0  # that each fault has at least, even if the time is over
 
     def __post_init__(self) -> None:
         self.told: list[Told] = []
@@ -35,9 +36,11 @@ class Breaking:
         """Inject faults until the time is over or the clients have finished. Each has its turn before any repeats."""
         end = time.monotonic() + seconds
         waiting: list[str] = []
-        while (left := end - time.monotonic()) > 0 and not is_finished():
+        owed = self.turns * len(able)
+        while (time.monotonic() < end or owed > 0) and not is_finished():
             self.alive()
-            time.sleep(min(left, self.rng.uniform(*QUIET_SECONDS)))
+            self._pause(QUIET_SECONDS)
+            owed -= 1
             if able:
                 waiting = waiting or self.rng.sample(able, len(able))
                 self._round([waiting.pop()], able)

@@ -24,12 +24,17 @@ BASE, BUILDER, IMAGE = "python:3.11-slim", "python:3.11", "kvstore:jepsen"
 STATE = ROOT / "build" / "docker"
 WHEELS = ROOT / "build" / "wheels"
 START_SECONDS = 60.0
-BUILD_SECONDS = 600.0
+BUILD_SECONDS = 1800.0
 MADE_HERE = "kvstore.base"  # a label of the base image that deploy/base.sh makes
 
 
 class EngineError(Exception):
     """There is no engine, or it has refused something."""
+
+
+def image_build() -> str:
+    """Which build the image has. The plain one is quick to make."""
+    return "compiled" if os.environ.get("COMPILE_KVSTORE") == "1" else "plain"
 
 
 def running() -> bool:
@@ -140,15 +145,12 @@ class Engine:
         return done.stdout
 
     def build(self) -> None:
-        """The image of this code, from the wheels of `make wheels` where they are: our own engine reaches no index.
-
-        It has the plain build, which is quick to make, unless COMPILE_KVSTORE=1 is set.
-        """
+        """The image of this code, from the wheels of `make wheels` where they are: our own engine reaches no index."""
         local = self.docker("images", "-q", "--filter", f"label={MADE_HERE}", BUILDER).strip() != ""
         if self.own and not local:
             raise EngineError("no base image: make docker-base")
         options = ["--build-arg", "PIP_NO_INDEX=1"] if self.own or WHEELS.is_dir() else []
-        options += ["--build-arg", f"COMPILE_KVSTORE={os.environ.get('COMPILE_KVSTORE', '0')}"]
+        options += ["--build-arg", f"COMPILE_KVSTORE={int(image_build() == 'compiled')}"]
         self.docker("build", "-q", "-f", "deploy/Dockerfile", "-t", IMAGE, *options, ".", seconds=BUILD_SECONDS)
 
 

@@ -1,13 +1,8 @@
-"""python -m tests.jepsen.matrix: runs the combinations of fault and workload that this commit has no result for.
+"""python -m tests.jepsen.matrix: does the runs of the plan (plan.py) that this commit has no result for.
 
-Each fault runs with at least two workloads and each workload with at least three faults, followed by runs with all
-faults at random. Results accumulate in tests/jepsen/recorded/matrix.json under the last commit that changed the server.
-After Ctrl-C or SIGTERM, the same command resumes; an unfinished run does not count. A violation is recorded, its files
-are kept in build/jepsen/matrix, and the matrix continues.
-
-    --minutes M    start no new run after M minutes
-    --list         only list the remaining runs
-    --table        only write the recorded results to docs/internals/fault-injection.md
+Results accumulate in tests/jepsen/recorded/matrix.json under the last commit that changed the server, each with its
+backend and build. After Ctrl-C or SIGTERM, the same command resumes; an unfinished run does not count. A violation is
+recorded, its files are kept in build/jepsen/matrix, and the matrix continues.
 
 Exit codes: 0 if all recorded runs of this commit passed, 1 if one did not, 2 if a run is missing because the harness
 failed, 3 if this machine cannot run the test, and 130 if it was interrupted.
@@ -22,16 +17,16 @@ import signal
 import sys
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import asdict, dataclass
-from itertools import count
-from typing import Any, NamedTuple
+from dataclasses import asdict, dataclass, field
+from typing import Any
 
 from tests.jepsen.apart import RECORDED, HarnessFailedError, replace, row, run, write_table
 from tests.jepsen.backends import AUTO, BACKENDS, choose
+from tests.jepsen.engine import EngineError, EngineOnly, image_build
 from tests.jepsen.faults import FAULTS, NEMESES
 from tests.jepsen.faults.scenarios import SCENARIOS
 from tests.jepsen.guard import ROOT
+from tests.jepsen.plan import EVERYTHING, Job, plan
 from tests.jepsen.probe import probe
 from tests.jepsen.report import TOGETHER, commit, quantiles
 from tests.jepsen.run import possible
@@ -40,38 +35,28 @@ from tests.jepsen.workloads import WORKLOADS
 
 RESULTS = RECORDED / "matrix.json"
 FOLDER = ROOT / "build" / "jepsen" / "matrix"
-WORKLOADS_EACH, NEMESES_EACH = 2, 3  # at least
-EVERYTHING = "all"
-SEEDS_MIN = 3
-AROUND_SECONDS = {EVERYTHING: 180.0}  # around the time under faults, until some are recorded: start, self-tests, checks
-AROUND_CELL_SECONDS = 15.0
+TURNS = 2  # how often a run injects each of its faults, at least; a run with all faults only goes by its time
+AROUND_SECONDS = 55.0  # that a run takes beyond its time, until some are recorded
 LOST_MAX = 5  # runs of the harness that fail one after the other: so will the next
 HARNESS_FAILED, CANNOT, STOPPED = 2, 3, 130
 
 
-class Job(NamedTuple):
-    """A run that is to be done, or was."""
-
-    workload: str
-    nemesis: str
-    seed: int
-    seconds: float
-
-
 @dataclass
 class Cell:
-    """A run that was done. gaps: seconds without an acknowledged write, by kind of fault."""
+    """A run that was done."""
 
     workload: str
     nemesis: str
     seed: int
-    seconds: float
+    seconds: float  # that were planned
     backend: str
     members: int
     operations: dict[str, int]
-    gaps: dict[str, list[float]]
+    gaps: dict[str, list[float]]  # seconds without an acknowledged write, by kind of fault
     failed: list[str]  # verdicts that are no pass
     took: float = 0.0  # seconds, all in all
+    build: str = "plain"  # as the members have logged it
+    injected: dict[str, int] = field(default_factory=dict)  # by fault, alone or beside another
 
     @property
     def job(self) -> Job:
@@ -80,35 +65,6 @@ class Cell:
     @property
     def faults(self) -> int:
         return sum(map(len, self.gaps.values()))
-
-
-Pair = tuple[str, str]  # workload, nemesis
-
-
-def next_pair(workloads: Sequence[str], nemeses: Sequence[str], done: Collection[Pair]) -> Pair | None:
-    """What is lacking most, so that what is new tomorrow finds its place; None when nothing is."""
-
-    def uses(at: int, name: str) -> int:
-        return sum(pair[at] == name for pair in done)
-
-    def free(pair: Pair) -> bool:
-        return pair not in done
-
-    for nemesis in nemeses:
-        if uses(1, nemesis) < min(WORKLOADS_EACH, len(workloads)):
-            choice = [workload for workload in workloads if free((workload, nemesis))]
-            return min(choice, key=lambda workload: uses(0, workload)), nemesis
-    for workload in workloads:
-        if uses(0, workload) < min(NEMESES_EACH, len(nemeses)):
-            choice = [nemesis for nemesis in nemeses if free((workload, nemesis))]
-            return workload, min(choice, key=lambda nemesis: uses(1, nemesis))
-    return None
-
-
-def least_tried(nemeses: Sequence[str], kept: dict[str, list[Cell]], at: str) -> list[str]:
-    """What has passed least often at other commits comes first: a violation that is found late costs most."""
-    passed = Counter(cell.nemesis for one, cells in kept.items() if one != at for cell in cells if not cell.failed)
-    return sorted(nemeses, key=lambda nemesis: passed[nemesis])
 
 
 def load() -> dict[str, list[Cell]]:
@@ -126,7 +82,7 @@ def save(kept: dict[str, list[Cell]]) -> None:
     replace(RESULTS, "{\n" + ",\n".join(blocks) + "\n}\n")
 
 
-def cell_of(report: dict[str, Any], nemesis: str, took: float) -> Cell:
+def cell_of(report: dict[str, Any], job: Job, took: float) -> Cell:
     options = report["options"]
     gaps: dict[str, list[float]] = {}
     for fault in report["faults"]:
@@ -135,102 +91,60 @@ def cell_of(report: dict[str, Any], nemesis: str, took: float) -> Cell:
         kind: sum(counts.get(kind, 0) for counts in report["operations"].values()) for kind in ("ok", "fail", "info")
     }
     failed = [f"{one['name']}: {one['result']}" for one in report["verdicts"] if one["result"] != "pass"]
+    injected = dict(Counter(fault["name"] for fault in report["faults"]))
     return Cell(
-        options["workload"],
-        nemesis,
-        options["seed"],
-        options["seconds"],
-        options["backend"],
-        options["members"],
-        kinds,
-        gaps,
-        failed,
-        round(took, 1),
+        *job, options["backend"], options["members"], kinds, gaps, failed, round(took, 1), report["build"], injected
     )
 
 
-def next_job(given: argparse.Namespace, nemeses: Sequence[str], done: Collection[Job]) -> Job | None:
-    pair = next_pair(list(WORKLOADS), nemeses, {(job.workload, job.nemesis) for job in done})
-    if pair is not None:
-        return Job(*pair, given.seed, given.time)
-    random = [job for job in done if job.nemesis == EVERYTHING]
-    if sum(job.seconds for job in random) >= given.random_minutes * 60 and len(random) >= SEEDS_MIN:
-        return None
-    used = {job.seed for job in random}
-    seed = next(number for number in count(1) if number not in used)
-    return Job(list(WORKLOADS)[seed % len(WORKLOADS)], EVERYTHING, seed, given.random_time)
-
-
-def plan(given: argparse.Namespace, nemeses: Sequence[str], done: Iterable[Job]) -> Iterator[Job]:
-    """All that is left, in this order."""
-    done = list(done)
-    while (job := next_job(given, nemeses, done)) is not None:
-        yield job
-        done.append(job)
-
-
-def expected_seconds(jobs: Iterable[Job], cells: Iterable[Cell]) -> float:
-    """How long these will take, by what such runs have taken around their time under faults."""
-    around: dict[bool, list[float]] = {True: [], False: []}
-    for cell in cells:
-        if cell.took:
-            around[cell.nemesis == EVERYTHING].append(cell.took - cell.seconds)
-
-    def of(job: Job) -> float:
-        known = around[job.nemesis == EVERYTHING]
-        return sum(known) / len(known) if known else AROUND_SECONDS.get(job.nemesis, AROUND_CELL_SECONDS)
-
-    return sum(job.seconds + of(job) for job in jobs)
-
-
-def hours(seconds: float) -> str:
-    minutes = round(seconds / 60)
-    return f"{minutes // 60} h {minutes % 60:02} min"
+def expected_minutes(jobs: list[Job], cells: list[Cell]) -> int:
+    """How long these will take, by what the recorded runs have taken beyond their time."""
+    around = sum(cell.took - cell.seconds for cell in cells) / len(cells) if cells else AROUND_SECONDS
+    return round(sum(job.seconds + around for job in jobs) / 60)
 
 
 # The tables
 
 
-def _violations(cells: list[Cell]) -> str:
-    return str(sum(bool(cell.failed) for cell in cells))
-
-
 def fault_table(cells: list[Cell]) -> list[str]:
-    """By kind of fault, whatever else its run had."""
-    rows = [
-        row(["fault", "workloads", "count", "p50", "p99", "max"]),
-        row(["---", "---", *["---:"] * 4]),
-    ]
+    rows = [row(["fault", "workloads", "injected", "alone", "p50", "max"]), row(["---", "---", *["---:"] * 4])]
     for name in [*NEMESES, TOGETHER]:
-        having = [cell for cell in cells if name in cell.gaps]
+        having = [cell for cell in cells if name in cell.injected or name in cell.gaps]
         if having:
-            took = quantiles(gap for cell in having for gap in cell.gaps[name])
-            numbers = [f"{took['count']}", *(f"{took[which]:.1f}" for which in ("p50", "p99", "max"))]
-            rows.append(row([f"`{name}`", " ".join(sorted({cell.workload for cell in having})), *numbers]))
+            took = quantiles(gap for cell in having for gap in cell.gaps.get(name, []))
+            counts = [sum(cell.injected.get(name, 0) for cell in having), took["count"]]
+            numbers = [f"{took['count']}", ""] if name == TOGETHER else list(map(str, counts))
+            numbers += [f"{took[which]:.1f}" if which in took else "" for which in ("p50", "max")]
+            workloads = {cell.workload for cell in having}
+            names = "all" if workloads == set(WORKLOADS) else " ".join(sorted(workloads))
+            rows.append(row([f"`{name}`", names, *numbers]))
     return rows
 
 
 def workload_table(cells: list[Cell]) -> list[str]:
     rows = [
-        row(["workload", "nemeses", "runs", "minutes", "faults", "operations", "violations"]),
-        row(["---", *["---:"] * 6]),
+        row(["workload", "backend", "build", "runs", "minutes", "nemeses", "faults", "operations", "violations"]),
+        row([*["---"] * 3, *["---:"] * 6]),
     ]
-    for workload in WORKLOADS:
-        its = [cell for cell in cells if cell.workload == workload and cell.nemesis != EVERYTHING]
-        if its:
-            rows.append(row([f"`{workload}`", str(len({cell.nemesis for cell in its})), *_sums(its)]))
-    for cell in cells:
-        if cell.nemesis == EVERYTHING:
-            rows.append(row([f"`{cell.workload}`, all faults, seed {cell.seed}", "all", *_sums([cell])]))
-    rows.append(row(["all", "", *_sums(cells)]))
+    for backend, build in dict.fromkeys((cell.backend, cell.build) for cell in cells):
+        for workload in WORKLOADS:
+            its = [cell for cell in cells if (cell.workload, cell.backend, cell.build) == (workload, backend, build)]
+            if its:
+                rows.append(row([f"`{workload}`", backend, build, *_sums(its)]))
+    rows.append(row(["all", "", "", *_sums(cells)]))
     return rows
 
 
 def _sums(cells: list[Cell]) -> list[str]:
-    minutes = sum(cell.seconds for cell in cells) / 60
-    numbers = [len(cells), round(minutes), sum(cell.faults for cell in cells)]
-    numbers.append(sum(sum(cell.operations.values()) for cell in cells))
-    return [*(f"{number:,}" for number in numbers), _violations(cells)]
+    numbers = [
+        len(cells),
+        round(sum(cell.took for cell in cells) / 60),
+        len({name for cell in cells for name in cell.injected}),
+        sum(cell.faults for cell in cells),
+        sum(sum(cell.operations.values()) for cell in cells),
+        sum(bool(cell.failed) for cell in cells),
+    ]
+    return [f"{number:,}" for number in numbers]
 
 
 def resumed(cells: list[Cell]) -> list[str]:
@@ -238,16 +152,12 @@ def resumed(cells: list[Cell]) -> list[str]:
     left = [name for name, fault in NEMESES.items() if fault.leaves_majority]
     gaps = [gap for cell in cells for name in left for gap in cell.gaps.get(name, [])]
     soon = sum(gap <= RESUMED_SECONDS for gap in gaps)
-    text = f"{len(gaps):,} of these faults left a majority. Writes resumed within {RESUMED_SECONDS} s after {soon:,}"
-    return [f"{text} of them; the longest outage was {max(gaps):.1f} s.", ""] if gaps else []
+    text = f"{len(gaps):,} of these faults came alone and left a majority. Writes resumed within {RESUMED_SECONDS} s"
+    return [f"{text} after {soon:,} of them; the longest outage was {max(gaps):.1f} s.", ""] if gaps else []
 
 
-def document(kept: dict[str, list[Cell]]) -> str:
-    """Return the tables of the most recently recorded commit. Older results only decide the order of runs."""
-    at, cells = list(kept.items())[-1]
-    backends = ", ".join(sorted({cell.backend for cell in cells}))
-    seeds = ", ".join(map(str, sorted({cell.seed for cell in cells if cell.nemesis != EVERYTHING})))
-    lines = [f"Commit {at}, five members, backend {backends}, seed {seeds} unless stated otherwise:", ""]
+def summary(at: str, cells: list[Cell]) -> list[str]:
+    lines = [f"Commit {at}, five members. The minutes include the start and the checks.", ""]
     lines += [*workload_table(cells), ""]
     failed = [
         f"- {cell.workload}, {cell.nemesis}, seed {cell.seed}: {', '.join(cell.failed)}"
@@ -255,94 +165,105 @@ def document(kept: dict[str, list[Cell]]) -> str:
         if cell.failed
     ]
     lines += [*failed, ""] if failed else []
-    lines += [*resumed(cells), "Seconds without an acknowledged write, by fault:", ""]
-    return "\n".join([*lines, *fault_table(cells)])
+    never = [f"`{name}`" for name in FAULTS if not any(name in cell.injected for cell in cells)]
+    lines += [f"Not injected: {', '.join(never)}.", ""] if never else []
+    return [*lines, *resumed(cells)]
+
+
+def document(kept: dict[str, list[Cell]]) -> str:
+    """Return the tables of the most recently recorded commit."""
+    at, cells = list(kept.items())[-1]
+    title = "Seconds without an acknowledged write, for the faults that came alone:"
+    return "\n".join([*summary(at, cells), title, "", *fault_table(cells)])
 
 
 def parse(arguments: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m tests.jepsen.matrix", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--time", type=float, default=90.0, help="seconds per run with one fault")
-    parser.add_argument("--random-time", type=float, default=600.0, help="seconds per run with all faults")
-    parser.add_argument("--random-minutes", type=float, default=90.0, help="total minutes of runs with all faults")
-    parser.add_argument("--seed", type=int, default=1, help="the seed of the runs with one fault")
-    parser.add_argument("--minutes", type=float, default=10_000.0)
-    parser.add_argument("--backend", choices=[AUTO, *BACKENDS], default=AUTO)
+    parser.add_argument("--long", action="store_true", help="one fault in each run, and then all faults at random")
     parser.add_argument("--scenarios", action="store_true", help="also run the combined scenarios")
-    parser.add_argument("--list", action="store_true")
-    parser.add_argument("--table", action="store_true")
-    return parser.parse_args(arguments)
+    parser.add_argument("--workloads", default=",".join(WORKLOADS), help="only the runs of these, with commas")
+    parser.add_argument("--seed", type=int, default=1, help="the seed of the first run")
+    parser.add_argument("--minutes", type=float, default=10_000.0, help="start no new run after this time")
+    parser.add_argument("--backend", choices=[AUTO, *BACKENDS], default=AUTO)
+    parser.add_argument("--list", action="store_true", help="only list the remaining runs")
+    parser.add_argument("--table", action="store_true", help="only write the recorded results into the manual")
+    given = parser.parse_args(arguments)
+    if unknown := set(given.workloads.split(",")) - set(WORKLOADS):
+        parser.error(f"unknown workload {min(unknown)}; use some of {', '.join(WORKLOADS)}")
+    return given
 
 
 class Matrix:
-    """What is recorded of this commit, and what is done about the rest."""
+    """What is recorded of this commit with one backend and build, and what is done about the rest."""
 
-    def __init__(self, given: argparse.Namespace, backend: str, nemeses: Sequence[str]) -> None:
-        self.given = given
+    def __init__(self, jobs: list[Job], backend: str, build: str) -> None:
+        self.jobs = jobs
         self.backend = backend
+        self.build = build
         self.at = commit()
-        self.nemeses = least_tried(nemeses, load(), self.at)
-        self.lost: list[Job] = []  # runs of the harness that failed, since the last that did not
+        self.lost = 0  # runs of the harness that failed, since the last that did not
         self.lacking: list[Job] = []  # all of them
 
     @property
     def cells(self) -> list[Cell]:
-        return load().get(self.at, [])
+        return [cell for cell in load().get(self.at, []) if (cell.backend, cell.build) == (self.backend, self.build)]
 
     @property
     def left(self) -> list[Job]:
-        """What was run for less time is not done. What is lacking was run for none: another seed takes its place."""
-        done = [cell.job for cell in self.cells if cell.nemesis == EVERYTHING or cell.seconds >= self.given.time]
-        return list(plan(self.given, self.nemeses, [*done, *(job._replace(seconds=0.0) for job in self.lacking)]))
+        done = {*(cell.job for cell in self.cells), *self.lacking}
+        return [job for job in self.jobs if job not in done]
 
-    def tell(self) -> None:
-        """How much is left."""
-        left = self.left
-        cells = [job for job in left if job.nemesis != EVERYTHING]
-        print(
-            f"commit {self.at}: {len(self.cells)} runs recorded; left: {len(cells)} cells and {len(left) - len(cells)} "
-            f"runs with all faults, about {self.until(left)}",
-            flush=True,
-        )
-
-    def until(self, left: list[Job]) -> str:
-        return hours(expected_seconds(left, self.cells))
+    @property
+    def progress(self) -> str:
+        return f"left: {len(self.left)} runs, about {expected_minutes(self.left, self.cells)} min"
 
     def run(self, end: float) -> None:
         """All that is left; what the harness has failed at is tried once more at the end."""
         for last in (False, True):
-            while time.monotonic() < end and len(self.lost) < LOST_MAX and (left := self.left):
-                self.run_one(left[0], len(left))
-            if last or not self.lacking or time.monotonic() >= end or len(self.lost) >= LOST_MAX:
+            while time.monotonic() < end and self.lost < LOST_MAX and (left := self.left):
+                self.run_one(left[0])
+            if last or time.monotonic() >= end or self.lost >= LOST_MAX:
                 return
             self.lacking.clear()
 
-    def run_one(self, job: Job, left: int) -> None:
-        out = FOLDER / self.at / f"{job.workload}-{job.nemesis}-{job.seed}"
-        name = f"{time.strftime('%H:%M:%S')} {job.workload:<10} {job.nemesis:<20} seed {job.seed}"
-        flags = {"workload": job.workload, "nemesis": job.nemesis, "seed": job.seed, "backend": self.backend}
+    def flags(self, job: Job) -> dict[str, object]:
+        """A fault's self-test is done once, in its first run."""
+        tested = sorted({name for cell in self.cells for name in cell.injected})
+        return {
+            "workload": job.workload,
+            "nemesis": job.nemesis,
+            "seed": job.seed,
+            "backend": self.backend,
+            "turns": 0 if job.nemesis == EVERYTHING else TURNS,
+            "tested": ",".join(tested),
+        }
+
+    def run_one(self, job: Job) -> None:
+        out = FOLDER / self.at / f"{self.backend}-{self.build}-{job.workload}-{job.seed}"
+        print(f"{time.strftime('%H:%M:%S')} {job.workload:<10} seed {job.seed:<3} {job.nemesis}", flush=True)
         begun = time.monotonic()
         try:
-            report = run(out, job.seconds, **flags)
-            if report["commit"] != self.at:
-                raise HarnessFailedError(f"the server's code was of {self.at}, and in the end of {report['commit']}")
+            report = run(out, job.seconds, **self.flags(job))
+            if (report["commit"], report["build"]) != (self.at, self.build):
+                raise HarnessFailedError(f"the members ran the {report['build']} build of {report['commit']}")
         except HarnessFailedError as error:
-            print(f"{name} HARNESS {error}\n{out}", flush=True)
-            self.lost.append(job)
+            print(f"         HARNESS {error}\n{out}", flush=True)
+            self.lost += 1
             self.lacking.append(job)
             return
-        self.lost.clear()
-        cell = cell_of(report, job.nemesis, time.monotonic() - begun)
+        self.lost = 0
+        cell = cell_of(report, job, time.monotonic() - begun)
         kept = load()  # another clone's results may have been merged meanwhile
-        kept.setdefault(self.at, []).append(cell)
+        kept[self.at] = [*kept.pop(self.at, []), cell]
         save(kept)
         write_table("matrix", document(kept))
         longest = max((gap for gaps in cell.gaps.values() for gap in gaps), default=0.0)
-        verdict = f"FAIL {', '.join(cell.failed)}\n{out}" if cell.failed else "pass"
+        verdict = f"FAIL {', '.join(cell.failed)} ({out})" if cell.failed else "pass"
         print(
-            f"{name} {cell.faults:>4} faults {cell.operations['ok']:>7,} ok, no write for {longest:4.1f} s at most, "
-            f"{cell.took:4.0f} s; left: {left - 1}, {self.until(self.left)}  {verdict}",
+            f"         {verdict}: {cell.faults} faults, {cell.operations['ok']:,} ok, no write for {longest:.1f} s at "
+            f"most, {cell.took:.0f} s; {self.progress}",
             flush=True,
         )
         if not cell.failed:  # its page and history are of no use to anybody
@@ -351,6 +272,18 @@ class Matrix:
     @property
     def code(self) -> int:
         return 1 if any(cell.failed for cell in self.cells) else HARNESS_FAILED if self.lacking else 0
+
+
+def build_image() -> bool:
+    """Build it before the first run, whose time limit the compiler would use up."""
+    print(f"building the image with the {image_build()} build, unless the engine has it", flush=True)
+    try:
+        with EngineOnly() as engine:
+            engine.build()
+    except EngineError as error:
+        print(f"HARNESS   {error}")
+        return False
+    return True
 
 
 def main(arguments: list[str]) -> int:
@@ -366,23 +299,24 @@ def main(arguments: list[str]) -> int:
     nemeses, skipped = possible(tuple(wanted), found)
     for name, why in skipped.items():
         print(f"SKIPPED   {name:<20} {why}")
-    matrix = Matrix(given, backend, nemeses)
-    matrix.tell()
+    jobs = plan(list(WORKLOADS), nemeses, given.seed, is_long=given.long)
+    jobs = [job for job in jobs if job.workload in given.workloads.split(",")]
+    matrix = Matrix(jobs, backend, image_build() if backend == "docker" else "plain")
+    print(f"commit {matrix.at}, {matrix.build} build: {len(matrix.cells)} runs recorded; {matrix.progress}", flush=True)
     if given.list:
         for job in matrix.left:
-            print(f"{job.workload:<10} {job.nemesis:<20} seed {job.seed} {job.seconds:.0f} s")
+            print(f"{job.workload:<10} seed {job.seed:<3} {job.seconds:.0f} s  {job.nemesis}")
         return 0
     try:
+        if backend == "docker" and matrix.left and not build_image():
+            return HARNESS_FAILED
         matrix.run(time.monotonic() + given.minutes * 60)
     except KeyboardInterrupt:
         print("interrupted; the unfinished run does not count, and the same command resumes", flush=True)
         return STOPPED
+    print("\n".join(["", *summary(matrix.at, matrix.cells), matrix.progress]))
     for job in matrix.lacking:
         print(f"lacking   {job.workload} {job.nemesis} seed {job.seed}: the harness failed; to be run again")
-    for cell in matrix.cells:
-        if cell.failed:
-            print(f"FAIL      {cell.workload} {cell.nemesis} seed {cell.seed}: {', '.join(cell.failed)}")
-    matrix.tell()
     return matrix.code
 
 

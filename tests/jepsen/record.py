@@ -148,7 +148,7 @@ def history(found: list[Call]) -> History:
         elif call.f == "delete":
             operation.saw = {key: _state(call.saw)} if call.ok else {}
             operation.wrote = {key: None} if call.saw is not None or not call.ok else {}
-        elif call.f in ("keepalive", "unlock", "submit"):
+        elif call.f in ("keepalive", "unlock", "submit", "filler"):
             operation.stale = True  # whoever passes a keep-alive on puts its own revision into the header
         elif call.f in ("stale", "at"):
             operation.stale = True  # true of a revision, whichever

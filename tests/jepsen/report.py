@@ -24,7 +24,7 @@ SERVER_CODE = ("raft", "kvstore", ":(exclude)raft/testing", ":(exclude)*.md")  #
 
 def writes(call: Call) -> bool:
     """Whether its answer shows that something could be written. Nobody waits for an answer to an unlock."""
-    reads = call.f in {"read", "stale", "at", "peek", "keepalive", "unlock"}
+    reads = call.f in {"read", "stale", "at", "peek", "keepalive", "unlock", "holders"}
     return call.ok and not reads and (call.f != "txn" or any(step[0] == "append" for step in call.asked))
 
 

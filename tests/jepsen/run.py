@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import re
 import shutil
 import signal
 import subprocess
@@ -17,7 +18,8 @@ from typing import Any
 
 from tenacity import Retrying, stop_after_delay, wait_fixed
 
-from kvstore.pb import tasks_pb2_grpc
+from kvstore.pb import history_pb2_grpc, tasks_pb2_grpc
+from kvstore.pb.history_pb2 import HistoryBudget, HistoryBudgetRequest
 from kvstore.pb.tasks_pb2 import Subscription, TaskSetQueueRequest, TaskSetSubscriptionRequest
 from raft.storage.dump import read_log
 from tests.jepsen.backends import BACKENDS
@@ -25,6 +27,7 @@ from tests.jepsen.breaking import FAULT_SECONDS, Breaking, NotHealedError
 from tests.jepsen.checkers.resources import Use, check_resources, most, uses
 from tests.jepsen.checkers.votes import Voter, check_votes
 from tests.jepsen.disk import Disk
+from tests.jepsen.engine import image_build
 from tests.jepsen.faults import FAULTS, NEMESES, Fault, System, Told
 from tests.jepsen.faults.versions import OLDER, bootstrapped_by_older
 from tests.jepsen.guard import ROOT
@@ -34,8 +37,9 @@ from tests.jepsen.probe import missing, probe
 from tests.jepsen.record import Call, Writer, calls, read
 from tests.jepsen.report import by_class, commit, operations, unavailability, write
 from tests.jepsen.verdicts import FAIL, Verdict, availability_verdict, verdict_of, verdicts_of
-from tests.jepsen.workloads import NEWER_THAN_ETCD
-from tests.support.cluster import Cluster, clean_environment
+from tests.jepsen.workloads import NEWER_THAN_ETCD, PRUNED
+from tests.jepsen.workloads.topics import TOPIC
+from tests.support.cluster import Cluster, Member, clean_environment
 from tests.support.consistency.agreement import fill_tables
 from tests.support.consistency.history import CALL_SECONDS
 
@@ -72,6 +76,8 @@ class Options:
     server: str = "kvstore"
     fault_seconds: tuple[float, float] = FAULT_SECONDS
     operations: int = 0  # the run ends after this many, all of which must be acknowledged; 0: no limit
+    turns: int = 0  # the run goes on until each fault was injected this often
+    tested: tuple[str, ...] = ()  # faults that an earlier run has shown to take effect and to heal
 
     @property
     def command(self) -> str:
@@ -81,12 +87,13 @@ class Options:
         more = [f"--fault-seconds={least:g},{most:g}"] * (self.fault_seconds != FAULT_SECONDS)
         more += [
             f"--{name}={getattr(self, name):.15g}"
-            for name in ("members", "clients", "rate", "operations")
+            for name in ("members", "clients", "rate", "operations", "turns")
             if getattr(self, name) != getattr(Options, name)
         ]
         return (
             f"make jepsen BACKEND={self.backend} WORKLOAD={self.workload} NEMESIS={nemesis} SEED={self.seed} "
             f"TIME={self.seconds:.0f}"
+            + " COMPILE_KVSTORE=1" * (self.backend == "docker" and image_build() == "compiled")
             + f" SERVER={self.server}" * (self.server != SERVERS[0])
             + f' ARGS="{" ".join(more)}"' * bool(more)
         )
@@ -102,10 +109,16 @@ def needs_disks(names: Iterable[str]) -> bool:
     return any("disk image" in NEMESES[name].needs for name in names)
 
 
-def make_system(network: Network, count: int, path: Path, *, disks: bool = False, ours: bool = True) -> System:
+def flags_of(names: Iterable[str]) -> list[str]:
+    return sorted({flag for name in names for flag in NEMESES[name].flags})
+
+
+def make_system(
+    network: Network, count: int, path: Path, *, disks: bool = False, ours: bool = True, more: Iterable[str] = ()
+) -> System:
     """Members inside the network, not started; with `disks`, each on one of its own. ours: not those of etcd."""
     hosts = [network.address[f"m{number}"] for number in range(1, count + 1)]
-    flags = FLAGS if ours else [flag for flag in FLAGS if flag.startswith("--snapshot-count")]
+    flags = [*FLAGS, *more] if ours else [flag for flag in FLAGS if flag.startswith("--snapshot-count")]
     system = System(network, Cluster(count, path, hosts=hosts, flags=flags, admin=ours, make=network.member))
     for member in system.cluster.members if disks else ():
         disk = Disk(path / f"{network.prefix}-{member.name}.img", path / f"{member.name}.disk")
@@ -135,6 +148,12 @@ def votes(system: System) -> list[str]:
             if member.trace_path.exists()
         ]
     )
+
+
+def logged_build(member: Member) -> str:
+    """Return "plain" or "compiled", as the member has logged it at its last start; "" for etcd."""
+    found = re.search(r'"build": "(\w+)"', member.log())
+    return found[1] if found else ""
 
 
 def died(system: System) -> list[str]:
@@ -170,6 +189,16 @@ class Run:
         self.calls: list[Call] = []
         self.lines: list[dict[str, Any]] = []  # of the history
         self.stopped = 0  # when the clients were told to end
+        self.build = ""
+
+    def _why_not(self, name: str) -> str:
+        """Why this run cannot have a fault that the machine can inject; "" if it can."""
+        fault, options = NEMESES[name], self.options
+        if options.server != SERVERS[0] and (fault.ours or not fault.layer):
+            return "only for members of kvstore"
+        if OLDER and options.workload in NEWER_THAN_ETCD and "older build" in fault.needs:
+            return "JEPSEN_OLDER may be too old for this workload"
+        return f"needs {fault.members_min} members" if options.members < fault.members_min else ""
 
     def run(self) -> int:
         """0: all pass; 1: some verdict does not."""
@@ -178,30 +207,26 @@ class Run:
         found = probe()
         able, self.skipped = possible(self.options.nemeses, found)
         ours = self.options.server == SERVERS[0]
-        if not ours:
-            self.skipped |= {
-                name: "only for members of kvstore" for name in able if NEMESES[name].ours or not NEMESES[name].layer
-            }
-            able = [name for name in able if name not in self.skipped]
-        if self.options.workload in NEWER_THAN_ETCD:
-            reason = "no older build can run this workload"
-            self.skipped |= {name: reason for name in able if "older build" in NEMESES[name].needs}
-            able = [name for name in able if name not in self.skipped]
+        self.skipped |= {name: why for name in able if (why := self._why_not(name))}
+        able = [name for name in able if name not in self.skipped]
         for name, why in self.skipped.items():
             print(f"SKIPPED   {name:<20} {why}")
         if self.options.nemeses and not able:
             raise HarnessError("none of these faults can be had here")
         names = [*(f"m{number + 1}" for number in range(self.options.members)), "clients"]
         with BACKENDS[self.options.backend](names) as network:
-            system = make_system(network, self.options.members, self.path, disks=needs_disks(able), ours=ours)
+            system = make_system(
+                network, self.options.members, self.path, disks=needs_disks(able), ours=ours, more=flags_of(able)
+            )
             change(system, self.options)
             with bootstrapped_by_older(system) if OLDER and "upgrade" in able else system:
                 system.cluster.wait_leader()
+                self.build = logged_build(system.cluster.members[0])
                 before = self._prepare(system) if ours else {}
                 started = time.monotonic_ns()
                 observer = Observer(system.cluster)
                 try:
-                    self._show_all(system, able)
+                    self._show_all(system, [name for name in able if name not in self.options.tested])
                     started = time.monotonic_ns()
                     with observer:
                         self._work(system, able)
@@ -290,7 +315,7 @@ class Run:
             if worker.poll() is not None:
                 raise HarnessError(f"the clients ended:\n{(self.path / 'clients.log').read_text()[-2000:]}")
 
-        breaking = Breaking(system, self.rng, writer, alive, self.options.fault_seconds)
+        breaking = Breaking(system, self.rng, writer, alive, self.options.fault_seconds, self.options.turns)
         self.told = breaking.told
         try:
             breaking.run(able, self.options.seconds, (self.path / FINISHED).exists)
@@ -305,8 +330,13 @@ class Run:
         if self.options.workload == "topics":
             shared = Subscription(name="shared", pattern="*", retries=100_000, backoff_ms=100, backoff_max_ms=1000)
             ask(stub.SetSubscription, TaskSetSubscriptionRequest(subscription=shared), timeout=CALL_SECONDS)
+            ordered = Subscription(name="ordered", pattern=TOPIC)  # before anything is pruned
+            ask(stub.SetOrderedSubscription, TaskSetSubscriptionRequest(subscription=ordered), timeout=CALL_SECONDS)
         elif self.options.workload == "tasks":
             ask(stub.SetQueue, TaskSetQueueRequest(name="a", concurrency=1000), timeout=CALL_SECONDS)
+        if self.options.workload in PRUNED:
+            nothing = HistoryBudgetRequest(budget=HistoryBudget(bytes=0))
+            ask(history_pb2_grpc.HistoryStub(system.cluster.members[0].channel).Budget, nothing, timeout=CALL_SECONDS)
         return uses(system.cluster)
 
     def _check_run(self, system: System, before: dict[str, Use]) -> None:
@@ -334,6 +364,7 @@ class Run:
                 "command": self.options.command,
                 "date": time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime()),
                 "commit": commit(),
+                "build": self.build,
                 "server": self.options.server,
                 "options": asdict(self.options),
                 "started_ns": started,

@@ -16,6 +16,7 @@ from tests.jepsen import guard
 from tests.jepsen.backends import BACKENDS
 from tests.jepsen.conftest import require
 from tests.jepsen.faults import FAULTS, System
+from tests.jepsen.faults.autopilot import AUTOPILOT
 from tests.jepsen.faults.clocks import CLOCKS
 from tests.jepsen.faults.disks import DISKS
 from tests.jepsen.faults.failpoints import FAILPOINTS, FOLLOWERS, Crash
@@ -29,7 +30,7 @@ from tests.jepsen.guard import ROOT
 from tests.jepsen.network import Network
 from tests.jepsen.probe import BACKENDS as NEEDS
 from tests.jepsen.probe import missing, probe
-from tests.jepsen.run import make_system, show
+from tests.jepsen.run import flags_of, make_system, show
 from tests.support.cluster import Member
 from tests.support.waiting import wait_for
 
@@ -70,6 +71,14 @@ def test_every_process_fault_bites_and_heals(netns: dict[str, str], tmp_path: Pa
                 if not missing(fault.needs, netns):
                     system.cluster.wait_leader()
                     assert show(fault(system, random.Random(1))) == [], name
+
+
+@pytest.mark.long
+def test_joins_and_the_autopilot_bite_and_heal(netns: dict[str, str], tmp_path: Path) -> None:
+    with network_of(COUNT) as network, make_system(network, COUNT, tmp_path, more=flags_of(AUTOPILOT)) as system:
+        for name, fault in AUTOPILOT.items():
+            system.cluster.wait_leader()
+            assert show(fault(system, random.Random(1))) == [], name
 
 
 @pytest.mark.long

@@ -7,6 +7,7 @@ from typing import Any
 
 import grpc
 
+from kvstore.pb import history_pb2, history_pb2_grpc
 from kvstore.settings.config import ServerConfig
 from tests.jepsen.checkers.append import check_append
 from tests.jepsen.checkers.counter import check_counter
@@ -24,8 +25,9 @@ from tests.jepsen.faults import NEMESES
 from tests.jepsen.faults.clocks import SPEEDS
 from tests.jepsen.record import NEVER, Call, history
 from tests.jepsen.report import quantiles
+from tests.jepsen.workloads import PRUNED
 from tests.support.cluster import Cluster
-from tests.support.consistency.agreement import check_log, check_members, check_tables
+from tests.support.consistency.agreement import check_log, check_members, check_tables, common_history
 from tests.support.consistency.checkers import Truth, Undecided, check_linearizable, check_revisions
 from tests.support.consistency.history import CALL_SECONDS, History
 
@@ -142,15 +144,20 @@ def verdicts_of(
     evidence = Evidence(calls, lines, history(calls))
 
     def members(cluster: Cluster) -> list[str]:
+        if workload in PRUNED:  # the checks of the revisions need the whole history
+            common_history(cluster)
+            return []
         evidence.truth = check_members(cluster)
         return evidence.truth.complaints
 
     if cluster is not None:
-        about = "equal histories, HashKV and applied indexes; no revision missing"
+        about = "equal histories, HashKV and applied indexes" + "; no revision missing" * (workload not in PRUNED)
         verdicts.append(verdict_of("members", lambda: members(cluster), about))
         about = "equal members, leases, alarms, users and roles"
         verdicts.append(verdict_of("tables", lambda: check_tables(cluster), about))
         verdicts.append(verdict_of("logs", lambda: _logs(cluster), "no line above warning"))
+        if workload in PRUNED:
+            verdicts.append(verdict_of("retention", lambda: _pruned(cluster), "history was pruned"))
     if truth := evidence.truth:
         about = f"headers against {truth.last} revisions"
         verdicts.append(verdict_of("revisions", lambda: check_revisions(evidence.told, truth), about))
@@ -158,6 +165,14 @@ def verdicts_of(
         about = said if isinstance(said, str) else said(evidence)
         verdicts.append(verdict_of(name, partial(check, evidence), about))
     return verdicts
+
+
+def _pruned(cluster: Cluster) -> list[str]:
+    """Most of the history must be gone, or the run says nothing about retention."""
+    stub = history_pb2_grpc.HistoryStub(cluster.members[0].channel)
+    found = stub.Budget(history_pb2.HistoryBudgetRequest(), timeout=CALL_SECONDS)
+    first, last = found.first_revision, found.header.revision
+    return [] if first > last // 2 else [f"the history begins at revision {first} of {last}"]
 
 
 def _logs(cluster: Cluster) -> list[str]:

@@ -3,6 +3,7 @@
 The probe checks a fault's `needs` against this machine. docs/internals/fault-injection.md lists the faults.
 """
 
+from tests.jepsen.faults.autopilot import AUTOPILOT
 from tests.jepsen.faults.base import Fault, System, Told
 from tests.jepsen.faults.clocks import CLOCKS
 from tests.jepsen.faults.disks import DISKS
@@ -23,6 +24,7 @@ FAULTS: dict[str, type[Fault]] = {
     **DISKS,
     **CLOCKS,
     **MEMBERS,
+    **AUTOPILOT,
     **FAILPOINTS,
     **VERSIONS,
 }

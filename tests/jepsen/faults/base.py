@@ -58,6 +58,8 @@ class Fault:
     layer = ""  # faults of two layers can be there at once; "": none beside it
     ours = False  # only our own members can be asked what it asks
     leaves_majority = False  # of members that run and reach each other at full speed
+    flags: tuple[str, ...] = ()  # that all members need for it
+    members_min = 1
 
     def __init__(self, system: System, rng: random.Random) -> None:
         self.system = system

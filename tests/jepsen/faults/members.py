@@ -19,7 +19,8 @@ CALL_SECONDS = 5.0
 CHANGE_SECONDS = 60.0  # all members must have been connected for some seconds before one may be added
 UPKEEP_SECONDS = (0.1, 0.3)
 PUSHES, PUSH_BYTES = 20, 2000  # at once, until a log is truncated
-NOT_YET = ("unhealthy cluster", "not enough started members", "in sync with leader", "leader changed")
+# With the last error, the autopilot was quicker to promote a learner, which the next list of members shows.
+NOT_YET = ("unhealthy cluster", "not enough started members", "in sync with leader", "leader changed", "only promote")
 REMOVED = "has been removed from the cluster"  # what a member says before it ends
 WIPED = "from another data directory"
 EXISTING = "--initial-cluster-state=existing"
@@ -237,15 +238,7 @@ class Lagging(Partition):
     def begin(self) -> str:
         what = super().begin()
         self.victim = next(one for one in self.system.cluster.members if all(one.name in pair for pair in self.pairs))
-        others = [one for one in self.system.cluster.running if one is not self.victim]
-        push(others, size=PUSH_BYTES)  # so that the newest segments have something that it lacks
-        newest = {one.name: max(_segments(one)) for one in others}
-
-        def forgotten() -> bool:
-            push(others, size=PUSH_BYTES, count=PUSHES)
-            return all(min(_segments(one)) > newest[one.name] for one in others)
-
-        wait_for(forgotten, "a log truncated past what a member lacks", CHANGE_SECONDS)
+        truncate_logs([one for one in self.system.cluster.running if one is not self.victim])
         self.victim.kill()
         self.victim.start()
         return what
@@ -254,6 +247,18 @@ class Lagging(Partition):
         wait_for(lambda: "installed a snapshot" in self.victim.log(), f"{self.victim.name} installs a snapshot")
         self.victim.wait_ready()
         return super().healed()
+
+
+def truncate_logs(members: list[Member]) -> None:
+    """Write until these members' logs begin after all that another member can have, so that it needs a snapshot."""
+    push(members, size=PUSH_BYTES)  # so that the newest segments have something that it lacks
+    newest = {one.name: max(_segments(one)) for one in members}
+
+    def forgotten() -> bool:
+        push(members, size=PUSH_BYTES, count=PUSHES)
+        return all(min(_segments(one)) > newest[one.name] for one in members)
+
+    wait_for(forgotten, "a log truncated past what a member lacks", CHANGE_SECONDS)
 
 
 def _segments(member: Member) -> list[str]:

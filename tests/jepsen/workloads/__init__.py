@@ -32,4 +32,5 @@ WORKLOADS: dict[str, Callable[[], Workload]] = {
     "increments": Increments,
     "ttl": Ttl,
 }
-NEWER_THAN_ETCD = ("tasks", "topics", "increments", "ttl")  # neither etcd nor an older build can run these
+NEWER_THAN_ETCD = ("tasks", "topics", "increments", "ttl")  # neither etcd nor our early releases can run these
+PRUNED = ("topics",)  # these run with a retention policy that keeps no compacted history

@@ -27,6 +27,7 @@ RETRYING_SECONDS = (
     60.0  # the deadline of a write that is retried; no fault leaves the cluster without a majority so long
 )
 READS = frozenset({"read", "stale", "at", "peek", "holders"})  # one that failed is as good as one never asked
+FILLER = "~filler"  # behind the keys of which check_revisions wants to know who wrote them
 HIGHER = "0"  # follows "/", so that [x/, x0) is everything below x/
 
 
@@ -102,6 +103,14 @@ class Client:
     async def put(self, key: str, value: str) -> int:
         request = rpc_pb2.PutRequest(key=key.encode(), value=value.encode())
         return int((await self.endpoint.kv.Put(request, timeout=CALL_SECONDS)).header.revision)
+
+    async def fill(self) -> None:
+        """Write something in the place of an operation that has to wait, or the wait would count as a write outage."""
+
+        async def put() -> tuple[Any, int, dict[str, Any]]:
+            return None, await self.put(FILLER, ""), {}
+
+        await self.record("filler", FILLER, None, put())
 
     async def txn(self, request: rpc_pb2.TxnRequest) -> rpc_pb2.TxnResponse:
         response: rpc_pb2.TxnResponse = await self.endpoint.kv.Txn(request, timeout=CALL_SECONDS)

@@ -39,6 +39,8 @@ class Tasks(Workload):
             number = next(self.values)
             done = await client.record("submit", str(number), None, self._submit(client, number, rng))
             self._submitted += done is not None
+        else:
+            await client.fill()
 
     async def _submit(self, client: Client, number: int, rng: random.Random) -> tuple[Any, int, dict[str, Any]]:
         task = do.using(queue=rng.choice("ab"), priority=rng.randrange(3), delay=rng.choice([0, 0, 1])).task(number)

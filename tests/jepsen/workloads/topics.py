@@ -1,7 +1,8 @@
 """Every client publishes, and consumers of both kinds read while they leave or vanish.
 
 Acknowledging a message writes a key for that message. The key's version counts how often that write committed, and its
-revision says when.
+revision says when. The store is compacted every second and keeps no compacted history, so only the subscriptions keep
+unread messages from being pruned.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from typing import Any
 
 from kvstore.client import Client as OurClient
@@ -23,6 +25,7 @@ from tests.support.consistency.history import CALL_SECONDS, Endpoint
 TOPIC = "numbers"
 PREFIX = "~read/"  # behind the keys of which check_revisions wants to know who wrote them
 KINDS = ("shared", "ordered")
+COMPACT_SECONDS = 1.0
 
 
 class Topics(Workload):
@@ -39,6 +42,8 @@ class Topics(Workload):
             number, key = str(next(self.values)), str(rng.randrange(KEYS))
             done = await client.record("publish", number, key, self._publish(client.ours, number, key))
             self._published += done is not None
+        else:
+            await client.fill()
 
     async def _publish(self, client: OurClient, number: str, key: str) -> tuple[Any, int, dict[str, Any]]:
         await client.publish(TOPIC, number, key=key, id=number)
@@ -54,7 +59,15 @@ class Topics(Workload):
     def others(self, endpoints: Sequence[Endpoint], writer: Writer, seed: int) -> list[Coroutine[Any, Any, None]]:
         targets = [one.target for one in endpoints]
         readers = [self._share] * 3 + [self._follow] * 2
-        return [self._employ(read, targets, random.Random(f"{seed}/topics/{at}")) for at, read in enumerate(readers)]
+        works = [self._employ(read, targets, random.Random(f"{seed}/topics/{at}")) for at, read in enumerate(readers)]
+        return [*works, self._compact(targets)]
+
+    async def _compact(self, targets: list[str]) -> None:
+        async with OurClient(targets, timeout=CALL_SECONDS, retry_writes=False) as client:
+            while not self._is_over:
+                with suppress(ClientError):
+                    await client.compact((await client.get(PREFIX)).header.revision)
+                await asyncio.sleep(COMPACT_SECONDS)
 
     async def _employ(
         self, read: Callable[[OurClient], Coroutine[Any, Any, None]], targets: list[str], rng: random.Random

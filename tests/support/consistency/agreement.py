@@ -22,7 +22,15 @@ def changes_of(member: Member) -> list[kv_pb2.Event]:
 
 
 def check_members(cluster: Cluster) -> Truth:
-    """All members tell the same history and hash alike. Returns that history."""
+    """All members tell the same history and hash alike. Returns that history, none of which may be pruned."""
+    events, compact_revision = common_history(cluster)
+    truth = Truth(events)
+    truth.compact_revision = compact_revision
+    return truth
+
+
+def common_history(cluster: Cluster) -> tuple[list[kv_pb2.Event], int]:
+    """Return the retained changes and the compact revision, and assert that all members agree on them."""
 
     def hashes() -> set[tuple[int, int, int]]:
         found = set()
@@ -31,22 +39,24 @@ def check_members(cluster: Cluster) -> Truth:
             found.add((answer.hash, answer.hash_revision, answer.compact_revision))
         return found
 
+    def first_revisions() -> set[int]:
+        stubs = [history_pb2_grpc.HistoryStub(member.channel) for member in cluster.members]
+        return {stub.Budget(history_pb2.HistoryBudgetRequest(), timeout=30).first_revision for stub in stubs}
+
     def same_index() -> bool:
         return len({status and status.raftAppliedIndex for status in map(Member.status, cluster.members)}) == 1
 
     def histories() -> list[list[kv_pb2.Event]] | None:
         """None: a write that nobody waits for any more came meanwhile, or is not everywhere yet."""
-        before = hashes()
+        before, firsts = hashes(), first_revisions()
         found = [changes_of(member) for member in cluster.members]
-        return found if len(before) == 1 and hashes() == before else None
+        return found if len(before) == len(firsts) == 1 and (hashes(), first_revisions()) == (before, firsts) else None
 
     wait_for(same_index, "equal applied indexes")
     found = wait_for(histories, "equal hashes, before and after the histories are read")
     for one, other in pairwise(found):
         assert one == other, f"members tell different histories: {_first_difference(one, other)}"
-    truth = Truth(found[0])
-    truth.compact_revision = max(compacted for _, _, compacted in hashes())
-    return truth
+    return found[0], max(compacted for _, _, compacted in hashes())
 
 
 def fill_tables(member: Member) -> None:

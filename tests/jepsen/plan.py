@@ -1,0 +1,54 @@
+"""The runs that make up the matrix. Both plans run each fault with two workloads.
+
+The short plan puts all faults of a workload's round into one run. The long plan gives each of them a run of its own,
+and then runs every workload under all faults at random.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+ROUNDS = 2
+EVERYTHING = "all"
+RUN_SECONDS, RANDOM_SECONDS = 90.0, 450.0  # at least
+# A workload is not dealt the faults under which one of its checks is skipped.
+UNCHECKED = {"ttl": "clock-", "lock": "clock-speed"}
+
+
+class Job(NamedTuple):
+    workload: str
+    nemesis: str  # as NEMESIS
+    seed: int
+    seconds: float
+
+
+def deal(workloads: Sequence[str], nemeses: Sequence[str]) -> list[tuple[str, list[str]]]:
+    """Deal the faults out in each round. Faults of a family follow each other, so they go to different workloads."""
+    hands: list[tuple[str, list[str]]] = []
+    pairs: set[tuple[str, str]] = set()
+    for number in range(ROUNDS):
+        dealt: dict[str, list[str]] = {workload: [] for workload in workloads}
+        for at, nemesis in enumerate(nemeses):
+            first = (at + number * (1 + at // len(workloads))) % len(workloads)  # so that a hand differs in each round
+            turns = [*workloads[first:], *workloads[:first]]
+            able = [one for one in turns if (one, nemesis) not in pairs and _is_checked(one, nemesis)]
+            workload = min(able, key=lambda one: len(dealt[one]))
+            dealt[workload].append(nemesis)
+            pairs.add((workload, nemesis))
+        hands += [(workload, hand) for workload, hand in dealt.items() if hand]
+    return hands
+
+
+def _is_checked(workload: str, nemesis: str) -> bool:
+    return workload not in UNCHECKED or not nemesis.startswith(UNCHECKED[workload])
+
+
+def plan(workloads: Sequence[str], nemeses: Sequence[str], first_seed: int, *, is_long: bool) -> list[Job]:
+    hands = deal(workloads, nemeses)
+    if is_long:
+        runs = [(workload, nemesis, RUN_SECONDS) for workload, hand in hands for nemesis in hand]
+        runs += [(workload, EVERYTHING, RANDOM_SECONDS) for workload in workloads]
+    else:
+        runs = [(workload, ",".join(hand), RUN_SECONDS) for workload, hand in hands]
+    return [Job(workload, nemesis, first_seed + at, seconds) for at, (workload, nemesis, seconds) in enumerate(runs)]
