@@ -38,7 +38,8 @@ def server_tls(files: TlsFiles | None) -> ServerTls | None:
 
 def peer_port_tls(config: ServerConfig) -> ServerTls | None:
     """If the port's URLs have no TLS, the certificate is only for calls to peers that have https:// URLs."""
-    return server_tls(config.peer_tls) if any(map(is_secure, config.listen_peer_urls)) else None
+    urls = (*config.listen_peer_urls, *config.initial_advertise_peer_urls)
+    return server_tls(config.peer_tls) if any(map(is_secure, urls)) else None
 
 
 def channel_tls(files: TlsFiles | None) -> ChannelTls | None:

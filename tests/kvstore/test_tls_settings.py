@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.member.tls import channel_tls, server_tls
+from kvstore.member.tls import channel_tls, peer_port_tls, server_tls
 from kvstore.settings.ciphers import openssl_names
 from kvstore.settings.config import resolve
 from kvstore.settings.values import SettingsError
@@ -155,3 +155,9 @@ def _every_cipher() -> list[dict[str, str]]:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.set_ciphers("ALL:@SECLEVEL=0")
     return context.get_ciphers()  # type: ignore[return-value]
+
+
+def test_a_peer_port_uses_tls_if_it_is_advertised_so() -> None:
+    flags = PEER | {"listen-peer-urls": "http://0.0.0.0:2380"}
+    assert peer_port_tls(resolve(flags, {})) is not None
+    assert peer_port_tls(resolve(flags | {"initial-advertise-peer-urls": "http://localhost:2380"}, {})) is None
