@@ -4,7 +4,8 @@
 
 Clients put, get, change and list a fixed set of keys, while others watch them and renew leases. Programs use documents,
 TTLs, tasks and a topic (soak_programs.py), and the log is shipped. Nobody compacts, so the members must free space by
-themselves; the documents are written fast enough that they have to within a quarter of an hour.
+themselves; the documents are written fast enough that they have to within a quarter of an hour. An hour needs
+about 30 GB of disk, most of it for the shipped log. A soak cannot be resumed.
 
 The exit code is 0 only if nothing failed and every resource that can level off has done so (soak_verdict.py).
 """

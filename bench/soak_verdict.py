@@ -30,7 +30,7 @@ RESOURCES: Final = {
     "tasks": Resource("asyncio tasks", slack=4),
     "idempotency_mb": Resource("idempotency keys, MiB", 0.1),
     "finished_tasks": Resource("finished tasks", kept="kept for a day, within the quota"),
-    "shipped_mb": Resource("shipped log, MiB", kept="kept for three days"),
+    "shipped_mb": Resource("shipped log, MiB", kept="kept for three days, within a quarter of the free disk"),
 }
 
 

@@ -53,6 +53,14 @@ def test_deletes_and_revokes_through_table_files(seed: int) -> None:
     assert outcome.marks["big_delete"]
 
 
+@pytest.mark.slow
+def test_all_features_are_used() -> None:
+    outcome = run(Plan.of(2, seconds=3, all_features=True).only(set()))
+    assert outcome.ok, outcome.violation
+    used = ("member_joined", "message_consumed", "pruned_under_faults", "guarded_put_fast", "auth_changed")
+    assert [mark for mark in used if not outcome.marks[mark]] == []
+
+
 @pytest.mark.plain_only("mypyc keeps the error of a coroutine that is closed")
 def test_nothing_of_a_run_is_left() -> None:
     """If a shared error object is raised, its traceback keeps a whole world alive."""
