@@ -232,6 +232,13 @@ kubernetes: $(DEV_READY) ## an API server of Kubernetes on our members and on et
 h2spec: $(DEV_READY) ## HTTP/2 conformance of a member, beside etcd's (Go); docs/internals/compatibility-suites.md
 	$(BIN)/python -m tests.compat.suites.h2spec $(ARGS)
 
+.PHONY: kubernetes-storage robustness
+kubernetes-storage: $(DEV_READY) ## Kubernetes' storage tests on etcd and on our member; resumes (Go; ARGS="--only etcd3/TestWatch")
+	$(BIN)/python -m tests.compat.suites.kubernetes_storage $(ARGS)
+
+robustness: $(DEV_READY) ## etcd's robustness test on etcd, on our members and on known bugs; resumes (Go; ARGS="--first 46")
+	$(BIN)/python -m tests.compat.suites.robustness $(ARGS)
+
 .PHONY: backend-tests
 backend-tests: $(DEV_READY) ## other frameworks' own tests on our backends and on theirs (micromamba; ARGS="--suite django")
 	$(BIN)/python -m tests.compat.backends $(ARGS)

@@ -15,6 +15,9 @@ ETCD = "3.7.4"
 KUBERNETES = "0.37.2"
 H2SPEC = "2.2.1"
 PARTS = {name: f"go.etcd.io/etcd/{name}/v3" for name in ("server", "etcdctl", "etcdutl", "tests")}
+OURS = Path(__file__).with_name("go")  # the files that are added to the suites
+STORAGE_PACKAGES = ("etcd3", "cacher")
+FAILING_PACKAGES = ("etcdserver", "etcdserver/api/v3rpc", "storage/backend", "storage/mvcc")
 Go = Callable[..., str]  # runs `go` with these arguments in a folder
 
 
@@ -34,9 +37,7 @@ def etcd(release: str) -> Path:
     if not (folder / "ready").exists():
         for name in "common", "e2e":
             go("test", "-c", "-tags=e2e", "-o", f"{name}.test", f"{PARTS['tests']}/{name}")
-        sources = go("list", "-m", "-f={{.Dir}}", PARTS["tests"])
-        # Go keeps its modules read-only, and tests write beside themselves.
-        subprocess.run(["cp", "-r", "--no-preserve=mode", "-T", sources, folder / "tests"], check=True)
+        _copy(go, PARTS["tests"], folder / "tests")  # Tests write beside themselves.
         (folder / "ready").touch()
     return folder
 
@@ -59,6 +60,56 @@ def h2spec() -> Path:
         go("get", "golang.org/x/net@v0.62.0", "github.com/spf13/cobra@v1.10.2", "github.com/fatih/color@v1.19.0")
         go("build", "-o", "h2spec", f"{module}/cmd/h2spec")
     return folder / "h2spec"
+
+
+def storage_tests(release: str) -> Path:
+    """A folder with Kubernetes' etcd3.test and cacher.test, changed to start a program, and their sources."""
+    module = "k8s.io/apiserver"
+    folder, go = _module("kubernetes-storage", release, module)
+    package = folder / "apiserver/pkg/storage/etcd3/testserver"
+    if not package.exists():
+        _copy(go, module, folder / "apiserver")
+        original = package / "test_server.go"
+        original.write_text(original.read_text().replace("func RunEtcd(", "func runEmbeddedEtcd("))
+    if _add("run_server.go", package, folder / "ready"):
+        for name in STORAGE_PACKAGES:
+            go("-C", "apiserver", "test", "-c", "-vet=off", "-o", f"../{name}.test", f"./pkg/storage/{name}")
+        (folder / "ready").touch()
+    return folder
+
+
+def robustness(release: str) -> Path:
+    """A folder with robustness.test, an etcd that has failpoints, etcdctl, and tests/, which has the certificates."""
+    folder, go = _module("etcd-robustness", release, *PARTS.values())
+    if not (folder / "etcd").exists():
+        go("mod", "edit", f"-dropreplace={PARTS['server']}")
+        _copy(go, PARTS["tests"], folder / "tests")
+        _copy(go, PARTS["server"], folder / "server")
+        go("run", "go.etcd.io/gofail", "enable", *(f"server/{name}" for name in FAILING_PACKAGES))
+        go("mod", "edit", f"-replace={PARTS['server']}=./server")
+        go("build", "-o", "etcd", PARTS["server"])
+    package = folder / "scenarios"
+    package.mkdir(exist_ok=True)
+    shutil.copy(folder / "tests/robustness/main_test.go", package)
+    if _add("scenarios_test.go", package, folder / "ready"):
+        go("build", "-o", "etcdctl", PARTS["etcdctl"])
+        go("test", "-c", "-vet=off", "-o", "robustness.test", "./scenarios")
+        (folder / "ready").touch()
+    return folder
+
+
+def _copy(go: Go, module: str, target: Path) -> None:
+    """Go keeps its modules read-only, and refuses an overlay for their files."""
+    sources = go("list", "-m", "-f={{.Dir}}", module)
+    subprocess.run(["cp", "-r", "--no-preserve=mode", "-T", sources, target], check=True)
+
+
+def _add(name: str, package: Path, ready: Path) -> bool:
+    """Put a file of ours into a package. Returns whether the package has to be built."""
+    if not (package / name).exists() or (package / name).read_bytes() != (OURS / name).read_bytes():
+        ready.unlink(missing_ok=True)
+        shutil.copy(OURS / name, package)
+    return not ready.exists()
 
 
 def _module(name: str, release: str, *needs: str) -> tuple[Path, Go]:

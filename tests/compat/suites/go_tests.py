@@ -1,0 +1,40 @@
+"""Runs one test of a compiled Go suite, and keeps its output so that a later run need not repeat it."""
+
+import contextlib
+import ctypes
+import os
+import re
+import subprocess
+from pathlib import Path
+
+from tests.compat.suites.etcd_tests import PR_SET_CHILD_SUBREAPER, end_children
+
+VERDICT = re.compile(r"^ *--- (PASS|FAIL|SKIP): (\S+) \(", re.MULTILINE)
+
+
+def run(command: list[str | Path], test: str, log: Path, *, cwd: Path, seconds: int, **variables: str | Path) -> str:
+    """Return the test's output, from `log` if that exists. The variables are added to the test's environment."""
+    if not log.exists():
+        log.parent.mkdir(parents=True, exist_ok=True)
+        # A test that is cut short leaves its servers behind: they become our children, and we end them.
+        ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+        unfinished = log.with_suffix(".part")
+        with unfinished.open("w") as output, contextlib.ExitStack() as stack:
+            stack.callback(end_children)
+            subprocess.run(
+                [*command, "-test.v", f"-test.run=^{test}$", f"-test.timeout={seconds}s"],
+                cwd=cwd,
+                env=os.environ | variables,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                check=False,
+            )
+        unfinished.rename(log)
+        print(f"{os.path.relpath(log)}: {verdicts(log.read_text(errors='replace'), test)[test]}", flush=True)
+    return log.read_text(errors="replace")
+
+
+def verdicts(output: str, test: str) -> dict[str, str]:
+    """PASS, FAIL or SKIP for the test and its subtests. A test that did not come to its end has failed."""
+    return {test: "FAIL"} | {name: word for word, name in VERDICT.findall(output)}

@@ -1,0 +1,70 @@
+"""Runs the storage tests of Kubernetes' API server against a real etcd, and against kvstore-etcd in its place.
+
+    python -m tests.compat.suites.kubernetes_storage [--release 0.37.2] [--only REGEX] [--results FOLDER]
+
+Each test runs alone, first against etcd. It is run against kvstore if it has started a server and etcd has passed it or
+one of its subtests. A later run resumes from the results folder. The exit code is 1 if kvstore fails what etcd passes.
+"""
+
+import argparse
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.compat.suites import go_tests, modules
+
+KVSTORE_ETCD = Path(sys.executable).with_name("kvstore-etcd")
+STARTED = "starting a server"  # from go/run_server.go
+TEST_SECONDS = 1200
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog=f"python -m {__spec__.name}", description=__doc__.splitlines()[0])
+    parser.add_argument("--release", default=modules.KUBERNETES, help="the release of k8s.io/apiserver")
+    parser.add_argument("--only", default=".", help="run only the PACKAGE/TEST that match this regular expression")
+    parser.add_argument("--results", type=Path, default=Path("build/kubernetes-storage"), help="where the output goes")
+    options = parser.parse_args()
+    built, etcd = modules.storage_tests(options.release), modules.programs(modules.ETCD)[0] / "etcd"
+    results = options.results / options.release
+    rows, theirs_failed, ours_failed = [], [], []
+    for package in modules.STORAGE_PACKAGES:
+        theirs, ours = {}, {}
+        for test in tests_of(built, package):
+            if re.search(options.only, f"{package}/{test}"):
+                found = run(built, etcd, package, test, results)
+                theirs |= found
+                if "PASS" in found.values():
+                    ours |= run(built, KVSTORE_ETCD, package, test, results)
+        passed = [name for name, word in theirs.items() if word == "PASS"]
+        both = [name for name in passed if ours.get(name) == "PASS"]
+        rows.append(f"| pkg/storage/{package} | {count(list(theirs))} | {count(passed)} | {count(both)} |")
+        theirs_failed += [f"{package}/{name} ({word})" for name, word in theirs.items() if word != "PASS"]
+        ours_failed += [f"{package}/{name}" for name in passed if name not in both]
+    print(f"\n| k8s.io/apiserver {options.release} | tests (subtests) that start a server ", end="")
+    print(f"| etcd {modules.ETCD} passes | of these kvstore passes |", "|---|---|---|---|", *rows, sep="\n")
+    print("\netcd does not pass:", ", ".join(theirs_failed) or "none")
+    print("kvstore does not pass:", ", ".join(ours_failed) or "none")
+    return 1 if ours_failed else 0
+
+
+def tests_of(built: Path, package: str) -> list[str]:
+    listed = subprocess.run([built / f"{package}.test", "-test.list=^Test"], capture_output=True, text=True, check=True)
+    return listed.stdout.split()
+
+
+def run(built: Path, server: Path, package: str, test: str, results: Path) -> dict[str, str]:
+    """The verdicts of the test and its subtests; none if it needs no server."""
+    log, sources = results / server.name / package / f"{test}.log", built / "apiserver/pkg/storage" / package
+    command = [built / f"{package}.test"]
+    output = go_tests.run(command, test, log, cwd=sources, seconds=TEST_SECONDS, STORAGE_SERVER=server)
+    return go_tests.verdicts(output, test) if STARTED in output else {}
+
+
+def count(names: list[str]) -> str:
+    subtests = sum("/" in name for name in names)
+    return f"{len(names) - subtests} ({subtests})"
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,111 @@
+"""Runs etcd's robustness test against a real etcd, against kvstore, and against kvstore with known bugs.
+
+    python -m tests.compat.suites.robustness [--release 3.7.4] [--first 46] [--only REGEX] [--results FOLDER]
+
+Each scenario runs once on each server, and a later run resumes from the results folder. The exit code is 1 if kvstore
+does not pass a scenario, or if a known bug is not detected.
+"""
+
+import argparse
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.compat.suites import go_tests, modules
+from tests.jepsen.mutants import case
+from tests.sim.mutants.mutant import ROOT, mutated
+
+TEST = "TestScenario"
+TEST_SECONDS = 480
+OBJECTION = re.compile(r"^\s+((?:linearization|watch|serializable): Failure.*)", re.MULTILINE)
+# The known bugs, and the scenarios that may detect each of them
+MUTANTS = {
+    "read_before_apply": "=sleep.*Size3",
+    "watch_skips_at_resume": "Issue",
+    "compaction_eats_a_tombstone": "Issue",
+}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog=f"python -m {__spec__.name}", description=__doc__.splitlines()[0])
+    parser.add_argument("--release", default=modules.ETCD, help="the release of etcd and its tests")
+    parser.add_argument("--first", type=int, help="run only so many scenarios; the first 46 have every fault")
+    parser.add_argument("--only", default=".", help="run only the scenarios and bugs that match this expression")
+    parser.add_argument("--results", type=Path, default=Path("build/robustness"), help="where the output goes")
+    options = parser.parse_args()
+    built, results = modules.robustness(options.release), options.results.absolute() / options.release
+    names = scenarios(built)
+    outcomes = {
+        name: (run(built, name, results / "etcd", None), run(built, name, results / "kvstore", ROOT))
+        for name in names[: options.first]
+        if re.search(options.only, name)
+    }
+    bugs = {bug: hunt(built, bug, names, results / bug) for bug in MUTANTS if re.search(options.only, bug)}
+    return report(options.release, outcomes, bugs)
+
+
+def scenarios(built: Path) -> list[str]:
+    command = [built / "robustness.test", f"-bin-dir={built}", "-test.run=^TestNames$"]
+    listed = subprocess.run(command, cwd=built / "tests/robustness", capture_output=True, text=True, check=True)
+    return re.findall(r"^scenario (.+)", listed.stdout, re.MULTILINE)
+
+
+def run(built: Path, scenario: str, results: Path, code: Path | None) -> str:
+    """Run a scenario on the kvstore in `code`, or on etcd. Returns PASS, FAIL, SKIP or a check's objection."""
+    name, programs, ours = scenario.replace("/", "-"), built, {}
+    if code is not None:
+        programs = results / "bin"
+        script(programs / "etcd", code, "robustness_member")
+        (programs / "etcdctl").unlink(missing_ok=True)
+        (programs / "etcdctl").symlink_to(built / "etcdctl")
+        reader = script(programs / "read-log", code, "robustness_log")
+        ours = {"LOG_READER": reader, "KVCTL": Path(sys.executable).with_name("kvctl")}
+    output = go_tests.run(
+        [built / "robustness.test", f"-bin-dir={programs}"],
+        TEST,
+        results / f"{name}.log",
+        cwd=built / "tests/robustness",
+        seconds=TEST_SECONDS,
+        SCENARIO=scenario,
+        RESULTS_DIR=results / name,  # for the histories and data directories of a failure
+        **ours,
+    )
+    objection = OBJECTION.search(output)
+    return objection[1] if objection else go_tests.verdicts(output, TEST)[TEST]
+
+
+def script(path: Path, code: Path, module: str) -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(f'#!/bin/sh\nPYTHONPATH="{code}" exec "{sys.executable}" -m {__package__}.{module} "$@"\n')
+    path.chmod(0o755)
+    return path
+
+
+def hunt(built: Path, bug: str, names: list[str], results: Path) -> tuple[str, str] | None:
+    """The first scenario in which a check objects to the bug, and the objection."""
+    with mutated(case.read_case(case.FOLDER / f"{bug}.toml").mutant) as code:
+        for name in filter(re.compile(MUTANTS[bug]).search, names):
+            if (outcome := run(built, name, results, code)) not in {"PASS", "FAIL", "SKIP"}:
+                return name, outcome
+    return None
+
+
+def report(release: str, outcomes: dict[str, tuple[str, str]], bugs: dict[str, tuple[str, str] | None]) -> int:
+    print(f"\n| scenarios | run | etcd {release} passes | kvstore passes |\n|---|---|---|---|")
+    for title, pattern in ("regressions", "^Issue"), ("three members", "Size3$"), ("one member", "Size1$"):
+        pairs = [pair for name, pair in outcomes.items() if re.search(pattern, name)]
+        passes = [sum(pair[side] == "PASS" for pair in pairs) for side in (0, 1)]
+        print(f"| {title} | {len(pairs)} | {passes[0]} | {passes[1]} |")
+    failed = {name: pair for name, pair in outcomes.items() if pair != ("PASS", "PASS")}
+    if failed:
+        print("\n| not passed by both | etcd | kvstore |\n|---|---|---|")
+        print(*(f"| {name} | {theirs} | {ours} |" for name, (theirs, ours) in failed.items()), sep="\n")
+    if bugs:
+        print("\n| known bug | detected in | objection |\n|---|---|---|")
+        print(*(f"| {bug} | {' | '.join(found or ('**none**', ''))} |" for bug, found in bugs.items()), sep="\n")
+    return int(None in bugs.values() or any(ours != "PASS" for _, ours in failed.values()))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,78 @@
+"""Prints the requests in the logs of a stopped cluster as etcd would have logged them: a JSON list, in base64.
+
+    python -m tests.compat.suites.robustness_log DATA_DIRECTORY...
+
+The robustness test replays them in its model, to know what each watch and each historical read should have returned.
+"""
+
+import base64
+import json
+import struct
+import sys
+from collections.abc import Iterator
+from hashlib import blake2b
+from pathlib import Path
+
+from kvstore.mvcc.encoding import field
+from kvstore.pb.command_pb2 import Request
+from kvstore.state.command import decode_batch
+from raft.storage.dump import LogImage, Record
+from raft.storage.record import RecordType
+from raft.types import EntryKind
+from raft.varint import varint
+from tests.compat.suites.robustness_member import KEPT
+
+# The numbers of the fields in etcd's InternalRaftRequest
+FIELDS = {"put": 4, "delete_range": 5, "txn": 6, "compaction": 7, "lease_grant": 8, "lease_revoke": 9}
+WITHOUT_EFFECT_ON_KEYS = {"member_publish", "cluster_version", "feature_level", "lease_checkpoint", "history"}
+
+
+def entries_of(directory: Path) -> dict[int, Record]:
+    """A member's committed entries, by index. The last ones count, as the test ends with a write that all apply."""
+    segments = {path.name: path for folder in (KEPT, "log") for path in (directory / folder).glob("*.log")}
+    entries: dict[int, Record] = {}
+    commit = 0
+    for record in LogImage(directory, [segments[name] for name in sorted(segments)]).records():
+        if record.type is RecordType.ENTRY:
+            entries[record.index] = record
+        elif record.type is RecordType.STATE:
+            commit = record.index
+        elif record.type in {RecordType.TRUNCATE, RecordType.RESET}:
+            last = record.index if record.type is RecordType.TRUNCATE else commit
+            entries = {index: entry for index, entry in entries.items() if index <= last}
+    return entries
+
+
+def requests(directories: list[Path]) -> Iterator[Request]:
+    """The cluster's requests in order. A member that has installed a snapshot lacks some, which the others have."""
+    logs = [entries_of(directory) for directory in directories]
+    newest: dict[int, tuple[int, int]] = {}
+    for index in range(1, max(max(log, default=0) for log in logs) + 1):
+        versions = {(log[index].term, log[index].kind, log[index].body) for log in logs if index in log}
+        assert len(versions) == 1, f"the members have {len(versions)} versions of entry {index}"
+        _, kind, data = versions.pop()
+        for request in decode_batch(data).requests if kind is EntryKind.COMMAND and data else ():
+            # A forwarded request that a later one has overtaken is not applied (kvstore/DESIGN.md).
+            if (request.boot, request.sequence) > newest.get(request.member, (0, 0)):
+                newest[request.member] = request.boot, request.sequence
+                yield request
+
+
+def in_etcds_form(request: Request) -> bytes:
+    name = request.WhichOneof("op")
+    if name == "lease_grant" and not request.lease_grant.ID:
+        # etcd chooses the id before it logs the request; we compute it in apply (kvstore/state/leases.py).
+        identity = struct.pack(">QQQQ", request.member, request.boot, request.sequence, 0)
+        request.lease_grant.ID = int.from_bytes(blake2b(identity, digest_size=8).digest()) >> 1
+    if name == "lease_revoke":
+        (lease,) = request.lease_revoke.ids  # Only an expiry has several, and the test's leases last two hours.
+        body = b"\x08" + varint(lease)
+    else:
+        body = getattr(request, name).SerializeToString()
+    return field(varint(FIELDS[name] << 3 | 2), body)
+
+
+if __name__ == "__main__":
+    found = requests([Path(name) for name in sys.argv[1:]])
+    encoded = [in_etcds_form(request) for request in found if request.WhichOneof("op") not in WITHOUT_EFFECT_ON_KEYS]
+    print(json.dumps([base64.b64encode(request).decode() for request in encoded]))
