@@ -42,6 +42,9 @@ declare(
         "compactBeforeBatch": "a batch of deletions of pruned history is about to be written",
         "compactAfterBatch": "a batch of deletions of pruned history is written",
         "compactBeforeFinish": "all pruned history is deleted; the final progress is not written yet",
+        # Defragmenting
+        "defragBeforeMerge": "a defragmentation has passed its checks and is about to flush the store",
+        "defragWhileMerging": "the store is flushed, and RocksDB is merging its files",
         # Erasing
         "eraseBeforeBatch": "a batch of events is about to lose its erased values",
         "eraseBeforeScrub": "the log's old files are deleted; the store's files are about to be rewritten",

@@ -85,9 +85,17 @@ def delete_many(cluster: Cluster, _: Workload) -> None:
         cluster.kv().DeleteRange(rpc_pb2.DeleteRangeRequest(key=b"many/", range_end=b"many0"), timeout=5)
 
 
+def defragment(cluster: Cluster, _: Workload) -> None:
+    for member in cluster.members:
+        with suppress(grpc.RpcError):
+            rpc_pb2_grpc.MaintenanceStub(member.channel).Defragment(rpc_pb2.DefragmentRequest(), timeout=5)
+
+
 TRIGGERS: dict[str, Callable[[Cluster, Workload], None]] = {
     **dict.fromkeys(FORGETTING, compact),
     "applyBeforeSpill": delete_many,
+    "defragBeforeMerge": defragment,
+    "defragWhileMerging": defragment,
 }
 
 

@@ -10,6 +10,7 @@ from typing import Final, final
 
 import structlog
 
+from kvstore.common.failpoints import fail_async
 from kvstore.common.histogram import DEFRAGMENTS
 from kvstore.common.room import require_disk, require_memory
 from kvstore.errors import TOO_MANY_REQUESTS
@@ -62,7 +63,9 @@ class Defragmenter:
         require_memory("defragment", BUFFER_BYTES)  # the flush starts a new memtable
         log.info("defragmenting", bytes=before)
         told = begun
+        await fail_async("defragBeforeMerge")
         async with engine.merging():
+            await fail_async("defragWhileMerging")
             while engine.merges_left and replica.store.engine is engine:
                 await asyncio.sleep(POLL_SECONDS)
                 if replica.now() - told >= PROGRESS_SECONDS:

@@ -69,8 +69,7 @@ def storage_tests(release: str) -> Path:
     package = folder / "apiserver/pkg/storage/etcd3/testserver"
     if not package.exists():
         _copy(go, module, folder / "apiserver")
-        original = package / "test_server.go"
-        original.write_text(original.read_text().replace("func RunEtcd(", "func runEmbeddedEtcd("))
+        _replace(package / "test_server.go", "func RunEtcd(", "func runEmbeddedEtcd(")
     if _add("run_server.go", package, folder / "ready"):
         for name in STORAGE_PACKAGES:
             go("-C", "apiserver", "test", "-c", "-vet=off", "-o", f"../{name}.test", f"./pkg/storage/{name}")
@@ -81,21 +80,25 @@ def storage_tests(release: str) -> Path:
 def robustness(release: str) -> Path:
     """A folder with robustness.test, an etcd that has failpoints, etcdctl, and tests/, which has the certificates."""
     folder, go = _module("etcd-robustness", release, *PARTS.values())
+    package = folder / "tests/robustness"
     if not (folder / "etcd").exists():
-        go("mod", "edit", f"-dropreplace={PARTS['server']}")
-        _copy(go, PARTS["tests"], folder / "tests")
-        _copy(go, PARTS["server"], folder / "server")
+        for name in "server", "tests":
+            go("mod", "edit", f"-dropreplace={PARTS[name]}")
+            _copy(go, PARTS[name], folder / name)
+            go("mod", "edit", f"-replace={PARTS[name]}=./{name}")
         go("run", "go.etcd.io/gofail", "enable", *(f"server/{name}" for name in FAILING_PACKAGES))
-        go("mod", "edit", f"-replace={PARTS['server']}=./server")
-        go("build", "-o", "etcd", PARTS["server"])
-    package = folder / "scenarios"
-    package.mkdir(exist_ok=True)
-    shutil.copy(folder / "tests/robustness/main_test.go", package)
-    if _add("scenarios_test.go", package, folder / "ready"):
+        # The suite would not recognize today's gRPC error for a crash, and would wait a minute for the dead member.
+        _replace(package / "failpoint/trigger.go", "read: connection reset", "connection reset")
         go("build", "-o", "etcdctl", PARTS["etcdctl"])
-        go("test", "-c", "-vet=off", "-o", "robustness.test", "./scenarios")
+        go("build", "-o", "etcd", PARTS["server"])
+    if _add("scenarios_test.go", package, folder / "ready"):
+        go("test", "-c", "-vet=off", "-o", "robustness.test", f"{PARTS['tests']}/robustness")
         (folder / "ready").touch()
     return folder
+
+
+def _replace(file: Path, old: str, new: str) -> None:
+    file.write_text(file.read_text().replace(old, new))
 
 
 def _copy(go: Go, module: str, target: Path) -> None:

@@ -19,12 +19,9 @@ from tests.sim.mutants.mutant import ROOT, mutated
 TEST = "TestScenario"
 TEST_SECONDS = 480
 OBJECTION = re.compile(r"^\s+((?:linearization|watch|serializable): Failure.*)", re.MULTILINE)
-# The known bugs, and the scenarios that may detect each of them
-MUTANTS = {
-    "read_before_apply": "=sleep.*Size3",
-    "watch_skips_at_resume": "Issue",
-    "compaction_eats_a_tombstone": "Issue",
-}
+# A known bug for each check: linearizability, watches and historical reads
+MUTANTS = ("transaction_in_parts", "watch_skips_at_resume", "compaction_eats_a_tombstone")
+HUNTED_IN = 10  # scenarios at most: the regressions
 
 
 def main() -> int:
@@ -85,7 +82,7 @@ def script(path: Path, code: Path, module: str) -> Path:
 def hunt(built: Path, bug: str, names: list[str], results: Path) -> tuple[str, str] | None:
     """The first scenario in which a check objects to the bug, and the objection."""
     with mutated(case.read_case(case.FOLDER / f"{bug}.toml").mutant) as code:
-        for name in filter(re.compile(MUTANTS[bug]).search, names):
+        for name in names[:HUNTED_IN]:
             if (outcome := run(built, name, results, code)) not in {"PASS", "FAIL", "SKIP"}:
                 return name, outcome
     return None

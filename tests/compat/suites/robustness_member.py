@@ -34,9 +34,8 @@ POINTS = {
     "afterWritebackBuf": "watchBeforeNotify",
     "beforeCommit": "flushBefore",
     "afterCommit": "flushAfter",
-    # A defragmentation begins with a flush.
-    "defragBeforeCopy": "flushBefore",
-    "defragBeforeRename": "flushAfter",
+    "defragBeforeCopy": "defragBeforeMerge",
+    "defragBeforeRename": "defragWhileMerging",
     # A compaction is recorded by apply, and its rows are deleted later.
     "compactBeforeCommitScheduledCompact": "applyBeforeCommit",
     "compactAfterCommitScheduledCompact": "compactBeforeBatch",

@@ -1,5 +1,5 @@
-// This file is compiled together with main_test.go of etcd's robustness test, whose runScenario it calls. It runs a
-// named scenario instead of a random one, and fails if the validator has skipped a check.
+// This file is added to etcd's robustness test, whose runScenario it calls. It runs a named scenario instead of a
+// random one, and fails if the validator has skipped a check.
 package robustness
 
 import (
@@ -117,7 +117,9 @@ func TestScenario(t *testing.T) {
 	histories := runScenario(t.Context(), t, s, logger, cluster)
 	evidence.SetClientReports(histories)
 	for _, member := range cluster.Procs {
-		t.Log(member.Config().Name, "has logged:\n", strings.Join(member.Logs().Lines(), ""))
+		if member.IsRunning() {
+			t.Log(member.Config().Name, "has logged:\n", strings.Join(member.Logs().Lines(), ""))
+		}
 	}
 	forcestopCluster(cluster)
 
