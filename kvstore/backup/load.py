@@ -244,7 +244,7 @@ class _Loading:
                 self._written += 2 * len(row) + len(value) + _ROW_BYTES
             elif not is_tombstone:
                 self._base_bytes += len(value) + KEY_BYTES
-            if value:  # with an empty one, etcdutl marks a revision that --bump-revision has raised
+            if value or revision > compact:  # etcdutl writes an empty one for --bump-revision, and compacts it
                 self._load_event(row, value, revision, sub, is_tombstone, is_latest=True)
 
     def _load_event(

@@ -78,7 +78,16 @@ def parse_toml(text: str) -> list[Node]:
         return [_from_toml(tomllib.loads(text, parse_float=lambda number: (number.replace("_", ""),)))]
     except ValueError as error:
         last = f"at line {len(text.splitlines())}, the end of the file"
-        raise Unreadable(f"not valid TOML: {str(error).replace('at end of document', last)}") from None
+        raise Unreadable(
+            f"not valid TOML: {str(error).replace('at end of document', last)}{_invisible(text)}"
+        ) from None
+
+
+def _invisible(text: str) -> str:
+    """Point out a no-break space, which comes with text from web pages and looks like an ordinary space."""
+    before, found, _ = text.partition("\xa0")
+    line = before.count("\n") + 1
+    return f"; line {line} has a no-break space (U+00A0)" if found else ""
 
 
 def _from_toml(value: Any) -> Node:
@@ -108,7 +117,7 @@ def parse_yaml(text: str) -> list[Node]:
     except yaml.MarkedYAMLError as error:
         marks = ((error.context, error.context_mark), (error.problem, error.problem_mark))
         causes = [f"line {mark.line + 1}: {cause}" for cause, mark in marks if cause and mark]
-        raise Unreadable(f"not valid YAML: {'; '.join(causes)}") from None
+        raise Unreadable(f"not valid YAML: {'; '.join(causes)}{_invisible(text)}") from None
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
         raise Unreadable(f"line {line}: not valid YAML: {error.reason}") from None

@@ -43,10 +43,11 @@ def work(name: str, folder: Path, *seconds: str) -> None:
     """Run a worker. If it does not exit normally, the input that it was checking is a finding."""
     command = [sys.executable, "-m", "tests.fuzz.guided.worker", name, str(folder), *seconds]
     (folder / "current").write_bytes(b"")
-    with (folder / "log").open("w") as log:
+    path = folder / ("fuzz.log" if seconds else "replay.log")
+    with path.open("w") as log:
         code = subprocess.run(command, stdout=log, stderr=log, check=False).returncode
     if code:
-        text = (folder / "log").read_text(errors="replace")[-5000:]
+        text = path.read_text(errors="replace")[-5000:]
         save_finding(folder, f"exit{code}", (folder / "current").read_bytes(), text)
 
 

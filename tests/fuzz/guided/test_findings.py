@@ -48,6 +48,11 @@ def test_a_shipped_entry_of_an_unknown_kind() -> None:
     assert not backup.check(backup.seeds()[-1].replace(b"\1\2\0\0\0\5hello", b"\1\x09\0\0\0\5hello"))
 
 
+def test_a_revision_without_a_change() -> None:
+    row = schema.revision_row(5, 0)
+    assert not snapshot.check(bytes([snapshot.BUCKETS.index(schema.KEY), len(row)]) + row)
+
+
 def test_a_task_whose_worker_is_missing() -> None:
     worker = bytes([snapshot.BUCKETS.index(schema.TASKS), 9]) + b"o"
     assert not snapshot.check(snapshot.seeds()[-1].replace(worker, worker[:-1] + b"p"))
