@@ -96,13 +96,16 @@ def small_log(flags: dict[str, str]) -> list[str]:
 
 
 def main() -> None:
+    flags = etcd.go_flags(sys.argv[1:])
+    if "," not in flags.get("initial-cluster", ""):
+        POINTS["raftBeforeLeaderSend"] = "raftBeforeSave"  # etcd passes this point even with nothing to send
     if address := os.environ.get("GOFAIL_HTTP"):
         host, port = address.split(":")
         threading.Thread(target=HTTPServer((host, int(port)), Gofail).serve_forever, daemon=True).start()
     if armed := os.environ.get("GOFAIL_FAILPOINTS"):
         arm(*armed.split("="))
     sys.addaudithook(keep_segment)
-    sys.argv += small_log(etcd.go_flags(sys.argv[1:]))
+    sys.argv += small_log(flags)
     etcd.main()
 
 
