@@ -161,18 +161,21 @@ class Compactor:
     ) -> WriteBatch:
         """Add the removals for the keys of a scan of `versions` to the batch. Returns the batch to use next."""
         at_target = schema.pack_u64(schema.REVISION_MAX - target)
-        prefix = deletion = b""  # of the key at hand; the row of its newest change up to `target`, if that deleted it
+        # A key's newest deletion goes last. Without it, an older version that is not removed yet would be the newest,
+        # or would have no event that leads to it after a crash (`_creates`).
+        prefix = deletion = b""
         while rows := versions.rows(_VERSIONS):
             for row, mark in rows:
                 if row[-12:-4] < at_target:  # a later revision
                     continue
-                if row[:-12] == prefix:
+                if row[:-12] != prefix:  # the key's newest change up to `target`
+                    if deletion:
+                        self._delete_change(batch, deletion, target)
+                    prefix, deletion = row[:-12], row if mark == schema.TOMBSTONE else b""
+                elif mark == schema.TOMBSTONE and not deletion:
+                    deletion = row
+                else:
                     self._delete_change(batch, row, target)
-                    continue
-                # A deletion goes last: without it, an older version that is not removed yet would be the newest.
-                if deletion:
-                    self._delete_change(batch, deletion, target)
-                prefix, deletion = row[:-12], row if mark == schema.TOMBSTONE else b""
             if batch.size_in_bytes() >= _BATCH_BYTES:
                 await self._save_progress(engine, batch, self._done, budget)
                 batch = engine.batch()

@@ -113,6 +113,35 @@ async def test_values_are_read_only_if_few_keys_have_changed(
     state.close()
 
 
+@pytest.mark.usefixtures("small_steps")
+@pytest.mark.parametrize("batches", range(1, 7))
+async def test_the_events_finish_an_interrupted_sweep(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, batches: int
+) -> None:
+    """A key that was deleted and created again is found only by the event of its deletion."""
+    state = State(tmp_path / "s")
+    puts = [pb.PutRequest(key=b"%d" % number) for number in range(9)]
+    await state.apply(*puts, pb.PutRequest(key=b"last"))
+    await state.forget(state.store.current_revision)
+    await Compactor(state.store).run()
+    await state.apply(*puts, pb.DeleteRangeRequest(key=b"0", range_end=b"9"), *puts)
+    await state.forget(state.store.current_revision)
+    passed = iter(range(batches - 1))
+
+    async def crash(name: str) -> None:
+        if name == "compactAfterBatch" and next(passed, None) is None:
+            raise InterruptedError
+
+    with monkeypatch.context() as patch:
+        patch.setattr(pruning, "fail_async", crash)
+        with pytest.raises(InterruptedError):
+            await Compactor(state.store).run()
+    monkeypatch.setattr(pruning, "_SWEPT_ROWS_MAX", 0)
+    await Compactor(state.store).run()
+    assert len(versions(state)) == len(events(state)) == 10
+    state.close()
+
+
 async def test_what_a_large_revoke_has_left_goes_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Rows of `latest` that are hidden but not yet removed may name events that are forgotten."""
     monkeypatch.setattr(deletes, "BIG_DELETE", 3)
