@@ -73,6 +73,8 @@ def tls_files(
     dialing = _pair(values, "peer-client-cert-file", "peer-client-key-file") if prefix else (None, None)
     if cert is None or key is None:
         return None
+    if prefix and any(map(is_secure, values.urls("initial-advertise-peer-urls"))):
+        secure = urls  # see `peer_port_tls`
     # etcd notes it too, and goes on.
     notes += [
         f"--{flag}: {url} does not use TLS, so --{cert_flag} has no effect there"
