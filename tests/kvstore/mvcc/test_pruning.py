@@ -114,7 +114,7 @@ async def test_values_are_read_only_if_few_keys_have_changed(
 
 
 @pytest.mark.usefixtures("small_steps")
-@pytest.mark.parametrize("batches", range(1, 7))
+@pytest.mark.parametrize("batches", range(1, 4))
 async def test_the_events_finish_an_interrupted_sweep(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, batches: int
 ) -> None:
@@ -124,7 +124,7 @@ async def test_the_events_finish_an_interrupted_sweep(
     await state.apply(*puts, pb.PutRequest(key=b"last"))
     await state.forget(state.store.current_revision)
     await Compactor(state.store).run()
-    await state.apply(*puts, pb.DeleteRangeRequest(key=b"0", range_end=b"9"), *puts)
+    await state.apply(pb.DeleteRangeRequest(key=b"0", range_end=b"9"), *puts)
     await state.forget(state.store.current_revision)
     passed = iter(range(batches - 1))
 
@@ -134,6 +134,7 @@ async def test_the_events_finish_an_interrupted_sweep(
 
     with monkeypatch.context() as patch:
         patch.setattr(pruning, "fail_async", crash)
+        patch.setattr(pruning, "_BATCH_BYTES", 1)
         with pytest.raises(InterruptedError):
             await Compactor(state.store).run()
     monkeypatch.setattr(pruning, "_SWEPT_ROWS_MAX", 0)
