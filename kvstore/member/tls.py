@@ -7,7 +7,7 @@ import ssl
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from kvstore.common.urls import is_secure
+from kvstore.common.urls import unix_path
 from kvstore.rpc.address import host_of, host_port
 from kvstore.rpc.certificate_policy import Allowed
 from kvstore.rpc.tls import ChannelTls, ServerTls, TlsVersions
@@ -37,9 +37,8 @@ def server_tls(files: TlsFiles | None) -> ServerTls | None:
 
 
 def peer_port_tls(config: ServerConfig) -> ServerTls | None:
-    """If the port's URLs have no TLS, the certificate is only for calls to peers that have https:// URLs."""
-    urls = (*config.listen_peer_urls, *config.initial_advertise_peer_urls)
-    return server_tls(config.peer_tls) if any(map(is_secure, urls)) else None
+    """A TCP port that has a certificate uses it even for http://, since its peers may know it by an https:// URL."""
+    return None if all(map(unix_path, config.listen_peer_urls)) else server_tls(config.peer_tls)
 
 
 def channel_tls(files: TlsFiles | None) -> ChannelTls | None:

@@ -73,11 +73,11 @@ def tls_files(
     dialing = _pair(values, "peer-client-cert-file", "peer-client-key-file") if prefix else (None, None)
     if cert is None or key is None:
         return None
-    if prefix and any(map(is_secure, values.urls("initial-advertise-peer-urls"))):
-        secure = urls  # see `peer_port_tls`
     # etcd notes it too, and goes on.
     notes += [
-        f"--{flag}: {url} does not use TLS, so --{cert_flag} has no effect there"
+        f"--{flag}: {url} uses TLS because of --{cert_flag}, so its peers need an https:// URL for it"
+        if prefix and url.startswith("http://")
+        else f"--{flag}: {url} does not use TLS, so --{cert_flag} has no effect there"
         for flag, url in urls
         if (flag, url) not in secure
     ]

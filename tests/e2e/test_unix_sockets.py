@@ -59,7 +59,7 @@ async def test_clients_come_by_a_unix_socket(tmp_path_factory: pytest.TempPathFa
 
 
 def test_members_meet_on_unix_sockets(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """A peer certificate has no effect on a URL without TLS."""
+    """A peer certificate has no effect on a Unix socket."""
     folder = tmp_path_factory.mktemp("unix")
 
     def make(*arguments: Any) -> Member:

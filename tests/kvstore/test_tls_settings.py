@@ -157,7 +157,7 @@ def _every_cipher() -> list[dict[str, str]]:
     return context.get_ciphers()  # type: ignore[return-value]
 
 
-def test_a_peer_port_uses_tls_if_it_is_advertised_so() -> None:
-    flags = PEER | {"listen-peer-urls": "http://0.0.0.0:2380"}
-    assert peer_port_tls(resolve(flags, {})) is not None
-    assert peer_port_tls(resolve(flags | {"initial-advertise-peer-urls": "http://localhost:2380"}, {})) is None
+def test_a_peer_port_with_a_certificate_uses_tls_and_says_so() -> None:
+    config = resolve(PEER | {"listen-peer-urls": "http://0.0.0.0:2380"}, {})
+    assert peer_port_tls(config) is not None
+    assert any("uses TLS because of --peer-cert-file" in note for note in config.notes)
