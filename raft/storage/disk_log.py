@@ -14,13 +14,14 @@ log could be newer than its node's term.
 """
 
 import threading
+from collections.abc import Iterable
 from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
 from raft.errors import Compacted, Corrupt, StorageError
 from raft.failpoints import fail
-from raft.storage.base import Loaded, LogStorage, state_after_reset
+from raft.storage.base import Loaded, state_after_reset
 from raft.storage.cache import EntryCache
 from raft.storage.directory import SEGMENT_BYTES, LogDirectory, file_name
 from raft.storage.file_system import Buffer, FileSystem, OsFileSystem
@@ -35,7 +36,7 @@ from raft.storage.record import (
 )
 from raft.storage.recovery import Recovery
 from raft.storage.segment import Segment, cut_after
-from raft.types import NO_NODE, Configuration, Entry, HardState, Index, Term
+from raft.types import NO_NODE, Configuration, Copyable, Entry, HardState, Index, Term
 
 CACHE_BYTES: Final = 16 * 1024 * 1024
 
@@ -47,8 +48,11 @@ _LARGE_BYTES: Final = 64 * 1024  # for such a batch, writing it twice costs more
 _PAGE: Final = 4096  # zeros end with a page, so the kernel need not read the rest of it from a file that is reused
 
 
-class DiskLog(LogStorage):
-    """A log in segment files. Programs use its subclass SegmentedStorage, which states the contract."""
+class DiskLog(Copyable):
+    """The implementation of SegmentedStorage.
+
+    It is no LogStorage itself: a compiled class with a plain base takes weak references but never clears them.
+    """
 
     def __init__(
         self,
@@ -59,7 +63,7 @@ class DiskLog(LogStorage):
         file_system: FileSystem | None = None,
     ) -> None:
         assert 0 < segment_bytes <= 2**31, f"segment_bytes {segment_bytes}: offsets have 32 bits"
-        self.written_bytes: int = 0
+        self.written_bytes = 0
         self._path = path
         self._segment_bytes = segment_bytes  # a larger save gets a segment of its own
         self._directory = LogDirectory(path, file_system if file_system is not None else OsFileSystem(), segment_bytes)
@@ -96,7 +100,7 @@ class DiskLog(LogStorage):
         segment = self._segment_of(index)
         return segment.terms[index - segment.start]
 
-    def entries(self, low: Index, high: Index, bytes_max: int) -> list[Entry]:
+    def entries(self, low: Index, high: Index, bytes_max: float) -> list[Entry]:
         self._check()
         if low < self.first_index:
             raise Compacted(f"entries from {low}: the log starts at {self.first_index}")
@@ -105,7 +109,7 @@ class DiskLog(LogStorage):
         size = 0
         index = low
         while index <= high:
-            room = bytes_max - size
+            room = int(min(bytes_max, 1e18)) - size
             run = self._cache.run(index, high, room) or self._read(index, high, room)
             for entry in run:
                 size += len(entry.data)
@@ -141,12 +145,12 @@ class DiskLog(LogStorage):
 
     # Writing
 
-    def save(self, hard_state: HardState | None, entries: list[Entry], must_sync: bool) -> None:
+    def save(self, hard_state: HardState | None, entries: Iterable[Entry], must_sync: object) -> None:
         with self._writing:
             self._check()
             assert self._segments, "reset() starts a log"
             try:
-                self._save(hard_state, entries, must_sync)
+                self._save(hard_state, list(entries), bool(must_sync))
             except OSError as error:
                 raise self._fail("save", error) from error
 

@@ -5,14 +5,15 @@ This module is never compiled, for the reasons that raft/public.py gives. The im
 
 from pathlib import Path
 
+from raft.storage.base import LogStorage
 from raft.storage.directory import SEGMENT_BYTES
 from raft.storage.disk_log import CACHE_BYTES, DiskLog
 from raft.storage.file_system import FileSystem
-from raft.types import Configuration, Entry, HardState, Index, Term
+from raft.types import Configuration, Index, Term
 from raft.values import as_bytes, as_int
 
 
-class SegmentedStorage(DiskLog):
+class SegmentedStorage(DiskLog, LogStorage):
     """A log in segment files. After the first disk error every call raises StorageError; an fsync is never retried.
 
     Reads may run concurrently with a save, reset or compact. Those three exclude each other.
@@ -28,12 +29,6 @@ class SegmentedStorage(DiskLog):
     ) -> None:
         segment_bytes, cache_bytes = as_int(segment_bytes), as_int(cache_bytes)
         super().__init__(path, segment_bytes=segment_bytes, cache_bytes=cache_bytes, file_system=file_system)
-
-    def entries(self, low: Index, high: Index, bytes_max: int) -> list[Entry]:
-        return super().entries(as_int(low), as_int(high), as_int(bytes_max))
-
-    def save(self, hard_state: HardState | None, entries: list[Entry], must_sync: bool) -> None:
-        super().save(hard_state, list(entries), bool(must_sync))
 
     def reset(self, index: Index, term: Term, configuration: Configuration, context: bytes = b"") -> None:
         super().reset(as_int(index), as_int(term), configuration, as_bytes(context))

@@ -60,8 +60,8 @@ from kvstore.version import ETCD_VERSION
 from raft.errors import RaftError, StorageError
 from raft.snapshot import repair_log
 from raft.storage.base import Loaded
-from raft.storage.disk_log import DiskLog
 from raft.storage.file_system import OsFileSystem, sync_data
+from raft.storage.segmented import SegmentedStorage
 from raft.transport.identity import PeerIdentity
 from raft.types import Configuration, HardState, SnapshotMeta
 
@@ -98,7 +98,7 @@ class OpenMember:
     """An open data directory, with everything that a server needs from it."""
 
     identity: Identity
-    storage: DiskLog
+    storage: SegmentedStorage
     loaded: Loaded
     store: MvccStore
     cluster: ClusterTable
@@ -118,7 +118,7 @@ def random_instance() -> int:
 
 async def open_member(
     config: ServerConfig,
-    open_log: Callable[[Path], DiskLog] | None = None,
+    open_log: Callable[[Path], SegmentedStorage] | None = None,
     store_options: StoreOptions | None = None,
     new_instance: Callable[[], int] = random_instance,
     channel_factory: ChannelFactory = make_peer_channel,
@@ -145,7 +145,7 @@ async def open_member(
         if with_features:
             (path / FEATURES_FILE).touch()  # it becomes durable with the next write of member.json
         disk = OsFileSystem(FSYNCS.timed(sync_data), WRITES.timed(os.pwritev))
-        open_log = open_log or partial(DiskLog, segment_bytes=config.log_segment_bytes, file_system=disk)
+        open_log = open_log or partial(SegmentedStorage, segment_bytes=config.log_segment_bytes, file_system=disk)
         options = store_options or StoreOptions()
         has_history = joining is None or joining.has_history
         open_ = partial(_open, path, identity, members, has_history, lock, open_log, options)
@@ -393,7 +393,7 @@ async def _open(
     members: list[Member],
     has_history: bool,
     lock: int,
-    open_log: Callable[[Path], DiskLog],
+    open_log: Callable[[Path], SegmentedStorage],
     store_options: StoreOptions,
 ) -> OpenMember:
     storage = open_log(path / LOG_DIRECTORY)
@@ -433,7 +433,7 @@ async def _open(
     )
 
 
-def _meet_snapshot(folders: StateFolders, storage: DiskLog, loaded: Loaded, store: MvccStore) -> Loaded:
+def _meet_snapshot(folders: StateFolders, storage: SegmentedStorage, loaded: Loaded, store: MvccStore) -> Loaded:
     """Reset the log if the process ended after installing a snapshot and before resetting the log to it."""
     began_here = folders.installed_index == store.applied_index > 0
     if not began_here or not loaded.configuration.voters:
@@ -443,7 +443,7 @@ def _meet_snapshot(folders: StateFolders, storage: DiskLog, loaded: Loaded, stor
 
 
 def _check_whole(
-    folders: StateFolders, storage: DiskLog, loaded: Loaded, store: MvccStore, cluster: ClusterTable
+    folders: StateFolders, storage: SegmentedStorage, loaded: Loaded, store: MvccStore, cluster: ClusterTable
 ) -> None:
     """Check that the log goes on where the store ends, and does not end before it."""
     what_to_do = f"this member has lost data and must not start again on this directory. {RECOVERY}"

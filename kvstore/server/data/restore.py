@@ -39,7 +39,7 @@ from kvstore.server.fsync import sync_directory
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster import ClusterTable, Member, cluster_id
 from raft.errors import RaftError
-from raft.storage.disk_log import DiskLog
+from raft.storage.segmented import SegmentedStorage
 from raft.types import Configuration
 
 PART: Final = ".part"
@@ -149,7 +149,7 @@ def complete_directory(config: ServerConfig, part: Path, cluster: int, index: in
     members = first_members(config)
     own = next(member.id for member in members if member.name == config.name)
     StateFolders(part).swing(index)
-    storage = DiskLog(part / LOG_DIRECTORY, segment_bytes=config.log_segment_bytes)
+    storage = SegmentedStorage(part / LOG_DIRECTORY, segment_bytes=config.log_segment_bytes)
     try:
         storage.load()
         storage.reset(index, term, Configuration(tuple(member.id for member in members)))

@@ -36,7 +36,7 @@ from kvstore.settings.config import ServerConfig
 from kvstore.settings.flags import LOCAL_PEER
 from kvstore.state.cluster import ClusterTable, Member, replace_members
 from raft.errors import RaftError
-from raft.storage.disk_log import DiskLog
+from raft.storage.segmented import SegmentedStorage
 
 log = structlog.get_logger(__name__)
 
@@ -102,7 +102,7 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
 
 def _end_of_log(path: Path) -> tuple[int, int]:
     """Return the log's last index and the member's term. Loading also cuts off a torn write, and refuses corruption."""
-    storage = DiskLog(path / LOG_DIRECTORY)
+    storage = SegmentedStorage(path / LOG_DIRECTORY)
     loaded = storage.load()
     storage.close()
     if not loaded.configuration.voters:

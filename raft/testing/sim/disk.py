@@ -17,8 +17,8 @@ from raft.core.membership import decode_configuration
 from raft.errors import StorageError
 from raft.snapshot import repair_log
 from raft.storage.base import Loaded, LogStorage
-from raft.storage.disk_log import DiskLog
 from raft.storage.memory import MemoryStorage
+from raft.storage.segmented import SegmentedStorage
 from raft.testing.disk import Fate, PowerCut, SimFileSystem
 from raft.testing.sim.machine import Registers
 from raft.testing.sim.marks import Marks
@@ -177,9 +177,9 @@ class SegmentedDisk(SimDisk):
     def _load(self) -> Loaded:
         return self._loaded
 
-    def _open(self) -> DiskLog:
+    def _open(self) -> SegmentedStorage:
         options = self._options
-        return DiskLog(
+        return SegmentedStorage(
             _PATH,
             segment_bytes=options.segment_bytes,
             cache_bytes=options.cache_bytes,
