@@ -109,7 +109,7 @@ async def downgrade_validate(session: Session, version: Version) -> None:
 
     Example:
 
-    kvctl downgrade validate 3.5
+    kvctl downgrade validate 3.6
     """
     session.simple_or_json("downgrade validate")
     async with session.client() as client:
@@ -124,7 +124,7 @@ async def downgrade_enable(session: Session, version: Version) -> None:
 
     Example:
 
-    kvctl downgrade enable 3.5
+    kvctl downgrade enable 3.6
     """
     session.simple_or_json("downgrade enable")
     async with session.client() as client:

@@ -39,6 +39,9 @@ async def test_a_member_of_an_older_version_answers_and_says_nothing(tmp_path: P
     async with Live(tmp_path, 2) as live:
         older, asked = live.running
         del older.server.leader_calls.methods[LOOK]
-        found = (await look(asked))[older.config.name]
-        assert found.answers
-        assert not found.HasField("standing")
+
+        async def answering() -> peer.PeerStatus | None:
+            found = (await look(asked))[older.config.name]
+            return found if found.answers else None
+
+        assert not (await until(answering, "the older member's answer")).HasField("standing")

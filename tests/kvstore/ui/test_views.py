@@ -410,7 +410,7 @@ def test_both_sliders_have_a_label_and_a_time_field(browser: Browser, client: Sy
     times = []
     for value in "abc":
         client.put("timed", value)
-        times.append(datetime.now(UTC).isoformat())
+        times.append((datetime.now(UTC) + timedelta(milliseconds=5)).isoformat())  # the page drops microseconds
         wait_for(lambda: datetime.now(UTC) - datetime.fromisoformat(times[-1]) > timedelta(milliseconds=5), "a gap")
     go(browser, "#/changes?key=timed")
     browser.wait_text("Live")
