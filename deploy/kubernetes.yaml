@@ -153,7 +153,7 @@ spec:
               app.kubernetes.io/component: member
       containers:
         - name: kvstore
-          image: kvstore:0.1.0
+          image: kvstore:0.2.0
           imagePullPolicy: IfNotPresent
           env:
             - name: KVSTORE_NAME
@@ -239,7 +239,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: backup
-              image: kvstore:0.1.0
+              image: kvstore:0.2.0
               imagePullPolicy: IfNotPresent
               env:
                 - name: KVCTL_ENDPOINTS
