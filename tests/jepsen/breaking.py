@@ -16,7 +16,7 @@ APART_SECONDS = (0.2, 1.5)  # between two beginnings, or ends, within a round
 TOGETHER = 0.35  # of the rounds have two faults, where there are two that differ in kind
 
 
-class NotHealedError(Exception):
+class NotHealedError(AssertionError):
     """A fault has ended and is there."""
 
 

@@ -220,13 +220,9 @@ class Matrix:
         return f"left: {len(self.left)} runs, about {expected_minutes(self.left, self.cells)} min"
 
     def run(self, end: float) -> None:
-        """All that is left; what the harness has failed at is tried once more at the end."""
-        for last in (False, True):
-            while time.monotonic() < end and self.lost < LOST_MAX and (left := self.left):
-                self.run_one(left[0])
-            if last or time.monotonic() >= end or self.lost >= LOST_MAX:
-                return
-            self.lacking.clear()
+        """A run at which the harness fails is not repeated, because the members may have been the cause."""
+        while time.monotonic() < end and self.lost < LOST_MAX and (left := self.left):
+            self.run_one(left[0])
 
     def flags(self, job: Job) -> dict[str, object]:
         """A fault's self-test is done once, in its first run."""
@@ -316,7 +312,7 @@ def main(arguments: list[str]) -> int:
         return STOPPED
     print("\n".join(["", *summary(matrix.at, matrix.cells), matrix.progress]))
     for job in matrix.lacking:
-        print(f"lacking   {job.workload} {job.nemesis} seed {job.seed}: the harness failed; to be run again")
+        print(f"lacking   {job.workload} {job.nemesis} seed {job.seed}: the harness failed; see why before you resume")
     return matrix.code
 
 

@@ -23,7 +23,7 @@ from kvstore.pb.history_pb2 import HistoryBudget, HistoryBudgetRequest
 from kvstore.pb.tasks_pb2 import Subscription, TaskSetQueueRequest, TaskSetSubscriptionRequest
 from raft.storage.dump import read_log
 from tests.jepsen.backends import BACKENDS
-from tests.jepsen.breaking import FAULT_SECONDS, Breaking, NotHealedError
+from tests.jepsen.breaking import FAULT_SECONDS, Breaking
 from tests.jepsen.checkers.resources import Use, check_resources, most, uses
 from tests.jepsen.checkers.votes import Voter, check_votes
 from tests.jepsen.disk import Disk
@@ -219,7 +219,7 @@ class Run:
                 network, self.options.members, self.path, disks=needs_disks(able), ours=ours, more=flags_of(able)
             )
             change(system, self.options)
-            with bootstrapped_by_older(system) if OLDER and "upgrade" in able else system:
+            with bootstrapped_by_older(system) if "upgrade" in able else system:
                 system.cluster.wait_leader()
                 self.build = logged_build(system.cluster.members[0])
                 before = self._prepare(system) if ours else {}
@@ -269,7 +269,9 @@ class Run:
             worker.stdin.flush()
             if code := worker.wait(WORKER_SECONDS_MAX):
                 self._add(Verdict("last reads", FAIL, [f"not done; the worker ended with {code}"]))
-        except (BrokenPipeError, subprocess.TimeoutExpired) as error:
+        except subprocess.TimeoutExpired:
+            self._add(Verdict("last reads", FAIL, [f"not done after {WORKER_SECONDS_MAX:.0f} s"]))
+        except BrokenPipeError as error:
             raise HarnessError(f"the clients: {error}") from error
         finally:
             worker.kill()
@@ -317,10 +319,7 @@ class Run:
 
         breaking = Breaking(system, self.rng, writer, alive, self.options.fault_seconds, self.options.turns)
         self.told = breaking.told
-        try:
-            breaking.run(able, self.options.seconds, (self.path / FINISHED).exists)
-        except NotHealedError as error:
-            raise HarnessError(str(error)) from error
+        breaking.run(able, self.options.seconds, (self.path / FINISHED).exists)
 
     def _prepare(self, system: System) -> dict[str, Use]:
         """Tables that are not empty; what members hold before anybody else comes."""

@@ -25,7 +25,7 @@ from tests.jepsen.faults.members import MEMBERS
 from tests.jepsen.faults.partitions import PARTITIONS, Partition, isolate, partial, partition, ring
 from tests.jepsen.faults.processes import PROCESSES
 from tests.jepsen.faults.scenarios import SCENARIOS
-from tests.jepsen.faults.versions import VERSIONS
+from tests.jepsen.faults.versions import VERSIONS, Rolled, bootstrapped_by_older
 from tests.jepsen.guard import ROOT
 from tests.jepsen.network import Network
 from tests.jepsen.probe import BACKENDS as NEEDS
@@ -66,7 +66,7 @@ def test_every_other_link_bites_and_heals(netns: dict[str, str], tmp_path: Path)
 def test_every_process_fault_bites_and_heals(netns: dict[str, str], tmp_path: Path) -> None:
     with network_of(3) as network:
         system = make_system(network, 3, tmp_path)
-        with system:
+        with system if missing(Rolled.needs, netns) else bootstrapped_by_older(system):
             for name, fault in {**PROCESSES, **MEMBERS, **CLOCKS, **FAILPOINTS, **VERSIONS}.items():
                 if not missing(fault.needs, netns):
                     system.cluster.wait_leader()

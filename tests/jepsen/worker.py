@@ -50,7 +50,9 @@ async def run(spec: dict[str, Any]) -> int:
         while not done and time.monotonic() < deadline:
             with suppress(grpc.aio.AioRpcError, ClientError):
                 done = await workload.final(clients[0])
-        _, late = await asyncio.wait(others, timeout=FINAL_SECONDS) if others else ((), ())
+        ended, late = await asyncio.wait(others, timeout=FINAL_SECONDS) if others else ((), ())
+        for task in ended:
+            task.result()
         for client in clients:
             await client.close()
         for endpoint in endpoints:

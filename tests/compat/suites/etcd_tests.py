@@ -10,6 +10,7 @@ and a later run resumes from there. The exit code is 1 if kvstore fails a test t
 import argparse
 import contextlib
 import ctypes
+import functools
 import re
 import shutil
 import subprocess
@@ -19,6 +20,7 @@ from pathlib import Path
 import psutil
 
 from tests.compat.suites import modules
+from tests.jepsen.report import commit
 
 HERE = Path(__file__).parent
 KVSTORE_ETCD = Path(sys.executable).with_name("kvstore-etcd")
@@ -47,6 +49,12 @@ def main() -> int:
     return report(options.release, verdicts)
 
 
+@functools.cache
+def our_folder() -> str:
+    """The name of the folder for kvstore's results, so that a run resumes only from those of the same code."""
+    return f"kvstore-{commit()}"
+
+
 def tests_of(built: Path, suite: str) -> list[str]:
     command = [built / f"{suite}.test", "-test.list=."]
     listed = subprocess.run(command, cwd=built / "tests" / suite, capture_output=True, text=True, check=True)
@@ -59,7 +67,7 @@ def run_on_both(built: Path, suite: str, test: str, results: Path) -> tuple[str,
     if theirs != "PASS":
         return theirs, "SKIP"
     # Some wait for a line of etcd's log for as long as they may.
-    return theirs, run(built, KVSTORE_ETCD, suite, test, results / "kvstore", 60 + 5 * seconds)[0]
+    return theirs, run(built, KVSTORE_ETCD, suite, test, results / our_folder(), 60 + 5 * seconds)[0]
 
 
 def run(built: Path, server: Path, suite: str, test: str, results: Path, limit: float) -> tuple[str, float]:
@@ -101,7 +109,7 @@ def end_children() -> None:
 
 
 def report(release: str, verdicts: dict[tuple[str, str], tuple[str, str]]) -> int:
-    """Print the tables. Returns how many failures nobody has explained, 1 at most."""
+    """Print the tables. Returns 1 if a failure is not explained, or if nothing was compared."""
     print(f"\n| etcd {release}'s tests | etcd passes | of these kvstore passes |\n|---|---|---|")
     for suite in SUITES:
         measured = [ours for (place, _), (theirs, ours) in verdicts.items() if (place, theirs) == (suite, "PASS")]
@@ -116,7 +124,9 @@ def report(release: str, verdicts: dict[tuple[str, str], tuple[str, str]]) -> in
             print(f"| {', '.join(here)} | {reason} |")
     if failed:
         print(f"| {', '.join(failed)} | **not explained** |")
-    return 1 if failed else 0
+    lacking = [test for (_, test), (theirs, _) in verdicts.items() if theirs == "FAIL"]
+    print("\netcd fails:", ", ".join(lacking) or "none")
+    return 1 if failed or all(theirs != "PASS" for theirs, _ in verdicts.values()) else 0
 
 
 if __name__ == "__main__":

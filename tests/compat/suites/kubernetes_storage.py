@@ -3,7 +3,7 @@
     python -m tests.compat.suites.kubernetes_storage [--release 0.37.2] [--only REGEX] [--results FOLDER]
 
 Each test runs alone, first against etcd. It is run against kvstore if it has started a server and etcd has passed it or
-one of its subtests. A later run resumes from the results folder. The exit code is 1 if kvstore fails what etcd passes.
+one of its subtests. A later run resumes from the results folder. The exit code is 1 if either server fails a test.
 """
 
 import argparse
@@ -13,8 +13,8 @@ import sys
 from pathlib import Path
 
 from tests.compat.suites import go_tests, modules
+from tests.compat.suites.etcd_tests import KVSTORE_ETCD, our_folder
 
-KVSTORE_ETCD = Path(sys.executable).with_name("kvstore-etcd")
 STARTED = "starting a server"  # from go/run_server.go
 TEST_SECONDS = 1200
 
@@ -27,17 +27,18 @@ def main() -> int:
     options = parser.parse_args()
     built, etcd = modules.storage_tests(options.release), modules.programs(modules.ETCD)[0] / "etcd"
     results = options.results / options.release
-    rows, theirs_failed, ours_failed = [], [], []
+    rows, theirs_failed, ours_failed, compared = [], [], [], 0
     for package in modules.STORAGE_PACKAGES:
         theirs, ours = {}, {}
         for test in tests_of(built, package):
             if re.search(options.only, f"{package}/{test}"):
-                found = run(built, etcd, package, test, results)
+                found = run(built, etcd, package, test, results / "etcd")
                 theirs |= found
                 if "PASS" in found.values():
-                    ours |= run(built, KVSTORE_ETCD, package, test, results)
+                    ours |= run(built, KVSTORE_ETCD, package, test, results / our_folder())
         passed = [name for name, word in theirs.items() if word == "PASS"]
         both = [name for name in passed if ours.get(name) == "PASS"]
+        compared += len(passed)
         rows.append(f"| pkg/storage/{package} | {count(list(theirs))} | {count(passed)} | {count(both)} |")
         theirs_failed += [f"{package}/{name} ({word})" for name, word in theirs.items() if word != "PASS"]
         ours_failed += [f"{package}/{name}" for name in passed if name not in both]
@@ -45,7 +46,7 @@ def main() -> int:
     print(f"| etcd {modules.ETCD} passes | of these kvstore passes |", "|---|---|---|---|", *rows, sep="\n")
     print("\netcd does not pass:", ", ".join(theirs_failed) or "none")
     print("kvstore does not pass:", ", ".join(ours_failed) or "none")
-    return 1 if ours_failed else 0
+    return 1 if ours_failed or not compared or any(name.endswith("(FAIL)") for name in theirs_failed) else 0
 
 
 def tests_of(built: Path, package: str) -> list[str]:
@@ -55,7 +56,7 @@ def tests_of(built: Path, package: str) -> list[str]:
 
 def run(built: Path, server: Path, package: str, test: str, results: Path) -> dict[str, str]:
     """The verdicts of the test and its subtests; none if it needs no server."""
-    log, sources = results / server.name / package / f"{test}.log", built / "apiserver/pkg/storage" / package
+    log, sources = results / package / f"{test}.log", built / "apiserver/pkg/storage" / package
     command = [built / f"{package}.test"]
     output = go_tests.run(command, test, log, cwd=sources, seconds=TEST_SECONDS, STORAGE_SERVER=server)
     return go_tests.verdicts(output, test) if STARTED in output else {}

@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 
 from tests.compat.suites import go_tests, modules
+from tests.compat.suites.etcd_tests import our_folder
 from tests.jepsen.mutants import case
 from tests.sim.mutants.mutant import ROOT, mutated
 
@@ -34,11 +35,17 @@ def main() -> int:
     built, results = modules.robustness(options.release), options.results.absolute() / options.release
     names = scenarios(built)
     outcomes = {
-        name: (run(built, name, results / "etcd", None), run(built, name, results / "kvstore", ROOT))
+        name: (run(built, name, results / "etcd", None), run(built, name, results / our_folder(), ROOT))
         for name in names[: options.first]
         if re.search(options.only, name)
     }
-    bugs = {bug: hunt(built, bug, names, results / bug) for bug in MUTANTS if re.search(options.only, bug)}
+    bugs = {
+        bug: hunt(built, bug, names, results / f"{our_folder()}-{bug}")
+        for bug in MUTANTS
+        if re.search(options.only, bug)
+    }
+    if not outcomes and not bugs:
+        parser.error("no scenario or bug matches")
     return report(options.release, outcomes, bugs)
 
 

@@ -62,9 +62,9 @@ class Rolled(Fault):
 
 @contextmanager
 def bootstrapped_by_older(system: System) -> Iterator[None]:
-    """Start the cluster with the build JEPSEN_OLDER, then upgrade it.
+    """Start the cluster with the older build, then upgrade it.
 
-    A cluster that this build bootstraps has a feature level, so releases without one could not run it.
+    A cluster that this build bootstraps has the newest feature level and cluster version, which older builds refuse.
     """
     for member in system.cluster.members:
         system.network.use_code(member, build_of(older_commit()))

@@ -15,7 +15,7 @@ from typing import Any
 
 from kvstore.client import Client as OurClient
 from kvstore.client import Message, txn
-from kvstore.client.errors import ClientError
+from kvstore.client.errors import ClientError, MessagesPruned
 from kvstore.common.reserved import TOPIC_KEYS
 from tests.jepsen.record import Writer
 from tests.jepsen.workloads.base import KEYS, Client, Workload
@@ -78,6 +78,7 @@ class Topics(Workload):
                 reading = asyncio.create_task(read(client))
                 if (await asyncio.wait([reading], timeout=rng.uniform(*LIFE_SECONDS)))[0]:
                     assert isinstance(reading.exception(), ClientError), reading
+                    assert not isinstance(reading.exception(), MessagesPruned), reading
                     await asyncio.sleep(LOOK_SECONDS)
                 elif rng.random() < 0.5:
                     await client.close()

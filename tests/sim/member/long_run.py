@@ -27,6 +27,7 @@ from tests.sim.member.plan import Outcome, Plan, run
 from tests.sim.mutants.mutant import FOLDERS, ROOT, source_of
 
 RESULTS: Final = ROOT / "build" / "sim"
+SEED_SECONDS_MAX: Final = 1800  # a pool waits forever for a worker that was killed
 TWICE_EVERY: Final = 50  # one in so many seeds is run twice, and must do the same
 
 
@@ -37,7 +38,7 @@ def simulate(seed: int) -> Outcome:
         outcome = run(plan)
         if outcome.ok and seed % TWICE_EVERY == 0 and run(plan).hash != outcome.hash:
             return replace(outcome, violation="it does not do the same twice")
-    except Exception as error:
+    except BaseException as error:
         return Outcome(seed, 0, 0, 0, 0, 0, 0, 0, 0, Counter(), Counter(), f"{error!r}\n{traceback.format_exc()}")
     return outcome
 
@@ -72,7 +73,7 @@ def extend(journal: Journal, seconds: float, jobs: int) -> None:
             while running < jobs and journal.seconds < seconds:
                 pool.apply_async(simulate, (next(seeds),), callback=finished.put)
                 running += 1
-            outcome, now = finished.get(), time.monotonic()
+            outcome, now = finished.get(timeout=SEED_SECONDS_MAX), time.monotonic()
             journal.add(outcome, now - last)
             running, last = running - 1, now
             if not outcome.ok:
