@@ -24,7 +24,11 @@ WAITING_MAX: Final = 4096  # rows; with more, the loop reads for itself, which s
 APPLY_BYTES_MAX: Final = 64 << 20  # of large values in one wait; a txn may name gigabytes that it never reads
 SLOW_READ_SECONDS: Final = 0.0001
 _WAITED_SECONDS_MIN: Final = 0.02  # in a second; shorter waits are not worth slowing down all other reads
+# A fast disk's waits are too short to delay other calls, and cost less than the threads unless they are very frequent.
+_FAST_DISK_SECONDS: Final = 0.001
+_FAST_DISK_WEIGHT: Final = 0.1
 _BLOCKS_MIN: Final = 128  # of 512 bytes, about ten rows: the threads go on while they fetch so many in a second
+_BLOCKS_A_ROW: Final = 2  # and so many more for each row that they read, which is a page for every fourth
 _ACTIVE_SECONDS: Final = 2.0
 _THREADS: Final = 8
 _JOB_ROWS_MAX: Final = 32
@@ -74,7 +78,7 @@ class ColdReads:
         """A read on the event loop has taken longer than SLOW_READ_SECONDS."""
         before, self._usage = self._usage, _usage()
         if _fetched(before, self._usage):
-            self._count(seconds, 0)
+            self._count(seconds * (_FAST_DISK_WEIGHT if seconds < _FAST_DISK_SECONDS else 1), 0)
 
     def _count(self, waited: float, blocks: int) -> None:
         """A count that is lost in a race of threads does no harm."""
@@ -128,8 +132,7 @@ class ColdReads:
                 if allowance.bytes_left > 0:
                     size = len(self._db.get([event])[0] or b"")
                     allowance.bytes_left -= size
-        if blocks := _fetched(before, _usage()):
-            self._count(0.0, blocks)
+        self._count(0.0, _fetched(before, _usage()) - _BLOCKS_A_ROW * len(rows))
 
     def close(self) -> None:
         """Wait for the reads that have begun. The database must not be closed before."""

@@ -187,6 +187,26 @@ async def test_only_long_waits_for_the_disk_send_reads_to_threads(engine, monkey
     assert not is_active(7, 9508, 0, 0.001)
 
 
+@pytest.mark.parametrize(("reads", "is_active"), [(500, False), (1500, True)])
+async def test_short_waits_count_only_if_they_take_much_of_the_time(engine, monkeypatch, reads, is_active):
+    blocks = itertools.count(10**9, 8)
+    monkeypatch.setattr(cold_reads, "monotonic", lambda: 1)
+    monkeypatch.setattr(cold_reads, "_usage", lambda: (next(blocks), 0))
+    for _ in range(reads):
+        engine.cold.note_slow_read(0.0002)
+    assert engine.cold.is_active() == is_active
+
+
+@pytest.mark.parametrize(("rows_a_page", "is_active"), [(10, False), (2, True)])
+async def test_the_threads_go_on_only_while_many_of_their_rows_are_cold(engine, monkeypatch, rows_a_page, is_active):
+    blocks = itertools.count(0, 8)
+    monkeypatch.setattr(cold_reads, "monotonic", lambda: 1)
+    monkeypatch.setattr(cold_reads, "_usage", lambda: (next(blocks), 0))
+    for _ in range(100):
+        engine.cold._read([schema.LATEST + b"001"] * rows_a_page, cold_reads._Allowance(0))
+    assert engine.cold.is_active() == is_active
+
+
 @pytest.mark.parametrize(
     "read", [lambda engine: engine.get_latest(b"001"), lambda engine: engine.latest_rows([b"001"])]
 )
