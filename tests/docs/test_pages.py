@@ -187,8 +187,12 @@ def test_links_lead_somewhere() -> None:
             assert not heading or heading in headings(target), f"{page.name}: {path}#{heading}"
 
 
-def test_the_tests_that_the_guarantees_name_exist() -> None:
-    named = re.findall(r"`(tests/[^`]+)`", (ROOT / "docs/concepts/guarantees.md").read_text())
+def test_each_promise_has_evidence_that_exists() -> None:
+    text = (ROOT / "docs/concepts/guarantees.md").read_text()
+    lists = re.findall(r"^\*\*Promised\*\*\n(.*?)\n\n", text, re.DOTALL | re.MULTILINE)
+    assert lists
+    assert [promise for one in lists for promise in one.split("\n- ")[1:] if "*Evidence:*" not in promise] == []
+    named = re.findall(r"`(tests/[^`]+)`", text)
     assert named
     assert [path for path in named if not (ROOT / path).exists()] == []
 
