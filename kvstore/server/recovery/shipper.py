@@ -26,8 +26,9 @@ from kvstore.server.background import Background
 from kvstore.server.data.backups import Backups
 from kvstore.server.members.features import FeatureGate
 from kvstore.server.members.peers import Peers
+from kvstore.server.recovery.daemon_threads import in_daemon_thread
 from kvstore.server.recovery.timeline import Timeline, bucket_at, new_name
-from kvstore.server.recovery.writer import PART_TIMEOUT, Diverged, TimelineWriter, in_daemon_thread
+from kvstore.server.recovery.writer import PART_TIMEOUT, Diverged, TimelineWriter
 from kvstore.server.replica import Replica
 from kvstore.state.command import Op
 from raft.storage.base import LogStorage

@@ -1,11 +1,8 @@
 """Appends one member's applied entries to a timeline, and renews its base backup. shipper.py decides when."""
 
 import asyncio
-import threading
-from collections.abc import Callable
-from concurrent.futures import Future
 from datetime import timedelta
-from typing import Final, TypeVar, final
+from typing import Final, final
 
 import structlog
 
@@ -18,6 +15,7 @@ from kvstore.mvcc.history.records import last_time
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.server.data.backups import Backups
 from kvstore.server.recovery import pruning
+from kvstore.server.recovery.daemon_threads import in_daemon_thread
 from kvstore.server.recovery.replay import entry_time
 from kvstore.server.recovery.timeline import Base, Contents, Part, Timeline, fingerprint, last_restorable
 from kvstore.server.replica import Replica
@@ -34,8 +32,6 @@ PART_TIMEOUT: Final = timedelta(seconds=30)
 RENEW_BYTES: Final = 256 << 20
 RENEW_PARTS: Final = 10_000
 RENEW_SECONDS: Final = 86_400.0
-
-T = TypeVar("T")
 
 
 class Diverged(Exception):
@@ -226,18 +222,3 @@ class TimelineWriter:
             self.restorable = 0
         if pruned.is_early:
             log.warning("pruned the shipped log early to save disk space", restorable_since=shown_ns(pruned.since))
-
-
-async def in_daemon_thread(work: Callable[[], T]) -> T:
-    """A store that hangs must neither occupy the threads that flush the state nor keep the process from exiting."""
-    done: Future[T] = Future()
-    done.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            done.set_result(work())
-        except Exception as error:  # the caller raises it
-            done.set_exception(error)
-
-    threading.Thread(target=run, name="log shipping", daemon=True).start()
-    return await asyncio.wrap_future(done)

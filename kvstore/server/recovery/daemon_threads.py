@@ -1,0 +1,50 @@
+"""The threads that ship the log.
+
+A store that hangs must neither occupy the threads that flush the state nor keep the process from exiting, so
+`ThreadPoolExecutor` will not do. The threads are reused, the most recent one first, because glibc keeps the freed
+buffers of a thread in that thread's arena: with a new thread for each call, every arena would end up with tens of MB.
+"""
+
+import asyncio
+import os
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from queue import SimpleQueue
+from typing import Any, Final, TypeVar
+
+T = TypeVar("T")
+Inbox = SimpleQueue[tuple[Callable[[], Any], Future[Any]]]
+
+_idle: Final[list[Inbox]] = []  # one for each thread that waits for work
+os.register_at_fork(after_in_child=_idle.clear)
+
+
+async def in_daemon_thread(work: Callable[[], T]) -> T:
+    """If the caller is cancelled, the work goes on."""
+    done: Future[T] = Future()
+    done.set_running_or_notify_cancel()
+    try:
+        inbox = _idle.pop()
+    except IndexError:
+        inbox = Inbox()
+        threading.Thread(target=_serve, args=(inbox,), name="log shipping", daemon=True).start()
+    inbox.put((work, done))
+    return await asyncio.wrap_future(done)
+
+
+def _serve(inbox: Inbox) -> None:
+    while True:
+        _run(inbox, *inbox.get())
+
+
+def _run(inbox: Inbox, work: Callable[[], T], done: Future[T]) -> None:
+    """The thread is idle before the caller learns the outcome, so that the caller's next work finds it."""
+    try:
+        result = work()
+    except Exception as error:  # the caller raises it
+        _idle.append(inbox)
+        done.set_exception(error)
+    else:
+        _idle.append(inbox)
+        done.set_result(result)

@@ -1,0 +1,24 @@
+"""Shipping keeps to few threads, since each of them retains the memory of its largest buffers."""
+
+import asyncio
+import threading
+
+import pytest
+
+from kvstore.server.recovery.daemon_threads import in_daemon_thread
+
+
+async def test_calls_that_follow_each_other_share_a_thread() -> None:
+    first = await in_daemon_thread(threading.current_thread)
+    with pytest.raises(ZeroDivisionError):
+        await in_daemon_thread(lambda: 1 / 0)
+    assert await in_daemon_thread(threading.current_thread) is first
+    assert first.daemon
+
+
+async def test_a_call_that_hangs_holds_up_no_other() -> None:
+    resumed = threading.Event()
+    hanging = asyncio.create_task(in_daemon_thread(resumed.wait))
+    await asyncio.sleep(0)
+    await in_daemon_thread(resumed.set)
+    assert await hanging
