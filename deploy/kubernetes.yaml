@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ ad12dedd1e02c349
+# Written by `make manifests` from chart/ b70519c231f05116
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.

@@ -59,13 +59,13 @@ def huge_txn_response(cluster: Cluster, leader: Member) -> None:
     TasksStub(leader.channel).Submit(tasks_pb2.TaskSubmitRequest(tasks=[Task(id="huge")], txn=txn), timeout=60)
 
 
-def task_hash_and_format(member: Member) -> tuple[int, int]:
-    """Of a member that is stopped."""
+def stopped_state(member: Member) -> tuple[int, int, int]:
+    """The applied index, the hash of the tasks, and the store format."""
     (path,) = member.data_dir.glob("state-*")
     store = MvccStore.open(path)
     try:
         with store.view() as view:
-            return asyncio.run(hash_tasks(view)), store.format
+            return store.applied_index, asyncio.run(hash_tasks(view)), store.format
     finally:
         store.close()
 
@@ -81,8 +81,11 @@ def check_all_alike(cluster: Cluster) -> int:
         assert len({client.hash_kv(endpoint=member.client_url).hash for member in cluster.members}) == 1
     for member in cluster.members:
         assert member.stop() == 0
-    (found,) = {task_hash_and_format(member) for member in cluster.members}
-    return found[1]
+    # The feature level may be raised, and with it the format, after the first member has stopped.
+    states = {stopped_state(member) for member in cluster.members}
+    assert len({task_hash for _, task_hash, _ in states}) == 1
+    assert len({index for index, _, _ in states}) == len(states)
+    return max(states)[2]
 
 
 @pytest.mark.parametrize(

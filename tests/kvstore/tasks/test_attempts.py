@@ -391,10 +391,12 @@ def test_an_exception_group_controls_the_retries() -> None:
 @pytest.mark.load_sensitive
 async def test_a_short_heartbeat_timeout_gets_more_heartbeats(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.tasks.worker.HEARTBEAT_SECONDS", 3600)
+    # A keeper that gets one pulse and then none would consider the worker blocked, and take over its stream.
+    monkeypatch.setattr("kvstore.tasks.keeper.Keeper.pulse", lambda *_: None)
 
     @app.task(heartbeat_timeout=2)
     async def patient() -> None:
-        while True:  # without regular heartbeats the keeper takes the stream, and a single report may be lost then
+        while True:
             current().progress("alive")
             await asyncio.sleep(0.1)
 
