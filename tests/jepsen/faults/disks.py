@@ -78,6 +78,7 @@ class Full(Repeated, OnDisk):
     def end(self) -> None:
         super().end()
         for member in self.victims:
+            member.kill()  # one that still runs may be exiting, or may do so at its next write
             self.disk(member).empty()
         self.start()
 
