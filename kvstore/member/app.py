@@ -17,12 +17,15 @@ import os
 import signal
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from kvstore.common import descriptors
 from kvstore.common.event_loop import loop_factory
 from kvstore.common.failpoints import FailpointError, arm_all
+from kvstore.common.urls import unix_path
 from kvstore.member import logs
 from kvstore.member.exits import FAILED, NeedsRepair, die
 from kvstore.member.exits import explain as explain  # noqa: PLC0414 -- programs import it from here
@@ -52,7 +55,8 @@ _M_MMAP_THRESHOLD: Final = -3
 
 def run(config: ServerConfig) -> int:
     """Serve until the process is told to stop. Returns the exit code."""
-    os.umask(0o077)
+    # Files are always private. As in etcd, the umask that the operator has set decides who can connect to a socket.
+    config = replace(config, socket_mode=0o777 & ~os.umask(0o077))
     descriptors.raise_limit()
     descriptors.set_store_files(config.store_open_files)
     logs.set_up(config.log_level, config.log_format)
@@ -290,6 +294,7 @@ async def _start(
     await server.start()
     urls = await rpc.start(list(config.listen_client_urls))
     http_urls = await http.start_clients()
+    _set_socket_modes([*urls, *http_urls, *metrics_urls, *config.listen_peer_urls], config.socket_mode)
     others = {"http_urls": http_urls, "metrics_urls": metrics_urls}
     log.info(
         "listening",
@@ -300,6 +305,12 @@ async def _start(
     await server.published.wait()
     ready()
     log.info("ready to serve client requests", client_urls=urls)
+
+
+def _set_socket_modes(urls: list[str], mode: int | None) -> None:
+    if mode is not None:
+        for path in filter(None, map(unix_path, urls)):
+            Path(path).chmod(mode)
 
 
 def _settle() -> None:

@@ -41,6 +41,7 @@ HEARTBEATS_PER_ELECTION: Final = 5  # etcd's rule: an election timeout is at lea
 ELECTION_TIMEOUT_MS_MAX: Final = 50_000
 ANYWHERE: Final = "http://0.0.0.0:2380"  # the default peer listener of a member with --join
 PROGRESS_SECONDS: Final = 600.0  # interval of watch progress notifications; as in etcd, 0 also selects it
+_NO_UNIX_PEERS: Final = "does not work with unix:// peer URLs; use --initial-cluster"
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +140,7 @@ class ServerConfig:
     admin_socket: Path | None = None
     failpoints: str = ""  # checked when the process arms them
     raft_trace: Path | None = None
+    socket_mode: int | None = None  # of Unix sockets, if the process's umask is not to decide it
     notes: tuple[str, ...] = ()  # settings without effect, to be logged once
 
     @property
@@ -449,7 +451,7 @@ def _check_unix_peers(values: Values) -> None:
     urls = (*values.urls("listen-peer-urls"), *values.urls("initial-advertise-peer-urls"))
     for flag in ("join", "discovery-srv"):
         if values.text(flag) and any(map(unix_path, urls)):
-            raise values.error(flag, "does not work with unix:// peer URLs; use --initial-cluster")
+            raise values.error(flag, _NO_UNIX_PEERS)
 
 
 def _joined(values: Values) -> tuple[str, ...]:
@@ -457,6 +459,8 @@ def _joined(values: Values) -> tuple[str, ...]:
     scheme = values.urls("listen-peer-urls")[0].partition("://")[0]
     urls = tuple(part if "://" in part else f"{scheme}://{part}" for part in values.listed("join"))
     for url in urls:
+        if unix_path(url):
+            raise values.error("join", _NO_UNIX_PEERS)
         if url_problem(url):
             raise values.error("join", f"{url.partition('://')[2]!r} is not HOST:PORT, such as 10.0.0.1:2380")
     if urls and (values.given("initial-cluster") or values.text("initial-cluster-state") == "existing"):

@@ -2,6 +2,7 @@
 
 import http.client
 import socket
+import stat
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ from kvstore.client import Client
 from tests.compat.conformance.etcd import BIN
 from tests.support.certificates import Certificates
 from tests.support.cluster import Cluster, Member, clean_environment
+from tests.support.waiting import wait_for
 
 
 class _Connection(http.client.HTTPConnection):
@@ -40,7 +42,11 @@ async def test_clients_come_by_a_unix_socket(tmp_path_factory: pytest.TempPathFa
     cluster = Cluster(1, folder, flags=[f"--rpc={front}", f"--listen-client-http-urls=unix://{pages}"])
     [member] = cluster.members
     member.arguments += [f"--listen-client-urls={member.client_url},{url}", f"--advertise-client-urls={url}"]
+    member.wrapper = ["sh", "-c", 'umask 007 && exec "$@"', "sh"]
     with cluster:
+        wait_for(lambda: "ready to serve" in member.log(), "the member has opened all its sockets")
+        assert [stat.S_IMODE(file.stat().st_mode) for file in (path, pages)] == [0o770, 0o770]
+        assert (member.data_dir / "member.json").stat().st_mode & 0o077 == 0
         async with Client([url]) as client:
             await client.put("color", "green")
             [advertised] = (await client.member_list()).members

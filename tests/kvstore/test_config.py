@@ -88,6 +88,7 @@ def test_the_members_are_sorted_and_one_may_have_two_urls() -> None:
         ({"listen-peer-urls": "unixs:///x"}, "members do not use TLS on a Unix socket"),
         ({"listen-peer-urls": "unix:///x", "join": "a:1"}, "--join: does not work with unix:// peer URLs"),
         ({"discovery-token": "x"}, "list the members with --initial-cluster"),
+        ({"join": "unix:///x"}, "--join: does not work with unix:// peer URLs"),
         ({"listen-metrics-urls": "unix://"}, "a URL such as http://127.0.0.1:2379"),
         ({"rpc": "grpc"}, "must be one of native, grpcio"),
         ({"max-concurrent-streams": "0"}, "--max-concurrent-streams: must be between 1 and 4294967295, not 0"),

@@ -5,6 +5,7 @@
     DATA/log/          the Raft log, term and vote (raft/storage)
     DATA/CURRENT       which state-INDEX/ is the store (kvstore/mvcc; folders.py)
     DATA/lost-entries  the member has lost acknowledged entries and must not start again (rollback.py)
+    DATA/forced        empty; the last start had --force-new-cluster (recovery/force.py)
     DATA/bootstrap-with-features
                        empty; this release bootstrapped or restored the directory, so the cluster's first entry may set
                        the feature level (members/features.py)
@@ -72,6 +73,7 @@ MEMBER_FILE: Final = "member.json"
 LOCK_FILE: Final = "LOCK"
 LOG_DIRECTORY: Final = "log"
 LOST_ENTRIES_FILE: Final = "lost-entries"
+FORCED_FILE: Final = "forced"
 FEATURES_FILE: Final = "bootstrap-with-features"  # a file, because older releases reject unknown fields in member.json
 
 
@@ -141,6 +143,10 @@ async def open_member(
         else:
             await _check_restart(config, found, channel_factory)
         members = first_members(config) if joining is None else joining.first
+        if config.force_new_cluster:
+            (path / FORCED_FILE).touch()  # it becomes durable with member.json
+        else:
+            (path / FORCED_FILE).unlink(missing_ok=True)
         identity = _identify(path, config, members, found, joining, new_instance)
         if with_features:
             (path / FEATURES_FILE).touch()  # it becomes durable with the next write of member.json

@@ -2,6 +2,7 @@
 
 As in etcd, the ids of the cluster and the member stay, and all other members are removed. Unlike in etcd, the member
 takes the peer URLs of its settings, and keeps the last entries if they may have been acknowledged (rescue.py).
+It also refuses to remove members if the flag was left set: they may hold the only copies of acknowledged writes.
 
 The new state is built beside the old one and installed as a snapshot is: one rename of CURRENT switches to it, and
 opening the directory then resets the log. So a crash leaves either the old cluster or the new one.
@@ -17,6 +18,7 @@ import structlog
 from kvstore.mvcc.store import MvccStore, StoreError
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.server.data.directory import (
+    FORCED_FILE,
     LOG_DIRECTORY,
     LOST_ENTRIES_FILE,
     BootstrapError,
@@ -48,6 +50,7 @@ async def force_new_cluster(config: ServerConfig) -> None:
     try:
         identity = read_identity(path)
         if identity is None or not identity.bootstrapped:
+            log.warning(f"--force-new-cluster has no effect, because {path} has no data; is --data-dir right?")
             return
         if identity.name != config.name:
             raise BootstrapError(f"data directory {path} belongs to member {identity.name!r}, not to {config.name!r}")
@@ -85,6 +88,11 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
         before, own = ClusterTable(store).members(), _own_member(config, identity, store)
         if before == [own] and not (tail.entries or tail.abandoned):
             return  # nothing would change; the next start removes the copy
+        if len(before) > 1 and (path / FORCED_FILE).exists():
+            raise BootstrapError(
+                "--force-new-cluster was also set at the last start, and the cluster has other members now; remove "
+                f"the flag, or delete {path / FORCED_FILE} if you mean to remove those members"
+            )
         drop_unfinished(store)
         group = WriteGroup(store, emit_events=False)
         replace_members(group, identity.cluster_id, [own], is_same_cluster=True)

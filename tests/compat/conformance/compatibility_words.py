@@ -32,6 +32,7 @@ DIFFERENT_RPCS = {
         "Lowers the cluster version that is reported to clients, and does not convert the data directory"
     ),
     "etcdserverpb.Maintenance/Hash": "Hashes the keys; etcd hashes its database file, so its members rarely agree",
+    "etcdserverpb.Maintenance/Snapshot": "Marks the file as 3.6, which has the same format, so that 3.6 can restore it",
 }
 
 CHECKPOINT = "Lease checkpoints also survive a restart."
@@ -50,6 +51,10 @@ DIFFERENT_SETTINGS = {
         "are used."
     ),
     "experimental-enable-lease-checkpoint": CHECKPOINT,
+    "force-new-cluster": (
+        "Also works on a learner, takes the peer URL of the settings, and keeps entries that may have been "
+        "acknowledged. A member refuses to start if the flag was left set and members have been added."
+    ),
     "initial-advertise-peer-urls": UNIX_PEERS,
     "initial-cluster": OTHER_DATA,
     "initial-cluster-token": OTHER_DATA,

@@ -250,6 +250,26 @@ def test_force_new_cluster_survives_a_crash_at_its_switch(source: Path, monkeypa
             assert [kv.key.decode() for kv in client.get("", prefix=True).kvs] == [*first_keys(20), "x", "y"]
 
 
+@pytest.mark.parametrize("remedy", ["start without the flag", "delete the file"])
+def test_a_flag_that_was_left_set_removes_no_members(source: Path, remedy: str) -> None:
+    """The members that were added since may hold the only copies of acknowledged writes."""
+
+    def members(**settings: str) -> int:
+        with running(source, **settings) as client:
+            return len(client.member_list().members)
+
+    with running(source, force_new_cluster="true") as client:
+        client.member_add(["http://127.0.0.1:1"], learner=True)
+    with pytest.raises(Exception, match=r"was also set at the last start.* delete .*/forced"):
+        members(force_new_cluster="true")
+    if remedy == "delete the file":
+        (source / "forced").unlink()
+    else:
+        assert members() == 2
+    assert members(force_new_cluster="true") == 1
+    assert members(force_new_cluster="true") == 1, "while the member is alone, the flag does no harm"
+
+
 def test_a_member_that_had_lost_entries_is_named(source: Path, tmp_path: Path) -> None:
     (source / "lost-entries").touch()
     assert "this member had lost acknowledged writes" in restore(tmp_path, source).said
