@@ -17,16 +17,13 @@ import os
 import signal
 import time
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from kvstore.common import descriptors
 from kvstore.common.event_loop import loop_factory
 from kvstore.common.failpoints import FailpointError, arm_all
-from kvstore.common.urls import unix_path
-from kvstore.member import logs
+from kvstore.member import logs, umask
 from kvstore.member.exits import FAILED, NeedsRepair, die
 from kvstore.member.exits import explain as explain  # noqa: PLC0414 -- programs import it from here
 from kvstore.member.tls import channel_tls, make_certificates, peer_port_tls, server_tls, tls_problem
@@ -55,8 +52,7 @@ _M_MMAP_THRESHOLD: Final = -3
 
 def run(config: ServerConfig) -> int:
     """Serve until the process is told to stop. Returns the exit code."""
-    # Files are always private. As in etcd, the umask that the operator has set decides who can connect to a socket.
-    config = replace(config, socket_mode=0o777 & ~os.umask(0o077))
+    umask.make_private()
     descriptors.raise_limit()
     descriptors.set_store_files(config.store_open_files)
     logs.set_up(config.log_level, config.log_format)
@@ -294,7 +290,7 @@ async def _start(
     await server.start()
     urls = await rpc.start(list(config.listen_client_urls))
     http_urls = await http.start_clients()
-    _set_socket_modes([*urls, *http_urls, *metrics_urls, *config.listen_peer_urls], config.socket_mode)
+    umask.admit_clients([*urls, *http_urls, *metrics_urls])
     others = {"http_urls": http_urls, "metrics_urls": metrics_urls}
     log.info(
         "listening",
@@ -305,12 +301,6 @@ async def _start(
     await server.published.wait()
     ready()
     log.info("ready to serve client requests", client_urls=urls)
-
-
-def _set_socket_modes(urls: list[str], mode: int | None) -> None:
-    if mode is not None:
-        for path in filter(None, map(unix_path, urls)):
-            Path(path).chmod(mode)
 
 
 def _settle() -> None:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Final, NoReturn
 
 from kvstore.common import descriptors
-from kvstore.member import logs
+from kvstore.member import logs, umask
 
 FAILED: Final = 1
 DISK_ERRORS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS)
@@ -29,6 +29,7 @@ def die(error: BaseException) -> NoReturn:
     if isinstance(error, NeedsRepair):
         log.error("member is restarting to repair its store", reason=explain(error))
         logs.flush()
+        umask.restore()
         with suppress(OSError):
             os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
     log.critical("member is exiting after a fatal error", reason=explain(error), error=type(error).__name__)

@@ -140,7 +140,6 @@ class ServerConfig:
     admin_socket: Path | None = None
     failpoints: str = ""  # checked when the process arms them
     raft_trace: Path | None = None
-    socket_mode: int | None = None  # of Unix sockets, if the process's umask is not to decide it
     notes: tuple[str, ...] = ()  # settings without effect, to be logged once
 
     @property

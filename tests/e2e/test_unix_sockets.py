@@ -4,6 +4,7 @@ import http.client
 import socket
 import stat
 import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,8 @@ from tests.compat.conformance.etcd import BIN
 from tests.support.certificates import Certificates
 from tests.support.cluster import Cluster, Member, clean_environment
 from tests.support.waiting import wait_for
+
+FOR_THE_GROUP = ["sh", "-c", 'umask 007 && exec "$@"', "sh"]
 
 
 class _Connection(http.client.HTTPConnection):
@@ -42,7 +45,7 @@ async def test_clients_come_by_a_unix_socket(tmp_path_factory: pytest.TempPathFa
     cluster = Cluster(1, folder, flags=[f"--rpc={front}", f"--listen-client-http-urls=unix://{pages}"])
     [member] = cluster.members
     member.arguments += [f"--listen-client-urls={member.client_url},{url}", f"--advertise-client-urls={url}"]
-    member.wrapper = ["sh", "-c", 'umask 007 && exec "$@"', "sh"]
+    member.wrapper = FOR_THE_GROUP
     with cluster:
         wait_for(lambda: "ready to serve" in member.log(), "the member has opened all its sockets")
         assert [stat.S_IMODE(file.stat().st_mode) for file in (path, pages)] == [0o770, 0o770]
@@ -71,6 +74,7 @@ def test_members_meet_on_unix_sockets(tmp_path_factory: pytest.TempPathFactory) 
     def make(*arguments: Any) -> Member:
         member = Member(*arguments)
         member.peer_url = f"unix://{folder / member.name}.peer"
+        member.wrapper = FOR_THE_GROUP
         return member
 
     pair = Certificates(folder).server
@@ -81,6 +85,16 @@ def test_members_meet_on_unix_sockets(tmp_path_factory: pytest.TempPathFactory) 
         added.kill()
         cluster.start()
         assert _run(str(BIN / "etcdctl"), "--endpoints", added.client_url, "put", "color", "green") == "OK\n"
+        assert [stat.S_IMODE(file.stat().st_mode) for file in folder.glob("*.peer")] == [0o700, 0o700]
+
+
+def test_a_restart_for_a_repair_keeps_the_operators_umask() -> None:
+    program = (
+        "import os; from kvstore.member import exits, umask\n"
+        "if 'RESTARTED' in os.environ: print(oct(os.umask(0)))\n"
+        "else: os.environ['RESTARTED'] = '1'; umask.make_private(); exits.die(exits.NeedsRepair())"
+    )
+    assert _run(*FOR_THE_GROUP, sys.executable, "-c", program).split()[-1] == "0o7"
 
 
 def test_http_beside_grpc_on_one_socket(tmp_path_factory: pytest.TempPathFactory) -> None:

@@ -1,0 +1,36 @@
+"""The umask of a member's process. Its files are private, but as in etcd, the operator's umask applies to clients."""
+
+import os
+from collections.abc import Iterable
+from pathlib import Path
+
+from kvstore.common.urls import unix_path
+
+_inherited: int | None = None  # None in an embedded member, which leaves the umask alone
+
+
+def make_private() -> None:
+    global _inherited  # noqa: PLW0603 -- a umask belongs to the whole process
+    _inherited = os.umask(0o077)
+
+
+def restore() -> None:
+    """Call it before os.execv, or the next program would take the private umask for the operator's."""
+    if _inherited is not None:
+        os.umask(_inherited)
+
+
+def admit_clients(urls: Iterable[str]) -> None:
+    """Apply the operator's umask to the Unix sockets among these URLs.
+
+    This is not for peer URLs, because whoever can connect to a peer socket bypasses authentication.
+    """
+    import structlog
+
+    if _inherited is None:
+        return
+    for path in filter(None, map(unix_path, urls)):
+        try:
+            Path(path).chmod(0o777 & ~_inherited)
+        except OSError as error:
+            structlog.get_logger("kvstore").warning(f"only this user can connect to {path}: {error.strerror}")
