@@ -332,6 +332,11 @@ class KvServer:
         own = self.peers.member(self.member_id)  # known even before it has applied its own addition
         return own is not None and own.is_learner
 
+    @property
+    def is_new(self) -> bool:
+        """Whether its state is older than its own addition. That state may lack every key, and authentication too."""
+        return not self.published.is_set() and self.peers.own is None
+
     async def move_leader(self, to: int) -> None:
         """Hand leadership to member `to`. Raises KvError."""
         if not self.leads:

@@ -4,7 +4,7 @@ from functools import partial
 from typing import Any, final
 
 from kvstore.auth.methods import METHODS
-from kvstore.errors import NOT_SUPPORTED_FOR_LEARNER, KvError
+from kvstore.errors import NOT_SUPPORTED_FOR_LEARNER, Code, KvError
 from kvstore.pb import history_pb2_grpc, peer_pb2_grpc, rpc_pb2_grpc, v3election_pb2_grpc, v3lock_pb2_grpc
 from kvstore.pb.quota_pb2_grpc import add_QuotasServicer_to_server
 from kvstore.rpc.server.interface import RpcServer
@@ -115,21 +115,21 @@ def register(rpc: RpcServer, server: KvServer) -> Services:
     return Services(kv, keys, watch, lease, tasks, subscriptions.dispatchers, MemberJobs(server), waiters)
 
 
-# What every learner answers: reads that may be stale, and questions about itself. Range also checks the request.
-LEARNER_METHODS = frozenset(
-    (
-        "/etcdserverpb.KV/Range",
-        "/etcdserverpb.Maintenance/Status",
-        "/etcdserverpb.Maintenance/Snapshot",
-        "/kvstore.v1.Peers/Backup",
-        "/kvstore.v1.Peers/Features",
-        "/kvstore.v1.Peers/List",
-    )
-)
+# What every member answers: questions about itself.
+STATUS_METHODS = frozenset(("/etcdserverpb.Maintenance/Status", "/kvstore.v1.Peers/Features", "/kvstore.v1.Peers/List"))
+# A learner also answers reads that may be stale. Range checks the request for that.
+LEARNER_METHODS = STATUS_METHODS | {
+    "/etcdserverpb.KV/Range",
+    "/etcdserverpb.Maintenance/Snapshot",
+    "/kvstore.v1.Peers/Backup",
+}
+NOT_CAUGHT_UP = KvError(Code.UNAVAILABLE, "kvstore: this member is new and has not caught up yet")
 
 
 def _refusal(server: KvServer, method: str) -> KvError | None:
-    return NOT_SUPPORTED_FOR_LEARNER if method not in LEARNER_METHODS and is_only_learner(server) else None
+    if method not in LEARNER_METHODS and is_only_learner(server):
+        return NOT_SUPPORTED_FOR_LEARNER
+    return NOT_CAUGHT_UP if server.is_new and method not in STATUS_METHODS else None
 
 
 def _make(servicer: Any, *arguments: object) -> Any:

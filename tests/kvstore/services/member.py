@@ -144,6 +144,7 @@ class FakeServer:
         self._applying: asyncio.Task[None] | None = None
 
     is_learner = False
+    is_new = False
 
     @property
     def has_leader(self) -> bool:

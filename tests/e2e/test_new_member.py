@@ -1,0 +1,30 @@
+"""A member that was added starts with an empty store, which its clients must not take for the cluster's state."""
+
+from collections.abc import Callable
+
+import grpc
+import pytest
+
+from kvstore.pb import rpc_pb2, rpc_pb2_grpc
+from tests.support.cluster import Cluster
+from tests.support.waiting import wait_for
+
+STALE_READ = rpc_pb2.RangeRequest(key=b"k", serializable=True)
+
+
+def test_a_new_member_serves_no_state_from_before_its_addition(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster(2)
+    cluster.start()
+    revision = cluster.kv().Put(rpc_pb2.PutRequest(key=b"k", value=b"v"), timeout=30).header.revision
+    leader = cluster.wait_leader()
+    [follower] = [member for member in cluster.members if member is not leader]
+    new = cluster.add_member(learner=True)
+    listed = rpc_pb2_grpc.ClusterStub(follower.channel).MemberList(rpc_pb2.MemberListRequest(linearizable=True))
+    assert len(listed.members) == 3, "the follower can tell the new member its id"
+    leader.kill()
+    new.start()
+    assert wait_for(new.status, "an operator can see its progress").header.revision < revision
+    with pytest.raises(grpc.RpcError, match="has not caught up"):
+        cluster.kv(new).Range(STALE_READ, timeout=30)
+    cluster.start()
+    assert cluster.kv(new).Range(STALE_READ, timeout=30).count == 1
