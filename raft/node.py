@@ -243,7 +243,7 @@ class Node(Copyable):
             await self._applier.waiters.wait(index)
 
     async def transfer_leadership(self, to: NodeId = NO_NODE) -> bool:
-        """Transfer leadership to `to`, or by default to the most up-to-date voter (thesis 3.10).
+        """Transfer leadership to `to`, or by default to the most up-to-date voter that is connected (thesis 3.10).
 
         Returns True once another node is the leader. Returns False if this node is not the leader, or if no other node
         took over within an election timeout.
@@ -379,7 +379,7 @@ class Node(Copyable):
             raw.leader_unreachable()
         self._unreachable.clear()
         for to in self._transfers:
-            raw.transfer_leadership(to)
+            raw.transfer_leadership(to or _successor(raw.status(), self._transport.connected()))
         self._transfers.clear()
         self._changes.propose(raw)
         self._router.route(raw, ticker.count)
@@ -501,3 +501,13 @@ class Node(Copyable):
     def _on_unreachable(self, node_id: NodeId) -> None:
         self._unreachable.add(node_id)
         self.wake()
+
+
+def _successor(status: Status, connected: frozenset[NodeId]) -> NodeId:
+    """The connected voter with the longest log, or NO_NODE. To the core, a voter that has just stopped looks alive."""
+    ranks = {
+        node_id: (peer.match_index, peer.recent_active)
+        for node_id, peer in status.progress.items()
+        if node_id in connected and node_id in status.configuration.voters
+    }
+    return max(ranks, key=ranks.__getitem__, default=NO_NODE)

@@ -85,6 +85,17 @@ async def test_leadership_is_handed_over(cluster: Cluster) -> None:
     assert (await cluster.leader()) is not follower
 
 
+@pytest.mark.parametrize("place", [0, 1])
+async def test_leadership_does_not_go_to_a_member_that_has_just_stopped(cluster: Cluster, place: int) -> None:
+    """In an idle cluster, its log is as long as any, and the leader has heard it lately."""
+    leader = await cluster.leader()
+    await until(lambda: leader.node.status().replicated_index == leader.node.last_index)
+    stopped = cluster.followers()[place].node.status().node_id
+    await cluster.stop(stopped)
+    await until(lambda: stopped not in leader.node._transport.connected())
+    assert await leader.node.transfer_leadership()
+
+
 async def test_a_follower_forwards_each_proposal_once(cluster: Cluster) -> None:
     await cluster.leader()
     follower = cluster.followers()[0]
