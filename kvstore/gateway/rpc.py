@@ -390,7 +390,8 @@ def stream_error_document(error: KvError) -> bytes:
 
 
 def _json(value: Mapping[str, Any]) -> bytes:
-    return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode()
+    # An error may quote the request, in which JSON allows half of a surrogate pair.
+    return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode(errors="replace")
 
 
 async def _refuse(send: Send, status: int, text: str) -> None:

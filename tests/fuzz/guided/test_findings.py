@@ -7,7 +7,7 @@ from kvstore.rpc.http2.headers import KEY
 from kvstore.rpc.http2.hpack import encode
 from raft.storage.record import RecordType
 from tests.fuzz.guided.support import CUT
-from tests.fuzz.guided.targets import backup, hpack, http1, raft_log, snapshot
+from tests.fuzz.guided.targets import backup, gateway_json, hpack, http1, raft_log, snapshot
 from tests.fuzz.guided.targets.http1 import UPGRADE, head
 from tests.fuzz.guided.targets.raft_log import NEW_FILE, PIECE
 
@@ -29,6 +29,11 @@ HTTP1 = {
 @pytest.mark.parametrize("name", HTTP1)
 def test_http1(name: str) -> None:
     http1.check(HTTP1[name])
+
+
+def test_an_error_that_quotes_half_a_surrogate_pair() -> None:
+    kind = next(at for at, kind in enumerate(gateway_json.KINDS) if "rate" in kind.DESCRIPTOR.fields_by_name)
+    assert not gateway_json.check(bytes([kind]) + b'{"rate": "1e4\\ud800"}')
 
 
 def test_a_header_value_that_looks_like_an_idempotency_key() -> None:

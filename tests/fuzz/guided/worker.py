@@ -50,7 +50,7 @@ def save_finding(folder: Path, name: str, data: bytes, text: str) -> None:
     path = folder / "findings" / name
     if not path.exists() or len(data) < path.stat().st_size:
         path.write_bytes(data)
-        path.with_name(f"{name}.txt").write_text(text)
+        path.with_name(f"{name}.txt").write_text(text, errors="backslashreplace")
 
 
 def _peak_bytes() -> int:
