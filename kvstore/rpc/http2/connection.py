@@ -348,7 +348,10 @@ class Connection:
             self._check_begun(stream_id)
         if not size:
             raise Violation("WINDOW_UPDATE of 0")
-        self.outbox.widen(stream_id, size)
+        if stream_id and self.outbox.windows.get(stream_id, 0) + size > NUMBER_MAX:
+            self._refuse(stream_id, Reason.FLOW_CONTROL_ERROR)
+        else:
+            self.outbox.widen(stream_id, size)
 
     def _settings(self, flags: int, payload: bytes) -> None:
         if len(payload) % _SETTING.size or (flags & ACK and payload):

@@ -97,10 +97,6 @@ OF_THE_CONNECTION: dict[str, tuple[bytes, set[int]]] = {
         {PROTOCOL},
     ),
     "WINDOW_UPDATE of 0 on a stream": (headers(1, CHAT) + frame(WINDOW, 0, 1, bytes(4)), {PROTOCOL}),
-    "WINDOW_UPDATE over 2**31-1 on a stream": (
-        headers(1, CHAT) + frame(WINDOW, 0, 1, b"\x7f\xff\xff\xff") * 2,
-        {FLOW_CONTROL},
-    ),
     "WINDOW_UPDATE of 3 bytes": (frame(WINDOW, 0, 0, bytes(3)), {FRAME_SIZE}),
     "RST_STREAM of 3 bytes": (headers(1) + frame(RST, 0, 1, bytes(3)), {FRAME_SIZE}),
     "PING of 7 bytes": (frame(PING, 0, 0, bytes(7)), {FRAME_SIZE}),
@@ -139,6 +135,10 @@ OF_THE_CONNECTION: dict[str, tuple[bytes, set[int]]] = {
 
 # name: (frames, what the stream may end with)
 OF_A_STREAM: dict[str, tuple[bytes, set[int]]] = {
+    "WINDOW_UPDATE over 2**31-1 on a stream": (
+        headers(1, CHAT) + frame(WINDOW, 0, 1, b"\x7f\xff\xff\xff") * 2,
+        {FLOW_CONTROL},
+    ),
     "no :method": (headers(1, without(b":method"), WHOLE), {PROTOCOL}),
     "no :path": (headers(1, without(b":path"), WHOLE), {PROTOCOL}),
     "no :scheme": (headers(1, without(b":scheme"), WHOLE), {PROTOCOL}),
