@@ -105,8 +105,8 @@ class _Loading:
         revision = max(self._revision, compact)
         if bump:
             revision = compact = revision + bump
-            if revision > schema.NUMBER_MAX:
-                raise BboltError(f"revision {revision} is too large")
+        if revision > rows.RESTORED_REVISION_MAX:
+            raise BboltError(f"revision {revision} is too large")
         self._put_live(keys_bytes + ttls_bytes, revision, is_compacted=bump > 0)
         # This record tells the history that the authors and times of these revisions are unknown.
         record = EntryRecord(index=INDEX, term=TERM)
@@ -297,7 +297,8 @@ class _Loading:
 
 
 def _encoded_put(kv: KeyValue, revision: int, sub: int) -> bytes:
-    if kv.mod_revision != revision or not 0 < kv.create_revision <= revision or kv.version < 1:
+    is_in_range = 0 < kv.create_revision <= revision and 0 < kv.version <= rows.RESTORED_REVISION_MAX
+    if kv.mod_revision != revision or not is_in_range:
         raise BboltError(
             f"the key in the row of revision {revision}.{sub} has mod revision {kv.mod_revision}, "
             f"create revision {kv.create_revision} and version {kv.version}"

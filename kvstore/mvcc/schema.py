@@ -33,6 +33,7 @@ LEVEL_NEWEST: Final = LEVEL_WRITES
 LEVEL_FORMATS: Final = (FORMAT_INITIAL, FORMAT_FEATURE_LEVEL, FORMAT_DELIVERY, FORMAT_WRITES)  # what each level needs
 
 REVISION_MAX: Final = 2**63 - 1
+RESTORED_REVISION_MAX: Final = REVISION_MAX - 2**50  # leaves room for 35 years of a million writes a second
 _SUB_MAX: Final = 2**32 - 1
 
 AUTH: Final = b"a"  # + a row of kvstore/auth/table.py: users and roles

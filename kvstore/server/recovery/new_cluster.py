@@ -120,7 +120,7 @@ def drop_unfinished(store: MvccStore) -> None:
 def _bump_revision(group: WriteGroup, bump: int, index: int, term: int) -> None:
     """Skip revisions and compact. The history, and with it every unread message, stays, as after any compaction."""
     revision = group.current_revision + bump
-    if revision > schema.REVISION_MAX // 2:
+    if revision > schema.RESTORED_REVISION_MAX:
         raise RestoreError(f"revision {revision} is too large; give a smaller --bump-revision")
     group.current_revision = revision
     # Every revision needs a record. One without origins would mean that the history before it is unknown.

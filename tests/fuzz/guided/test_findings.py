@@ -58,6 +58,13 @@ def test_a_revision_without_a_change() -> None:
     assert not snapshot.check(bytes([snapshot.BUCKETS.index(schema.KEY), len(row)]) + row)
 
 
+@pytest.mark.parametrize("bucket", [schema.KEY, schema.META], ids=["change", "compaction"])
+def test_a_revision_that_leaves_no_room_for_a_write(bucket: bytes) -> None:
+    last = schema.revision_row(schema.NUMBER_MAX, 0)
+    row, value = (last + b"t", b"\n\1k") if bucket == schema.KEY else (schema.SCHEDULED_COMPACTION, last)
+    assert not snapshot.check(bytes([snapshot.BUCKETS.index(bucket), len(row)]) + row + value)
+
+
 def test_a_task_whose_worker_is_missing() -> None:
     worker = bytes([snapshot.BUCKETS.index(schema.TASKS), 9]) + b"o"
     assert not snapshot.check(snapshot.seeds()[-1].replace(worker, worker[:-1] + b"p"))
