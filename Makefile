@@ -222,7 +222,7 @@ clients: $(DEV_READY) ## run etcdctl and the Go, grpcio and Node clients against
 etcd: $(DEV_READY) ## build a current etcd and print its path (Go, ten minutes; RELEASE=3.7.5)
 	@$(BIN)/python -m tests.compat.suites.modules $(RELEASE)
 
-etcd-tests: $(DEV_READY) ## etcd's own end-to-end tests on our members, an hour (Go; ARGS="--only TestAuth"); docs/internals/compatibility-suites.md
+etcd-tests: $(DEV_READY) ## etcd's own end-to-end tests on our members, 90 minutes (Go; ARGS="--only TestAuth"); docs/internals/compatibility-suites.md
 	$(BIN)/python -m tests.compat.suites.etcd_tests $(ARGS)
 
 kubernetes: $(DEV_READY) ## an API server of Kubernetes on our members and on etcd's, 15 minutes (Go); docs/internals/compatibility-suites.md

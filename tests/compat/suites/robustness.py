@@ -20,7 +20,7 @@ from tests.sim.mutants.mutant import ROOT, mutated
 TEST = "TestScenario"
 TEST_SECONDS = 480
 OBJECTION = re.compile(r"^\s+((?:linearization|watch|serializable): Failure.*)", re.MULTILINE)
-# A known bug for each check: linearizability, watches and historical reads
+# Known bugs in transactions, watches and historical reads
 MUTANTS = ("transaction_in_parts", "watch_skips_at_resume", "compaction_eats_a_tombstone")
 HUNTED_IN = 10  # scenarios at most: the regressions
 
