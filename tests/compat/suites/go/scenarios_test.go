@@ -129,7 +129,7 @@ func TestScenario(t *testing.T) {
 	}
 	requests, err := report.PersistedRequests(logger, logs)
 	require.NoError(t, err)
-	// The suite allows five minutes. A check that ends at all takes seconds, and one that times out fails the scenario.
+	// The suite allows five minutes. The checks that ended took under a minute, and a timeout fails the scenario.
 	result := validate.ValidateAndReturnVisualize(logger, validate.Config{ExpectRevisionUnique: unique}, histories, requests, 2*time.Minute)
 	require.NoError(t, result.Error())
 	for _, check := range []validate.Result{result.Assumptions, result.Linearization.Result, result.Watch, result.Serializable} {
