@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from raft.core.ports import Tracer
 
 STOP_GRACE_SECONDS: Final = 2.0  # for calls under way; watches are ended at once
-NEW_MEMBER_SECONDS: Final = 3.0  # clients are spared its refusals, but an operator gets to see a long catch-up
+NEW_MEMBER_SECONDS: Final = 3.0  # clients are spared a short catch-up, and an operator gets to see a long one
 STREAMS_MAX: Final = 2**31 - 1  # the most that HTTP/2 can express; etcd's default is higher and means "no limit"
 _M_TRIM_THRESHOLD: Final = -1  # the parameters of glibc's mallopt
 _M_MMAP_THRESHOLD: Final = -3
@@ -289,7 +289,8 @@ async def _start(
     log = structlog.get_logger("kvstore")
     metrics_urls = await http.start_metrics()
     await server.start()
-    if server.is_new:
+    own = server.peers.own
+    if own is None or not own.instance:  # it has never been ready, so its store may be far behind
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(server.published.wait(), NEW_MEMBER_SECONDS)
     urls = await rpc.start(list(config.listen_client_urls))

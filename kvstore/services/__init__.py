@@ -4,7 +4,7 @@ from functools import partial
 from typing import Any, final
 
 from kvstore.auth.methods import METHODS
-from kvstore.errors import NOT_SUPPORTED_FOR_LEARNER, Code, KvError
+from kvstore.errors import NOT_APPLIED, NOT_SUPPORTED_FOR_LEARNER, Code, KvError
 from kvstore.pb import history_pb2_grpc, peer_pb2_grpc, rpc_pb2_grpc, v3election_pb2_grpc, v3lock_pb2_grpc
 from kvstore.pb.quota_pb2_grpc import add_QuotasServicer_to_server
 from kvstore.rpc.server.interface import RpcServer
@@ -123,7 +123,7 @@ LEARNER_METHODS = STATUS_METHODS | {
     "/etcdserverpb.Maintenance/Snapshot",
     "/kvstore.v1.Peers/Backup",
 }
-NOT_CAUGHT_UP = KvError(Code.UNAVAILABLE, "kvstore: this member is new and has not caught up yet")
+NOT_CAUGHT_UP = KvError(Code.UNAVAILABLE, NOT_APPLIED + "this member is new and has not caught up yet")
 
 
 def _refusal(server: KvServer, method: str) -> KvError | None:

@@ -1,11 +1,15 @@
-"""A member that was added starts with an empty store, which its clients must not take for the cluster's state."""
+"""A new member starts with an empty store, which its clients must not take for the cluster's state."""
 
+import time
 from collections.abc import Callable
 
 import grpc
 import pytest
 
+from kvstore.client.errors import from_status
+from kvstore.member.app import NEW_MEMBER_SECONDS
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
+from kvstore.services import NOT_CAUGHT_UP
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_for
 
@@ -28,3 +32,15 @@ def test_a_new_member_serves_no_state_from_before_its_addition(make_cluster: Cal
         cluster.kv(new).Range(STALE_READ, timeout=30)
     cluster.start()
     assert cluster.kv(new).Range(STALE_READ, timeout=30).count == 1
+
+
+def test_an_initial_member_waits_for_the_cluster_before_it_opens_its_port(make_cluster: Callable[..., Cluster]) -> None:
+    alone = make_cluster(3).members[0]
+    began = time.monotonic()
+    alone.start()
+    wait_for(lambda: "listening" in alone.log(), "the port opens without a quorum")
+    assert time.monotonic() - began >= NEW_MEMBER_SECONDS
+
+
+def test_a_client_knows_that_a_new_member_has_not_applied_its_write() -> None:
+    assert not from_status(NOT_CAUGHT_UP.code, NOT_CAUGHT_UP.message, mutation=True).outcome_unknown
