@@ -12,7 +12,7 @@ in flight finish and makes the state durable. A second signal exits immediately.
 
 import asyncio
 import contextlib
-import gc
+import faulthandler
 import os
 import signal
 import time
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 from kvstore.common import descriptors
 from kvstore.common.event_loop import loop_factory
 from kvstore.common.failpoints import FailpointError, arm_all
-from kvstore.member import logs, umask
+from kvstore.member import logs, memory, umask
 from kvstore.member.exits import FAILED, NeedsRepair, die
 from kvstore.member.exits import explain as explain  # noqa: PLC0414 -- programs import it from here
 from kvstore.member.tls import channel_tls, make_certificates, peer_port_tls, server_tls, tls_problem
@@ -47,12 +47,12 @@ if TYPE_CHECKING:
 STOP_GRACE_SECONDS: Final = 2.0  # for calls under way; watches are ended at once
 NEW_MEMBER_SECONDS: Final = 3.0  # clients are spared a short catch-up, and an operator gets to see a long one
 STREAMS_MAX: Final = 2**31 - 1  # the most that HTTP/2 can express; etcd's default is higher and means "no limit"
-_M_TRIM_THRESHOLD: Final = -1  # the parameters of glibc's mallopt
-_M_MMAP_THRESHOLD: Final = -3
 
 
 def run(config: ServerConfig) -> int:
     """Serve until the process is told to stop. Returns the exit code."""
+    faulthandler.enable()  # a crash in native code would leave nothing in the log
+    memory.limit_arenas()
     umask.make_private()
     descriptors.raise_limit()
     descriptors.set_store_files(config.store_open_files)
@@ -89,7 +89,7 @@ def run(config: ServerConfig) -> int:
 
 
 async def _serve(config: ServerConfig) -> None:
-    await serve(config, _on_signals(), _settle, die)
+    await serve(config, _on_signals(), memory.settle, die)
 
 
 async def serve(
@@ -306,23 +306,6 @@ async def _start(
     await server.published.wait()
     ready()
     log.info("ready to serve client requests", client_urls=urls)
-
-
-def _settle() -> None:
-    """Let the process take less time and memory from now on, after the start."""
-    import ctypes
-
-    # The objects that exist now will mostly stay, so the garbage collector need not check them, nor run as often.
-    gc.collect()
-    gc.freeze()
-    gc.set_threshold(50_000, 20, 20)
-    with contextlib.suppress(AttributeError):  # only glibc has these calls
-        libc = ctypes.CDLL(None)
-        libc.malloc_trim(0)  # returns the memory that the start has freed
-        # By default, the buffers of large entries and the memtables go back to the kernel when they are freed, and
-        # faulting their pages in again takes a sixth of the time of a large write.
-        libc.mallopt(_M_MMAP_THRESHOLD, 4 << 20)
-        libc.mallopt(_M_TRIM_THRESHOLD, 64 << 20)
 
 
 async def _check_front(config: ServerConfig) -> str:

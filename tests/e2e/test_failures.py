@@ -210,3 +210,13 @@ def test_a_member_without_a_quorum_stops_when_told(make_cluster: MakeCluster) ->
     assert "ready to serve" not in alone.log()
     assert alone.stop() == 0
     assert "Traceback" not in alone.log()
+
+
+def test_a_crash_in_native_code_leaves_a_traceback_in_the_log(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(1)
+    cluster.start()
+    [member] = cluster.members
+    os.kill(member.pid, signal.SIGSEGV)
+    member.wait_exit()
+    assert "Fatal Python error: Segmentation fault" in member.log()
+    assert "member/app.py" in member.log()

@@ -1,0 +1,38 @@
+"""Tunes the garbage collector and glibc's allocator for a member that has a process to itself."""
+
+import contextlib
+import ctypes
+import gc
+import os
+from typing import Final
+
+ARENAS_MAX: Final = 2
+_M_TRIM_THRESHOLD: Final = -1  # the parameters of glibc's mallopt
+_M_MMAP_THRESHOLD: Final = -3
+_M_ARENA_MAX: Final = -8
+
+
+def limit_arenas() -> None:
+    """Make the threads share the allocator's arenas. Call it before the first thread starts.
+
+    An arena keeps the most memory that it ever needed. By default each thread gets its own, up to eight for each core,
+    so the process would grow by tens of MB whenever another thread handles large buffers for the first time.
+    """
+    if "MALLOC_ARENA_MAX" not in os.environ:
+        with contextlib.suppress(AttributeError):  # only glibc has this call
+            ctypes.CDLL(None).mallopt(_M_ARENA_MAX, ARENAS_MAX)
+
+
+def settle() -> None:
+    """Let the process take less time and memory from now on, after the start."""
+    # The objects that exist now will mostly stay, so the garbage collector need not check them, nor run as often.
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(50_000, 20, 20)
+    with contextlib.suppress(AttributeError):  # only glibc has these calls
+        libc = ctypes.CDLL(None)
+        libc.malloc_trim(0)  # returns the memory that the start has freed
+        # By default, the buffers of large entries and the memtables go back to the kernel when they are freed, and
+        # faulting their pages in again takes a sixth of the time of a large write.
+        libc.mallopt(_M_MMAP_THRESHOLD, 4 << 20)
+        libc.mallopt(_M_TRIM_THRESHOLD, 64 << 20)
