@@ -73,7 +73,7 @@ class Growing(Members):
     async def until(self, condition: Callable[[], Any]) -> None:
         deadline = time.monotonic() + JOIN_SECONDS
         while not await condition():
-            self._check_running()
+            self.check_running()
             if time.monotonic() > deadline:
                 raise TimeoutError(f"the new member did not catch up\n{self.log_tail()}")
             await asyncio.sleep(0.05)

@@ -161,7 +161,7 @@ class Members:
         """The leader's number, once every member follows it and has applied nearly all."""
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
-            self._check_running()
+            self.check_running()
             states = [state for number in range(self.size) if (state := await self.state(number)) is not None]
             ids, leaders = [state.member_id for state in states], {state.leader for state in states}
             applied = [state.applied for state in states]
@@ -172,7 +172,7 @@ class Members:
             await asyncio.sleep(0.05)
         raise TimeoutError(f"{self.system}: the members did not settle within {seconds:.0f} s\n{self.log_tail()}")
 
-    def _check_running(self) -> None:
+    def check_running(self) -> None:
         for number, process in self._processes.items():
             if process.poll() is not None:
                 text = self.log_tail(number)

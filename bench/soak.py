@@ -175,6 +175,7 @@ async def soak(members: Members, backups: Path, options: argparse.Namespace, kee
         await programs.start()
         while time.monotonic() - began < options.minutes * 60:
             measured = await Load(opened, pick, members.pids).paced(options.rate, SAMPLE_SECONDS)
+            members.check_running()
             if measured.failed:
                 raise RefusedError(f"calls failed: {measured.failed}")
             writes += measured.writes
@@ -235,7 +236,7 @@ def main() -> int:
         is_complete = True
     except (KeyboardInterrupt, asyncio.CancelledError):
         print("\ninterrupted; the results so far are kept")
-    except RefusedError as error:
+    except (RefusedError, RuntimeError) as error:
         print(f"stopped: {error}", file=sys.stderr)
     print(f"\n{table(samples)}\n")
     for path in draw(samples):

@@ -26,7 +26,7 @@ RESOURCES: Final = {
     "rss_mb": Resource("memory, MiB", 0.05),
     "disk_mb": Resource("data directory, MiB", 0.1),
     "descriptors": Resource("descriptors", 0.1),
-    "threads": Resource("threads", slack=2),
+    "threads": Resource("threads", slack=24),  # three pools of eight start whenever the disk is first slow
     "tasks": Resource("asyncio tasks", slack=4),
     "idempotency_mb": Resource("idempotency keys, MiB", 0.1),
     "finished_tasks": Resource("finished tasks", kept="kept for a day, within the quota"),
