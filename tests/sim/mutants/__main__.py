@@ -1,6 +1,6 @@
 """python -m tests.sim.mutants [NAME...]: puts each known bug back into a copy of the code, and looks for a seed.
 
-    --last N     give up on a mutant after seed N (200; at the other levels 60)
+    --last N     give up on a mutant after seed N (200 for Raft and whole members, 60 at the other levels)
     --compiled   in the compiled build
     --fresh      forget what an earlier run has found; without it, only what has changed is run again
 
@@ -15,7 +15,7 @@ from tests.sim.mutants.compiled import build
 from tests.sim.mutants.mutant import FOLDERS, ROOT, Found, hunt, load_all, source_of
 
 RESULTS = ROOT / "build" / "mutants.json"
-LAST = {"raft": 200, "member": 60, "gossip": 60, "apply": 60, "isolation": 60}
+LAST = {"raft": 200, "member": 200, "gossip": 60, "apply": 60, "isolation": 60}
 
 
 def main(arguments: list[str]) -> int:
