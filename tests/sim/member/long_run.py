@@ -1,7 +1,8 @@
 """python -m tests.sim.member.long_run MINUTES: simulates seed after seed with all features, on all cores.
 
 Each outcome is kept in build/sim under a hash of the code. The same command therefore resumes, until the runs together
-have taken MINUTES. The exit code is 0 only if no seed of this code has violated anything.
+have had all cores for MINUTES. That is measured as CPU time, so other work on the machine does not shorten the search.
+The exit code is 0 only if no seed of this code has violated anything.
 """
 
 import argparse
@@ -26,6 +27,7 @@ from tests.sim.member.marks import ALL_MARKS
 from tests.sim.member.plan import Outcome, Plan, run
 from tests.sim.mutants.mutant import FOLDERS, ROOT, source_of
 
+CORES: Final = os.cpu_count() or 1
 RESULTS: Final = ROOT / "build" / "sim"
 SEED_SECONDS_MAX: Final = 1800  # a pool waits forever for a worker that was killed
 TWICE_EVERY: Final = 50  # one in so many seeds is run twice, and must do the same
@@ -43,8 +45,13 @@ def simulate(seed: int) -> Outcome:
     return outcome
 
 
+def timed(seed: int) -> tuple[Outcome, float]:
+    began = time.process_time()
+    return simulate(seed), (time.process_time() - began) / CORES
+
+
 class Journal:
-    """The outcomes so far, each with the seconds that the command has run since the one before."""
+    """The outcomes so far, each with its CPU seconds divided by the number of cores."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -66,16 +73,16 @@ class Journal:
 def extend(journal: Journal, seconds: float, jobs: int) -> None:
     done = {outcome.seed for outcome in journal.outcomes}
     seeds = (seed for seed in count(1) if seed not in done)
-    finished: SimpleQueue[Outcome] = SimpleQueue()
-    running, last = 0, time.monotonic()
+    finished: SimpleQueue[tuple[Outcome, float]] = SimpleQueue()
+    running = 0
     with multiprocessing.Pool(jobs, signal.signal, (signal.SIGINT, signal.SIG_IGN)) as pool:
         while running or journal.seconds < seconds:
             while running < jobs and journal.seconds < seconds:
-                pool.apply_async(simulate, (next(seeds),), callback=finished.put)
+                pool.apply_async(timed, (next(seeds),), callback=finished.put)
                 running += 1
-            outcome, now = finished.get(timeout=SEED_SECONDS_MAX), time.monotonic()
-            journal.add(outcome, now - last)
-            running, last = running - 1, now
+            outcome, spent = finished.get(timeout=SEED_SECONDS_MAX)
+            journal.add(outcome, spent)
+            running -= 1
             if not outcome.ok:
                 print(line(outcome), flush=True)
 
@@ -95,7 +102,7 @@ def report(journal: Journal) -> str:
 def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim.member.long_run", description=__doc__)
     parser.add_argument("minutes", type=float)
-    parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="seeds at a time")
+    parser.add_argument("--jobs", type=int, default=CORES, help="seeds at a time")
     options = parser.parse_args(arguments)
     journal = Journal(RESULTS / f"member-{source_of('member')[:12]}.jsonl")
     print(f"{len(journal.outcomes):,} seeds in {journal.seconds / 60:.0f} minutes are recorded", flush=True)
