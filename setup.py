@@ -3,7 +3,7 @@
 Compiling needs a C compiler and Python's headers. MYPYC_OPT_LEVEL=0 makes it quicker, and the result slower.
 
 mypyc reads a copy of the sources to which `annotated` has added what only the compiler needs to know. The wheel has the
-original sources beside the compiled modules, so tracebacks show their lines.
+original sources beside the compiled modules, so tracebacks show their lines. `corrected` fixes two bugs in the C code.
 """
 
 import ast
@@ -61,6 +61,10 @@ VARIABLE_LIMITS: Final = (
     *("TICK_SECONDS", "VERSIONS_MAX", "WAITING_BYTES_MAX", "WAITING_REQUESTS_MAX", "WAIT_SECONDS", "WINDOW", "_CHUNK"),
     *("BLOCK_MAX", "_ROWS_MAX", "_ROWS_MIN"),
 )
+_RELEASES: Final = r"(?: *CPy(?:Tagged)?_DECREF\(.*->.*\);\n)+"
+ASSIGNMENT: Final = re.compile(rf"(?m)^( *if \(.*\) {{\n{_RELEASES} *}}\n|{_RELEASES})(.*->\w+ = .*;\n)")
+RELEASE: Final = re.compile(r"CPy_X?DECREF\w*\((.*->.*)\);")
+REUSE: Final = re.compile(r"(?m)^ *(\w+_free_instance) = self;\n((?:.*\n)*?) *return;\n")
 
 
 def class_option(file: str, class_: ast.ClassDef) -> str | None:
@@ -97,6 +101,30 @@ def annotated(file: str) -> str:
     return "\n".join(lines)
 
 
+def store_first(assignment: re.Match[str]) -> str:
+    releases, store = assignment.groups()
+    names = [f"old{number}" for number in range(len(RELEASE.findall(releases)))]
+    before = "".join([f"PyObject *{name} = NULL;\n" for name in names])
+    after = "".join([f"Py_XDECREF({name});\n" for name in names])
+    for name in names:
+        releases = RELEASE.sub(rf"{name} = \1;", releases, count=1)
+    return f"{{\n{before}{releases}{store}{after}}}\n"
+
+
+def corrected(code: str) -> str:
+    """Return mypyc's C code, changed so that nothing refers to an object while it is being destroyed.
+
+    Destroying an object can run a finalizer or let another thread run, as closing a file does. mypyc releases the old
+    value of an attribute before it stores the new one, and offers a coroutine or closure for reuse before it has
+    cleared it. Code that ran in between would corrupt memory.
+    """
+    code = ASSIGNMENT.sub(store_first, code)
+    code, reuses = REUSE.subn(r"\2if (\1 == NULL) { \1 = self; return; }\n", code)
+    if RELEASE.search(code) or reuses != code.count("_free_instance = self"):
+        sys.exit("this version of mypyc generates code that `corrected` in setup.py does not know")
+    return code
+
+
 def extensions() -> list[Extension]:
     """Generate the C files."""
     from mypyc.build import mypycify
@@ -117,6 +145,8 @@ def extensions() -> list[Extension]:
             group_name="kvstore_compiled",
             target_dir=str(Path("c").resolve()),
         )
+    for path in (STAGE / "c").glob("__native*.c"):
+        path.write_text(corrected(path.read_text("utf-8")), "utf-8")
     # -w: generated code warns differently with each compiler, and mypyc makes warnings errors.
     flags = ["-w", "-fno-semantic-interposition", "-DNDEBUG"]
     for extension in found:

@@ -7,6 +7,7 @@ import asyncio
 import copy
 import dataclasses
 import gc
+import os
 import pickle
 import weakref
 from collections.abc import AsyncIterator, Iterator
@@ -312,6 +313,41 @@ async def test_a_node_takes_a_storage_that_only_has_the_methods(tmp_path: Path) 
     async with running(raft.Node, Wrapper(), machine) as node:
         node.propose(b"x")
         await until_seen(machine, b"x")
+
+
+def test_the_log_can_be_read_while_a_compaction_closes_its_files(tmp_path: Path) -> None:
+    """Closing a file lets the event loop run, in the middle of the assignment that dropped the file."""
+    storage = SegmentedStorage(tmp_path, segment_bytes=4096)
+    storage.load()
+    storage.reset(0, 0, ALONE)
+    for index in range(1, 6):
+        storage.save(HardState(1, 1, index), [Entry(index, 1, bytes(4000))], True)
+    sizes, close = [], os.close
+
+    def read_and_close(descriptor: int) -> None:
+        sizes.append(storage.bytes_stored())
+        close(descriptor)
+
+    with mock.patch("os.close", read_and_close):
+        storage.compact(3, ALONE)
+    assert len(sizes) >= 3
+    assert set(sizes) == {storage.bytes_stored()}
+    storage.close()
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+async def test_a_finalizer_can_call_the_coroutine_that_is_being_destroyed(tmp_path: Path) -> None:
+    calls = []
+
+    class Finalized(ConfigurationChange):
+        def __del__(self) -> None:
+            calls.append(node.change_configuration(ConfigurationChange(learners=[3])))
+
+    async with running(raft.Node, SegmentedStorage(tmp_path / "log"), Commands(tmp_path / "state")) as node:
+        dropped = node.change_configuration(Finalized(learners=[2]))
+        del dropped
+        await calls[0]
+        assert node.status().configuration.learners == (3,)
 
 
 def test_objects_take_attributes_patches_and_weak_references(tmp_path: Path) -> None:

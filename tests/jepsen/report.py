@@ -19,7 +19,7 @@ from tests.jepsen.record import Call, calls, read
 
 AFTER_SECONDS = 5.0  # to recover: counted to a fault's time without writes, unless another fault begins
 TOGETHER = "two at once"
-SERVER_CODE = ("raft", "kvstore", ":(exclude)raft/testing", ":(exclude)*.md")  # what results are about
+SERVER_CODE = ("raft", "kvstore", "setup.py", ":(exclude)raft/testing", ":(exclude)*.md")  # what results are about
 
 
 def writes(call: Call) -> bool:
