@@ -61,7 +61,7 @@ VARIABLE_LIMITS: Final = (
     *("TICK_SECONDS", "VERSIONS_MAX", "WAITING_BYTES_MAX", "WAITING_REQUESTS_MAX", "WAIT_SECONDS", "WINDOW", "_CHUNK"),
     *("BLOCK_MAX", "_ROWS_MAX", "_ROWS_MIN"),
 )
-_RELEASES: Final = r"(?: *CPy(?:Tagged)?_DECREF\(.*->.*\);\n)+"
+_RELEASES: Final = r"(?: *CPy(?:Tagged)?_DECREF\w*\(.*->.*\);\n)+"
 ASSIGNMENT: Final = re.compile(rf"(?m)^( *if \(.*\) {{\n{_RELEASES} *}}\n|{_RELEASES})(.*->\w+ = .*;\n)")
 RELEASE: Final = re.compile(r"CPy_X?DECREF\w*\((.*->.*)\);")
 REUSE: Final = re.compile(r"(?m)^ *(\w+_free_instance) = self;\n((?:.*\n)*?) *return;\n")

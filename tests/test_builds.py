@@ -335,6 +335,18 @@ def test_the_log_can_be_read_while_a_compaction_closes_its_files(tmp_path: Path)
     storage.close()
 
 
+def test_a_save_leaves_the_list_of_segments_that_a_reader_holds(tmp_path: Path) -> None:
+    """A compiled comprehension writes past the end of its result if its source grows meanwhile."""
+    storage = SegmentedStorage(tmp_path, segment_bytes=4096)
+    storage.load()
+    storage.reset(0, 0, ALONE)
+    held = storage._segments
+    for index in range(1, 4):
+        storage.save(None, [Entry(index, 1, bytes(4000))], True)
+    assert (len(held), len(storage._segments)) == (1, 3)
+    storage.close()
+
+
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 async def test_a_finalizer_can_call_the_coroutine_that_is_being_destroyed(tmp_path: Path) -> None:
     calls = []

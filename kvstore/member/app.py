@@ -15,6 +15,7 @@ import contextlib
 import faulthandler
 import os
 import signal
+import sys
 import time
 from collections.abc import Callable
 from functools import partial
@@ -51,7 +52,8 @@ STREAMS_MAX: Final = 2**31 - 1  # the most that HTTP/2 can express; etcd's defau
 
 def run(config: ServerConfig) -> int:
     """Serve until the process is told to stop. Returns the exit code."""
-    faulthandler.enable()  # a crash in native code would leave nothing in the log
+    if sys.stderr is not None:
+        faulthandler.enable()  # a crash in native code would leave nothing in the log
     memory.limit_arenas()
     umask.make_private()
     descriptors.raise_limit()

@@ -241,7 +241,8 @@ class DiskLog(Copyable):
             # A batch never spans two segments, so the origin of the next one proves that this one is durable.
             segment.file.fdatasync()
         base = (self._last_index, self.term_at(self._last_index))
-        self._segments.append(self._start_segment(is_reset=False, base=base))
+        # A new list, because compiled code in another thread may have sized a result by the length of the old one.
+        self._segments = [*self._segments, self._start_segment(is_reset=False, base=base)]
 
     def _start_segment(self, *, is_reset: bool, base: tuple[Index, Term]) -> Segment:
         """Create a segment. It is renamed only once its origin is durable, so an invalid origin means corruption."""

@@ -220,3 +220,13 @@ def test_a_crash_in_native_code_leaves_a_traceback_in_the_log(make_cluster: Make
     member.wait_exit()
     assert "Fatal Python error: Segmentation fault" in member.log()
     assert "member/app.py" in member.log()
+
+
+def test_a_member_serves_with_its_standard_error_closed(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(1)
+    [member] = cluster.members
+    member.wrapper = ["sh", "-c", 'exec "$@" 2>&-', "sh"]
+    member.arguments.append("--log-format=json")
+    member.start()
+    request = rpc_pb2.PutRequest(key=b"key")
+    assert cluster.kv(member).Put(request, timeout=30, wait_for_ready=True).header.revision == 2
