@@ -97,10 +97,16 @@ def _resolve(
     configurations: Configurations,
     applied: Index,
 ) -> None:
+    """Recognize the change by its content, because a snapshot covers its index whether or not it was committed."""
     if future.done():
         return
-    index = first[0]
-    if configurations[0][0] < index and first not in configurations:
+    index, wanted, wanted_context = first
+    steps = [
+        (at, made)
+        for at, made, context in configurations
+        if at >= index and (made.voters, made.learners, context) == (wanted.voters, wanted.learners, wanted_context)
+    ]
+    if not steps:
         future.set_exception(NotLeader(f"another leader has overwritten the change at {index}"))
-    elif any(index <= at <= applied and not made.voters_outgoing for at, made, _ in configurations):
+    elif any(at <= applied and not made.voters_outgoing for at, made in steps):
         future.set_result(None)

@@ -268,7 +268,8 @@ class Node(Copyable):
         """Change the membership (thesis 4), and wait until the final configuration is committed and applied.
 
         The call waits indefinitely without a quorum, so use a timeout; the change may still happen after it. Raises
-        NotLeader (also if a new leader has overwritten the change), ChangeRefused or Stopped.
+        ChangeRefused, Stopped or NotLeader. NotLeader also means that a new leader has overwritten the change, or has
+        sent a snapshot with another configuration. In that last case the change may have been made before a later one.
         """
         self._running()
         self.wake()

@@ -10,6 +10,7 @@ import pytest
 
 from raft import sending
 from raft.core.progress import ProgressState
+from raft.errors import NotLeader
 from raft.messages import AppendEntries, AppendEntriesResponse, Message
 from raft.snapshot import SnapshotFailed
 from raft.storage.memory import MemoryStorage
@@ -270,6 +271,42 @@ async def test_an_installation_waits_for_what_is_being_applied() -> None:
         slow.machine.gate.set()
         await tick_until(cluster, everywhere(cluster, [b"slow", *numbers(20)]))
         assert lost.machine.installed is not None
+
+
+async def depose_during(cluster: Cluster, change: ConfigurationChange) -> tuple[Member, "asyncio.Task[None]"]:
+    """Cut the leader off as it begins the change. Return its successor and the call that still waits."""
+    old, others = await cluster.settled(), cluster.followers()
+    cluster.network.isolate(ident(old))
+    changing = asyncio.create_task(old.node.change_configuration(change))
+    await tick_until(cluster, lambda: any(one.node.status().leader_id == ident(one) for one in others))
+    [new] = [one for one in others if one.node.status().leader_id == ident(one)]
+    await propose(new, numbers(20))
+    return new, changing
+
+
+@pytest.mark.parametrize("change", [ConfigurationChange(learners=(4,)), ConfigurationChange(removed=(3,))])
+async def test_a_change_that_a_snapshot_overwrites_has_failed(change: ConfigurationChange) -> None:
+    """S-98."""
+    async with Cluster(3, clock=True, election_ticks=10, node=KEEP_NOTHING) as cluster:
+        new, changing = await depose_during(cluster, change)
+        await new.node.compact(10**9)
+        cluster.network.heal()
+        await tick_until(cluster, changing.done)
+        assert [one for one in cluster.members.values() if one.machine.installed is not None]
+        with pytest.raises(NotLeader, match="overwritten"):
+            await changing
+
+
+async def test_a_change_that_a_snapshot_contains_has_succeeded() -> None:
+    change = ConfigurationChange(learners=(4,), context=b"four")
+    async with Cluster(3, clock=True, election_ticks=10, node=KEEP_NOTHING) as cluster:
+        new, changing = await depose_during(cluster, change)
+        await new.node.change_configuration(change)
+        await new.node.compact(10**9)
+        cluster.network.heal()
+        await tick_until(cluster, changing.done)
+        await changing
+        assert [one.node.status().configuration.learners for one in cluster.members.values()] == [(4,)] * 3
 
 
 class BadReset(MemoryStorage):  # type: ignore[misc]
