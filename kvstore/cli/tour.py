@@ -9,6 +9,7 @@ import shlex
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 from typing import Final
 
 from rich.console import Console
@@ -60,9 +61,7 @@ class Tour:
             self._console.print("the watch printed:", style="dim")
             self._console.print(seen.rstrip(), markup=False)
         finally:
-            if watch.returncode is None:
-                watch.terminate()
-            await watch.wait()
+            await _end(watch)
 
     async def _kill_leader(self) -> LocalMember:
         leader = await self._cluster.wait_leader()
@@ -105,8 +104,9 @@ class Tour:
             async with asyncio.timeout(STEP_SECONDS):
                 output, _ = await process.communicate()
         except TimeoutError:
-            process.kill()
             raise LocalError(f"`kvctl {subcommand}` did not finish within {STEP_SECONDS:.0f} s") from None
+        finally:
+            await _end(process)
         text = output.decode(errors="replace")
         self._console.print(text.rstrip(), markup=False)
         if process.returncode != 0:
@@ -127,3 +127,9 @@ class Tour:
         except TimeoutError:
             raise LocalError(f"the watch did not see {wanted!r}; it printed:\n{seen}") from None
         return seen
+
+
+async def _end(process: asyncio.subprocess.Process) -> None:
+    with suppress(ProcessLookupError):
+        process.kill()
+    await process.wait()

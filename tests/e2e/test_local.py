@@ -82,6 +82,27 @@ def test_ctrl_c_stops_all_members(tmp_path: Path) -> None:
         process.wait()
 
 
+def test_ctrl_c_during_a_step_of_the_tour_ends_its_command(tmp_path: Path) -> None:
+    log, hanging, pid = tmp_path / "out", tmp_path / "kvctl", tmp_path / "pid"
+    hanging.write_text(f"#!/bin/sh\necho $$ > {pid}\nexec sleep 100\n")
+    hanging.chmod(0o755)
+    replace = f"import kvstore.cli.tour as t, runpy; t.kvctl_command = lambda: {str(hanging)!r}"
+    program = f"{replace}; runpy.run_module('kvstore', run_name='__main__')"
+    arguments = [sys.executable, "-c", program, "local", "--tour", "--size=1", f"--base-port={ports_in_a_row(2)}"]
+    with log.open("w") as out:
+        process = subprocess.Popen(arguments, stdout=out, stderr=out)
+    try:
+        child = int(wait_for(lambda: pid.exists() and pid.read_text(), "the first command", TIMEOUT_SECONDS))
+        process.send_signal(signal.SIGINT)
+        assert process.wait(30) == 0
+        assert "Traceback" not in log.read_text()
+        with pytest.raises(ProcessLookupError):
+            os.kill(child, 0)
+    finally:
+        process.kill()
+        process.wait()
+
+
 @pytest.mark.parametrize("other", [["--size=3"], ["--base-port=33000"]])
 def test_a_directory_of_another_shape_is_refused(tmp_path: Path, other: list[str]) -> None:
     (tmp_path / "local.json").write_text('{"size": 1, "base_port": 32500}')
