@@ -29,6 +29,8 @@ class Operator:
         self._rng = world.options.stream("operator")
         self._client = Client(world, 900)
         self._number = world.options.members
+        self._added: set[int] = set()  # by acknowledged requests
+        self._removed: set[int] = set()
 
     async def run(self) -> None:
         world = self._world
@@ -84,6 +86,8 @@ class Operator:
         if outcome is not Outcome.FAILED:
             member.id = response.member.ID if response is not None else 0
             self._world.join(member)
+            if response is not None:
+                self._added.add(member.id)
             if response is not None and learner and self._world.options.vote_after:
                 await bad_moment(self._world, self._rng, member)
 
@@ -92,6 +96,8 @@ class Operator:
         _, outcome = await self._ask("remove", pb.MemberRemoveRequest(ID=victim.ID), pb.MemberRemoveResponse)
         if outcome is Outcome.FAILED:
             self._world.removing.discard(victim.ID)
+        elif outcome is Outcome.OK:
+            self._removed.add(victim.ID)
 
     async def settle(self) -> None:
         """After the last change, expect only the listed members to run."""
@@ -103,6 +109,7 @@ class Operator:
             listed = await self._list()
             await asyncio.sleep(0.1)
         ids = {one.ID for one in listed}
+        self._check_acknowledged(ids)
         for member in list(world.members):
             if member.id not in ids:
                 world.members.remove(member)
@@ -111,6 +118,14 @@ class Operator:
                     world.leaving.append(member)
                 elif member.process is not None:
                     member.kill(power=False)  # it was never let in
+
+    def _check_acknowledged(self, listed: set[int]) -> None:
+        world = self._world
+        servers = [member.server for member in world.members if member.server is not None]
+        gone = {one for server in servers for one in server.cluster.removed()}
+        joined = {member.id for member in world.by_name.values() if member.id and member.config.join}
+        for lost in sorted(((self._added | joined) - listed - gone) | (self._removed & listed)):
+            world.complain(f"the addition or removal of {world.name_of(lost)} was acknowledged, but not made")
 
     def _may_join(self, member: Member) -> bool:
         """Whether it still has to join, and a member that it knows of is left."""

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final, final
 
 from kvstore.mvcc.store import StoreOptions
-from kvstore.server.data.directory import BootstrapError, OpenMember, first_members, open_member
+from kvstore.server.data.directory import LOCK_FILE, BootstrapError, OpenMember, first_members, open_member
 from kvstore.server.server import KvServer
 from kvstore.services import Services, register
 from kvstore.settings.config import ServerConfig
@@ -205,6 +205,8 @@ class Member:
         if self._open is not None:
             with contextlib.suppress(OSError):
                 self._open.release()
+        else:  # a process that is killed while it opens the directory keeps its descriptor until the run ends
+            (self._path / LOCK_FILE).unlink(missing_ok=True)
         self._open = self.server = self.process = self._services = None
         self.serves = False
         self.fail_next = False

@@ -79,10 +79,10 @@ class Phases:
             raise Violation(str(error)) from error
         finally:
             asyncio.set_event_loop(None)
+            world.loop.bury()
             raft_log.removeHandler(handler)
             raft_log.propagate, raft_log.level = True, level
             structlog.reset_defaults()
-            world.loop.bury()
 
     async def _main(self) -> None:
         world = self.world
@@ -218,11 +218,14 @@ class Phases:
         voters = [member for member in world.members if member.server and not member.server.is_learner]
         await self._write(tasks, world.rng.choice(voters), patience)
         await self._until(tasks, "all have applied the same", patience, self._agree)
+        unequal = self._unequal()  # at once, because a timer may still add an entry
         truth = checks.Truth(world.log)
         world.final_revision = max(truth.model.events, default=1)
         await self._until(tasks, "watchers were told everything", patience, lambda: all(task.done() for task in tasks))
         for complaint in check_leases(world.leases, truth, world.applied_at, world.gone_at, world.options.clock_error):
             world.complain(complaint)  # first, as it explains states that differ from the model by a lease
+        for name in unequal:
+            world.complain(f"the states of {name} and {world.members[0].name} differ at the same index")
         for member in world.members:
             await self._compare(member, truth)
             self._crew.check(member)
@@ -259,13 +262,15 @@ class Phases:
         commits = {member.server.status().last_index if member.server else None for member in self.world.members}
         return len(states | commits) == 1
 
+    def _unequal(self) -> list[str]:
+        """The members whose state is not that of the first one."""
+        hashes = {member.name: state_hash(member.server.store) for member in self.world.members if member.server}
+        return [name for name, found in hashes.items() if found != hashes[self.world.members[0].name]]
+
     async def _compare(self, member: Member, truth: checks.Truth) -> None:
         world = self.world
         assert member.server is not None
-        assert world.members[0].server is not None
         store, model = member.server.store, truth.model
-        if state_hash(store) != state_hash(world.members[0].server.store):
-            world.complain(f"the states of {member.name} and {world.members[0].name} differ at {store.applied_index}")
         if store.live.keys != live_bytes(store):
             world.complain(f"{member.name} counts {store.live.keys} live bytes, its rows have {live_bytes(store)}")
         with store.view() as view:

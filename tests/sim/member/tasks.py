@@ -12,6 +12,7 @@ from typing import Final, final
 
 from kvstore.common.topics import topic_key
 from kvstore.errors import LEASE_EXISTS, KvError
+from kvstore.mvcc.store import MvccStore
 from kvstore.pb import history_pb2, rpc_pb2
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.kv_pb2 import Event, KeyValue
@@ -19,12 +20,14 @@ from kvstore.server.requests.proposal import Proposal
 from kvstore.services.queues.dispatch import fed
 from kvstore.state.command import Op
 from kvstore.state.queues.attempts import STALE_ATTEMPT
+from kvstore.state.queues.options import KEEP_MS
 from kvstore.state.queues.reads import read_status
 from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.schedules import NO_SCHEDULE, read_schedule
 from tests.sim.member.clients import BACKOFF_SECONDS, Client
+from tests.sim.member.clocks import WALL
 from tests.sim.member.leases import keep_alive
-from tests.sim.member.loop import SECOND
+from tests.sim.member.loop import MILLISECOND, SECOND
 from tests.sim.member.member import Member
 from tests.sim.member.records import LeaseLog
 from tests.sim.member.world import World
@@ -49,6 +52,7 @@ _IGNORED: Final = [topic_key("eu.prices", b"a")]
 @dataclass(slots=True)
 class TaskLog:
     is_submitted: bool = False  # and that was acknowledged
+    was_reported: bool = False  # a worker has tried to complete it
     completed: list[int] = field(default_factory=list)  # tokens of attempts that were told so, not as a repetition
 
 
@@ -80,13 +84,19 @@ class Crew:
         """By the state of any member that has one. Then the workers go home."""
         stores = [member.server.store for member in self._world.members if member.server is not None]
         submitted = [id_ for id_, log in self._logs.items() if log.is_submitted]
-        states = [read_status(store, id_) for store in stores[:1] for id_ in submitted]
-        done = bool(stores) and all(one is not None and one.state == pb.DONE for one in states)
+        done = bool(stores) and all(self._has_ended(stores[0], id_) for id_ in submitted)
         done = done and self._is_read()
         self._tasks_are_done = self._tasks_are_done or (done and len(submitted) == len(self._logs))
         done = done and self._schedule_is_over
         self._is_over = self._is_over or (done and len(submitted) == len(self._logs))
         return self._is_over
+
+    def _has_ended(self, store: MvccStore, id_: str) -> bool:
+        """Fewer than three voters cannot outvote a wrong clock, which may then expire the finished tasks."""
+        status = read_status(store, id_)
+        if status is None:
+            return self._logs[id_].was_reported and store.last_entry_time > WALL + KEEP_MS * MILLISECOND
+        return status.state == pb.DONE
 
     def _is_read(self) -> bool:
         """All changes that there are, by the state of any member."""
@@ -124,11 +134,11 @@ class Crew:
         assert member.server is not None
         for id_, log in self._logs.items():
             status = read_status(member.server.store, id_)
-            if status is None or status.state != pb.DONE:
+            if not self._has_ended(member.server.store, id_):
                 self._world.complain(f"task {id_} is {status} at {member.name}")
             elif len(log.completed) > 1:
                 self._world.complain(f"task {id_} was completed by the attempts {log.completed}")
-            elif log.completed and status.result != str(log.completed[0]).encode():
+            elif log.completed and status is not None and status.result != str(log.completed[0]).encode():
                 self._world.complain(f"task {id_} has the result {status.result!r}, not that of {log.completed}")
 
     async def _subscribe(self) -> None:
@@ -274,6 +284,8 @@ class Crew:
                 await asyncio.sleep(BACKOFF_SECONDS)
             return
         request = pb.TaskCompleteRequest(id=id_, token=token, result=str(token).encode())
+        if id_ in self._logs:
+            self._logs[id_].was_reported = True
         while (data := await self._ask(_COMPLETE, request)) is None:
             await asyncio.sleep(BACKOFF_SECONDS)
         response = pb.TaskCompleteResponse.FromString(data)
