@@ -162,8 +162,13 @@ class Leases:
 
     async def loaded(self) -> None:
         """Returns when the table is complete."""
-        if self._reload is not None and not self._reload.done():
+        while self._reload is not None and not self._reload.done():
             await asyncio.wait([self._reload])
+
+    async def _confirm_table(self) -> None:
+        """Wait until the table has every lease that was granted before this call. Raises KvError."""
+        await self._replica.linearizable()
+        await self.loaded()
 
     def changed(self, changes: list[LeaseChange]) -> None:
         """Changes of leases have been applied."""
@@ -209,7 +214,7 @@ class Leases:
             try:
                 if self.lessor.term:
                     await fail_async("leaseBeforeRenew")
-                    await self._replica.linearizable()
+                    await self._confirm_table()
                     await self._renew(asked)
                 else:
                     await self._forward(asked)
@@ -326,7 +331,7 @@ class Leases:
     async def _answer_time_to_live(self, request: bytes) -> bytes:
         """On the leader."""
         wanted = LeaseTimeToLiveRequest.FromString(request)
-        await self._replica.linearizable()
+        await self._confirm_table()
         if not self.lessor.term:
             raise LEADER_CHANGED.fresh()
         found = self.lessor.time_to_live(wanted.ID, self._replica.now())

@@ -147,3 +147,22 @@ async def test_keep_alive_notices_a_lost_lease(live: Live) -> None:
         with pytest.raises(NotFound):
             async with user.lease_keep_alive(lease):
                 pass
+
+
+async def test_a_leader_that_still_loads_the_leases_of_a_snapshot_knows_them_all(live: Live) -> None:
+    leader = await live.leader()
+    leases, may_load = leader.server.leases, asyncio.Event()
+
+    async def reload_slowly() -> None:
+        leases.lessor.clear()
+        await may_load.wait()
+        await leases.load()
+
+    async with client(leader) as one:
+        lease = (await one.lease_grant(60)).id
+        leases._reload = asyncio.create_task(reload_slowly())
+        asked = asyncio.gather(one.lease_keep_alive_once(lease), one.lease_time_to_live(lease))
+        await asyncio.wait([asked], timeout=0.5)  # the time in which a wrong answer would come
+        may_load.set()
+        renewed, found = await asked
+    assert (renewed.ttl, found.granted_ttl) == (60, 60)
