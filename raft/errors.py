@@ -3,7 +3,7 @@
     RaftError
     +-- ConfigError          settings that contradict each other
     +-- ProposalDropped      nothing was appended to the log
-    |   +-- NotLeader        this node is not the leader
+    |   +-- NotLeader        this node is not the leader; Node.change_configuration also raises it after appending
     |   +-- TooManyProposals too much is uncommitted: wait and retry
     |   +-- ChangeRefused    another membership change is in progress, or this one is invalid
     +-- Compacted            the entries asked for are no longer in the log

@@ -24,6 +24,7 @@ from kvstore.backup.save import SnapshotFiles
 from kvstore.common.failpoints import fail, fail_async
 from kvstore.errors import (
     BAD_LEADER_TRANSFEREE,
+    LEADER_CHANGED,
     NOT_LEADER,
     TIMEOUT,
     TIMEOUT_CONNECTION_LOST,
@@ -347,6 +348,8 @@ class KvServer:
             raise BAD_LEADER_TRANSFEREE.fresh()
         if not await self.node.transfer_leadership(to):
             raise TIMEOUT.fresh()
+        if self.leader_id != to:
+            raise LEADER_CHANGED.fresh()
 
     # Life
 

@@ -242,7 +242,8 @@ def apply_configuration(group: WriteGroup, data: bytes, context: bytes, joint: b
     if change.op == MemberChange.ADD:
         group.put_cluster_row(row, _encode(Member.of(change.member)))
     elif change.op == MemberChange.PROMOTE:
-        group.put_cluster_row(row, _encode(replace(members[change.member.ID], is_learner=False)))
+        if change.member.ID in members:  # an earlier release could commit the promotion of a removed member
+            group.put_cluster_row(row, _encode(replace(members[change.member.ID], is_learner=False)))
         if change.replaces in members:
             unreachable = replace(members[change.replaces], is_learner=True)
             group.put_cluster_row(_row(unreachable.id), _encode(unreachable))

@@ -7,8 +7,8 @@
 
 The checks are etcd's (server.go: mayAddMember, mayRemoveMember, mayPromoteMember), in the same order and with the same
 errors. They prevent changes that could leave the cluster without a quorum: while added members have never started, or
-while too many members are unreachable. They see the current state, because a read barrier comes first and only one
-change is made at a time.
+while too many members are unreachable. They see the current state, because only one change is made at a time, and it
+first waits until all earlier ones are applied.
 
 A removed member exits. It learns of its removal from the log or, if no leader replicates to it any more, from the first
 peer that rejects it (peers.py).
@@ -77,6 +77,7 @@ class Membership:
         self._failure_detector = failure_detector
         self._one_at_a_time = asyncio.Lock()
         self._waiting = 0
+        self._term = 0  # in which the current change is checked
         self._second: asyncio.Task[None] | None = None
         config = replica.config
         self._health_seconds = min(HEALTH_SECONDS_MAX, HEALTH_ELECTIONS * config.election_timeout / 1000)
@@ -127,9 +128,28 @@ class Membership:
         self._waiting += 1
         try:
             async with self._one_at_a_time:
+                await self._catch_up()
                 yield
         finally:
             self._waiting -= 1
+
+    async def _catch_up(self) -> None:
+        """Wait until the table of members has every change in the log. Raises KvError.
+
+        A change can be in progress without holding the lock: its caller has given up, or another leader began it.
+        """
+        replica = self._replica
+        deadline = replica.now() + replica.config.request_timeout
+        self._term = replica.node.status().term
+        await replica.linearizable()
+        while (status := replica.node.status()).pending_change:
+            if replica.now() >= deadline:
+                raise TIMEOUT.fresh()
+            await asyncio.sleep(RETRY_SECONDS)
+        try:
+            await replica.node.wait_applied(status.commit)
+        except Stopped:
+            raise STOPPED.fresh() from None
 
     async def admit(self, peer_urls: list[str], token: str = "") -> int:
         """Add a learner that has asked for it itself and can be reached; returns its id. Raises KvError.
@@ -138,7 +158,6 @@ class Membership:
         token: of an invitation, which must be good then.
         """
         async with self._turn():
-            await self._replica.linearizable()
             known = next((one for one in self._peers.table() if not set(peer_urls).isdisjoint(one.peer_urls)), None)
             if known is not None:
                 self._check_unstarted(known, peer_urls)
@@ -177,7 +196,6 @@ class Membership:
     async def replace(self, unreachable: int, learner: int) -> None:
         """Give the vote of a silent voter to a learner, in one change. The voter becomes a learner. Raises KvError."""
         async with self._turn():
-            await self._replica.linearizable()
             self._check_promote(learner)
             if unreachable not in [voter.id for voter in self._peers.voters()] or self._failure_detector.is_reached(
                 unreachable
@@ -194,7 +212,6 @@ class Membership:
         seen: the voters and whether each answered, when that was decided. Nothing is done if it is otherwise now.
         """
         async with self._turn():
-            await self._replica.linearizable()
             if seen != {one.id: self._peers.answers(one.id) for one in self._peers.voters()}:
                 raise KvError(Code.FAILED_PRECONDITION, "kvstore: the voters have changed in the meantime")
             # Versions that do not know this change see a promotion of the leader, which has a vote already.
@@ -244,7 +261,6 @@ class Membership:
 
     async def _change(self, change: MemberChange) -> bytes:
         replica = self._replica
-        await replica.linearizable()
         op = change.op
         if op == MemberChange.UPDATE:
             update = rpc_pb2.MemberUpdateRequest(ID=change.member.ID, peerURLs=change.member.peerURLs)
@@ -304,24 +320,18 @@ class Membership:
 
     async def _configure(self, change: ConfigurationChange) -> None:
         """Change raft's configuration. Returns when that has been applied here. Raises KvError."""
-        replica = self._replica
-        deadline = replica.now() + replica.config.request_timeout
-        while True:
-            try:
-                await fail_async("memberBeforePropose")
-                await replica.node.change_configuration(change)
-                return
-            except ChangeRefused as error:
-                # A change by an earlier leader may still be under way. The checks have ruled out all other reasons.
-                if not replica.node.status().pending_change:
-                    raise KvError(Code.FAILED_PRECONDITION, f"etcdserver: {error}") from None
-            except NotLeader:
-                raise LEADER_CHANGED.fresh() from None
-            except Stopped:
-                raise STOPPED.fresh() from None
-            if replica.now() >= deadline:
-                raise TIMEOUT.fresh()
-            await asyncio.sleep(RETRY_SECONDS)
+        node = self._replica.node
+        await fail_async("memberBeforePropose")
+        try:
+            if node.term != self._term:  # another leader may have changed what the checks have seen
+                raise LEADER_CHANGED.fresh()
+            await node.change_configuration(change)
+        except ChangeRefused as error:
+            raise KvError(Code.FAILED_PRECONDITION, f"etcdserver: {error}") from None
+        except NotLeader:
+            raise LEADER_CHANGED.fresh() from None
+        except Stopped:
+            raise STOPPED.fresh() from None
 
     async def stop(self) -> None:
         """Give up the addition of a second voter, if one is under way."""

@@ -66,6 +66,14 @@ async def test_a_voter_that_is_replaced_becomes_a_learner(tmp_path: Path) -> Non
     state.close()
 
 
+async def test_the_promotion_of_a_removed_member_does_not_stop_the_apply(tmp_path: Path) -> None:
+    """An earlier release could commit one."""
+    state, table = make(tmp_path / "s", FIRST)
+    await state.feed([configuration(1, MemberChange.PROMOTE, pb.Member(ID=NEW))])
+    assert {member.id for member in table.members()} == {A, B, C}
+    state.close()
+
+
 async def test_rows_follow_final_configurations_only(tmp_path: Path) -> None:
     state, table = make(tmp_path / "s", FIRST)
     seen: list[dict[int, bool]] = []
