@@ -20,6 +20,7 @@ from tests.sim.member.world import World
 from tests.support.consistency.history import Outcome
 
 MEMBERS_MAX: Final = 6
+TIMEOUT: Final = 9.0  # seconds; longer than a member's own
 
 
 @final
@@ -49,19 +50,36 @@ class Operator:
             return
         learners = [one for one in listed if one.isLearner]
         voters = [one for one in listed if not one.isLearner]
-        if learners and rng.chance(0.7):
+        if learners and self._world.options.all_features and rng.chance(0.3):
+            await self._remove_and_promote(learners[0])
+        elif learners and rng.chance(0.7):
             await self._ask("promote", pb.MemberPromoteRequest(ID=learners[0].ID), pb.MemberPromoteResponse)
         elif len(listed) < MEMBERS_MAX and (len(voters) <= 3 or rng.chance(0.5)):
             await self._add(learner=rng.chance(0.5))
         elif len(voters) > 1:
             await self._remove(rng.choice(listed))
 
-    async def _ask(self, kind: str, request: Any, answer: type[Any], member: Member | None = None) -> Any:
+    async def _remove_and_promote(self, learner: pb.Member) -> None:
+        """Ask the leader for both at once, and give up on the removal while it may be in the log (S-99)."""
+        world = self._world
+        leader = next((one for one in world.members if one.leads), None)
+        for member in world.members:
+            if member is not leader and not world.calm:  # slow disks delay the commit, but not a read barrier
+                member.slow_until = max(member.slow_until, world.loop.now + world.options.election_timeout // 2)
+        patience = self._rng.log_uniform(3, 8) * world.options.network_delay / 1e6
+        promotion = pb.MemberPromoteRequest(ID=learner.ID)
+        await asyncio.gather(
+            self._remove(learner, leader, patience), self._ask("promote", promotion, pb.MemberPromoteResponse, leader)
+        )
+
+    async def _ask(
+        self, kind: str, request: Any, answer: type[Any], member: Member | None = None, timeout: float = TIMEOUT
+    ) -> Any:
         """Send a Member request, whose name in the API follows from `kind`."""
         asked = self._client.ask(kind, member or self._rng.choice(self._world.members), request)
         asked.stale = True  # these answers carry no revision
         response = await self._client.finish(
-            asked, f"Member{kind.capitalize()}", answer, service="Cluster", timeout=9.0
+            asked, f"Member{kind.capitalize()}", answer, service="Cluster", timeout=timeout
         )
         if response is not None:
             self._world.mark(f"member_{kind}")
@@ -91,9 +109,10 @@ class Operator:
             if response is not None and learner and self._world.options.vote_after:
                 await bad_moment(self._world, self._rng, member)
 
-    async def _remove(self, victim: pb.Member) -> None:
+    async def _remove(self, victim: pb.Member, via: Member | None = None, timeout: float = TIMEOUT) -> None:
         self._world.removing.add(victim.ID)
-        _, outcome = await self._ask("remove", pb.MemberRemoveRequest(ID=victim.ID), pb.MemberRemoveResponse)
+        request = pb.MemberRemoveRequest(ID=victim.ID)
+        _, outcome = await self._ask("remove", request, pb.MemberRemoveResponse, via, timeout)
         if outcome is Outcome.FAILED:
             self._world.removing.discard(victim.ID)
         elif outcome is Outcome.OK:
@@ -126,6 +145,9 @@ class Operator:
         joined = {member.id for member in world.by_name.values() if member.id and member.config.join}
         for lost in sorted(((self._added | joined) - listed - gone) | (self._removed & listed)):
             world.complain(f"the addition or removal of {world.name_of(lost)} was acknowledged, but not made")
+        for server in servers:
+            if returned := set(server.cluster.removed()) & set(server.status().configuration.members()):
+                world.complain(f"the removed members {sorted(returned)} are in Raft's configuration")
 
     def _may_join(self, member: Member) -> bool:
         """Whether it still has to join, and a member that it knows of is left."""

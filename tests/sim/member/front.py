@@ -28,6 +28,7 @@ class SimCall(Call):
         self.method = method
         self.answers = 0  # given by the member
         self.done: asyncio.Future[bytes] = link.env.loop.create_future()
+        self.handler: asyncio.Task[None] | None = None  # if a coroutine serves the call
         self._link = link
         self._metadata = metadata
 
@@ -118,8 +119,17 @@ class Link:
         timer = self.env.loop.at(self.env.loop.now + int(timeout * SECOND), call.set, DEADLINE)
         try:
             return await call.done
+        except KvError as error:
+            if error == DEADLINE and self.env.options.all_features:
+                self.to_member(self.process.call_soon, self._cancel, call)
+            raise
         finally:
             timer.cancel()
+
+    def _cancel(self, call: SimCall) -> None:
+        """The real server cancels the handler of a call whose deadline has passed."""
+        if call.handler is not None and call.handler.cancel():
+            self.calls.pop(call, None)
 
     def _arrive(self, call: SimCall) -> None:
         if not self.process.alive or self.rpc is None:
@@ -344,6 +354,8 @@ class SimRpc(RpcServer):
             task = self._env.loop.create_task(self._serve(self._methods[method], call))
             self._tasks[task] = None
             task.add_done_callback(self._tasks.pop)
+            if isinstance(call, SimCall):
+                call.handler = task
 
     async def _serve(self, method: Any, call: Call) -> None:
         context = _Context(call)

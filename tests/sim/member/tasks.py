@@ -7,6 +7,7 @@ the history must not take a change from the consumers.
 """
 
 import asyncio
+import sys
 from dataclasses import dataclass, field
 from typing import Final, final
 
@@ -95,7 +96,8 @@ class Crew:
         """Fewer than three voters cannot outvote a wrong clock, which may then expire the finished tasks."""
         status = read_status(store, id_)
         if status is None:
-            return self._logs[id_].was_reported and store.last_entry_time > WALL + KEEP_MS * MILLISECOND
+            has_jumped = store.last_entry_time > WALL + KEEP_MS * MILLISECOND
+            return self._logs[id_].was_reported and has_jumped and self._world.outvoted_until < sys.maxsize
         return status.state == pb.DONE
 
     def _is_read(self) -> bool:
