@@ -48,9 +48,8 @@ class ElectionService(ElectionServicer):
                 except KvError:
                     await claim.delete()  # as etcd, which resigns: the next in the queue goes on
                     raise
-            await queue.wait_first(claim)
             # The lease may have ended while the caller waited. etcd does not check that, and reports a victory.
-            if not (await claim.get()).kvs:
+            if not (await queue.wait_first(claim)).kvs:
                 raise NOT_LEADER.fresh()
         leader = LeaderKey(name=request.name, key=claim.key, rev=claim.revision, lease=claim.lease)
         return CampaignResponse(header=joined.header, leader=leader)

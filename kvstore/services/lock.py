@@ -29,9 +29,7 @@ class LockService(LockServicer):
             holder = joined.responses[1].response_range.kvs
             if not holder or holder[0].create_revision == claim.revision:
                 return LockResponse(header=joined.header, key=claim.key)
-            await queue.wait_first(claim)
-            # If the lease has ended meanwhile, nobody is left to wait for either: look whether the key is still there.
-            own = await claim.get()
+            own = await queue.wait_first(claim)
         if not own.kvs:
             raise SESSION_EXPIRED.fresh()
         return LockResponse(header=own.header, key=claim.key)

@@ -145,10 +145,14 @@ class Queue:
         """The oldest key: whoever created it holds the lock, or leads."""
         return await self._inner.range(self._first())
 
-    async def wait_first(self, claim: Claim) -> None:
-        """Return when no key is older. If that fails, or the caller is gone, the claim is deleted."""
+    async def wait_first(self, claim: Claim) -> RangeResponse:
+        """Wait until no key is older, and read the claim's key, whose lease may have ended in the meantime.
+
+        If that fails, or the caller is gone, the claim is deleted.
+        """
         try:
             await self._wait_first(claim.revision)
+            return await claim.get()
         except BaseException:
             self._waiters.tidy(claim.delete())
             raise

@@ -120,6 +120,24 @@ async def test_who_goes_while_the_key_is_made_takes_it_away(inner: tuple[FakeSer
     assert not (await queue.first()).kvs
 
 
+async def test_who_goes_during_the_last_read_takes_the_key_away(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+    reading = asyncio.Event()
+
+    async def hang(claim: lock_queue.Claim) -> None:
+        reading.set()
+        await asyncio.Event().wait()
+
+    await peer.grant(1, 2)
+    await peer.lock(1)
+    second = peer.lock(2)
+    await peer.until(b"a/1", b"a/2")
+    monkeypatch.setattr(lock_queue.Claim, "get", hang)
+    await peer.unlock(1)
+    await reading.wait()
+    second.cancel()
+    await peer.until()
+
+
 async def test_a_lock_of_an_earlier_call_outlives_a_call_that_goes(inner: tuple[FakeServer, InnerClient]) -> None:
     server, client = inner
     lease = await lock_queue.new_lease(client)
