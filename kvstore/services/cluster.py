@@ -40,6 +40,7 @@ class ClusterService(ClusterServicer):
 
     async def MemberAdd(self, request: MemberAddRequest, context: Any) -> MemberAddResponse:
         urls = self._peer_urls(request.peerURLs)
+        self._server.membership.check_quorum(request.isLearner)
         await check_root(self._server, context)
         done = await self._change(MemberChange.ADD, Member(peerURLs=urls, isLearner=request.isLearner))
         return MemberAddResponse(header=self._server.header_message(0), member=done.member, members=done.members)

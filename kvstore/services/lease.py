@@ -146,9 +146,9 @@ class LeaseService:
 
     async def _time_to_live(self, call: Call, keys: bool) -> bytes:
         body = await self._leases.time_to_live(call.request)
-        if keys and self._server.auth.is_on:
-            # The keys come from the leader, so the permissions must come from a state that is not older.
+        if keys:  # they come from the leader, so the permissions must come from a state that is not older
             await self._server.linearizable()
+        if keys and self._server.auth.is_on:
             table, who = self._server.auth.table, self._server.auth.identify(call)
             if not table.is_root(who.user):
                 for key in LeaseTimeToLiveResponse.FromString(body).keys:

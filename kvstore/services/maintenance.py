@@ -30,7 +30,7 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.pb.rpc_pb2_grpc import MaintenanceServicer
 from kvstore.server.maintenance.alarms import text_of
 from kvstore.server.server import KvServer
-from kvstore.services.permissions import while_allowed
+from kvstore.services.permissions import check_root, while_allowed
 from kvstore.version import ETCD_VERSION
 
 
@@ -83,6 +83,8 @@ class MaintenanceService(MaintenanceServicer):
         return HashResponse(header=header, hash=value)
 
     async def Alarm(self, request: AlarmRequest, context: Any) -> AlarmResponse:
+        if request.action != AlarmRequest.GET:
+            await check_root(self._server, context)
         response = await self._server.alarms.answer(request)
         response.header.CopyFrom(self._header())
         return response
@@ -93,6 +95,7 @@ class MaintenanceService(MaintenanceServicer):
         return DefragmentResponse()
 
     async def Downgrade(self, request: DowngradeRequest, context: Any) -> DowngradeResponse:
+        await check_root(self._server, context)
         response = await self._server.versions.downgrade(request)
         response.header.CopyFrom(self._header())
         return response

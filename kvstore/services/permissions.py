@@ -60,9 +60,12 @@ def is_only_learner(server: KvServer) -> bool:
 
 
 async def check_root(server: KvServer, context: Any) -> None:
-    """Check again after a read barrier that the caller is root: this member may have been behind. Raises KvError."""
+    """Check after a read barrier that the caller is root, for a request that apply does not authorize. Raises KvError.
+
+    This member may have been behind, even so far that it did not know of authentication.
+    """
+    await server.linearizable()
     if server.auth.is_on:
-        await server.linearizable()
         check(server.auth.table.refuse_root(identify(server, context)))
 
 

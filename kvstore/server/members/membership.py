@@ -15,9 +15,9 @@ peer that rejects it (peers.py).
 """
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
-from typing import Final, NoReturn, final
+from typing import Any, Final, NoReturn, final
 
 import structlog
 
@@ -78,18 +78,21 @@ class Membership:
         self._one_at_a_time = asyncio.Lock()
         self._waiting = 0
         self._term = 0  # in which the current change is checked
-        self._second: asyncio.Task[None] | None = None
+        self._detached: asyncio.Task[Any] | None = None  # a change that goes on without its caller
         config = replica.config
         self._health_seconds = min(HEALTH_SECONDS_MAX, HEALTH_ELECTIONS * config.election_timeout / 1000)
         calls.methods[CHANGE_MEMBERS] = self.answer
 
     # On any member
 
+    def check_quorum(self, learner: bool) -> None:
+        """Refuse an addition without a quorum at once and with its reason, instead of timing out. Raises KvError."""
+        if not self._reaches_quorum():
+            self._check_quorum_of_new(learner)
+
     async def change(self, change: MemberChange) -> ChangeMembersResponse:
         """Make the change. Usually it has been applied here too when this returns. Raises KvError."""
         replica = self._replica
-        if change.op == MemberChange.ADD and not self._reaches_quorum():
-            self._check_quorum_of_new(change.member.isLearner)  # fails at once and says why, instead of timing out
         deadline = replica.now() + replica.config.request_timeout
         request = change.SerializeToString()
         while True:
@@ -142,7 +145,7 @@ class Membership:
         deadline = replica.now() + replica.config.request_timeout
         self._term = replica.node.status().term
         await replica.linearizable()
-        while (status := replica.node.status()).pending_change:
+        while (status := replica.node.status()).pending_change or (self._detached and not self._detached.done()):
             if replica.now() >= deadline:
                 raise TIMEOUT.fresh()
             await asyncio.sleep(RETRY_SECONDS)
@@ -264,7 +267,7 @@ class Membership:
         op = change.op
         if op == MemberChange.UPDATE:
             update = rpc_pb2.MemberUpdateRequest(ID=change.member.ID, peerURLs=change.member.peerURLs)
-            await replica.propose_one(Op.MEMBER_UPDATE, update.SerializeToString())
+            await asyncio.shield(self._detach(replica.propose_one(Op.MEMBER_UPDATE, update.SerializeToString())))
         elif op == MemberChange.ADD:
             change.member.ID = self._check_add(list(change.member.peerURLs), change.member.isLearner)
             added = _added(change)
@@ -310,13 +313,16 @@ class Membership:
         has on its disk cannot be lost.
         """
         [added] = change.voters
-        done = asyncio.get_running_loop().create_task(self._configure(change))
-        done.add_done_callback(_note_failed)
-        self._second = done  # the loop keeps only weak references to tasks
+        done = self._detach(self._configure(change))
         while not done.done() and not self._peers.is_pending(added):  # noqa: ASYNC110
             await asyncio.sleep(RETRY_SECONDS)
         if done.done():
             await done
+
+    def _detach(self, change: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
+        self._detached = asyncio.get_running_loop().create_task(change)
+        self._detached.add_done_callback(_note_failed)
+        return self._detached
 
     async def _configure(self, change: ConfigurationChange) -> None:
         """Change raft's configuration. Returns when that has been applied here. Raises KvError."""
@@ -334,10 +340,9 @@ class Membership:
             raise STOPPED.fresh() from None
 
     async def stop(self) -> None:
-        """Give up the addition of a second voter, if one is under way."""
-        if self._second is not None:
-            self._second.cancel()
-            await asyncio.gather(self._second, return_exceptions=True)
+        if self._detached is not None:
+            self._detached.cancel()
+            await asyncio.gather(self._detached, return_exceptions=True)
 
     # etcd's checks
 
@@ -374,7 +379,7 @@ class Membership:
             # A member that is down does not count for the present quorum, so it may be removed.
             if not away and self._connected_voters(self._health_seconds) - 1 < 1 + (len(voters) - 1) // 2:
                 self._reject("too few members have been connected for long enough", UNHEALTHY)
-        if member is None:
+        if member is None and removed not in replica.node.status().configuration.members():  # see Peers.refresh
             raise MEMBER_NOT_FOUND.fresh()
         if [voter.id for voter in voters] == [removed]:
             raise NOT_ENOUGH_STARTED.fresh()  # even without strict checks: no voter would be left
@@ -447,7 +452,7 @@ def _added(change: MemberChange) -> ConfigurationChange:
     return ConfigurationChange(voters=() if learner else one, learners=one if learner else (), context=context)
 
 
-def _note_failed(done: "asyncio.Task[None]") -> None:
-    """The caller has been answered already, so only the log can tell of the failure."""
+def _note_failed(done: "asyncio.Task[Any]") -> None:
+    """The caller may be gone, so only the log can tell of the failure."""
     if not done.cancelled() and done.exception() is not None:
-        log.warning("could not add the second voter", reason=str(done.exception()))
+        log.warning("could not complete a membership change", reason=str(done.exception()))

@@ -232,6 +232,8 @@ class Peers:
         before, self._table = self._table, {one.id: _with_vote(one, configuration) for one in cluster.members()}
         self._note_own_vote()
         self._removed = set(cluster.removed())
+        for gone in sorted(self._removed.intersection(configuration.members())):  # an earlier release has promoted it
+            log.warning("a removed member still counts for the quorum; remove it again", member=f"{gone:x}")
         self._members = dict(self._table)
         if self._reported is not None and self._reported.index <= applied:
             self._reported = None

@@ -24,6 +24,7 @@ from kvstore.server.data.directory import OpenMember, open_member
 from kvstore.server.server import KvServer
 from kvstore.services import register
 from kvstore.settings.config import ServerConfig
+from raft.messages import AppendEntries, Message
 from raft.runtime import Runtime
 from raft.transport.grpc import GrpcTransport, PeerIdentity
 from tests.support.clock import StallFreeClock
@@ -122,6 +123,18 @@ class LiveMember:
     @property
     def leads(self) -> bool:
         return self.running and self.server.leader_id == self.id
+
+
+def drop_entries(leader: LiveMember, to: int = 0) -> Callable[[], None]:
+    """Lose the entries for one member, or for all. Heartbeats and reads go on. Return what ends the loss."""
+    transport = leader.server.transport
+    send = transport.send
+
+    def is_lost(message: Message) -> bool:
+        return isinstance(message, AppendEntries) and bool(message.entries) and to in (0, message.to)
+
+    transport.send = lambda messages: send([one for one in messages if not is_lost(one)])
+    return lambda: setattr(transport, "send", send)
 
 
 class Live:

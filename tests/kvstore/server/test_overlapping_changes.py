@@ -1,17 +1,18 @@
 """Membership changes and leadership transfers that begin while an earlier one is still in progress (S-99)."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
 from kvstore import errors
 from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import MemberChange
-from raft.messages import AppendEntries, Message
-from tests.kvstore.server.live import Live, LiveMember
+from raft.types import ConfigurationChange
+from tests.kvstore.server.live import Live, LiveMember, drop_entries
 from tests.support.ports import free_ports
 from tests.support.waiting import until
 
@@ -22,23 +23,11 @@ async def live(tmp_path: Path) -> AsyncIterator[Live]:
         yield live
 
 
-def drop_entries(leader: LiveMember, to: int = 0) -> Callable[[], None]:
-    """Lose the entries for one member, or for all. Heartbeats and reads go on. Return what ends the loss."""
-    transport = leader.server.transport
-    send = transport.send
-
-    def is_lost(message: Message) -> bool:
-        return isinstance(message, AppendEntries) and bool(message.entries) and to in (0, message.to)
-
-    transport.send = lambda messages: send([one for one in messages if not is_lost(one)])
-    return lambda: setattr(transport, "send", send)
-
-
 async def overlap(leader: LiveMember, abandoned: MemberChange, second: MemberChange) -> KvError:
     """Give up on one change before it is committed, and ask for another. Return the error of the second."""
-    heal = drop_entries(leader)
+    heal, last_index = drop_entries(leader), leader.server.node.last_index
     first = asyncio.create_task(leader.server.membership.change(abandoned))
-    await until(lambda: leader.server.status().pending_change, "the first change is in the log")
+    await until(lambda: leader.server.node.last_index > last_index, "the first change is in the log")
     first.cancel()
     leader.skew_ns += 10**9  # a new member's ID depends on the second in which it is added
     later = asyncio.create_task(leader.server.membership.change(second))
@@ -68,6 +57,27 @@ async def test_a_repeated_addition_adds_one_member(live: Live) -> None:
     addition = MemberChange(op=MemberChange.ADD, member=new)
     assert await overlap(leader, addition, addition) == errors.PEER_URL_EXISTS
     assert len(leader.server.cluster.members()) == 4
+
+
+async def test_a_member_is_not_added_at_an_address_that_another_is_moving_to(live: Live) -> None:
+    leader, moving = await live.leader(), await live.follower()
+    url = f"http://127.0.0.1:{free_ports(1)[0]}"
+    moved = pb.Member(ID=moving.id, peerURLs=[*moving.config.listen_peer_urls, url])
+    addition = MemberChange(op=MemberChange.ADD, member=pb.Member(peerURLs=[url], isLearner=True))
+    assert await overlap(leader, MemberChange(op=MemberChange.UPDATE, member=moved), addition) == errors.PEER_URL_EXISTS
+
+
+async def test_a_removed_member_that_an_earlier_release_has_promoted_can_be_removed_again(live: Live) -> None:
+    leader = await live.leader()
+    url = f"http://127.0.0.1:{free_ports(1)[0]}"
+    gone = (await leader.cluster.MemberAdd(pb.MemberAddRequest(peerURLs=[url], isLearner=True))).member.ID
+    await leader.cluster.MemberRemove(pb.MemberRemoveRequest(ID=gone))
+    context = MemberChange(op=MemberChange.PROMOTE, member=pb.Member(ID=gone)).SerializeToString()
+    with capture_logs() as logged:
+        await leader.server.node.change_configuration(ConfigurationChange(voters=(gone,), context=context))
+    assert f"{gone:x}" in [line.get("member") for line in logged if "remove it again" in line["event"]]
+    await leader.cluster.MemberRemove(pb.MemberRemoveRequest(ID=gone))
+    assert len(leader.server.status().configuration.members()) == 3
 
 
 async def test_a_transfer_fails_if_another_member_takes_over(live: Live) -> None:
