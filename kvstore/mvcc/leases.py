@@ -208,7 +208,7 @@ class LeaseSweeper:
 
     async def _sweep(self, lease: int, revision: int) -> None:
         store = self._store
-        engine, budget = store.engine, store.budget()
+        engine, budget = store.engine, store.background_budget()
         scan = store.scan(*schema.leased_rows(lease))
         while rows := scan.keys(_CHUNK):
             await engine.settle(budget)
