@@ -94,7 +94,11 @@ class Browser:
 
     def wait(self, script: str) -> Any:
         """Wait until the expression is true, and return its value."""
-        return wait_for(lambda: self.run(f"(() => {{ try {{ return {script} }} catch {{}} }})()"), script, LOAD_SECONDS)
+        return wait_for(
+            lambda: self.run(f"(() => {{ try {{ return {script} }} catch {{}} }})()"),
+            lambda: f"{script}; errors on the console: {self.complaints}",
+            LOAD_SECONDS,
+        )
 
     def text(self, selector: str = "body") -> str:
         return str(self.run(f"document.querySelector({json.dumps(selector)})?.innerText ?? ''"))
