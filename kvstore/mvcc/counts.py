@@ -7,8 +7,8 @@
 Every count of many keys notes how many it passed, block by block (`walked`); a page of a listing is such a count, since
 the response says how many keys there are. From then on every commit updates the numbers in the step in which it becomes
 visible, so they are always those of the current state, for the interval that was walked. Changes of `latest` that are
-not made key by key (a big delete, a large revoke, a swap of the state) discard them, and the next long count begins
-anew.
+not made key by key (a big delete, a large revoke within the interval, a swap of the state) discard them, and the next
+long count begins anew.
 
 This is only a cache: without it, counts take longer. All bounds are keys of rows.
 """

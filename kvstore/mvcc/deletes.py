@@ -85,13 +85,13 @@ async def revoke(group: WriteGroup, lease: int) -> None:
         # Many small leases in one group are as much work as a large one.
         is_big = is_big or group.deleted_bytes + size > BIG_DELETE_BYTES or group.changed_keys + len(keys) > BIG_DELETE
         if is_big and (size > BIG_DELETE_BYTES or len(keys) >= _CHUNK):
-            group.hide_changed(keys)
+            group.hide_keys(keys)
             await unseen.add(keys, kvs)
             keys, kvs, size = [], [], 0
         if budget.spent():
             await budget.pause()
     if is_big:
-        group.hide_changed(keys)
+        group.hide_keys(keys)
         await unseen.add(keys, kvs)
         await unseen.write()
         group.hide_lease(lease)

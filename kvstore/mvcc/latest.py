@@ -1,7 +1,7 @@
 """The live keys among the rows of `latest`: a large revoke leaves rows behind, which do not count (leases.py)."""
 
 from abc import ABC, abstractmethod
-from typing import final
+from typing import Final, NamedTuple, final
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.engine import Engine
@@ -11,6 +11,26 @@ from kvstore.pb.kv_pb2 import KeyValue
 # Leases whose keys are gone although their rows may still be there (leases.py): lease -> revision of the revoke, or
 # 0 when only rows `k` are left. Replaced, never changed.
 Ended = dict[int, int]
+
+
+class Hidden(NamedTuple):
+    """Rows of `latest` from `low` up to `high`. Outside them, no large revoke has left a row behind.
+
+    It may be wider than necessary, and differs between members: it only decides which reads can skip the checks.
+    """
+
+    low: bytes
+    high: bytes
+
+    def union(self, other: "Hidden") -> "Hidden":
+        return Hidden(min(self.low, other.low), max(self.high, other.high))
+
+    def overlaps(self, low: bytes, high: bytes) -> bool:
+        return low < self.high and self.low < high
+
+
+NOWHERE: Final = Hidden(b"\xff", b"")
+ANYWHERE: Final = Hidden(b"", b"\xff")
 
 
 def hides(ended: Ended, kv: bytes) -> bool:

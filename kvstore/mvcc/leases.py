@@ -26,7 +26,7 @@ from typing import Final, NamedTuple, final
 from rocksdict import WriteBatch
 
 from kvstore.mvcc import schema
-from kvstore.mvcc.latest import Ended
+from kvstore.mvcc.latest import NOWHERE, Ended
 from kvstore.mvcc.meter import Meter
 from kvstore.mvcc.scans import Scan
 from kvstore.mvcc.store import EngineReader, MvccStore, Reader
@@ -232,3 +232,5 @@ class LeaseSweeper:
             batch.delete(schema.ended_row(lease))
             store.write(batch)
             store.ended = {other: at for other, at in store.ended.items() if other != lease}
+            if not store.ended:
+                store.hidden = NOWHERE

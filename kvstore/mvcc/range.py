@@ -71,7 +71,7 @@ def range_small(store: MvccStore, request: RangeRequest) -> RangeResult | None:
         return None
     if not request.range_end:
         result = range_point(store, request.key)
-    elif store.ended or store.count_expired(*_interval(request)) != 0:
+    elif store.may_hide(*_interval(request)) or store.count_expired(*_interval(request)) != 0:
         return None
     elif request.count_only and (count := store.count_latest(*_interval(request))) is not None:
         return RangeResult([], count, False)

@@ -29,7 +29,7 @@ from kvstore.mvcc.counts import COUNTS_MAX, WALKED_MIN, KeyCounts
 from kvstore.mvcc.encoding import ERASED_TAIL
 from kvstore.mvcc.engine import Engine, StoreCorrupt, StoreError, StoreInUse, UnknownStoreFormat, open_read_only
 from kvstore.mvcc.history.horizon import Horizon
-from kvstore.mvcc.latest import Ended, LatestScan, hides, latest_scan, load_ended
+from kvstore.mvcc.latest import ANYWHERE, NOWHERE, Ended, Hidden, LatestScan, hides, latest_scan, load_ended
 from kvstore.mvcc.live import load_live
 from kvstore.mvcc.page_counts import PageCounts
 from kvstore.mvcc.scans import LARGE, Scan, ScanBack, value_in
@@ -205,6 +205,7 @@ class EngineReader(Reader):
     first_revision: int  # the oldest revision whose state the history has; 0 if nothing is pruned
     horizon: Horizon  # the same by key; never below `first_revision`
     indexed_revision: int  # from here on, every change has its row of `versions`
+    hidden: Hidden
 
     def __init__(self, engine: Engine, options: StoreOptions) -> None:
         self._engine = engine
@@ -220,7 +221,11 @@ class EngineReader(Reader):
         return None if self.ended and kv is not None and hides(self.ended, kv) else kv
 
     def scan_latest(self, low: bytes, high: bytes | None) -> LatestScan:
-        return latest_scan(self.scan(*schema.latest_rows(low, high)), self.ended)
+        return latest_scan(self.scan(*schema.latest_rows(low, high)), self.ended if self.may_hide(low, high) else {})
+
+    def may_hide(self, low: bytes, high: bytes | None) -> bool:
+        """Whether a large revoke may have left rows behind among those of the keys [low, high)."""
+        return self.hidden.overlaps(*schema.latest_rows(low, high))
 
     def has_lease(self, lease: int) -> bool:
         return self._engine.get(schema.lease_row(lease)) is not None
@@ -281,6 +286,7 @@ class ReadView(EngineReader):
         self.horizon = store.horizon
         self.indexed_revision = store.indexed_revision
         self.ended = store.ended
+        self.hidden = store.hidden
         self.auth = store.auth
         self.erasures = store.erasures
         self.cold = engine.cold
@@ -410,6 +416,7 @@ class MvccStore(EngineReader):
             self._show(StateRow() if row is None else _decode_state(row))
             self.seen = self._load_seen()
             self.ended = load_ended(engine)
+            self.hidden = ANYWHERE if any(self.ended.values()) else NOWHERE
             self.live = load_live(engine)
             self.deadlines = Deadlines(engine)
             self.auth = load_auth(engine)
@@ -497,11 +504,11 @@ class MvccStore(EngineReader):
 
     def count_latest(self, low: bytes, high: bytes | None) -> int | None:
         rows = schema.latest_rows(low, high)
-        found = None if self.ended else next((one for one in self._counts if one.covers(*rows)), None)
+        found = next((one for one in self._counts if one.covers(*rows)), None)
         return None if found is None else found.count(self.engine, *rows)
 
     def begin_counts(self, low: bytes, high: bytes | None) -> KeyCounts | None:
-        if self._counting is not None or self.ended:
+        if self._counting is not None or self.may_hide(low, high):
             return None
         self._counting = KeyCounts(*schema.latest_rows(low, high), self._counted)
         return self._counting
@@ -522,6 +529,13 @@ class MvccStore(EngineReader):
         changes = [(schema.LATEST + key, 1) for key in born] + [(schema.LATEST + key, -1) for key in died]
         for counts in self._counts + walks:
             counts.commit(self.engine, changes)
+
+    def hide(self, rows: Hidden) -> None:
+        """A commit has hidden some of these rows. Counts that include any of them are no longer right."""
+        self.hidden = self.hidden.union(rows)
+        self._counts = [one for one in self._counts if not rows.overlaps(one.low, one.high)]
+        if self._counting is not None and rows.overlaps(self._counting.low, self._counting.high):
+            self._counting = None
 
     def drop_counts(self) -> None:
         """Discard the counts. Call this for changes of `latest` that bypass `update_counts`."""
@@ -554,6 +568,7 @@ class MvccStore(EngineReader):
         self.feature_level = other.feature_level
         self.seen = other.seen
         self.ended = other.ended
+        self.hidden = other.hidden
         self.live = other.live
         self.deadlines = other.deadlines
         self.auth = other.auth

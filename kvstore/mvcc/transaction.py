@@ -25,7 +25,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import delete_event, delete_events, key_value, leases_of, put_event
 from kvstore.mvcc.entry_cost import EntryCost
 from kvstore.mvcc.events import AppliedEvent, RevisionEvents
-from kvstore.mvcc.latest import LatestScan, hides, latest_scan
+from kvstore.mvcc.latest import NOWHERE, Hidden, LatestScan, hides, latest_scan
 from kvstore.mvcc.leases import LeaseOverlay, lease_of
 from kvstore.mvcc.live import KEY_BYTES, LEASE_BYTES, mark_at, rows_bytes
 from kvstore.mvcc.meter import Allowance, Meter, unmetered
@@ -81,7 +81,7 @@ class WriteGroup(Reader):
         self._expired_until = 0
         self.auth = AuthChanges(store.auth)
         self.quotas = QuotaChanges(store.quotas) if store.quotas.prefixes else None  # None: writes need no counting
-        self.ended = store.ended
+        self.ended, self._hidden = store.ended, NOWHERE  # the latter only for this group's revokes
         self._cluster: dict[bytes, bytes | None] = {}  # changed rows of the member table; None: deleted
         self.tasks: dict[bytes, bytes | None] = {}  # changed rows of tasks; None: deleted
         self.has_subscriptions = False  # whether the tasks include a subscription
@@ -378,8 +378,10 @@ class WriteGroup(Reader):
         """Note that all stored keys of [low, high) are deleted, so that later scans need not read them."""
         add_interval(self._obsolete, *schema.latest_rows(low, high))
 
-    def hide_changed(self, keys: list[bytes]) -> None:
-        """Remove those of the keys from `latest` that this group has changed, since `hide_lease` does not."""
+    def hide_keys(self, keys: list[bytes]) -> None:
+        """Prepare `hide_lease` for keys in key order. It does not remove those that this group has changed."""
+        if keys:
+            self._hidden = self._hidden.union(Hidden(*schema.latest_rows(keys[0], keys[-1] + b"\0")))
         for key in keys:
             if key in self._overlay:
                 self._set(key, None)
@@ -584,7 +586,9 @@ class WriteGroup(Reader):
                 entry_time=self.entry_time,
             ),
         )
-        if self._cleared or self.ended is not self.store.ended:
+        if self._hidden is not NOWHERE:
+            self.store.hide(self._hidden)
+        if self._cleared:
             self.store.drop_counts()
         else:
             self.store.update_counts(self._born, self.died)

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.mvcc import counts, deletes
+from kvstore.mvcc.leases import LeaseSweeper
 from kvstore.mvcc.range import range_, range_small
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
@@ -190,4 +191,90 @@ async def test_a_listing_at_a_past_revision_counts_once(tmp_path: Path, first_re
             assert await page(low, 51) == sum(key >= low for key in keys)
         assert await page(keys[at], 51, b"k95") == 48 - at
         assert await page(keys[at], state.store.current_revision - 1) == 51 - at
+    state.close()
+
+
+@pytest.mark.usefixtures("small_blocks")
+@pytest.mark.parametrize("end", [pb.LeaseRevokeRequest(ID=5), pb.DeleteRangeRequest(key=b"b", range_end=b"c")])
+async def test_other_keys_are_not_walked_until_a_lease_is_swept(tmp_path: Path, end) -> None:
+    """Otherwise every page of every listing decodes all keys after it, which also starves the sweeper."""
+    state = State(tmp_path / "s", options=StoreOptions(count_walked_min=10))
+    await state.apply(pb.LeaseGrantRequest(ID=5, TTL=9))
+    for prefix, lease in (b"a", 0), (b"b", 5), (b"c", 0):
+        await state.apply(*[pb.PutRequest(key=prefix + b"%02d" % one, lease=lease) for one in range(50)])
+    await count(state.store, pb.RangeRequest(key=b"a", range_end=b"b", count_only=True))
+    await state.apply(end)
+    assert state.store.ended
+    if isinstance(end, pb.LeaseRevokeRequest):
+        assert state.store.count_latest(b"a", b"b") == 50
+    for low, high in (b"a", b"b00"), (b"b49\0", b"\0"):
+        request = pb.RangeRequest(key=low, range_end=high, limit=3)
+        assert await count(state.store, request) == 50
+        page = range_small(state.store, request)
+        assert page is not None
+        assert page.count == 50
+    for low, high in (b"a", b"b00\0"), (b"b49", b"\0"):
+        assert await count(state.store, pb.RangeRequest(key=low, range_end=high, limit=3)) == 50
+    state.close()
+
+
+@pytest.mark.usefixtures("small_blocks")
+@pytest.mark.parametrize("seed", range(8))
+async def test_counts_agree_with_a_model_while_leases_are_swept(tmp_path: Path, seed: int) -> None:
+    rng, ticks = random.Random(seed), iter(range(10**9))
+    options = StoreOptions(count_walked_min=10, clock=lambda: next(ticks), slice_ns=1)
+    state, model = State(tmp_path / "s", options=options), {}
+    sweep = asyncio.create_task(asyncio.sleep(0))
+    for _ in range(60):
+        lease, prefix = rng.randrange(1, 4), rng.choice(b"abcde")
+        puts = {b"%c%03d" % (prefix, rng.randrange(100)): lease for _ in range(rng.choice([3, 50]))}
+        puts |= {b"%c%03d" % (rng.choice(b"abcde"), rng.randrange(100)): 0 for _ in range(10)}
+        await state.apply(
+            pb.LeaseGrantRequest(ID=lease, TTL=9), *[pb.PutRequest(key=key, lease=its) for key, its in puts.items()]
+        )
+        model |= puts
+        if rng.random() < 0.5:
+            await state.apply(pb.LeaseRevokeRequest(ID=lease))
+            model = {key: its for key, its in model.items() if its != lease}
+        if rng.random() < 0.1:
+            sweep.cancel()
+            await asyncio.wait([sweep])
+            await state.store.flush()
+            state.close()
+            sequence, state = state.sequence, State(tmp_path / "s", options=options)
+            state.sequence = sequence  # requests with an earlier number would be dropped as repeats
+        if sweep.done() and rng.random() < 0.5:
+            sweep = asyncio.create_task(LeaseSweeper(state.store).run())
+        if rng.random() < 0.3:
+            await asyncio.wait([sweep])
+        for _ in range(6):
+            low, high = sorted(rng.sample([b"a", b"b", b"b050", b"c", b"d", b"d020", b"e", b"f"], 2))
+            request = pb.RangeRequest(key=low, range_end=high, limit=2)
+            expected = sum(low <= key < high for key in model)
+            small = range_small(state.store, request)
+            assert small is None or small.count == expected
+            assert await count(state.store, request) == expected
+    await asyncio.wait([sweep])
+    state.close()
+
+
+@pytest.mark.usefixtures("small_blocks")
+async def test_keys_stay_hidden_until_the_last_lease_is_swept(tmp_path: Path) -> None:
+    ticks = iter(range(10**9))
+    state = State(tmp_path / "s", options=StoreOptions(count_walked_min=10, clock=lambda: next(ticks), slice_ns=1))
+    for lease in (1, 2):
+        await state.apply(pb.LeaseGrantRequest(ID=lease, TTL=9))
+        await state.apply(*[pb.PutRequest(key=b"%d%03d" % (lease, one), lease=lease) for one in range(600)])
+    with state.store.view() as view:  # this walk ends after the revokes, so its numbers must not be kept
+        walk = view.begin_counts(b"\0", None)
+        assert walk is not None
+        walk.walked(view.scan(walk.low, walk.high).keys(1200))
+        await state.apply(pb.LeaseRevokeRequest(ID=1), pb.LeaseRevokeRequest(ID=2))
+        walk.end(1200)
+    sweep = asyncio.create_task(LeaseSweeper(state.store).run())
+    while not sweep.done():
+        assert walked(state.store, ALL) == 0
+        await asyncio.sleep(0)
+    assert await count(state.store, ALL) == 0
+    assert not state.store.may_hide(b"\0", None)
     state.close()
