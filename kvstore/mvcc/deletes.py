@@ -97,7 +97,7 @@ async def revoke(group: WriteGroup, lease: int) -> None:
         group.hide_lease(lease)
     else:
         await _delete_each(group, keys, kvs, budget)
-    group.leases.end(lease, group.current_revision + 1 if is_big else 0)
+    group.leases.end(lease, group.ended[lease] if is_big else 0)
 
 
 def _read_ahead(group: WriteGroup, keys: Iterator[bytes]) -> Iterator[bytes]:

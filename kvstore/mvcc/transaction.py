@@ -389,7 +389,8 @@ class WriteGroup(Reader):
     def hide_lease(self, lease: int) -> None:
         """Hide the stored keys of a lease. Their rows of `latest` stay until they are swept (leases.py)."""
         self._stored = self._sub > 0
-        self.ended = self.ended | {lease: self.current_revision + 1}
+        # A revoke that finds no keys has no revision, and must not hide what the next revision binds to the same ID.
+        self.ended = self.ended | {lease: self.latest_revision}
 
     @property
     def request_changes(self) -> int:

@@ -77,7 +77,7 @@ class Compactor:
         if store.compacted_revision:
             return True
         # Rows that a large revoke has left behind may point to pruned events, so LeaseSweeper must delete them first.
-        return self._done != store.horizon and not any(0 < at <= store.horizon.highest() for at in store.ended.values())
+        return self._done != store.horizon and not any(store.ended.values())
 
     async def run(self) -> None:
         """Delete all pruned history, including what is pruned meanwhile. Returns early if LeaseSweeper must run."""

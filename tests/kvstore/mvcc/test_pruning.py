@@ -143,13 +143,18 @@ async def test_the_events_finish_an_interrupted_sweep(
     state.close()
 
 
-async def test_what_a_large_revoke_has_left_goes_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("again", [False, True])
+async def test_what_a_large_revoke_has_left_goes_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, again) -> None:
     """Rows of `latest` that are hidden but not yet removed may name events that are forgotten."""
     monkeypatch.setattr(deletes, "BIG_DELETE", 3)
     state = State(tmp_path / "s", options=StoreOptions(large_bytes=1))
     await state.apply(pb.LeaseGrantRequest(ID=7, TTL=60), *[pb.PutRequest(key=b"%d" % n, lease=7) for n in range(9)])
     await state.apply(pb.LeaseRevokeRequest(ID=7))
     await state.forget(await state.put(b"new"))
+    if again:  # this moves the lease's mark past the horizon, although the rows of the first revoke are still there
+        await state.apply(
+            pb.LeaseGrantRequest(ID=7, TTL=60), pb.PutRequest(key=b"later", lease=7), pb.LeaseRevokeRequest(ID=7)
+        )
     compactor, sweeper = Compactor(state.store), LeaseSweeper(state.store)
     assert state.store.ended
     assert not compactor.pending
@@ -160,5 +165,5 @@ async def test_what_a_large_revoke_has_left_goes_first(tmp_path: Path, monkeypat
     await sweeper.run()
     assert compactor.pending
     await compactor.run()
-    assert len(events(state)) == 1
+    assert len(events(state)) == (3 if again else 1)
     state.close()

@@ -270,6 +270,21 @@ async def test_a_lease_that_ends_again_before_the_sweep_keeps_hiding(state: Stat
 
 
 @pytest.mark.usefixtures("small_is_big")
+async def test_a_revoke_without_keys_does_not_hide_the_next_put(state: State) -> None:
+    """It has no revision of its own. Only a member that has not swept yet treats it as a large revoke."""
+    await grant(state, 5)
+    await put(state, 5, *names())
+    await state.apply(pb.LeaseRevokeRequest(ID=5))
+    await grant(state, 5)
+    await state.apply(pb.LeaseRevokeRequest(ID=5))
+    await grant(state, 5)
+    await put(state, 5, b"new")
+    assert await keys(state, 5) == [b"new"]
+    await LeaseSweeper(state.store).run()
+    assert state.store.engine.scan(*schema.latest_rows(b"", None)).keys(10) == [b"lnew"]
+
+
+@pytest.mark.usefixtures("small_is_big")
 async def test_a_large_delete_leaves_no_key_to_the_lease(state: State) -> None:
     await grant(state, 5)
     await put(state, 5, *names())
