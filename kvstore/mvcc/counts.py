@@ -7,8 +7,8 @@
 Every count of many keys notes how many it passed, block by block (`walked`); a page of a listing is such a count, since
 the response says how many keys there are. From then on every commit updates the numbers in the step in which it becomes
 visible, so they are always those of the current state, for the interval that was walked. Changes of `latest` that are
-not made key by key (a big delete, a large revoke within the interval, a swap of the state) discard them, and the next
-long count begins anew.
+not made key by key (a big delete, a large revoke, a swap of the state) discard the blocks that they touch, and the next
+long count there begins anew.
 
 This is only a cache: without it, counts take longer. All bounds are keys of rows.
 """
@@ -58,6 +58,21 @@ class KeyCounts:
 
     def covers(self, low: bytes, high: bytes) -> bool:
         return self.low <= low and high <= self.high
+
+    def overlaps(self, low: bytes, high: bytes) -> bool:
+        return low < self.high and self.low < high
+
+    def outside(self, low: bytes, high: bytes) -> "list[KeyCounts]":
+        """Return the counts of the blocks before and after [low, high). The walk must have finished."""
+        if not self.overlaps(low, high):
+            return [self]
+        before, after = bisect_right(self._lows, low) - 1, bisect_left(self._lows, high)
+        return [self._blocks(first, end) for first, end in ((0, before), (after, len(self._lows))) if first < end]
+
+    def _blocks(self, first: int, end: int) -> "KeyCounts":
+        part = KeyCounts(self._lows[first], self._lows[end] if end < len(self._lows) else self.high, self._ended)
+        part._lows, part._counts, part._waiting = self._lows[first:end], self._counts[first:end], None
+        return part
 
     def commit(self, engine: Engine, changes: Sequence[tuple[bytes, int]]) -> None:
         """Update the counts. `changes` has rows, each with 1 if it was created and -1 if it was deleted."""

@@ -530,17 +530,11 @@ class MvccStore(EngineReader):
         for counts in self._counts + walks:
             counts.commit(self.engine, changes)
 
-    def hide(self, rows: Hidden) -> None:
-        """A commit has hidden some of these rows. Counts that include any of them are no longer right."""
-        self.hidden = self.hidden.union(rows)
-        self._counts = [one for one in self._counts if not rows.overlaps(one.low, one.high)]
-        if self._counting is not None and rows.overlaps(self._counting.low, self._counting.high):
+    def drop_counts(self, low: bytes, high: bytes) -> None:
+        """Discard the counts of the rows [low, high). Call this for changes of `latest` that bypass `update_counts`."""
+        self._counts = [part for one in self._counts for part in one.outside(low, high)][:COUNTS_MAX]
+        if self._counting is not None and self._counting.overlaps(low, high):
             self._counting = None
-
-    def drop_counts(self) -> None:
-        """Discard the counts. Call this for changes of `latest` that bypass `update_counts`."""
-        self._counts = []
-        self._counting = None
 
     async def flush(self) -> int:
         """Make the state durable. Returns the applied index up to which it certainly is."""
@@ -562,7 +556,7 @@ class MvccStore(EngineReader):
         old = self.engine
         self.engine = self._engine = other.engine
         self.writes += 1  # earlier views no longer show the current state
-        self.drop_counts()
+        self.drop_counts(*schema.latest_rows(b"", None))
         self.page_counts = PageCounts()
         self.format = other.format
         self.feature_level = other.feature_level

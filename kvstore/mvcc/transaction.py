@@ -588,11 +588,11 @@ class WriteGroup(Reader):
             ),
         )
         if self._hidden is not NOWHERE:
-            self.store.hide(self._hidden)
+            self.store.hidden = self.store.hidden.union(self._hidden)
+            self.store.drop_counts(self._hidden.low, self._hidden.high)
         if self._cleared:
-            self.store.drop_counts()
-        else:
-            self.store.update_counts(self._born, self.died)
+            self.store.drop_counts(self._cleared[0], self._cleared[-1])
+        self.store.update_counts(self._born, self.died)
         self.leases.committed()
         if self.quotas is not None:
             self.quotas.committed()

@@ -202,11 +202,10 @@ async def test_other_keys_are_not_walked_until_a_lease_is_swept(tmp_path: Path, 
     await state.apply(pb.LeaseGrantRequest(ID=5, TTL=9))
     for prefix, lease in (b"a", 0), (b"b", 5), (b"c", 0):
         await state.apply(*[pb.PutRequest(key=prefix + b"%02d" % one, lease=lease) for one in range(50)])
-    await count(state.store, pb.RangeRequest(key=b"a", range_end=b"b", count_only=True))
+    await count(state.store, ALL)
     await state.apply(end)
     assert state.store.ended
-    if isinstance(end, pb.LeaseRevokeRequest):
-        assert state.store.count_latest(b"a", b"b") == 50
+    assert (state.store.count_latest(b"a", b"a40"), state.store.count_latest(b"c10", None)) == (40, 40)
     for low, high in (b"a", b"b00"), (b"b49\0", b"\0"):
         request = pb.RangeRequest(key=low, range_end=high, limit=3)
         assert await count(state.store, request) == 50
@@ -236,6 +235,11 @@ async def test_counts_agree_with_a_model_while_leases_are_swept(tmp_path: Path, 
         if rng.random() < 0.5:
             await state.apply(pb.LeaseRevokeRequest(ID=lease))
             model = {key: its for key, its in model.items() if its != lease}
+            if rng.random() < 0.3:
+                await state.apply(pb.LeaseGrantRequest(ID=lease, TTL=9), pb.LeaseRevokeRequest(ID=lease))
+        elif rng.random() < 0.3:
+            await state.apply(pb.PutRequest(key=b"e"), pb.DeleteRangeRequest(key=b"b020", range_end=b"c050"))
+            model = {key: its for key, its in model.items() if not b"b020" <= key < b"c050"} | {b"e": 0}
         if rng.random() < 0.1:
             sweep.cancel()
             await asyncio.wait([sweep])
