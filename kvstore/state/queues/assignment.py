@@ -41,7 +41,7 @@ DELIVERIES: Final = b"d"  # row prefixes
 HELD: Final = b"h"
 SHARE: Final = 10  # how many items of a queue may be held even when the global limit is reached
 
-_TOTALS: Final = b"n"
+TOTALS: Final = b"n"
 _LAST: Final = b"l"
 _ID: Final = Struct(">q")
 _NO_LIMIT: Final = 2**60
@@ -80,7 +80,7 @@ class Ledger:
 
     def load(self) -> None:
         """Rebuild the state in memory from the rows."""
-        totals = self._rows.get(_TOTALS)
+        totals = self._rows.get(TOTALS)
         self.totals = LedgerTotals() if totals is None else LedgerTotals.FromString(totals)
         self.queues: dict[str, Queue] = {}
         self.workers: dict[int, Worker] = {}
@@ -423,5 +423,5 @@ class Ledger:
         for id_ in sorted(self._dirty_workers):
             worker = self.workers.get(id_)
             self._rows.put(_worker_row(id_), None if worker is None else worker.row.SerializeToString())
-        self._rows.put(_TOTALS, self.totals.SerializeToString())
+        self._rows.put(TOTALS, self.totals.SerializeToString())
         self._dirty_queues, self._dirty_workers = set(), set()

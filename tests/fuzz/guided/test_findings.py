@@ -3,6 +3,7 @@
 import pytest
 
 from kvstore.backup import schema
+from kvstore.pb.tasks_pb2 import LedgerTotals
 from kvstore.rpc.http2.headers import KEY
 from kvstore.rpc.http2.hpack import encode
 from raft.storage.record import RecordType
@@ -63,6 +64,11 @@ def test_a_revision_that_leaves_no_room_for_a_write(bucket: bytes) -> None:
     last = schema.revision_row(schema.NUMBER_MAX, 0)
     row, value = (last + b"t", b"\n\1k") if bucket == schema.KEY else (schema.SCHEDULED_COMPACTION, last)
     assert not snapshot.check(bytes([snapshot.BUCKETS.index(bucket), len(row)]) + row + value)
+
+
+def test_a_size_of_tasks_that_no_disk_holds() -> None:
+    totals = bytes([snapshot.BUCKETS.index(schema.TASKS), 1]) + b"n" + LedgerTotals(bytes=2**62).SerializeToString()
+    assert snapshot.check(snapshot.seeds()[-1] + CUT + totals)
 
 
 def test_a_task_whose_worker_is_missing() -> None:
