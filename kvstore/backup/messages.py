@@ -17,6 +17,7 @@ from kvstore.common.reserved import SUBSCRIPTION_KEYS, TOPIC_KEYS
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.history.horizon import Horizon
+from kvstore.mvcc.latest import hides
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import ReadView
 from kvstore.pb.kv_pb2 import KeyValue
@@ -83,6 +84,8 @@ class Messages:
                 yield *range_bounds(queue.source.key, queue.source.range_end), self._first_unread(queue.source)
         # Older clients store only the offset of an ordered subscription, so it may read any key.
         async for _, value in self._rows(*schema.latest_rows(SUBSCRIPTION_KEYS, schema.after(SUBSCRIPTION_KEYS))):
+            if hides(self._view.ended, value):
+                continue
             kv = KeyValue.FromString(value)
             if (offset := decode_offset(kv.value)) and kv.key.removeprefix(SUBSCRIPTION_KEYS) not in registered:
                 yield b"", None, offset[0]

@@ -13,6 +13,7 @@ from kvstore.mvcc.leases import decode_row
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.state.cluster import ClusterTable
+from kvstore.state.prefix_quotas import prefix_bounds
 
 __all__ = ["StoreError", "keys", "open_state", "rows", "summary"]
 
@@ -58,15 +59,17 @@ def summary(store: MvccStore) -> dict[str, Any]:
 
 
 def rows(store: MvccStore, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
-    scan = store.scan(prefix, prefix[:-1] + bytes([prefix[-1] + 1]))
+    scan = store.scan(prefix, schema.after(prefix))
     while found := scan.rows(_CHUNK):
         yield from found
 
 
 def keys(store: MvccStore, prefix: bytes, show_values: bool) -> Iterator[dict[str, Any]]:
     """The keys that begin with `prefix`."""
-    for row, kv in rows(store, schema.LATEST + prefix):
-        yield {"key": text(row[1:]), **plain(KeyValue.FromString(kv), show_values)}
+    scan = store.scan_latest(*prefix_bounds(prefix))
+    while not scan.done:
+        for row, kv in scan.rows(_CHUNK):
+            yield {"key": text(row[1:]), **plain(KeyValue.FromString(kv), show_values)}
 
 
 def _lease(row: bytes, value: bytes) -> dict[str, Any]:

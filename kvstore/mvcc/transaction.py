@@ -379,7 +379,7 @@ class WriteGroup(Reader):
         add_interval(self._obsolete, *schema.latest_rows(low, high))
 
     def hide_keys(self, keys: list[bytes]) -> None:
-        """Prepare `hide_lease` for keys in key order. It does not remove those that this group has changed."""
+        """Prepare `hide_lease` for sorted keys: note their range, and remove those that this group has changed."""
         if keys:
             self._hidden = self._hidden.union(Hidden(*schema.latest_rows(keys[0], keys[-1] + b"\0")))
         for key in keys:

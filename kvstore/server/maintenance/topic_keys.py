@@ -15,6 +15,7 @@ from kvstore.auth.table import MEMBER
 from kvstore.common.reserved import RECLAIM, TOPIC_KEYS
 from kvstore.common.topics import split_key
 from kvstore.mvcc import schema
+from kvstore.mvcc.latest import hides
 from kvstore.mvcc.live import KEY_BYTES
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import Compare, TxnRequest
@@ -76,7 +77,7 @@ class TopicKeys:
         budget = store.background_budget()
         first, end = schema.latest_rows(TOPIC_KEYS, schema.after(TOPIC_KEYS))
         while rows := store.scan(first, end).rows(_ROWS):
-            for _, value in rows:
+            for value in [value for _, value in rows if not (store.ended and hides(store.ended, value))]:
                 kv = KeyValue.FromString(value)
                 if kv.mod_revision <= self._revision and split_key(kv.key) is not None:
                     age = _rounded(self._revision - kv.mod_revision)

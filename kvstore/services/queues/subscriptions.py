@@ -162,7 +162,8 @@ class SubscriptionService:
         """Whether there is a topic with exactly the name of the pattern."""
         if not wanted.key.endswith(wanted.pattern.encode() + b"/"):
             return False
-        return bool(self._server.store.scan_latest(wanted.key, wanted.range_end).rows(1))
+        scan = self._server.store.scan_latest(wanted.key, wanted.range_end)
+        return bool(scan.rows(1)) or not scan.done  # keys that were just revoked also show that the name is no mistake
 
     def _revision_since(self, time: int) -> int:
         ahead = (time - (self._server.log_time() - read_offset(self._server.store))) / SECOND

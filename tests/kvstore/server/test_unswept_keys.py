@@ -1,0 +1,58 @@
+"""The keys of a large revoke are gone for every reader, although their rows stay until the sweep."""
+
+import asyncio
+
+import pytest
+
+from kvstore.backup.messages import Messages
+from kvstore.client import Client
+from kvstore.common.offsets import offset_key
+from kvstore.common.reserved import TOPIC_KEYS
+from kvstore.debug.state import keys
+from kvstore.mvcc import deletes
+from kvstore.mvcc.leases import LeaseSweeper
+from kvstore.server.maintenance.topic_keys import TopicKeys
+from tests.kvstore.services.member import RunningMember
+
+TOPIC = "orders.#"  # as a pattern, it is accepted only if such a topic exists
+PREFIX = TOPIC_KEYS + TOPIC.encode() + b"/"
+LIVE = PREFIX + b"\xff"
+
+
+@pytest.fixture
+async def member(tmp_path, monkeypatch):
+    """More revoked keys than one step of a scan reads come before the only live key."""
+    monkeypatch.setattr(deletes, "BIG_DELETE", 3)
+    monkeypatch.setattr(LeaseSweeper, "pending", False)
+    async with RunningMember(tmp_path) as member, Client(member.url) as client:
+        await member.server.features.require_level("this test")
+        async with client.session(600) as session:
+            revoked = [offset_key("old"), *(PREFIX + b"%d" % number for number in range(300))]
+            await asyncio.gather(*(client.put(key, "2 0", lease=session.lease) for key in revoked))
+        await client.compact((await client.put(LIVE, "")).header.revision)
+        yield member
+        assert member.server.store.ended
+
+
+@pytest.mark.parametrize("prefix", [b"", LIVE])
+async def test_debug_lists_only_live_keys(member, prefix):
+    assert len(list(keys(member.server.store, prefix, show_values=False))) == 1
+
+
+async def test_only_live_topic_keys_are_deleted_for_the_quota(member):
+    found = TopicKeys(member.server, lambda: asyncio.sleep(0))
+    assert await found.delete_oldest(await found.measure()) == 1
+    assert member.server.store.get_latest(LIVE) is None
+
+
+async def test_a_revoked_offset_keeps_no_history_in_a_snapshot(member):
+    with member.server.store.view() as view:
+        messages = Messages(view, view.budget())
+        await messages.find()
+        assert not messages.holds(b"any key", 3)
+
+
+async def test_a_topic_exists_although_its_first_keys_are_revoked(member):
+    async with Client(member.url) as client:
+        await client.set_subscription("mail", topic=TOPIC)
+    assert [source.name for source in member.server.tasks.ledger.sources.values()] == ["mail"]
