@@ -150,17 +150,21 @@ def _leases(request: Request, op: str | None) -> Iterator[int]:
 
 
 async def _refuse_lease(group: WriteGroup, table: AuthTable, who: Identity, lease: int) -> KvError | None:
-    """Check that the user may write all keys of a lease. One key per permitted range is read, which bounds the cost."""
+    """Check that the user may write all keys of a lease.
+
+    One key per permitted range is read. Outside those ranges, only deleted keys that await the sweep are passed over.
+    """
     budget = group.budget()
     keys = group.leases.keys(lease) if group.has_lease(lease) else iter(())
     while (key := next(keys, None)) is not None:
-        kv = group.get_latest(key)
-        if kv is not None and lease_of(kv) == lease:
-            refused = table.refuse_write(who, key)
-            end = None if refused is not None else table.writable_until(who.user, key)
+        refused = table.refuse_write(who, key)
+        if refused is None:
+            end = table.writable_until(who.user, key)
             if end is None:
-                return refused
+                return None
             keys = group.leases.keys(lease, end)
+        elif (kv := group.get_latest(key)) is not None and lease_of(kv) == lease:
+            return refused
         await budget.pause_if_spent()
     return None
 

@@ -12,7 +12,9 @@ from kvstore import errors
 from kvstore.auth.changes import TokenChange
 from kvstore.auth.table import AuthTable
 from kvstore.errors import KvError
+from kvstore.mvcc import deletes
 from kvstore.mvcc.hash import hash_kv
+from kvstore.mvcc.leases import LeaseOverlay
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.command_pb2 import Authenticate, LeaseRevoke, Request
@@ -139,12 +141,17 @@ async def test_what_changes_between_the_front_and_apply_is_seen(members: Members
     assert await members.refused(pb.PutRequest(key=b"b"), "ann") == errors.PERMISSION_DENIED
 
 
-async def test_the_check_of_a_lease_reads_one_key_in_each_permitted_range(members: Members, monkeypatch) -> None:
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_the_check_of_a_lease_reads_one_key_in_each_permitted_range(members, monkeypatch, is_deleted) -> None:
     await members.must(pb.LeaseGrantRequest(ID=7, TTL=100), permission("web", b"p", b"q"), user="root")
     keys = [b"%b%d" % (prefix, number) for prefix in (b"b", b"p") for number in range(500)]
     await members.must(*[pb.PutRequest(key=key, lease=7) for key in keys], user="root")
     read = []
-    monkeypatch.setattr(auth, "lease_of", lambda kv: read.append(kv) or 7)
+    if is_deleted:  # the lease lists the keys of a big delete until they are swept
+        monkeypatch.setattr(deletes, "BIG_DELETE", 100)
+        await members.must(pb.DeleteRangeRequest(key=b"b0", range_end=b"q"), user="root")
+    listed = LeaseOverlay.keys
+    monkeypatch.setattr(LeaseOverlay, "keys", lambda *where: (read.append(key) or key for key in listed(*where)))
     assert await members.refused(pb.PutRequest(key=b"c", lease=7), "ann") is None
     assert len(read) == 2
     await members.must(pb.PutRequest(key=b"n", lease=7), user="root")  # where her first range ends
