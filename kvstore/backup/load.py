@@ -33,8 +33,8 @@ from kvstore.pb.quota_pb2 import ListQuotasResponse
 from kvstore.pb.rpc_pb2 import AlarmMember, AlarmType
 from kvstore.state.alarms import alarm_row
 from kvstore.state.queues.assignment import TOTALS, Ledger
-from kvstore.state.queues.lifecycle import TASK_BYTES
 from kvstore.state.queues.rows import TaskRows
+from kvstore.state.queues.totals import count_totals
 from raft.varint import varint
 
 INDEX: Final = 1
@@ -172,23 +172,19 @@ class _Loading:
             self._put(rows.lease_row(lease.ID), LeaseRow(lease.TTL, lease.RemainingTTL).encode())
 
     def _load_tasks(self) -> None:
-        size = 0
+        has_tasks = False
         for row, value in self._rows(schema.TASKS):
-            size += len(row) + len(value)
+            has_tasks = True
             self._put(rows.TASK + row, value)
-        if not size:
-            return
-        self._raise_format(rows.FORMAT_TASKS)
-        self._write()
-        try:
-            totals = Ledger(TaskRows(self._store)).totals  # a member would not start with rows that it cannot read
-        except (AssertionError, DecodeError, KeyError, StructError, UnicodeDecodeError) as error:
-            raise BboltError(f"the rows of tasks are invalid: {error}") from error
-        # The quota counts each task's bytes plus TASK_BYTES, and a task has at least one byte. A larger total is wrong,
-        # but it is no reason to refuse what may be the only copy of the data.
-        possible = size * (1 + TASK_BYTES)
-        if totals.bytes > possible:
-            totals.bytes = possible
+        if has_tasks:
+            self._raise_format(rows.FORMAT_TASKS)
+            self._write()
+            tasks = TaskRows(self._store)
+            try:
+                ledger = Ledger(tasks)  # a member would not start with rows that it cannot read
+                totals = count_totals(tasks, ledger.totals.number)
+            except (AssertionError, DecodeError, KeyError, StructError, UnicodeDecodeError) as error:
+                raise BboltError(f"the rows of tasks are invalid: {error}") from error
             self._put(rows.TASK + TOTALS, totals.SerializeToString())
 
     def _load_ttls(self) -> int:

@@ -19,12 +19,12 @@ from kvstore.state.queues.timer_rows import MILLISECOND, timer_row, timer_time
 
 NO_SCHEDULE: Final = KvError(Code.NOT_FOUND, "kvstore: there is no such schedule")
 TIMER: Final = b"s"  # the timer kind of schedules
-_SCHEDULE: Final = b"s"
+SCHEDULES: Final = b"s"
 _COUNT_MAX: Final = 2**64 - 1  # earlier versions let a client choose where `skipped` begins
 
 
 def _row(name: str) -> bytes:
-    return _SCHEDULE + name.encode()
+    return SCHEDULES + name.encode()
 
 
 def read_schedule(rows: TaskRows, name: str) -> TaskSchedule | None:
@@ -40,7 +40,7 @@ def list_schedules(store: EngineReader, after: str, count: int) -> list[TaskSche
     """Return the next schedules in name order: at most `count`, and about PAGE_BYTES."""
     rows = TaskRows(store)
     found: list[TaskSchedule] = []
-    for row, _ in rows.scan(_row(after) + b"\0", _SCHEDULE + b"\xff", count):
+    for row, _ in rows.scan(_row(after) + b"\0", SCHEDULES + b"\xff", count):
         found.append(TaskSchedule.FromString(rows.get_large(row) or b""))
         if rows.large_bytes >= PAGE_BYTES:
             break

@@ -31,7 +31,7 @@ PART_LOST: Final = KvError(
 NO_ROOM: Final = KvError(Code.FAILED_PRECONDITION, "kvstore: the group was not submitted: there are too many queues")
 
 _GROUP: Final = b"a"
-_PART: Final = b"c"
+PARTS: Final = b"c"
 _OFFSET: Final = Struct(">I")
 
 
@@ -144,4 +144,4 @@ def _write(tasks: Lifecycle, key: str, staged: StagedGroup, has_advanced: bool, 
 
 
 def _part_row(key: str, offset: int) -> bytes:
-    return _PART + key.encode() + _OFFSET.pack(offset)
+    return PARTS + key.encode() + _OFFSET.pack(offset)

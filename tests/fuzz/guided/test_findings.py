@@ -66,8 +66,9 @@ def test_a_revision_that_leaves_no_room_for_a_write(bucket: bytes) -> None:
     assert not snapshot.check(bytes([snapshot.BUCKETS.index(bucket), len(row)]) + row + value)
 
 
-def test_a_size_of_tasks_that_no_disk_holds() -> None:
-    totals = bytes([snapshot.BUCKETS.index(schema.TASKS), 1]) + b"n" + LedgerTotals(bytes=2**62).SerializeToString()
+@pytest.mark.parametrize("size", [1, 2**62])
+def test_a_wrong_size_of_the_tasks(size: int) -> None:
+    totals = bytes([snapshot.BUCKETS.index(schema.TASKS), 1]) + b"n" + LedgerTotals(bytes=size).SerializeToString()
     assert snapshot.check(snapshot.seeds()[-1] + CUT + totals)
 
 

@@ -15,6 +15,8 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.server.state_machine import read_configuration
 from kvstore.state.applier import Applier
 from kvstore.state.queues.assignment import Ledger
+from kvstore.state.queues.rows import TaskRows
+from kvstore.state.queues.totals import count_totals
 from raft.types import Entry
 from tests.kvstore.state.recount import assert_exact
 from tests.kvstore.state.support import Sinks, state_hash
@@ -108,6 +110,7 @@ class Followers:
 
 async def hashes(store: MvccStore, ledger: Ledger) -> dict[str, object]:
     """Of each part of the state. They do not depend on how far a member's background work has got."""
+    assert ledger.totals == count_totals(TaskRows(store), ledger.totals.number), "a restore would count other totals"
     found: dict[str, object] = {
         "state": store.state,
         "seen": dict(store.seen),

@@ -18,6 +18,8 @@ from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest
 from kvstore.pb.quota_pb2 import ListQuotasResponse, PrefixQuota, UserQuota
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskSubmitRequest, TaskWorkRequest
+from kvstore.state.queues.rows import TaskRows
+from kvstore.state.queues.totals import count_totals
 from tests.fuzz.guided.support import CUT, run, scratch
 from tests.kvstore.backup.bbolt.files import Buckets, decode, encode
 from tests.kvstore.backup.files import save
@@ -108,6 +110,7 @@ async def _restore_twice(path: Path, has_messages: bool) -> bool:
         first = _restored(path)
     except BboltError:
         return False
+    assert first.store.task_bytes == count_totals(TaskRows(first.store), 0).bytes
     await save(first.store, path)
     second = _restored(path)
     assert second.store.current_revision == first.store.current_revision
