@@ -1,8 +1,8 @@
 """A turn: the time during which one subscriber holds the lock of an ordered subscription and may move its offset.
 
-Every commit compares the lock key, so nothing is committed after the turn. It ends with the subscriber's lease, or when
-the cluster deletes the key because the subscription was changed. The subscriber then takes another turn,
-unless it has lost its lease and another subscriber has taken over.
+Every commit compares the lock key, so nothing is committed after the turn. It ends with the subscriber's lease, when
+the cluster deletes the key because the subscription was changed, or when a restore has moved the offset back. The
+subscriber then takes another turn, unless it has lost its lease and another subscriber has taken over.
 """
 
 import asyncio
@@ -70,7 +70,8 @@ class Turn:
         """Return when the turn is over. Run this in the background."""
         error: ClientError | None = None
         try:
-            while revision := await self._check():
+            # A restore with --mark-compacted ends the wait, so an idle subscriber notices it too.
+            while (revision := await self._check()) and not await self._is_rewound():
                 deleted = partial(wait_deleted, self._client, self._claim.key, revision)
                 with suppress(SessionExpired):  # the next check finds out what that means
                     await self.session.run(self.session.retry(deleted))
@@ -133,14 +134,26 @@ class Turn:
         if is_held or stored != self._stored:
             raise SessionExpired("the subscriber's lease has expired, and another subscriber has taken over")
 
-    async def _reload(self) -> None:
-        """Read the stored offset, unless the turn is over and someone else may have changed it."""
+    async def _read_offset(self) -> tuple[bytes | None, Offset]:
         stored = (await self._persist(partial(self._client.get, self._key))).value
         offset = NO_OFFSET if stored is None else decode_offset(stored)
         if offset is None:
             raise PreconditionFailed(f"the key {self._key.decode()} does not hold an offset; seek the subscription")
-        if await self._check():
+        return stored, offset
+
+    async def _reload(self) -> None:
+        """Read the stored offset, unless the turn is over and someone else may have changed it."""
+        stored, offset = await self._read_offset()
+        if not await self._check():
+            return
+        if offset < self.offset:
+            self.end()  # committing the next change would skip those in between
+        else:
             self._stored, self.offset = stored, offset
+
+    async def _is_rewound(self) -> bool:
+        committed = self.offset  # taken first, since another commit may finish during the read
+        return (await self._read_offset())[1] < committed
 
     @property
     def is_held(self) -> Compare:
