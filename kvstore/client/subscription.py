@@ -269,8 +269,8 @@ class Subscription:
 
         compares: additional conditions for the transaction.
 
-        Returns False and commits nothing if a condition is false, or if a seek, `run_timeout` or an expired lease has
-        withdrawn the change. Use `has` to tell these cases apart.
+        Returns False and commits nothing if a condition is false, or if a seek, a restore, `run_timeout` or an expired
+        lease has withdrawn the change. Use `has` to tell these cases apart.
         Raises `SessionExpired` if another subscriber has taken over.
 
         Repeating the call for the latest change does nothing. For an earlier change, passing operations or tasks raises

@@ -1,8 +1,8 @@
 """A turn: the time during which one subscriber holds the lock of an ordered subscription and may move its offset.
 
-Every commit compares the lock key, so nothing is committed after the turn. It ends with the subscriber's lease, when
-the cluster deletes the key because the subscription was changed, or when a restore has moved the offset back. The
-subscriber then takes another turn, unless it has lost its lease and another subscriber has taken over.
+Every commit compares the lock key and the offset, so nothing is committed after the turn. It ends with the subscriber's
+lease, when the cluster deletes the key because the subscription was changed, or when a restore has moved the offset
+back. The subscriber then takes another turn, unless it has lost its lease and another subscriber has taken over.
 """
 
 import asyncio
