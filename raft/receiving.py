@@ -113,10 +113,15 @@ class SnapshotInstaller(SnapshotReceiver):
             try:
                 await fail_async("snapshotBeforeFinish")
                 await self._runtime.run_aside(writer.finish)
+            except asyncio.CancelledError:
+                await self._discard_unclaimed(writer)  # the thread still completes the snapshot, and this follows it
+                raise
             except (OSError, SnapshotFailed) as error:
                 # Corrupt data cannot be fixed by resuming, and after a failed fsync the disk's content is unknown.
                 await self._runtime.run_aside(writer.discard)
                 raise SnapshotFailed(f"{self._node_id:x} has discarded the snapshot: {error}") from error
+            if arrival is not self._arrival:
+                await self._discard_unclaimed(writer)
             self.check(arrival)
             self._arrival = None
             done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -125,6 +130,11 @@ class SnapshotInstaller(SnapshotReceiver):
         self._wake()
         # If the caller goes away, the snapshot is installed all the same.
         await asyncio.shield(done)
+
+    async def _discard_unclaimed(self, writer: SnapshotWriter) -> None:
+        """Remove a complete snapshot whose transfer has ended. It would take space and block the next attempt."""
+        if not self._stopped:
+            await asyncio.shield(self._runtime.run_aside(writer.discard))
 
     def abandon(self, arrival: "_Arrival") -> None:
         if arrival is self._arrival:

@@ -1,0 +1,52 @@
+"""A transfer can end while a thread is completing its snapshot, which nobody will then install."""
+
+import asyncio
+import threading
+from contextlib import closing
+
+import pytest
+
+from raft.receiving import SnapshotInstaller
+from raft.runtime import Runtime
+from raft.snapshot import SnapshotFailed, SnapshotHeader
+from tests.kvstore.server.snapshot_support import Side, meta_of
+from tests.support.waiting import until
+
+
+class EmptyNode:
+    term = commit_index = 0
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True], ids=["replaced", "cancelled"])
+async def test_the_same_snapshot_can_be_sent_again(tmp_path, is_cancelled):
+    sender, receiver = Side(tmp_path / "sender"), Side(tmp_path / "receiver")
+    await sender.fill(range(3))
+    writer, has_begun, may_end = receiver.snapshots.incoming(), threading.Event(), threading.Event()
+    finish = writer.finish
+    writer.finish = lambda: (has_begun.set(), may_end.wait(30), finish())
+
+    async def send():
+        arrival = await installer.begin(SnapshotHeader(meta_of(reader, sender), 5, 1, reader.files))
+        for number, file in enumerate(reader.files):
+            await arrival.write(number, 0, reader.read(file.name, 0, file.size))
+        await arrival.finish()
+
+    with closing(await sender.snapshots.take()) as reader, closing(Runtime()) as runtime:
+        installer = SnapshotInstaller(6, receiver.snapshots, runtime, lambda _: None, lambda: None)
+        installer.start(EmptyNode())
+        first = asyncio.create_task(send())
+        await until(has_begun.is_set)
+        if is_cancelled:
+            first.cancel()
+        second = asyncio.create_task(send())
+        asyncio.get_running_loop().call_soon(may_end.set)
+        with pytest.raises(asyncio.CancelledError if is_cancelled else SnapshotFailed):
+            await first
+        await until(lambda: second.done() or installer.whole is not None)
+        assert not second.done(), second.exception()
+        await receiver.snapshots.install(installer.whole.received)
+        await installer.settle(installed=True)
+        await second
+    assert receiver.store.state == sender.store.state
+    await sender.close()
+    await receiver.close()
