@@ -5,8 +5,8 @@
     state machine, then log                                 when the driver handles Ready.snapshot
 
 There is one transfer at a time, and a newer one aborts the older. Received bytes are kept until another snapshot
-begins, so an interrupted transfer can resume. An error during the transfer only aborts the transfer; an error during
-the installation is fatal to the node.
+begins, so a transfer that is interrupted before `finish` can resume. An error during the transfer only aborts the
+transfer; an error during the installation is fatal to the node.
 """
 
 import asyncio
@@ -114,7 +114,7 @@ class SnapshotInstaller(SnapshotReceiver):
                 await fail_async("snapshotBeforeFinish")
                 await self._runtime.run_aside(writer.finish)
             except asyncio.CancelledError:
-                await self._discard_unclaimed(writer)  # the thread still completes the snapshot, and this follows it
+                await self._discard_unclaimed(writer)  # the thread may still complete it, so this is queued after that
                 raise
             except (OSError, SnapshotFailed) as error:
                 # Corrupt data cannot be fixed by resuming, and after a failed fsync the disk's content is unknown.

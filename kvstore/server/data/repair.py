@@ -162,6 +162,7 @@ class Repair:
         folders.find()
         writer = FolderWriter(folders, self.identity.cluster_id, self.options)
         try:
+            await in_thread(folders.remove_orphans)  # the complete copy of an interrupted repair would block this one
             meta = await fetch(ask, self.identity.node_id, members, into(writer))
         except (SnapshotFailed, OSError) as error:
             log.warning("could not copy the state of another member", reason=str(error))

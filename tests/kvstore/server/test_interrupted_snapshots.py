@@ -3,18 +3,25 @@
 import asyncio
 import threading
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
+from kvstore.server.data import repair
 from raft.receiving import SnapshotInstaller
 from raft.runtime import Runtime
 from raft.snapshot import SnapshotFailed, SnapshotHeader
-from tests.kvstore.server.snapshot_support import Side, meta_of
+from tests.kvstore.server.snapshot_support import Side, copy, meta_of
 from tests.support.waiting import until
 
 
-class EmptyNode:
-    term = commit_index = 0
+async def send(sender, reader, begin):
+    meta = meta_of(reader, sender)
+    arrival = await begin(SnapshotHeader(meta, 5, 1, reader.files))
+    for number, file in enumerate(reader.files):
+        await arrival.write(number, 0, reader.read(file.name, 0, file.size))
+    await arrival.finish()
+    return meta
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True], ids=["replaced", "cancelled"])
@@ -25,20 +32,14 @@ async def test_the_same_snapshot_can_be_sent_again(tmp_path, is_cancelled):
     finish = writer.finish
     writer.finish = lambda: (has_begun.set(), may_end.wait(30), finish())
 
-    async def send():
-        arrival = await installer.begin(SnapshotHeader(meta_of(reader, sender), 5, 1, reader.files))
-        for number, file in enumerate(reader.files):
-            await arrival.write(number, 0, reader.read(file.name, 0, file.size))
-        await arrival.finish()
-
     with closing(await sender.snapshots.take()) as reader, closing(Runtime()) as runtime:
         installer = SnapshotInstaller(6, receiver.snapshots, runtime, lambda _: None, lambda: None)
-        installer.start(EmptyNode())
-        first = asyncio.create_task(send())
+        installer.start(SimpleNamespace(term=0, commit_index=0))
+        first = asyncio.create_task(send(sender, reader, installer.begin))
         await until(has_begun.is_set)
         if is_cancelled:
             first.cancel()
-        second = asyncio.create_task(send())
+        second = asyncio.create_task(send(sender, reader, installer.begin))
         asyncio.get_running_loop().call_soon(may_end.set)
         with pytest.raises(asyncio.CancelledError if is_cancelled else SnapshotFailed):
             await first
@@ -50,3 +51,21 @@ async def test_the_same_snapshot_can_be_sent_again(tmp_path, is_cancelled):
     assert receiver.store.state == sender.store.state
     await sender.close()
     await receiver.close()
+
+
+async def test_a_repair_that_stopped_before_using_its_snapshot_can_be_repeated(tmp_path, monkeypatch):
+    sender, receiver = Side(tmp_path / "sender"), Side(tmp_path / "receiver")
+    await sender.fill(range(3))
+    with closing(await sender.snapshots.take()) as reader:
+        await copy(reader, receiver.snapshots.incoming(), meta_of(reader, sender))
+        await receiver.close()
+        monkeypatch.setattr(repair, "fetch", lambda ask, own, members, begin: send(sender, reader, begin))
+        again = repair.Repair(
+            config=SimpleNamespace(data_dir=receiver.path),
+            identity=SimpleNamespace(cluster_id=sender.cluster.cluster_id, node_id=6),
+            options=sender.store.options,
+            channel_factory=None,
+        )
+        assert await again._take(None, [5])
+    assert receiver.folders.find() == receiver.folders.state(reader.index)
+    await sender.close()
