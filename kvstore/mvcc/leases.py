@@ -29,6 +29,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.latest import NOWHERE, Ended
 from kvstore.mvcc.meter import Meter
 from kvstore.mvcc.scans import Scan
+from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import EngineReader, MvccStore, Reader
 from kvstore.pb.kv_pb2 import KeyValue
 
@@ -202,18 +203,36 @@ class LeaseSweeper:
         self._running = True
         try:
             while self._store.ended:
-                await self._sweep(*next(iter(self._store.ended.items())))
+                await self._sweep_all(self._store.ended)
         finally:
             self._running = False
 
-    async def _sweep(self, lease: int, revision: int) -> None:
+    async def _sweep_all(self, marks: Ended) -> None:
+        """A big delete may mark thousands of leases of one key each, so they share a budget and are removed at once."""
         store = self._store
         engine, budget = store.engine, store.background_budget()
+        for lease, revision in marks.items():
+            await self._sweep(lease, revision, budget)
+            await budget.pause_if_spent()
+            if store.engine is not engine:
+                return  # the store has been swapped: the new state has marks of its own
+        newer = {lease: revision for lease, revision in store.ended.items() if marks.get(lease) != revision}
+        batch = engine.batch()
+        batch.delete_range(schema.META_ENDED, schema.after(schema.META_ENDED))
+        for lease, revision in newer.items():
+            batch.put(schema.ended_row(lease), schema.pack_u64(revision))
+        store.write(batch)
+        store.ended = newer
+        if not newer:
+            store.hidden = NOWHERE
+
+    async def _sweep(self, lease: int, revision: int, budget: Budget) -> None:
+        store, engine = self._store, self._store.engine
         scan = store.scan(*schema.leased_rows(lease))
         while rows := scan.keys(_CHUNK):
             await engine.settle(budget)
             if store.engine is not engine:
-                return  # the store has been swapped: the new state has marks of its own
+                return
             # There is no pause between here and the write, so nothing changes between the check and the deletion.
             batch = engine.batch()
             for row in rows:
@@ -227,10 +246,3 @@ class LeaseSweeper:
                     batch.delete(schema.LATEST + key)
             store.write(batch)
             await budget.pause_if_spent()
-        if store.engine is engine and store.ended.get(lease) == revision:
-            batch = engine.batch()
-            batch.delete(schema.ended_row(lease))
-            store.write(batch)
-            store.ended = {other: at for other, at in store.ended.items() if other != lease}
-            if not store.ended:
-                store.hidden = NOWHERE

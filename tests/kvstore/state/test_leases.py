@@ -1,5 +1,7 @@
 """Leases in apply: which revocations count, which keys are deleted, and how large revocations are cleaned up."""
 
+import asyncio
+import itertools
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -8,6 +10,7 @@ import pytest
 from kvstore import errors
 from kvstore.mvcc import deletes, schema
 from kvstore.mvcc.events import read_events
+from kvstore.mvcc.latest import load_ended
 from kvstore.mvcc.leases import LeaseChange, LeaseRow, LeaseSweeper, keys_of, read_leases
 from kvstore.mvcc.range import range_, range_small
 from kvstore.mvcc.slices import Budget
@@ -321,6 +324,51 @@ async def test_a_large_revoke_gives_way(tmp_path: Path, monkeypatch: pytest.Monk
     assert (await range_(state.store, EVERYTHING)).count == 100
     await LeaseSweeper(state.store).run()
     assert (await range_(state.store, EVERYTHING)).count == 100
+    state.close()
+
+
+async def delete_keys_of_many_leases(state: State, leases: range) -> None:
+    await state.apply(*[pb.LeaseGrantRequest(ID=lease, TTL=60) for lease in leases])
+    await state.apply(*[pb.PutRequest(key=b"many/%d" % lease, lease=lease) for lease in leases])
+    await state.delete(b"many/", b"many0")
+    assert set(leases) <= state.store.ended.keys()
+
+
+@pytest.mark.usefixtures("small_is_big")
+async def test_a_sweep_of_many_small_leases_pauses_and_copies_the_marks_once(tmp_path: Path) -> None:
+    """Each reading of the clock takes a twentieth of a slice, so no single lease uses one up."""
+    state = State(tmp_path / "s", options=StoreOptions(clock=itertools.count(step=100_000).__next__))
+    await delete_keys_of_many_leases(state, range(1, 301))
+    sweeping = asyncio.create_task(LeaseSweeper(state.store).run())
+    progress, sizes = set(), set()
+    while not sweeping.done():
+        progress.add(len(state.store.engine.scan(b"k", b"l").keys(300)))
+        sizes.add(len(state.store.ended))
+        await asyncio.sleep(0)
+    await sweeping
+    assert len(progress) > 10
+    assert sizes <= {300, 0}
+    assert state.store.engine.scan(b"k", b"l").keys(10) == []
+    assert state.store.ended == load_ended(state.store.engine) == {}
+    state.close()
+
+
+@pytest.mark.usefixtures("small_is_big")
+async def test_a_revoke_during_a_sweep_keeps_its_mark(tmp_path: Path) -> None:
+    state = State(tmp_path / "s", options=StoreOptions(clock=itertools.count(step=100_000).__next__))
+    await delete_keys_of_many_leases(state, range(1, 301))
+    sweeping = asyncio.create_task(LeaseSweeper(state.store).run())
+    await asyncio.sleep(0)
+    assert state.store.engine.scan(*schema.leased_rows(1)).keys(10) == []
+    await put(state, 1, *names())
+    await state.apply(pb.LeaseRevokeRequest(ID=1))
+    assert len(state.store.ended) == 300
+    while not sweeping.done():
+        assert state.store.ended == load_ended(state.store.engine)
+        assert state.store.get_latest(names()[-1]) is None
+        await asyncio.sleep(0)
+    await sweeping
+    assert state.store.engine.scan(b"k", b"m").keys(10) == []
     state.close()
 
 
