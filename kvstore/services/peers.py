@@ -101,6 +101,7 @@ class PeersService(PeersServicer):
                 yield SnapshotResponse(blob=blob, remaining_bytes=remaining)
 
     async def Repair(self, request: RepairRequest, context: Any) -> RepairResponse:
+        await check_root(self._server, context)
         if self._server.peers.row(request.member) is None:
             raise MEMBER_NOT_FOUND.fresh()
         await self._server.corruption.repair(request.member, request.reason or "requested by an operator")

@@ -27,6 +27,7 @@ async def test_calls_that_apply_does_not_authorize_wait_for_the_newest_permissio
             lagging.maintenance.Downgrade(pb.DowngradeRequest(action="ENABLE", version="3.6")),
             lagging.stub_lease.LeaseTimeToLive(pb.LeaseTimeToLiveRequest(ID=lease, keys=True)),
             peer_pb2_grpc.PeersStub(lagging._channel).Invite(peer_pb2.InviteRequest()),
+            peer_pb2_grpc.PeersStub(lagging._channel).Repair(peer_pb2.RepairRequest(member=leader.id)),
         ]
         await lagging.cluster.MemberList(pb.MemberListRequest())  # the calls have arrived when this one is answered
         assert not lagging.server.auth.is_on
