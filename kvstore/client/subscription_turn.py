@@ -131,8 +131,13 @@ class Turn:
         is_held = bool(holders) and holders[0].key != self._claim.key
         if not is_held and self._unsure is not None and stored == encode_offset(self._unsure):
             self._stored, self.offset = stored, self._unsure
-        if is_held or stored != self._stored:
+        if is_held:
             raise SessionExpired("the subscriber's lease has expired, and another subscriber has taken over")
+        if stored != self._stored:
+            raise SessionExpired(
+                "the subscriber's lease has expired, and another subscriber has taken over, "
+                "or a seek or a restore has moved the offset"
+            )
 
     async def _read_offset(self) -> tuple[bytes | None, Offset]:
         stored = (await self._persist(partial(self._client.get, self._key))).value

@@ -150,6 +150,11 @@ class FolderWriter(SnapshotWriter):
     def begin(self, meta: SnapshotMeta, files: list[SnapshotFile]) -> dict[str, int]:
         with self._lock:
             assert not self.finished
+            if self._folders.state(meta.index) == self._folders.current:
+                raise SnapshotFailed(
+                    f"the state in use is already named after entry {meta.index}; "
+                    "a snapshot can replace it after the cluster's next write"
+                )
             if self._folders.state(meta.index).exists():
                 raise SnapshotFailed(f"the snapshot of entry {meta.index} is already being installed")
             self._meta, self._files = meta, {file.name: file for file in files}

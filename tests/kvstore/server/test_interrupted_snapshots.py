@@ -69,3 +69,15 @@ async def test_a_repair_that_stopped_before_using_its_snapshot_can_be_repeated(t
         assert await again._take(None, [5])
     assert receiver.folders.find() == receiver.folders.state(reader.index)
     await sender.close()
+
+
+async def test_a_repair_says_that_it_waits_for_a_write_if_its_snapshot_is_the_state_in_use(tmp_path):
+    sender, receiver = Side(tmp_path / "sender"), Side(tmp_path / "receiver")
+    await sender.fill(range(3))
+    with closing(await sender.snapshots.take()) as reader:
+        await copy(reader, receiver.snapshots.incoming(), meta_of(reader, sender))
+        receiver.folders.swing(reader.index)
+        with pytest.raises(SnapshotFailed, match="after the cluster's next write"):
+            receiver.snapshots.incoming().begin(meta_of(reader, sender), reader.files)
+    await sender.close()
+    await receiver.close()
