@@ -175,6 +175,7 @@ class LeaseOverlay:
         marks = self._new_marks() if self._is_touched else None
         if marks:
             self._store.ended = self._store.ended | marks
+            self._store.newly_marked.update(marks)
 
 
 def _stored_keys(scan: Scan) -> Iterator[bytes]:
@@ -203,20 +204,21 @@ class LeaseSweeper:
         self._running = True
         try:
             while self._store.ended:
-                await self._sweep_all(self._store.ended)
+                await self._sweep_all()
         finally:
             self._running = False
 
-    async def _sweep_all(self, marks: Ended) -> None:
-        """A big delete may mark thousands of leases of one key each, so they share a budget and are removed at once."""
+    async def _sweep_all(self) -> None:
+        """Sweep all marked leases on one budget, because a big delete may mark thousands with one key each."""
         store = self._store
         engine, budget = store.engine, store.background_budget()
-        for lease, revision in marks.items():
+        store.newly_marked.clear()
+        for lease, revision in store.ended.items():
             await self._sweep(lease, revision, budget)
             await budget.pause_if_spent()
             if store.engine is not engine:
                 return  # the store has been swapped: the new state has marks of its own
-        newer = {lease: revision for lease, revision in store.ended.items() if marks.get(lease) != revision}
+        newer = {lease: store.ended[lease] for lease in sorted(store.newly_marked)}
         batch = engine.batch()
         batch.delete_range(schema.META_ENDED, schema.after(schema.META_ENDED))
         for lease, revision in newer.items():

@@ -417,6 +417,7 @@ class MvccStore(EngineReader):
             self.seen = self._load_seen()
             self.ended = load_ended(engine)
             self.hidden = ANYWHERE if any(self.ended.values()) else NOWHERE
+            self.newly_marked: set[int] = set()  # the leases in `ended` that were marked since the sweeper's pass began
             self.live = load_live(engine)
             self.deadlines = Deadlines(engine)
             self.auth = load_auth(engine)

@@ -354,12 +354,14 @@ async def test_a_sweep_of_many_small_leases_pauses_and_copies_the_marks_once(tmp
 
 
 @pytest.mark.usefixtures("small_is_big")
-async def test_a_revoke_during_a_sweep_keeps_its_mark(tmp_path: Path) -> None:
+async def test_a_swept_lease_that_is_marked_again_in_the_same_pass_keeps_its_mark(tmp_path: Path) -> None:
     state = State(tmp_path / "s", options=StoreOptions(clock=itertools.count(step=100_000).__next__))
     await delete_keys_of_many_leases(state, range(1, 301))
     sweeping = asyncio.create_task(LeaseSweeper(state.store).run())
     await asyncio.sleep(0)
-    assert state.store.engine.scan(*schema.leased_rows(1)).keys(10) == []
+    assert state.store.engine.scan(*schema.leased_rows(2)).keys(10) == []
+    await put(state, 2, *names())
+    await state.delete(b"k", b"l")
     await put(state, 1, *names())
     await state.apply(pb.LeaseRevokeRequest(ID=1))
     assert len(state.store.ended) == 300
