@@ -152,7 +152,8 @@ def resumed(cells: list[Cell]) -> list[str]:
     left = [name for name, fault in NEMESES.items() if fault.leaves_majority]
     gaps = [gap for cell in cells for name in left for gap in cell.gaps.get(name, [])]
     soon = sum(gap <= RESUMED_SECONDS for gap in gaps)
-    text = f"{len(gaps):,} of these faults came alone and left a majority. Writes resumed within {RESUMED_SECONDS} s"
+    text = f"{len(gaps):,} of these faults came alone and left a majority that was connected at full speed."
+    text += f" Writes resumed within {RESUMED_SECONDS} s"
     return [f"{text} after {soon:,} of them; the longest outage was {max(gaps):.1f} s.", ""] if gaps else []
 
 
