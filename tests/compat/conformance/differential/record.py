@@ -44,9 +44,8 @@ commit. `--record` adds the result of a longer run to this page.
 
 ## Results
 
-These are the totals of the recorded runs, on the plain build. Each difference was either fixed or added to
-[the known differences](#known-differences). The runs up to 8af8c0ec0a78 predate kvstore's own HTTP/2 server, tasks,
-topics, gossip and the autopilot; for later code, the evidence is the fixed seeds of `make test`.
+These are the totals of the recorded runs, on the plain build. The [known differences](#known-differences) are not
+counted as differences.
 """
 RANDOM = "random cases"
 SCENARIOS = "failure scenarios"
