@@ -310,6 +310,11 @@ KNOWN: Final = {
         "Denies it",
         "Serves it, like etcd 3.6 (not generated)",
     ),
+    "revoked watch": Known(
+        "An open watch whose user is deleted, gets a new password or loses a permission",
+        "Keeps delivering events",
+        "Closes the stream or cancels the watch (the test closes such streams on both sides)",
+    ),
     "ties": Known(
         "The order of seven or more keys with equal sort values",
         "Depends on Go's unstable sort",

@@ -99,7 +99,7 @@ def _totals(runs: list[dict[str, Any]]) -> Iterator[str]:
     for reference in BOTH:
         found = [run for run in runs if run["reference"] == reference]
         sums = " | ".join(f"{sum(run[key] for run in found):,}" for key in ("operations", "cases", "differences"))
-        yield f"| etcd {reference} | {sums} | {found[-1]['commit']} |"
+        yield f"| etcd {reference} | {sums} | {found[-1]['commit'] if found else 'none'} |"
     yield f"\n`{RESULTS.relative_to(ROOT)}` lists the individual runs.\n"
 
 

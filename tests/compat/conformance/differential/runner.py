@@ -37,6 +37,9 @@ MEMBERS_LISTED = (
     *(pb.MemberAddResponse, pb.MemberListResponse, pb.MemberRemoveResponse),
     *(pb.MemberUpdateResponse, pb.MemberPromoteResponse),
 )
+REVOKING_FROM_USER = (pb.AuthUserDeleteRequest, pb.AuthUserChangePasswordRequest, pb.AuthUserRevokeRoleRequest)
+# A grant replaces the permission of the same range, so it can also take one away.
+REVOKING_FROM_ROLE = (pb.AuthRoleDeleteRequest, pb.AuthRoleRevokePermissionRequest, pb.AuthRoleGrantPermissionRequest)
 EXPIRY_SECONDS = 30.0
 TTL_TOLERANCE = 30  # seconds by which a lease may have aged since it was granted
 
@@ -106,6 +109,8 @@ class _Run:
             if step.call == "Compact":
                 self._streams.sync()  # what is compacted while a watch reads it depends on the time
                 self._streams.catch_up()
+            elif isinstance(step.message, REVOKING_FROM_USER + REVOKING_FROM_ROLE):
+                self._streams.sync()
             self._call(step)
 
     def _based(self, message: Message) -> Message:
@@ -161,6 +166,10 @@ class _Run:
             return
         if isinstance(step.message, pb.CompactionRequest):
             play.compact_revision = self._based(step.message).revision  # type: ignore[attr-defined]
+        if isinstance(step.message, REVOKING_FROM_USER):
+            self._streams.close_those_of(step.message.name)
+        elif isinstance(step.message, REVOKING_FROM_ROLE):
+            self._streams.close_those_of(None)
         if step.call in ("AuthEnable", "AuthDisable"):
             for names in play.names:
                 names.auth_is_on = step.call == "AuthEnable"

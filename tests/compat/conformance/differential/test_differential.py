@@ -128,6 +128,22 @@ FOUND: dict[str, Case] = {
         Step("Authenticate", pb.AuthenticateRequest(name="ann")),
         Step("Authenticate", pb.AuthenticateRequest(name="ann", password="p")),
     ],
+    # Only kvstore closes the stream.
+    "a password is changed while its user watches": [
+        *SIGNED_IN,
+        Step(WATCH, watch(key=b"b").message, user="ann"),
+        Step("UserChangePassword", pb.AuthUserChangePasswordRequest(name="ann", password="q"), user="root"),
+        Step("Put", pb.PutRequest(key=b"b"), user="root"),
+        END,
+    ],
+    # Only kvstore cancels the watch.
+    "a role is revoked while its user watches": [
+        *SIGNED_IN,
+        Step(WATCH, watch(key=b"b").message, user="ann"),
+        Step("UserRevokeRole", pb.AuthUserRevokeRoleRequest(name="ann", role="b"), user="root"),
+        Step("Put", pb.PutRequest(key=b"b"), user="root"),
+        END,
+    ],
     # What is wrong with a request itself is told first, also to nobody.
     "wrong requests of callers who may not call": [
         *SIGNED_IN,

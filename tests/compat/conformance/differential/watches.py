@@ -239,6 +239,12 @@ class Streams:
         for stream in self._streams.values():
             stream.sync()
 
+    def close_those_of(self, user: str | None) -> None:
+        """Close the streams of one user, or of every user for None. See "revoked watch" in known.py."""
+        for who in [who for who in self._streams if who[1] and user in (who[1], None)]:
+            self._streams.pop(who).close()
+            self._play.coverage.excused["revoked watch"] += 1
+
     def catch_up(self) -> None:
         """Until no watch lags: a later one, which is owed an event, is not served before those that came earlier."""
         play = self._play

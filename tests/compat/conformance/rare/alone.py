@@ -83,9 +83,10 @@ def a_large_delete(side: Side) -> None:
     with ThreadPoolExecutor(THREADS) as threads:
         list(threads.map(load, range(0, KEYS, KEYS_OF_TXN)))
         delete = threads.submit(side.ask, 0, "DeleteRange", pb.DeleteRangeRequest(key=b"k", range_end=b"l"))
-        wait_for(lambda: side.metric(0, "etcd_server_proposals_pending"), "the delete is under way")
+        # kvstore may finish between two polls. The scenario then lacks its errors, and is played again.
+        wait_for(lambda: delete.done() or side.metric(0, "etcd_server_proposals_pending"), "the delete has begun")
         flooded = threads.submit(flood, port_of(side.client_urls[0]))
-        while not delete.done() and len(probes) < PROBES_MAX:
+        while not probes or (not delete.done() and len(probes) < PROBES_MAX):
             probes.append([threads.submit(side.text, 0, *call) for call in calls])
             wait([delete], PROBE_SECONDS)
         flooded.result()
