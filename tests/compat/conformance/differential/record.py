@@ -101,6 +101,7 @@ def _totals(runs: list[dict[str, Any]]) -> Iterator[str]:
         sums = " | ".join(f"{sum(run[key] for run in found):,}" for key in ("operations", "cases", "differences"))
         yield f"| etcd {reference} | {sums} | {found[-1]['commit'] if found else 'none'} |"
     yield f"\n`{RESULTS.relative_to(ROOT)}` lists the individual runs.\n"
+    yield from (f"{run['explanation']}\n" for run in runs if "explanation" in run)
 
 
 def _known(whole: dict[str, Coverage]) -> Iterator[str]:
