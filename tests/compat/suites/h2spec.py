@@ -16,6 +16,7 @@ from collections import Counter
 from pathlib import Path
 
 from tests.compat.suites import modules
+from tests.compat.suites.batching_relay import batching_relay
 from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
 
@@ -59,11 +60,11 @@ def run(program: list[str] | None, mode: str, results: Path) -> dict[str, bool]:
                 "--auto-tls",
                 f"--max-concurrent-streams={STREAMS}",
             ]
-            target = (
-                ["--tls", "--insecure", f"--port={tls_port}"] if mode == "tls" else [f"--port={member.client_port}"]
-            )
-            with cluster, report.with_suffix(".log").open("w") as log:
-                command = [h2spec, "--host=127.0.0.1", *target, "--strict", f"--junit-report={report}"]
+            port, flags = (tls_port, ["--tls", "--insecure"]) if mode == "tls" else (member.client_port, [])
+            # h2spec writes each frame separately, and fails a server that responds before the faulty frame has arrived.
+            with cluster, batching_relay(port) as relayed, report.with_suffix(".log").open("w") as log:
+                target = ["--host=127.0.0.1", f"--port={relayed}", *flags]
+                command = [h2spec, *target, "--strict", f"--junit-report={report}"]
                 subprocess.run(command, stdout=log, stderr=log, check=False)
     cases, numbers = {}, Counter[str]()
     for section, title, problem in CASE.findall(report.read_text(errors="replace")):
