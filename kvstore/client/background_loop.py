@@ -6,6 +6,8 @@ import ssl
 import sys
 from typing import Any
 
+from kvstore.client.exiting import park_at_exit
+
 
 def has_greenlets() -> bool:
     return "gevent" in sys.modules or "eventlet" in sys.modules
@@ -39,7 +41,9 @@ def new_loop() -> asyncio.AbstractEventLoop:
                     continue
             return await super().create_connection(protocol, last, port, **options)
 
-    return ForkSafeLoop()
+    loop = ForkSafeLoop()
+    park_at_exit(loop)
+    return loop
 
 
 async def _addresses(host: str, port: int) -> list[str]:

@@ -21,6 +21,7 @@ from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast, final
 
 from kvstore.client.background_loop import new_loop
+from kvstore.client.exiting import is_exiting
 
 A = TypeVar("A")
 A_co = TypeVar("A_co", covariant=True)
@@ -81,7 +82,7 @@ class LoopThread:
 
     def run(self, call: Coroutine[Any, Any, R]) -> R:
         """Run a coroutine on the loop and return its result. Cancels it if the calling thread is interrupted."""
-        if sys.is_finalizing():  # the loop's thread no longer runs
+        if is_exiting():
             call.close()
             raise RuntimeError("cannot use a kvstore client while Python is shutting down")
         loop, handover = self.loop, _Handover(call)
@@ -105,7 +106,7 @@ class LoopThread:
 
         The garbage collector ends the `with` blocks of abandoned generators, in any thread and even at exit.
         """
-        if sys.is_finalizing():
+        if is_exiting():
             call.close()
         elif threading.current_thread() is self._thread:
             asyncio.run_coroutine_threadsafe(call, self.loop)

@@ -26,6 +26,65 @@ unfinished = messages()
 next(unfinished)
 """
 
+# The C library sleeps after the interpreter has been destroyed, so a timer of the loop is sure to be due by then.
+SLOW_EXIT = """
+import atexit, ctypes, os, sys, threading, time
+from kvstore.client import SyncClient
+from kvstore.client.blocking import loop_thread
+
+libc = ctypes.CDLL(None)
+libc["__cxa_atexit"](libc.usleep, ctypes.c_void_p(600_000), None)
+
+def connect():
+    client, loop = SyncClient(sys.argv[1]), loop_thread().loop
+    client.put("exit", "1")
+    for step in range(1, 20):
+        loop.call_soon_threadsafe(loop.call_later, step * 0.4, int)
+    time.sleep(0.05)  # a loop that is still busy at exit cannot crash
+    return client
+"""
+CALLS_IN_A_DAEMON_THREAD = """
+def put_forever():
+    while True:
+        client.put("exit", "1")
+
+client = connect()
+threading.Thread(target=put_forever, daemon=True).start()
+"""
+CALL_IN_A_LATE_DESTRUCTOR = """
+class Late:
+    def __del__(self):
+        try:
+            client.get("exit")
+        except RuntimeError as error:
+            print(error)
+
+client = connect()
+atexit.register(id, Late())
+"""
+FORKED_CHILD = """
+client = connect()
+if os.fork():
+    print(os.waitstatus_to_exitcode(os.wait()[1]), client.get("exit").count)
+else:
+    connect()
+"""
+EXITS = {  # a program and its output
+    "open client": ("client = connect()", ""),
+    "calls in a daemon thread": (CALLS_IN_A_DAEMON_THREAD, ""),
+    "call in an exit handler": ("atexit.register(lambda: print(client.get('exit').count)); client = connect()", "1\n"),
+    "exit handlers cleared": (
+        "client = connect(); atexit._clear(); print(client.get('exit').count, flush=True); os._exit(0)",
+        "1\n",
+    ),
+    "first use in an exit handler": ("kept = []; atexit.register(lambda: kept.append(connect()))", ""),
+    "call in a late destructor": (
+        CALL_IN_A_LATE_DESTRUCTOR,
+        "cannot use a kvstore client while Python is shutting down\n",
+    ),
+    "forked child": (FORKED_CHILD, "0 1\n"),
+}
+
 
 @pytest.fixture(scope="module")
 def address() -> Iterator[str]:
@@ -72,3 +131,11 @@ def test_a_dropped_client_is_closed_once_nothing_uses_it(address: str) -> None:
 def test_a_program_exits_with_an_open_consumer(address: str) -> None:
     ended = subprocess.run([sys.executable, "-c", LEFT_OPEN, address], capture_output=True, timeout=60, check=True)
     assert not ended.stderr
+
+
+@pytest.mark.parametrize("name", EXITS)
+def test_the_background_loop_does_not_crash_an_exiting_program(address: str, name: str) -> None:
+    program, output = EXITS[name]
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", SLOW_EXIT + program, address]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert (ended.returncode, ended.stdout, ended.stderr) == (0, output, "")
