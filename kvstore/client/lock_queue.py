@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from kvstore.client import txn
-from kvstore.client.errors import Compacted, SessionExpired
+from kvstore.client.errors import CLIENT_CLOSED, Compacted, SessionExpired
 from kvstore.client.kv import KvClient
 from kvstore.client.session import Session
 from kvstore.client.types import Bytes, GetResult, Header, KeyValue, to_bytes
@@ -131,6 +131,8 @@ async def wait_deleted(client: KvClient, key: bytes, revision: int) -> None:
             await anext(watch)
         except Compacted:
             return
+        except StopAsyncIteration:
+            raise SessionExpired(CLIENT_CLOSED) from None
 
 
 async def observe(client: KvClient, name: Bytes) -> AsyncIterator[GetResult]:

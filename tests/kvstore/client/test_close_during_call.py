@@ -8,6 +8,7 @@ import pytest
 
 from kvstore.client import Client, errors, txn
 from kvstore.embedded import Member
+from tests.support.waiting import until
 
 CLOSED = "the client was closed"
 
@@ -93,3 +94,13 @@ async def test_a_stream_raises_unavailable(address: str) -> None:
     await asyncio.wait([waiting], timeout=10)
     assert not waiting.cancelled()
     assert isinstance(waiting.exception(), errors.Unavailable)
+
+
+async def test_waiting_for_a_lock_raises_session_expired(address: str) -> None:
+    client = Client(address)
+    async with Client(address) as holder, holder.lock("held"):
+        waiting = asyncio.ensure_future(client.lock("held").__aenter__())
+        await until(lambda: any(watch._created.is_set() for watch in client._watches._watches))
+        await client.close()
+        with pytest.raises(errors.SessionExpired, match=CLOSED):
+            await waiting
