@@ -79,19 +79,23 @@ class Member:
         """Start the thread and wait until the member is ready or has exited."""
         self.error = None
         self._process = os.getpid()
-        self._runner = asyncio.Runner(loop_factory=loop_factory())
+        self._loop = (loop_factory() or asyncio.new_event_loop)()
         self._stopping = asyncio.Event()
         self._changed = threading.Event()  # set when the member is ready or has exited
         self._thread = threading.Thread(target=self._run, name="kvstore member", daemon=True)
-        self._thread.start()
-        self._changed.wait()
+        try:
+            self._thread.start()
+            self._changed.wait()
+        except BaseException:  # such as Ctrl-C
+            self.stop()
+            raise
 
     def stop(self) -> None:
         """Stop the member and wait until its data is on disk. Does nothing if it is not running."""
         if self._thread is None or self._process != os.getpid():
             return
         if self._thread.is_alive():
-            self._runner.get_loop().call_soon_threadsafe(self._stopping.set)
+            self._loop.call_soon_threadsafe(self._stopping.set)
             self._thread.join()
         self._thread = None
         _running.discard(self)
@@ -113,12 +117,13 @@ class Member:
         temporary = tempfile.mkdtemp(prefix="kvstore-") if self._data_dir is None else ""
         try:
             config = self._config(self._data_dir or Path(temporary, "data"))
-            self._runner.run(app.serve(config, self._stopping, self._changed.set, _fail))
-            self._runner.close()
+            runner = asyncio.Runner(loop_factory=lambda: self._loop)
+            runner.run(app.serve(config, self._stopping, self._changed.set, _fail))
+            runner.close()
         except BaseException as error:  # reported through `error`
             self.error = error
             # Closing the loop would run it again, so leave it open and silence warnings about its pending tasks.
-            self._runner.get_loop().set_exception_handler(lambda *_: None)
+            self._loop.set_exception_handler(lambda *_: None)
         finally:
             if temporary:
                 shutil.rmtree(temporary, ignore_errors=True)

@@ -1,8 +1,10 @@
 """The embedded member."""
 
 import os
+import signal
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
 import pytest
@@ -59,7 +61,7 @@ def test_a_port_that_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_member_that_fails_ends_without_the_program() -> None:
     with Member() as member, SyncClient(member.address, timeout=0.5) as client:
         client.put("a", "1", timeout=30)
-        member._runner.get_loop().call_soon_threadsafe(_fail, OSError("the disk is gone"))
+        member._loop.call_soon_threadsafe(_fail, OSError("the disk is gone"))
         wait_for(lambda: member.error, "it has ended")
         assert isinstance(member.error, MemberFailed)
         assert "the disk is gone" in str(member.error)
@@ -74,4 +76,20 @@ def test_it_stops_with_the_program(tmp_path: Path) -> None:
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False, env=environment
     )
     assert (done.returncode, done.stderr) == (0, "")
+    assert not list(tmp_path.iterdir())
+
+
+def test_an_interrupted_start_leaves_nothing_running(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    run, threads = Member._run, []
+
+    def interrupt_and_run(member: Member) -> None:
+        threads.append(threading.current_thread())
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+        run(member)
+
+    monkeypatch.setattr(Member, "_run", interrupt_and_run)
+    with pytest.raises(KeyboardInterrupt):
+        Member().start()
+    assert not threads[0].is_alive()
     assert not list(tmp_path.iterdir())
