@@ -4,9 +4,31 @@ import asyncio
 import socket
 import ssl
 import sys
-from typing import Any
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any, ParamSpec, TypeVar, final
 
-from kvstore.client.exiting import park_at_exit
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+@final
+class _LastingExecutor(ThreadPoolExecutor):
+    """Runs a call in place once Python's pools refuse work, which they do as soon as the main thread has ended.
+
+    Other threads and exit handlers still need host names to be resolved then.
+    """
+
+    def submit(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
+        try:
+            return super().submit(function, *args, **kwargs)
+        except RuntimeError:
+            future = Future[R]()
+        try:
+            future.set_result(function(*args, **kwargs))
+        except Exception as error:  # raised by the future
+            future.set_exception(error)
+        return future
 
 
 def has_greenlets() -> bool:
@@ -14,6 +36,12 @@ def has_greenlets() -> bool:
 
 
 def new_loop() -> asyncio.AbstractEventLoop:
+    loop = _fastest_loop()
+    loop.set_default_executor(_LastingExecutor(thread_name_prefix="kvstore lookup"))
+    return loop
+
+
+def _fastest_loop() -> asyncio.AbstractEventLoop:
     if has_greenlets():  # the loop's thread may be one, and only asyncio's loop lets the others run
         return asyncio.new_event_loop()
     try:
@@ -41,9 +69,7 @@ def new_loop() -> asyncio.AbstractEventLoop:
                     continue
             return await super().create_connection(protocol, last, port, **options)
 
-    loop = ForkSafeLoop()
-    park_at_exit(loop)
-    return loop
+    return ForkSafeLoop()
 
 
 async def _addresses(host: str, port: int) -> list[str]:

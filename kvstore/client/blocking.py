@@ -21,7 +21,7 @@ from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast, final
 
 from kvstore.client.background_loop import new_loop
-from kvstore.client.exiting import is_exiting
+from kvstore.client.parking import Parking
 
 A = TypeVar("A")
 A_co = TypeVar("A_co", covariant=True)
@@ -77,14 +77,18 @@ class _Handover(Generic[R]):
 class LoopThread:
     def __init__(self) -> None:
         self.loop = new_loop()
+        self._parking = Parking(self.loop)
         self._thread = threading.Thread(target=self.loop.run_forever, name="kvstore client", daemon=True)
         self._thread.start()
 
     def run(self, call: Coroutine[Any, Any, R]) -> R:
         """Run a coroutine on the loop and return its result. Cancels it if the calling thread is interrupted."""
-        if is_exiting():
+        if sys.is_finalizing():  # the loop's thread no longer runs
             call.close()
             raise RuntimeError("cannot use a kvstore client while Python is shutting down")
+        if self._parking.parked_by == threading.get_ident():
+            with self._parking.lifted():
+                return self.run(call)
         loop, handover = self.loop, _Handover(call)
         try:
             loop.call_soon_threadsafe(handover.start, loop)
@@ -106,7 +110,7 @@ class LoopThread:
 
         The garbage collector ends the `with` blocks of abandoned generators, in any thread and even at exit.
         """
-        if is_exiting():
+        if sys.is_finalizing():
             call.close()
         elif threading.current_thread() is self._thread:
             asyncio.run_coroutine_threadsafe(call, self.loop)

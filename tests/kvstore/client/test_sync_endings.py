@@ -54,13 +54,19 @@ threading.Thread(target=put_forever, daemon=True).start()
 CALL_IN_A_LATE_DESTRUCTOR = """
 class Late:
     def __del__(self):
-        try:
-            client.get("exit")
-        except RuntimeError as error:
-            print(error)
+        print(client.get("exit").count)
+        time.sleep(0.05)
 
 client = connect()
 atexit.register(id, Late())
+"""
+INTERRUPTED_EXIT = """
+def interrupt():  # as Ctrl-C does while Python waits for a thread pool
+    raise KeyboardInterrupt
+
+client = connect()
+sys.unraisablehook = lambda _: print("interrupted")
+threading._register_atexit(interrupt)
 """
 FORKED_CHILD = """
 client = connect()
@@ -68,6 +74,19 @@ if os.fork():
     print(os.waitstatus_to_exitcode(os.wait()[1]), client.get("exit").count)
 else:
     connect()
+"""
+OUTLIVES_THE_MAIN_THREAD = """
+import sys, threading
+sys.modules.update(dict.fromkeys(sys.argv[2:]))  # these cannot be imported
+from kvstore.client import SyncClient
+
+def put():
+    threading.main_thread().join()
+    client.put("late", "1")
+    print("written")
+
+client = SyncClient(sys.argv[1])
+threading.Thread(target=put).start()
 """
 EXITS = {  # a program and its output
     "open client": ("client = connect()", ""),
@@ -78,10 +97,8 @@ EXITS = {  # a program and its output
         "1\n",
     ),
     "first use in an exit handler": ("kept = []; atexit.register(lambda: kept.append(connect()))", ""),
-    "call in a late destructor": (
-        CALL_IN_A_LATE_DESTRUCTOR,
-        "cannot use a kvstore client while Python is shutting down\n",
-    ),
+    "call in a late destructor": (CALL_IN_A_LATE_DESTRUCTOR, "1\n"),
+    "interrupted exit": (INTERRUPTED_EXIT, "interrupted\n"),
     "forked child": (FORKED_CHILD, "0 1\n"),
 }
 
@@ -139,3 +156,10 @@ def test_the_background_loop_does_not_crash_an_exiting_program(address: str, nam
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", SLOW_EXIT + program, address]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, output, "")
+
+
+@pytest.mark.parametrize("missing", [[], ["uvloop"]])
+def test_a_name_is_resolved_after_the_main_thread_has_ended(address: str, missing: list[str]) -> None:
+    command = [sys.executable, "-c", OUTLIVES_THE_MAIN_THREAD, address.replace("127.0.0.1", "localhost"), *missing]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+    assert (ended.stdout, ended.stderr) == ("written\n", "")

@@ -1,0 +1,64 @@
+"""Keeps the background loop from crashing a program that exits.
+
+Python ends a daemon thread when it next asks for the GIL. uvloop asks in a way that crashes once the interpreter has
+been destroyed, so a timer or a response that came in the last moments of the process would be a segmentation fault.
+The loop is therefore parked on a lock before that. Stopping it instead would let the garbage collector destroy its
+pending tasks, with a warning for each.
+"""
+
+import asyncio
+import atexit
+import os
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final, final
+
+PARK_SECONDS_MAX: Final = 1.0  # a callback that blocks the loop must not block the exit
+
+
+@final
+class Parking:
+    """Parks a loop after the last `atexit` handler, since any handler may still use a client."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.parked_by: int | None = None  # the ID of the exiting thread
+        self._loop = loop
+        self._resumed = threading.Event()
+        if not isinstance(loop, asyncio.BaseEventLoop):  # asyncio's own loops are safe
+            atexit.register(id, _Trigger(self))  # `atexit` releases the arguments when all handlers have run
+
+    def park(self) -> None:
+        parked, resumed = threading.Event(), threading.Event()
+
+        def wait() -> None:
+            parked.set()
+            resumed.wait()
+
+        self.parked_by, self._resumed = threading.get_ident(), resumed
+        self._loop.call_soon_threadsafe(wait)
+        parked.wait(PARK_SECONDS_MAX)
+
+    @contextmanager
+    def lifted(self) -> Iterator[None]:
+        """Let the loop run again, for a destructor of another object that `atexit` releases."""
+        self.parked_by = None
+        self._resumed.set()
+        try:
+            yield
+        finally:
+            self.park()
+
+
+@final
+class _Trigger:
+    def __init__(self, parking: Parking) -> None:
+        self._parking = parking
+        self._process = os.getpid()
+
+    def __del__(self) -> None:
+        # A caller means that a library is clearing the handlers of a program that goes on.
+        has_caller = sys._getframe().f_back is not None
+        if self._process == os.getpid() and not has_caller:  # a forked child lacks the loop's thread
+            self._parking.park()
