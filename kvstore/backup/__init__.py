@@ -3,8 +3,16 @@
 Complete backups:
 archive.py     the files of a store and a header that describes them
 codec.py       compression, checksums and encryption
-bucket.py      files in a folder or in object storage
+bucket.py      files in a folder or in object storage, with deadlines and retries
+drivers.py     the single requests to either, and their errors
 disk.py        writes large files safely
+
+A destination, which holds complete backups and shipped logs:
+timeline.py    the files of a shipped log: base backups and parts
+lineage.py     what a restored cluster knows about earlier timelines
+catalog.py     lists the timelines, and chooses the one to restore
+pruning.py     deletes old files
+verify.py      reads every file, and says what can be restored
 
 Snapshot files, which are bbolt databases as etcd writes and restores them:
 save.py        writes a member's state to a file, and sends it to a client

@@ -6,9 +6,9 @@ No row is read or written on its own. So a backup is as fast as a copy, and has 
 import re
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
-from dataclasses import asdict, dataclass, fields
+from dataclasses import MISSING, asdict, dataclass, fields
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple, Self, final
 
@@ -38,6 +38,12 @@ class Header:
     version: str  # of kvstore
     is_current: bool  # whether a majority confirmed that the member had every acknowledged write
     files: dict[str, int]  # the sizes of the store's files, in the order of the body
+    # Earlier releases do not write these.
+    timeline: str = ""  # of the cluster, if it has one (timeline.py)
+    lineage: str = ""  # of that timeline (lineage.py)
+    keys: int | None = None  # about how many there were, in a base backup
+    job: str = ""  # the id of the task that took it
+    attempt: int = 0  # of that task
 
     @property
     def store_bytes(self) -> int:
@@ -53,8 +59,9 @@ class Header:
     @classmethod
     def from_json(cls, found: dict[str, Any]) -> Self:
         """Raises ValueError. Unknown fields, which a newer version may have added, are ignored."""
-        for field in fields(cls):
-            kind = field.type if field.type in (int, str, bool) else dict
+        given = [field for field in fields(cls) if field.default is MISSING or found.get(field.name) is not None]
+        for field in given:
+            kind = {"files": dict, "keys": int}.get(field.name, field.type)
             if type(found.get(field.name)) is not kind:
                 raise ValueError(f"its header has no valid {field.name}")
             if kind is int and not 0 <= found[field.name] < 2**64:
@@ -64,16 +71,16 @@ class Header:
         for name, size in found["files"].items():
             if not _STORE_FILE.fullmatch(name) or type(size) is not int or not 0 <= size < 2**64:
                 raise ValueError(f"its header lists the invalid file {name[:200]!r}")
-        return cls(**{field.name: found[field.name] for field in fields(cls)})
+        return cls(**{field.name: found[field.name] for field in given})
 
 
 @final
 class Archive:
     """Reads a backup once, from its start. All methods block, and raise BackupError or OSError."""
 
-    def __init__(self, file: IO[bytes], name: str, key: bytes | None = None) -> None:
+    def __init__(self, file: IO[bytes], name: str, keys: Sequence[bytes] = ()) -> None:
         """Read the header. `name` is the file's name in error messages."""
-        self.decoder = Decoder(file, name, KIND, key)
+        self.decoder = Decoder(file, name, KIND, keys)
         self.is_encrypted = self.decoder.is_encrypted
         try:
             self.header = Header.from_json(self.decoder.header)

@@ -1,179 +1,213 @@
 """Files in a folder, or in S3 or another object store. Everything here blocks, and raises BucketError.
 
-Credentials come from the usual environment variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and
-AWS_ENDPOINT.
+Every request has a deadline that follows from its size and from how fast the link has been, and is repeated a few
+times if its failure may pass. So a request that hangs costs seconds, and one on a slow link gets the time it needs.
 """
 
 import io
 import os
 import shutil
-from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
-from datetime import timedelta
-from fnmatch import fnmatchcase
-from functools import cached_property, partial
+import time
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
+from copy import copy
+from functools import partial
+from itertools import chain
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Final, NamedTuple, final
+from typing import IO, Any, Final, Self, TypeVar, final
 
-from kvstore.backup import disk
-from kvstore.backup.codec import PIECE_BYTES, BackupError, PieceFile
-from kvstore.common.redaction import redact_urls
+from kvstore.backup.codec import PIECE_BYTES, PieceFile
+from kvstore.backup.drivers import (
+    CHUNKS_AT_ONCE,
+    BucketError,
+    Driver,
+    FolderDriver,
+    Missing,
+    ObjectDriver,
+    Stored,
+    TimedOut,
+    Transient,
+)
+from kvstore.common.locations import parse_location
 
-if TYPE_CHECKING:
-    from obstore.store import ClientConfig, ObjectStore
+T = TypeVar("T")
 
-PART_BYTES: Final = 16 << 20  # S3 takes 10,000 parts, so a file may have 160 GiB
-TIMEOUT: Final = timedelta(minutes=5)
-_DOWNLOAD_TIMEOUT: Final = timedelta(hours=6)  # a download is a single request
-
-
-class BucketError(BackupError):
-    """The message names the path or URL and the cause."""
-
-    def __init__(self, message: str) -> None:
-        super().__init__(redact_urls(message))
+ATTEMPTS: Final = 4
+RETRY_SECONDS: Final = 0.1  # before the second attempt; it triples with each one
+TIMEOUT_SECONDS: Final = (4.0, 64.0)  # the least and the most for a small request
+WINDOW_BYTES: Final = (16 << 10, 16 << 20)  # the upper limit bounds the memory that shipping takes
+WINDOW_SECONDS: Final = 2.0
+CHUNK_BYTES_MIN: Final = 5 << 20  # of a multipart upload; S3 takes no smaller ones
+CHUNKS_MAX: Final = 5_000  # S3 takes twice as many
 
 
-class Stored(NamedTuple):
-    name: str
-    size: int
+@final
+class Link:
+    """What the requests so far say about the speed of a store. Threads may lose each other's updates without harm."""
+
+    def __init__(self) -> None:
+        self.window = 1 << 20  # the bytes that can be uploaded in about WINDOW_SECONDS
+        self._timeout = TIMEOUT_SECONDS[0]
+
+    def deadline(self, size: int) -> float:
+        """Return the seconds that a request may take to send `size` bytes."""
+        return self._timeout * max(1.0, 2 * size / self.window)
+
+    def succeeded(self, size: int, seconds: float) -> None:
+        if 2 * size >= self.window:
+            self.window = int(_within(WINDOW_BYTES, size * WINDOW_SECONDS / max(seconds, WINDOW_SECONDS / 4)))
+        else:
+            self._timeout = _within(TIMEOUT_SECONDS, 4 * seconds)
+
+    def timed_out(self, size: int) -> None:
+        if 2 * size >= self.window > WINDOW_BYTES[0]:
+            self.window = int(_within(WINDOW_BYTES, self.window / 4))
+        else:
+            self._timeout = _within(TIMEOUT_SECONDS, 2 * self._timeout)
+
+
+def _within(limits: tuple[float, float], value: float) -> float:
+    return min(max(value, limits[0]), limits[1])
 
 
 @final
 class Bucket:
     """A folder, given as a path or a URL. The name of a file may contain slashes."""
 
-    def __init__(self, location: str | Path, timeout: timedelta = TIMEOUT) -> None:
-        """`timeout` applies to each request."""
-        self.folder = Path(location) if isinstance(location, Path) or "://" not in location else None
-        self.location = str(location).rstrip("/") if self.folder is None else str(self.folder)
-        self._timeout = timeout
+    def __init__(self, location: str | Path) -> None:
+        try:
+            place = parse_location(location)
+        except ValueError as error:
+            raise BucketError(f"{location} {error}") from None
+        self.location = str(place)
+        self.folder = place if isinstance(place, Path) else None
+        self.link = Link()
+        self._driver: Driver = FolderDriver(place) if isinstance(place, Path) else ObjectDriver(place)
+        self._prefix = ""
+
+    def sub(self, name: str) -> Self:
+        """Return a subfolder, which shares the connections and what is known about the link."""
+        sub = copy(self)
+        sub.location, sub._prefix = self.url(name), self._path(name)
+        sub.folder = self.folder and self.folder / name
+        return sub
 
     def url(self, name: str) -> str:
         return f"{self.location}/{name}" if self.folder is None else str(self.folder / name)
 
-    def put(self, name: str, data: bytes | Iterable[bytes] | Path) -> None:
-        """Store a file durably. It becomes visible only when it is complete."""
-        with self._errors(name):
-            if self.folder is None:
-                self._upload(name, data)
-            elif isinstance(data, Path):
-                with data.open("rb") as file:
-                    _write(self.folder / name, iter(partial(file.read, PIECE_BYTES), b""))
-            else:
-                _write(self.folder / name, [data] if isinstance(data, bytes) else data)
+    def put(self, name: str, data: bytes | Iterable[bytes], size: int = 0) -> None:
+        """Store a file durably. It becomes visible only when it is complete.
+
+        size: about how many bytes the pieces of `data` have, if that may be gigabytes.
+        """
+        chunk_bytes = max(CHUNK_BYTES_MIN, size // CHUNKS_MAX)
+        data = data if isinstance(data, bytes) else _whole_if_below(chunk_bytes, iter(data))
+        put = partial(self._driver.put, self._path(name), data, chunk_bytes)
+        if isinstance(data, bytes):
+            self._request(put, len(data))
+            return
+        try:
+            put(self.link.deadline(CHUNKS_AT_ONCE * chunk_bytes))
+        except TimedOut:
+            self.link.timed_out(chunk_bytes)
+            raise
+
+    def upload(self, name: str, source: Path) -> None:
+        """Copy a local file. Also raises OSError."""
+
+        def put() -> None:
+            with source.open("rb") as file:
+                self.put(name, iter(partial(file.read, PIECE_BYTES), b""), source.stat().st_size)
+
+        try:
+            put()
+        except Transient:  # by now the deadline and the headers suit the store
+            put()
 
     @contextmanager
     def open(self, name: str) -> Iterator[IO[bytes]]:
-        """Open a file for reading from start to end."""
-        with self._errors(name):
-            if self.folder is None:
-                file: IO[bytes] = io.BufferedReader(PieceFile(self._downloaded(name)))
-            else:
-                file = (self.folder / name).open("rb")
-        with file:
-            yield file
+        """Open a file for reading from start to end. A download that is interrupted resumes where it was."""
+        with closing(self._downloaded(name)) as pieces:
+            yield io.BufferedReader(PieceFile(pieces))
 
-    def subfolders(self, folder: str) -> list[str]:
+    def subfolders(self, folder: str = "") -> list[str]:
         """Return the sorted names of the folders directly in a subfolder."""
-        with self._errors(folder):
-            if self.folder is None:
-                found = self._store.list_with_delimiter(folder)["common_prefixes"]
-                return sorted(name.rstrip("/").rpartition("/")[2] for name in found)
-            return sorted(path.name for path in (self.folder / folder).glob("*/"))
+        return sorted(self._request(partial(self._driver.folders, self._path(folder))))
 
     def list(self, folder: str = "", after: str = "") -> list[Stored]:
         """Return the complete files directly in a subfolder, sorted by name. A missing folder has none.
 
         after: leave out the files whose own names sort before it, without the cost of listing them.
         """
-        with self._errors(folder):
-            if self.folder is None and after:
-                rest = self._store.list(folder, offset=f"{folder}/{after}").collect()
-                files = [Stored(one["path"], one["size"]) for one in rest]
-                return sorted(file for file in files if file.name.rpartition("/")[0] == folder)
-            if self.folder is None:
-                objects = self._store.list_with_delimiter(folder or None)["objects"]
-                return sorted(Stored(one["path"], one["size"]) for one in objects)
-            found = []
-            with suppress(FileNotFoundError):
-                for path in (self.folder / folder).iterdir():
-                    with suppress(FileNotFoundError):  # it was pruned meanwhile
-                        if path.name > after and path.is_file() and path.suffix != disk.PART:
-                            found.append(Stored(str(path.relative_to(self.folder)), path.stat().st_size))
-            return sorted(found)
+        found = self._request(partial(self._driver.files, self._path(folder), after))
+        return sorted(Stored(f"{folder}/{name}" if folder else name, size) for name, size in found)
 
     def delete(self, name: str) -> None:
         """Delete a file if it exists."""
-        with self._errors(name), suppress(FileNotFoundError):
-            if self.folder is None:
-                self._store.delete(name)
-            else:
-                (self.folder / name).unlink()
+        with suppress(Missing):
+            self._request(partial(self._driver.delete, self._path(name)))
 
-    def _upload(self, name: str, data: bytes | Iterable[bytes] | Path) -> None:
-        source = data if isinstance(data, bytes | Path) else iter(data)
-        self._store.put(name, source, chunk_size=PART_BYTES, max_concurrency=2)
+    def _path(self, name: str) -> str:
+        return "/".join(filter(None, (self._prefix, name)))
 
-    def _downloaded(self, name: str) -> Iterator[object]:
-        with self._errors(name):
-            yield from self._reading_store.get(name).stream(PIECE_BYTES)
-
-    @cached_property
-    def _store(self) -> "ObjectStore":
-        return self._connect(self._timeout)
-
-    @cached_property
-    def _reading_store(self) -> "ObjectStore":
-        return self._connect(_DOWNLOAD_TIMEOUT)
-
-    def _connect(self, timeout: timedelta) -> "ObjectStore":
-        from obstore.store import from_url
-
-        # Explicit client options replace those in the environment.
-        options: ClientConfig = {"timeout": timeout, "allow_http": os.environ.get("AWS_ALLOW_HTTP") == "true"}
-        return from_url(self.location, client_options=options)
-
-    @contextmanager
-    def _errors(self, name: str) -> Iterator[None]:
-        kinds: tuple[type[Exception], ...] = (OSError,)
-        if self.folder is None:
+    def _request(self, request: Callable[[float], T], size: int = 0) -> T:
+        failures = 0
+        while True:
+            began = time.monotonic()
             try:
-                from obstore.exceptions import BaseError
-            except ModuleNotFoundError:
-                raise BucketError(f"{self.location} needs the package obstore: install kvstore-raft[s3]") from None
-            kinds = (OSError, BaseError, ValueError)
-        try:
-            yield
-        except kinds as error:
-            cause = (getattr(error, "strerror", None) or str(error)).partition("\n\nDebug source")[0]
-            where = self.location if self.folder is None else self.url(name)  # an object store's errors name the file
-            raise BucketError(f"{where}: {' '.join(cause.split())}") from error
+                result = request(self.link.deadline(size))
+            except Transient as error:
+                failures += 1
+                self._failed(error, failures, size)
+            else:
+                self.link.succeeded(size, time.monotonic() - began)
+                return result
+
+    def _downloaded(self, name: str) -> Generator[Any, None, None]:
+        offset = failures = 0
+        while True:
+            try:
+                for piece in self._driver.get(self._path(name), offset, self.link.deadline(0)):
+                    offset, failures = offset + len(piece), 0
+                    yield piece
+                return
+            except Transient as error:
+                failures += 1
+                self._failed(error, failures, 0)
+
+    def _failed(self, error: Transient, failures: int, size: int) -> None:
+        """Wait for the next attempt, or raise the error if there is to be none."""
+        if isinstance(error, TimedOut):
+            self.link.timed_out(size)
+        if failures >= ATTEMPTS:
+            raise error
+        time.sleep(RETRY_SECONDS * 3 ** (failures - 1))
 
 
-def _write(path: Path, pieces: Iterable[bytes]) -> None:
-    if not path.parent.is_dir():
-        path.parent.mkdir(parents=True, exist_ok=True)
-        disk.sync_folder(path.parent.parent)
-    with disk.replacing(path) as file:
-        synced = 0
-        for piece in pieces:
-            disk.check_room(path.parent, len(piece))
-            file.write(piece)
-            if file.tell() - synced >= PIECE_BYTES:  # a whole file at once would hold up the fsyncs of a member's log
-                disk.sync(file)
-                synced = file.tell()
+def _whole_if_below(limit: int, pieces: Iterator[bytes]) -> bytes | Iterator[bytes]:
+    """Join the pieces of a small file, which then takes a single request that can be repeated."""
+    start: list[bytes] = []
+    for piece in pieces:
+        start.append(piece)
+        limit -= len(piece)
+        if limit < 0:
+            return chain(start, pieces)
+    return b"".join(start)
+
+
+def split_location(location: str) -> tuple[Bucket, str]:
+    """Return the folder that a path or URL is in, and its last name."""
+    place = Bucket(location)
+    if place.folder is None and place.location.count("/") == 2:
+        raise BucketError(f"{location} is a bucket, not a file")
+    folder, name = os.path.split(place.location)
+    return Bucket(folder), name
 
 
 def open_file(location: str) -> AbstractContextManager[IO[bytes]]:
     """Open the file at a path or URL for reading from start to end."""
-    folder, name = location.rsplit("/", 1) if "://" in location else os.path.split(location)
-    return Bucket(folder).open(name)
-
-
-def upload(file: Path, url: str) -> None:
-    """Copy a file into the folder at `url`."""
-    Bucket(url).put(file.name, file)
+    folder, name = split_location(location)
+    return folder.open(name)
 
 
 def download(url: str, file: Path) -> None:
@@ -183,14 +217,3 @@ def download(url: str, file: Path) -> None:
                 shutil.copyfileobj(source, out, PIECE_BYTES)
         except OSError as error:
             raise BucketError(f"{file}: {error.strerror}") from error
-
-
-def prune(location: str | Path, pattern: str, keep: int, newest: str) -> None:
-    """Delete old files whose names match. The last `keep` up to `newest` are kept.
-
-    Later ones are kept too and do not count, so that a file that a wrong clock has dated in the future cannot push the
-    real ones out.
-    """
-    bucket = Bucket(location)
-    for old in [name for name, _ in bucket.list() if fnmatchcase(name, pattern) and name <= newest][:-keep]:
-        bucket.delete(old)

@@ -13,7 +13,9 @@ format for chunked encryption. It also authenticates the header, which is its co
 import io
 import json
 import re
-from collections.abc import Iterable, Iterator
+from codecs import BOM_UTF8
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 from pathlib import Path
 from struct import Struct
 from typing import IO, Any, Final, final
@@ -25,6 +27,7 @@ _FIRST_LINE: Final = re.compile(rb"kvstore ([a-z]+) ([0-9]+)\n")
 _BLOCK_HEAD: Final = Struct(">IQ")
 _LEVEL: Final = -1  # the best Zstandard level without entropy coding, which would halve the speed
 _COPY_LEVEL: Final = -100_000  # hardly looks for matches
+KEYS_MAX: Final = 100  # in a key file
 _SAMPLE_BYTES: Final = 16 << 10
 _SAVING_MIN: Final = 0.15  # data whose sample shrinks by less is only copied
 
@@ -33,18 +36,27 @@ class BackupError(Exception):
     """The message is one line that names the file and the cause."""
 
 
-def read_key(path: Path | None) -> bytes | None:
-    """Read an encryption key from its file. Raises BackupError."""
+def read_keys(path: Path | None) -> list[bytes]:
+    """Read a key file, which has a key on each line: the first one encrypts, and all decrypt. Raises BackupError."""
     if path is None:
-        return None
+        return []
     try:
         with path.open("rb") as file:
-            text = file.read(1024).strip()
+            words = file.read(128 * KEYS_MAX).removeprefix(BOM_UTF8).split()
     except OSError as error:
         raise BackupError(f"cannot read the key file {path}: {error.strerror}") from error
-    if not re.fullmatch(rb"[0-9a-fA-F]{64}", text):
-        raise BackupError(f"the key file {path} must hold 64 hexadecimal digits; create one with: openssl rand -hex 32")
-    return bytes.fromhex(text.decode())
+    if len(words) > KEYS_MAX:
+        raise BackupError(f"the key file {path} may hold at most {KEYS_MAX} keys")
+    if not words or not all(re.fullmatch(rb"[0-9a-fA-F]{64}", word) for word in words):
+        raise BackupError(
+            f"the key file {path} must hold 64 hexadecimal digits on each line; create one with: openssl rand -hex 32"
+        )
+    return [bytes.fromhex(word.decode()) for word in words]
+
+
+def read_key(path: Path | None) -> bytes | None:
+    """Read the key that encrypts. Raises BackupError."""
+    return next(iter(read_keys(path)), None)
 
 
 def is_encoded(start: bytes) -> bool:
@@ -129,11 +141,12 @@ class Encoder:
 class Decoder:
     """Reads a file once, from its start. All methods raise BackupError, and OSError if `file` does."""
 
-    def __init__(self, file: IO[bytes], name: str, kind: str, key: bytes | None = None) -> None:
+    def __init__(self, file: IO[bytes], name: str, kind: str, keys: Sequence[bytes] = ()) -> None:
         """Read the header. `name` is the file's name in error messages."""
         self.name = name
         self.file = file
-        self._key = key
+        self.key: bytes | None = None  # the one that fits, once a piece has been decrypted
+        self._keys = keys
         first_line = file.readline(64)
         found = _FIRST_LINE.fullmatch(first_line)
         if found is None or found[1] != kind.encode():
@@ -181,14 +194,24 @@ class Decoder:
         from cryptography.cobblestone import Cobblestone256Decryptor
         from cryptography.exceptions import InvalidTag
 
-        if self._key is None:
+        if not self._keys:
             raise BackupError(f"{self.name} is encrypted; give its key with --key-file")
-        decryptor = Cobblestone256Decryptor(self._key, self._context)
-        try:
-            yield from map(decryptor.update, self.blocks())
-            yield decryptor.finalize()
-        except InvalidTag:
-            raise BackupError(f"{self.name} was encrypted with another key, or has been tampered with") from None
+        # The message begins with a commitment to its key, so the wrong keys drop out before any data is decrypted.
+        decryptors = {key: Cobblestone256Decryptor(key, self._context) for key in self._keys}
+        for block in chain(self.blocks(), [b""]):
+            for key, decryptor in list(decryptors.items()):
+                try:
+                    data = decryptor.update(block) if block else decryptor.finalize()
+                except InvalidTag:
+                    del decryptors[key]
+                else:
+                    self.key = key
+            if not decryptors:
+                raise BackupError(
+                    f"{self.name} was encrypted with another key, or has been tampered with; "
+                    "a key file may hold several keys, one on each line"
+                )
+            yield data
 
     def next_block(self) -> bytes:
         """Read and check one block. An empty one is the end."""

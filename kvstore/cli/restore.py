@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Annotated, Literal, NoReturn
 import typer
 
 from kvstore.backup import archive, bucket
-from kvstore.backup.codec import BackupError, read_key
+from kvstore.backup.catalog import read_catalog
+from kvstore.backup.codec import BackupError, read_keys
+from kvstore.backup.timeline import FOLDER, has_log
 from kvstore.cli.progress import Progress
 from kvstore.common.times import last_nanosecond, parse_point
 from kvstore.settings.config import ServerConfig, resolve
@@ -66,13 +68,21 @@ def restore(
         str | None,
         typer.Option(metavar="POINT", help="Restore a shipped log to a time or a revision. Default: latest"),
     ] = None,
+    timeline: Annotated[
+        str,
+        typer.Option(
+            metavar="NAME",
+            help="The timeline to restore, by its name or the end of its name. Required if any choice would leave "
+            "writes behind on another one.",
+        ),
+    ] = "",
     before_index: Annotated[
         int | None,
         typer.Option(min=1, metavar="N", help="Leave out log entry N and all later ones."),
     ] = None,
     key_file: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", envvar="KVSTORE_BACKUP_KEY_FILE", help="The key of an encrypted source."),
+        typer.Option(metavar="FILE", envvar="KVSTORE_BACKUP_KEY_FILE", help="The keys of an encrypted source."),
     ] = None,
 ) -> None:
     """Create a member's data directory for a new cluster from a backup, a shipped log or another data directory.
@@ -110,11 +120,11 @@ def restore(
     os.umask(0o077)
     try:
         kind = _kind_of(path)
-        _check_target(path, kind, target)
+        _check_target(path, kind, target, timeline)
         if kind == "snapshot":
             made, notes = _from_snapshot(config, path, skip_hash_check, bump_revision), list[str]()
         else:
-            made, notes = _from_store(config, path, kind, target, key_file, bump_revision)
+            made, notes = _from_store(config, path, kind, target, timeline, key_file, bump_revision)
     except OSError as error:
         _fail(f"{path}: {error.strerror or error}", _FAILED)
     except (BackupError, RestoreError) as error:
@@ -136,7 +146,9 @@ def _target(at: str | None, before_index: int | None) -> "Target":
     return Target(revision=point) if isinstance(point, int) else Target(time=last_nanosecond(point))
 
 
-def _check_target(path: str, kind: _Kind, target: "Target") -> None:
+def _check_target(path: str, kind: _Kind, target: "Target", timeline: str) -> None:
+    if kind != "shipped log" and timeline:
+        _fail(f"--timeline needs a shipped log, but {path} is a {kind}", _USAGE_ERROR)
     if kind != "shipped log" and (target.time is not None or target.revision is not None):
         _fail(f"--at needs a shipped log, but {path} is a {kind}", _USAGE_ERROR)
     if kind in ("backup", "snapshot") and target.has_index:
@@ -145,18 +157,17 @@ def _check_target(path: str, kind: _Kind, target: "Target") -> None:
 
 def _kind_of(path: str) -> _Kind:
     """Raises BackupError."""
-    from kvstore.server.recovery.point_in_time import has_log
     from kvstore.server.recovery.rescue import is_data_directory
-    from kvstore.server.recovery.timeline import bucket_at
 
-    parent, _, last = path.rstrip("/").rpartition("/")
-    if last == "log" and has_log(parent or "."):
+    source = bucket.Bucket(path)
+    parent, _, last = source.location.rpartition("/")
+    if last == FOLDER and not parent.endswith(":/") and has_log(bucket.Bucket(parent or ".")):
         raise BackupError(f"{path} holds the timelines of a shipped log; give --from {parent or '.'}")
-    folder = bucket_at(path).folder
+    folder = source.folder
     if folder is not None and folder.is_dir():
         if is_data_directory(folder):
             return "data directory"
-        if has_log(path):
+        if has_log(source):
             return "shipped log"
         if (folder / "member/snap/db").exists():
             raise BackupError(f"{path} belongs to etcd; give --from {folder}/member/snap/db --skip-hash-check")
@@ -166,7 +177,7 @@ def _kind_of(path: str) -> _Kind:
     listing_error = None
     if folder is None and not path.endswith(".db"):
         try:
-            if has_log(path):
+            if has_log(source):
                 return "shipped log"
             listing_error = BackupError(f"{path} has no shipped log, and is not a file")
         except BackupError as error:  # credentials that may read a file need not be allowed to list
@@ -204,23 +215,25 @@ def _check_unpacked(file: Path, name: str) -> None:
 
 
 def _from_store(
-    config: ServerConfig, path: str, kind: _Kind, target: "Target", key_file: Path | None, bump: int
+    config: ServerConfig, path: str, kind: _Kind, target: "Target", timeline: str, key_file: Path | None, bump: int
 ) -> "tuple[Restored, list[str]]":
     from kvstore.server.recovery.new_cluster import Meter, backup_source, restore_from
     from kvstore.server.recovery.point_in_time import log_source
     from kvstore.server.recovery.rescue import directory_source
 
-    if kind == "data directory" and config.data_dir.resolve().is_relative_to(Path(path).resolve()):
+    folder = bucket.Bucket(path).folder or Path()
+    if kind == "data directory" and config.data_dir.resolve().is_relative_to(folder.resolve()):
         _fail(f"{path} is never changed; give a --data-dir outside of it", _USAGE_ERROR)
     with Progress("restore", None, in_bytes=True) as progress:
         meter = Meter(progress.begin, progress.advance)
         if kind == "data directory":
-            source = directory_source(Path(path.removeprefix("file://")), meter, target.before_index)
-        elif kind == "shipped log":
-            source = log_source(path, target, read_key(key_file), meter)
-        else:
-            source = backup_source(path, read_key(key_file), meter)
-        return restore_from(config, source, bump)
+            return restore_from(config, directory_source(folder, meter, target.before_index), bump)
+        keys = read_keys(key_file)
+        if kind == "backup":
+            return restore_from(config, backup_source(path, keys, meter), bump)
+        catalog = read_catalog(path)
+        source = log_source(catalog, catalog.choose(timeline, target.time), target, keys, meter)
+        return restore_from(config, source, bump, catalog.ends())
 
 
 def _report(config: ServerConfig, made: "Restored", notes: list[str]) -> None:

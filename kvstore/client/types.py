@@ -400,6 +400,20 @@ class PeerLink:
 
 
 @dataclass(frozen=True, slots=True)
+class Shipping:
+    """What the shipped log can restore, as one member has found by listing its files."""
+
+    is_standby: bool  # another member ships to the same URL
+    restorable_time_ns: int  # Unix time of the newest state that can be restored, or 0 if there is none
+    lag: float  # the age in seconds of the oldest write that cannot be restored, or 0 if all can
+    is_stale: bool  # the lag is above a minute
+
+    @classmethod
+    def of(cls, message: peer_pb2.ShippingStatus) -> Shipping:
+        return cls(message.is_standby, message.restorable_time, message.lag_ms / 1000, message.is_stale)
+
+
+@dataclass(frozen=True, slots=True)
 class Peer:
     """A member's health, as reported by `Client.peers`."""
 
@@ -411,6 +425,7 @@ class Peer:
     lag: int  # the number of log entries by which it trails the most advanced member
     links: tuple[PeerLink, ...]  # its links to all other members
     next: str  # the autopilot's next action for this member, with the reason
+    shipping: Shipping | None = None  # None if the member does not ship the log, or does not report it
 
     @property
     def is_reachable(self) -> bool:
@@ -469,6 +484,7 @@ class PeerList:
                     one.lag,
                     tuple(PeerLink(link.member, link.answers, link.since_ms / 1000) for link in one.standing.links),
                     one.next,
+                    Shipping.of(one.standing.shipping) if one.standing.HasField("shipping") else None,
                 )
                 for one in message.peers
             ),

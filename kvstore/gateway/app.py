@@ -26,8 +26,7 @@ from kvstore.gateway.health import Health, failure
 from kvstore.gateway.metrics import CONTENT_TYPE, Metrics
 from kvstore.gateway.variables import CONTENT_TYPE as VARIABLES_TYPE
 from kvstore.gateway.variables import variables
-from kvstore.mvcc.range import range_
-from kvstore.pb.rpc_pb2 import RangeRequest
+from kvstore.mvcc.range import count_keys
 from kvstore.rpc.server.counts import Counts
 from kvstore.services.queues.lag import LagMeter
 from kvstore.version import ETCD_VERSION
@@ -36,7 +35,6 @@ if TYPE_CHECKING:
     from kvstore.server.server import KvServer
 
 NOT_FOUND: Final = "404 page not found"
-EVERY_KEY: Final = RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
 
 
 class Pages:
@@ -58,16 +56,9 @@ class Pages:
 
     async def expose(self, request: Request) -> Response:
         async with self._one_count:  # the next scrape finds the cached count
-            keys = await self._count_keys()
+            keys = await count_keys(self._server.store)
             subscriptions = await self._lag.measure()
         return Response(self.metrics.exposition(keys, subscriptions), headers={"content-type": CONTENT_TYPE})
-
-    async def _count_keys(self) -> int:
-        """Count the keys. The store counts in time slices, so that other requests can run, and caches the result."""
-        with self._server.store.view() as view:
-            request = RangeRequest(revision=view.current_revision)  # so that keys are not examined for their TTLs
-            request.MergeFrom(EVERY_KEY)
-            return (await range_(view, request)).count
 
 
 def make_app(pages: Pages, *, metrics_only: bool = False, with_ui: bool = False) -> Starlette:

@@ -106,12 +106,17 @@ class Metrics(Collector):
         shipper = self._server.shipper
         yield gauge(
             "kvstore_log_shipping_lag_seconds",
-            "Age of the oldest write that the shipped log cannot restore yet; 0 on a member that does not ship.",
+            "Age of the oldest write that the shipped log cannot restore; 0 if there is none or shipping is off.",
             shipper.lag_seconds,
+        )
+        yield gauge(
+            "kvstore_log_shipping_restorable_timestamp_seconds",
+            "Unix time of the newest state that the shipped log can restore; 0 if there is none.",
+            shipper.restorable_time / 1e9,
         )
         yield counter(
             "kvstore_log_shipping_failures_total",
-            "The number of failed attempts to ship the log, to take its base backup or to prune it.",
+            "The number of failed attempts to ship the log, to check it, to take its base backup or to prune it.",
             shipper.failures,
         )
 

@@ -1,6 +1,8 @@
 """Exit codes, and one-line error messages that say what to do next."""
 
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final
@@ -8,6 +10,7 @@ from typing import Final
 from kvstore import errors as table
 from kvstore.client import errors
 from kvstore.errors import KvError
+from kvstore.kvctl.formats import escaped
 
 
 class ExitCode(IntEnum):
@@ -119,3 +122,16 @@ class LeftOut:
         self.reasons[name] = reason
         if not self.quiet:
             print(f"skipped: {name}: {reason}", file=sys.stderr)
+
+
+@contextmanager
+def reported(name: str) -> Iterator[None]:
+    """Turn an error about the backup file or folder `name` into a Failure."""
+    from kvstore.backup.codec import BackupError
+
+    try:
+        yield
+    except BackupError as error:
+        raise Failure("\n".join(map(escaped, str(error).split("\n")))) from None
+    except OSError as error:
+        raise Failure(f"{error.filename or name}: {error.strerror or error}") from None

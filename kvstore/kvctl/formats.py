@@ -9,6 +9,8 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
+from kvstore.common.sizes import shown_bytes
+
 _ESCAPES: Final = {
     "\a": "\\a",
     "\b": "\\b",
@@ -90,16 +92,7 @@ def _centred(text: str, width: int) -> str:
     return " " * left + text + " " * (width - len(text) - left)
 
 
-def size(count: int) -> str:
-    """Format a byte count: 999 B, 20 kB, 1.2 MB."""
-    if count < 10:
-        return f"{count} B"
-    value, units = float(count), ["B", "kB", "MB", "GB", "TB", "PB"]
-    while value >= 1000 and len(units) > 1:
-        value /= 1000
-        units.pop(0)
-    value = int(value * 10 + 0.5) / 10
-    return f"{value:.1f} {units[0]}" if value < 10 else f"{value:.0f} {units[0]}"
+size: Final = shown_bytes
 
 
 def duration(seconds: float) -> str:

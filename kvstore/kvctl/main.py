@@ -69,6 +69,7 @@ MODULES: Final = {
     "feature_level": ("feature-level",),
     "endpoint": ("endpoint status", "endpoint health", "endpoint hashkv"),
     "backup": ("backup create", "backup verify", "backup list"),
+    "destination": ("backup status", "backup timelines"),
     "snapshot": ("snapshot save", "snapshot status"),
     "check": ("check", "check perf", "check datascale"),
     "auth": (
@@ -111,7 +112,7 @@ GROUPS: Final = {
     "alarm": "List and clear alarms (quota exceeded, corrupt data).",
     "downgrade": "Downgrade a running cluster by one minor version.",
     "endpoint": "Print the status, health or data hash of each endpoint.",
-    "backup": "Create, verify and list complete backups.",
+    "backup": "Create, verify and list backups, and check the shipped log.",
     "snapshot": "Save, check and restore snapshot files in etcd's format.",
     "auth": "Enable or disable authentication.",
     "user": "Manage users, their passwords and their roles.",

@@ -127,7 +127,6 @@ async def _run(
 
     from kvstore.mvcc.store import StoreError
     from kvstore.rpc import make_peer_channel, make_peer_server
-    from kvstore.server.data.directory import open_member
     from kvstore.server.lag import LoopLag, wants_lag
     from kvstore.server.server import KvServer
     from kvstore.services import register
@@ -143,7 +142,7 @@ async def _run(
         "channel_factory": partial(make_peer_channel, front=front, tls=channel_tls(config.peer_tls)),
         "server_factory": partial(make_peer_server, front=front, tls=peer_port_tls(config)),
     }
-    member = await _unless_stopped(open_member(config, store_options=store_options, **peers), stopping)
+    member = await _unless_stopped(_open(config, store_options, peers), stopping)
     if member is None:
         return False
     members += member.cluster.members()
@@ -180,6 +179,13 @@ async def _run(
         lag.close()
     log.info("stopped")
     return server.corruption.damaged.is_set() and not stopping.is_set()
+
+
+async def _open(config: ServerConfig, store_options: "StoreOptions", peers: dict[str, Any]) -> "OpenMember":
+    from kvstore.server.data.directory import open_member
+    from kvstore.server.recovery.bootstrap import check_backups
+
+    return await open_member(config, store_options=store_options, before_bootstrap=check_backups, **peers)
 
 
 def _track_members(server: "KvServer", members: "list[Member]") -> None:

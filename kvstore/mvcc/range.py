@@ -171,6 +171,14 @@ def _note_page(reader: Reader, request: RangeRequest, kvs: list[bytes], count: i
         reader.page_counts.add(PageEnd(revision, high, key_of(kvs[-2]), key_of(kvs[-1]), left))
 
 
+async def count_keys(store: MvccStore) -> int:
+    """Count all keys. The store counts in time slices, so that other requests can run, and caches the result."""
+    with store.view() as view:
+        # With a revision, keys are not examined for their TTLs.
+        request = RangeRequest(key=b"\0", range_end=b"\0", count_only=True, revision=view.current_revision)
+        return (await range_(view, request)).count
+
+
 async def response_parts(header: bytes, result: RangeResult, budget: Budget) -> list[bytes]:
     """Encode a RangeResponse in slices, as parts that follow each other. This empties `result.kvs`."""
     parts: list[bytes] = []

@@ -679,6 +679,7 @@ class Standing(_message.Message):
     NEXT_FIELD_NUMBER: _builtins.int
     MEMBER_FIELD_NUMBER: _builtins.int
     ZONE_FIELD_NUMBER: _builtins.int
+    SHIPPING_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """of kvstore"""
     term: _builtins.int
@@ -697,6 +698,10 @@ class Standing(_message.Message):
     def next(self) -> _containers.RepeatedCompositeFieldContainer[Global___NextStep]:
         """of the autopilot; only the leader has any"""
 
+    @_builtins.property
+    def shipping(self) -> Global___ShippingStatus:
+        """Unset if the member does not ship the log, or runs an earlier release."""
+
     def __init__(
         self,
         *,
@@ -708,14 +713,49 @@ class Standing(_message.Message):
         next: _abc.Iterable[Global___NextStep] | None = ...,
         member: _builtins.int = ...,
         zone: _builtins.str = ...,
+        shipping: Global___ShippingStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["shipping", b"shipping"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "leader", b"leader", "links", b"links", "member", b"member", "next", b"next", "term", b"term", "version", b"version", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "leader", b"leader", "links", b"links", "member", b"member", "next", b"next", "shipping", b"shipping", "term", b"term", "version", b"version", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Standing: _TypeAlias = Standing  # noqa: Y015
+
+@_typing.final
+class ShippingStatus(_message.Message):
+    """What the shipped log can restore, as one member has found by listing its files."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IS_STANDBY_FIELD_NUMBER: _builtins.int
+    RESTORABLE_TIME_FIELD_NUMBER: _builtins.int
+    LAG_MS_FIELD_NUMBER: _builtins.int
+    IS_STALE_FIELD_NUMBER: _builtins.int
+    is_standby: _builtins.bool
+    """Another member ships to the same URL, and this one only follows the progress."""
+    restorable_time: _builtins.int
+    """Time of the newest restorable state, in nanoseconds since 1970. 0 if there is none."""
+    lag_ms: _builtins.int
+    """Age of the oldest write that cannot be restored. 0 if all writes can."""
+    is_stale: _builtins.bool
+    """The lag is above one minute."""
+    def __init__(
+        self,
+        *,
+        is_standby: _builtins.bool = ...,
+        restorable_time: _builtins.int = ...,
+        lag_ms: _builtins.int = ...,
+        is_stale: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_stale", b"is_stale", "is_standby", b"is_standby", "lag_ms", b"lag_ms", "restorable_time", b"restorable_time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShippingStatus: _TypeAlias = ShippingStatus  # noqa: Y015
 
 @_typing.final
 class Link(_message.Message):

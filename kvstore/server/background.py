@@ -11,10 +11,11 @@ class Background:
         # The loop keeps only weak references to tasks. In the order of their start, so that a simulation can repeat it.
         self._running: dict[asyncio.Task[None], None] = {}
 
-    def start(self, work: Coroutine[Any, Any, None]) -> None:
+    def start(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         task = asyncio.get_running_loop().create_task(work)
         self._running[task] = None
         task.add_done_callback(self._ended)
+        return task
 
     def _ended(self, task: "asyncio.Task[None]") -> None:
         self._running.pop(task, None)

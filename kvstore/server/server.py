@@ -156,7 +156,6 @@ class KvServer:
         self.membership = Membership(self, calls, self.peers, self.failure_detector)
         self.admission = Admission(self, calls, self.peers, self.membership, transport)
         self.autopilot = AutopilotLoop(self, calls, self.peers, self.membership, self.failure_detector)
-        self.overview = Overview(self, calls, self.peers, self.autopilot)
         self.versions = ClusterVersions(self, calls, self.peers)
         self.published = asyncio.Event()  # set once this member's name and URLs have gone through the log
         self.features = FeatureGate(self, calls, self.peers, self.published)
@@ -179,6 +178,7 @@ class KvServer:
         self.state_source = StateSource(self, calls, self.snapshots, self.peers.traffic)
         self.backups = Backups(self, self.snapshots)
         self.shipper = LogShipper(self, member.storage, self.backups, self.peers, self.features, self.published)
+        self.overview = Overview(self, calls, self.peers, self.autopilot, self.shipper.status)
         self.snapshot_files = SnapshotFiles(member.store, member.cluster, member.folders.path)
         self.node = Node(
             node_config(self.member_id, config),

@@ -17,7 +17,9 @@ from typing import Final
 
 from kvstore.auth.settings import AuthSettings, parse_auth_token
 from kvstore.common.durations import UNIT_SECONDS
+from kvstore.common.locations import parse_location
 from kvstore.common.memory_budget import LIMIT_MIN
+from kvstore.common.redaction import redact_urls
 from kvstore.common.urls import is_secure, peer_url_problem, unix_path, url_problem
 from kvstore.settings.compatible import GATES
 from kvstore.settings.flags import LOCAL_CLIENT, LOCAL_PEER, REQUEST_BYTES_MAX, SETTINGS
@@ -126,6 +128,7 @@ class ServerConfig:
     backup_url: str = ""
     backup_log_retention: float = 72 * 3600.0  # seconds; 0: the log is not shipped
     backup_key_file: Path | None = None
+    backup_on_bootstrap: str = "warn"
     initial_corrupt_check: bool = False
     corrupt_check_time: float = 0.0  # seconds; 0: never
     repair_from_peers: bool = False
@@ -261,7 +264,18 @@ def _backup_url(values: Values) -> str:
     url = values.text("backup-url").rstrip("/")
     if url and "://" not in url:
         raise values.error("backup-url", "must be a URL such as s3://BUCKET/FOLDER")
+    try:
+        parse_location(url)
+    except ValueError as error:
+        raise SettingsError(f"--backup-url={redact_urls(url)}: {error}") from None
     return url
+
+
+def _on_bootstrap(values: Values) -> str:
+    flag = "backup-on-bootstrap"
+    if values.text(flag) != "warn" and not (values.text("backup-url") or values.text("backup-dir")):
+        raise values.error(flag, "needs --backup-url or --backup-dir")
+    return values.text(flag)
 
 
 def _log_retention(values: Values) -> float:
@@ -429,6 +443,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         backup_url=_backup_url(values),
         backup_log_retention=_log_retention(values),
         backup_key_file=values.path("backup-key-file"),
+        backup_on_bootstrap=_on_bootstrap(values),
         repair_from_peers=values.boolean("repair-from-peers"),
         lease_checkpoint=values.boolean("experimental-enable-lease-checkpoint"),
         auto_compaction_mode=values.text("auto-compaction-mode"),

@@ -30,14 +30,16 @@ _SERVED: Final = [
         "backup-url",
         "text",
         "",
-        "URL for the shipped log and for copies of the backups: s3://BUCKET/FOLDER. Requires kvstore-raft[s3].",
+        "URL for the shipped log and for copies of the backups: file:///FOLDER, or s3://BUCKET/FOLDER, which requires "
+        "kvstore-raft[s3].",
         MEMBER,
     ),
     Setting(
         "backup-key-file",
         "path",
         "",
-        "File with the key that encrypts what is written to --backup-dir and --backup-url: 64 hexadecimal digits.",
+        "File with the key that encrypts what is written to --backup-dir and --backup-url: 64 hexadecimal digits. "
+        "Further lines hold earlier keys.",
         MEMBER,
     ),
     Setting(
@@ -45,6 +47,14 @@ _SERVED: Final = [
         "duration",
         "72h",
         "How far back the log that is shipped to --backup-url or --backup-dir can restore. 0 turns shipping off.",
+        MEMBER,
+    ),
+    Setting(
+        "backup-on-bootstrap",
+        "choice:warn|refuse|restore",
+        "warn",
+        "What a member does if it is about to bootstrap an empty cluster, and finds backups in --backup-url or "
+        "--backup-dir: log an error and go on, exit, or restore the latest state.",
         MEMBER,
     ),
     Setting(

@@ -10,7 +10,7 @@ that is added later comes from its URLs and the time, so that no id is used twic
     MemberPublish                 sets the name, client URLs and instance of a started member
 
 A publication may also carry an invitation, which is the hash of a token with which one new member may join, the
-target number of voters, or the name of the timeline under which the log is shipped (server/recovery/timeline.py).
+target number of voters, or the name of the timeline under which the log is shipped (backup/timeline.py).
 
 The instance shows whether a member still has its disk. A member that restarts with an empty directory has lost votes
 and entries that it acknowledged, so its MemberPublish is refused. The ids of removed members are kept for ever, and a
@@ -44,6 +44,7 @@ _VOTERS: Final = schema.CLUSTER + b"voters"  # the target number of voters, 8 by
 _INVITATIONS: Final = schema.CLUSTER + b"invited/"  # + the SHA-256 of a token: its expiry time, 8 bytes
 _INVITATIONS_END: Final = schema.CLUSTER + b"invited0"
 _TIMELINE: Final = schema.CLUSTER + b"timeline"  # its name; missing until a member ships the log
+_LINEAGE: Final = schema.CLUSTER + b"lineage"  # kvstore/backup/lineage.py; no log entry reads or changes it
 
 OTHER_INSTANCE: Final = KvError(
     Code.FAILED_PRECONDITION, "etcdserver: the member has started from another data directory before"
@@ -157,6 +158,10 @@ class ClusterTable:
         """Return the name under which the log is shipped, or "" if there is none yet."""
         return (self._store.get(_TIMELINE) or b"").decode()
 
+    def lineage(self) -> str:
+        """Return the encoded lineage of a restored or forced cluster, or ""."""
+        return (self._store.get(_LINEAGE) or b"").decode(errors="replace")
+
     def first(self) -> list[Member]:
         """The members that the cluster began with."""
         row = self._store.get(_FIRST_ROW)
@@ -254,7 +259,9 @@ def apply_configuration(group: WriteGroup, data: bytes, context: bytes, joint: b
         raise UnknownRequest(f"unknown membership change {change.op}: upgrade this member")
 
 
-def replace_members(group: WriteGroup, cluster: int, members: list[Member], *, is_same_cluster: bool) -> None:
+def replace_members(
+    group: WriteGroup, cluster: int, members: list[Member], lineage: str, *, is_same_cluster: bool
+) -> None:
     """Make these the only members, outside of the log. Every member must begin with the resulting store.
 
     is_same_cluster: the members that are left out count as removed. Otherwise nothing about them is kept.
@@ -272,6 +279,7 @@ def replace_members(group: WriteGroup, cluster: int, members: list[Member], *, i
     for row in rows + [row for low, high in ranges for row, _ in group.cluster_rows(low, high)]:
         group.delete_cluster_row(row)
     group.put_cluster_row(_ID_ROW, schema.pack_u64(cluster))
+    group.put_cluster_row(_LINEAGE, lineage.encode())
     for member in members:
         group.put_cluster_row(_row(member.id), _encode(member))
 

@@ -3,7 +3,7 @@
 import { html, nothing } from "./lit-html.js";
 import { call } from "./api.js";
 import { kvctl, record } from "./commands.js";
-import { count, id, plural, size, span } from "./format.js";
+import { count, id, milliseconds, moment, plural, size, span } from "./format.js";
 import { every } from "./screen.js";
 import { badge, loading, table } from "./widgets.js";
 
@@ -33,7 +33,7 @@ export function view() {
   return html`
     <h1>${summary()}</h1>
     ${status?.errors?.map((error) => html`<p class="problem" role="alert">${error}</p>`)}
-    ${status ? statistics() : nothing} ${table(COLUMNS, peers.map(cells))}
+    ${shippedLog()} ${status ? statistics() : nothing} ${table(COLUMNS, peers.map(cells))}
   `;
 }
 
@@ -43,6 +43,20 @@ function summary() {
   const reachable = `${peers.filter(({ answers }) => answers).length} of ${plural(peers.length, "member")} reachable`;
   if (leader) return `${reachable}; ${nameOf(leader.member)} is the leader`;
   return `${reachable}; no leader. Writes need a quorum of ${Math.floor(voters / 2) + 1} of ${plural(voters, "voter")}.`;
+}
+
+/** Say up to when the shipped log can be restored. A stale member counts first, and a standby last. */
+function shippedLog() {
+  const rank = ({ is_stale: isStale, is_standby: isStandby }) => (isStale ? 0 : isStandby ? 2 : 1);
+  const found = peers.map(({ standing }) => standing?.shipping).filter(Boolean);
+  const [shipping] = found.toSorted((a, b) => rank(a) - rank(b));
+  if (!shipping) return nothing;
+  const { restorable_time: time, lag_ms: lag, is_stale: isStale } = shipping;
+  const missing = lag ? `The writes of the last ${span(Number(lag) / 1000)} are missing.` : "No write is missing.";
+  const text = time ? `can be restored up to ${moment(milliseconds(time))}. ${missing}` : "cannot restore anything.";
+  return isStale
+    ? html`<p class="problem" role="alert">The shipped log is stale: it ${text} The members' logs give the cause.</p>`
+    : html`<p>The shipped log ${text}</p>`;
 }
 
 function isLeader({ member, standing }) {

@@ -21,12 +21,12 @@ import grpc
 import pytest
 
 from kvstore.backup.bucket import Bucket
+from kvstore.backup.timeline import Timeline, spans, timeline_names
 from kvstore.client import Client, SyncClient, txn
 from kvstore.client.errors import ClientError
 from kvstore.client.types import Change
 from kvstore.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.server.recovery.timeline import Timeline, last_restorable, timeline_names
 from tests.kvstore.server.recovery.support import restore, running
 from tests.support.cluster import Cluster
 from tests.support.s3 import can_serve_s3, s3_server
@@ -54,7 +54,7 @@ def restorable(location: str | Path) -> int:
     """The last entry that the newest timeline can restore."""
     root = Bucket(location)
     timelines = [Timeline.of(root, name) for name in timeline_names(root)[-1:]]
-    return max([last_restorable(base, one.parts(base.last)) for one in timelines for base in one.bases()], default=0)
+    return max([span.end.last for one in timelines for span in spans(one.bases(), one.parts())], default=0)
 
 
 def marker(key: str) -> TxnRequest:

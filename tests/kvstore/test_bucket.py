@@ -33,22 +33,9 @@ def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
             server.kill()
 
 
-def test_files_come_back_whole_and_the_newest_stay(served: Path, tmp_path: Path) -> None:
-    large = os.urandom(bucket.PART_BYTES + 1000)
-    for name, data in {"k-1.db": b"1", "k-2.db": b"2", "k-3.db": large, "k-9.db": b"9", "a note": b"mine"}.items():
-        (tmp_path / name).write_bytes(data)
-        bucket.upload(tmp_path / name, "s3://backups/ours")
-    bucket.upload(tmp_path / "k-1.db", "s3://backups/ours2")
-    bucket.prune("s3://backups/ours", "k-*.db", 2, "k-3.db")
-    left = sorted(str(file.relative_to(served)) for file in served.glob("*/*"))
-    assert left == ["ours/a note", "ours/k-2.db", "ours/k-3.db", "ours/k-9.db", "ours2/k-1.db"]
-    bucket.download("s3://backups/ours/k-3.db", tmp_path / "back")
+def test_large_files_come_back_whole(served: Path, tmp_path: Path) -> None:
+    (tmp_path / "file").write_bytes(large := os.urandom(bucket.CHUNK_BYTES_MIN + 1000))
+    bucket.Bucket("s3://backups/ours").upload("k.db", tmp_path / "file")
+    assert (served / "ours/k.db").read_bytes() == large
+    bucket.download("s3://backups/ours/k.db", tmp_path / "back")
     assert (tmp_path / "back").read_bytes() == large
-
-
-def test_errors_name_their_cause(served: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(bucket.BucketError, match=r"s3://backups: .*none.db not found"):
-        bucket.download("s3://backups/none.db", tmp_path / "file")
-    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "dog")
-    with pytest.raises(bucket.BucketError, match="SignatureDoesNotMatch"):
-        bucket.upload(tmp_path / "file", "s3://backups")

@@ -1,7 +1,7 @@
 """`kvctl backup`: create, verify and list complete backups. `kvstore restore` is kvstore/cli/restore.py."""
 
-from collections.abc import AsyncIterator, Iterator
-from contextlib import aclosing, contextmanager
+from collections.abc import AsyncIterator
+from contextlib import aclosing
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Annotated, Any, Final, TypeAlias
 
@@ -10,11 +10,13 @@ import typer
 from kvstore.backup import disk
 from kvstore.backup.archive import KIND, Archive, Header, Listed, is_backup, list_backups
 from kvstore.backup.bucket import Bucket, open_file
-from kvstore.backup.codec import BackupError, Recoder, read_key
+from kvstore.backup.codec import Recoder, read_key, read_keys
+from kvstore.backup.drivers import BucketError
 from kvstore.cli.progress import Progress
 from kvstore.client.errors import Unimplemented
 from kvstore.kvctl.changes import iso_time, say
-from kvstore.kvctl.failures import Failure, usage
+from kvstore.kvctl.commands.destination import verify_destination
+from kvstore.kvctl.failures import Failure, reported, usage
 from kvstore.kvctl.formats import escaped, size, write, write_json, write_table
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
@@ -23,6 +25,7 @@ if TYPE_CHECKING:
     from kvstore.client.types import SnapshotPart
 
 TITLES: Final = ("FILE", "TIME", "REVISION", "SIZE", "CLUSTER", "MEMBER", "NOTE")
+_INTERNAL_FIELDS: Final = ("files", "lineage", "keys", "job", "attempt")
 
 KeyFile: TypeAlias = Annotated[
     Path | None,
@@ -105,7 +108,9 @@ async def _download(parts: "AsyncIterator[SnapshotPart]", out: IO[bytes], folder
 
 async def backup_verify(
     session: Session,
-    file: Annotated[str, typer.Argument(metavar="FILE", help="The path or s3:// URL of a backup.")],
+    file: Annotated[
+        str, typer.Argument(metavar="FILE", help="The path or s3:// URL of a backup, or of a whole destination.")
+    ],
     key_file: KeyFile = None,
     deep: Annotated[
         bool, typer.Option("--deep", help="Also unpack the store into TMPDIR and read every row of it.")
@@ -113,24 +118,43 @@ async def backup_verify(
 ) -> None:
     """Check that a backup is complete and unchanged. The exit code is 1 if it is not.
 
-    --deep also finds corruption that the member's own files had when the backup was taken.
+    For a --backup-dir or --backup-url, this reads every backup and every file of the shipped log, and prints which
+    moments can be restored. --deep also finds corruption that the member's own files had when the backup was taken.
 
-    Example:
+    Examples:
 
     kvctl backup verify backup.db
+
+    kvctl backup verify s3://backups/prod
     """
     session.simple_or_json("backup verify")
     with reported(file):
-        key = read_key(key_file)
+        keys = read_keys(key_file)
+        if _is_folder(file):
+            verify_destination(session, file, keys, is_deep=deep)
+            return
         if not is_backup(file):
             raise Failure(f"{file} is not a kvstore backup; if it is a snapshot, see `kvctl snapshot status`")
         with open_file(file) as source:
-            archive = Archive(source, file, key)
+            archive = Archive(source, file, keys)
             with Progress("verify", archive.header.store_bytes, in_bytes=True) as progress:
                 (archive.verify_rows if deep else archive.verify)(progress.advance)
-    if key is not None and not archive.is_encrypted:
+    if keys and not archive.is_encrypted:
         say(f"Warning: {file} is not encrypted, so the key does not prove who wrote it.")
     _print_result(session, "Verified", Listed(file, archive.decoder.offset, archive.header, archive.is_encrypted))
+
+
+def _is_folder(location: str) -> bool:
+    bucket = Bucket(location)
+    if bucket.folder is not None:
+        return bucket.folder.is_dir()
+    if location.endswith(".db"):
+        return False
+    try:
+        is_backup(location)
+    except BucketError:  # if the store is at fault, the listing fails for the same reason
+        return True
+    return False
 
 
 async def backup_list(
@@ -144,10 +168,10 @@ async def backup_list(
     kvctl backup list -w table
     """
     session.no_fields("backup list")
-    bucket = Bucket(folder)
-    if bucket.folder is not None and not bucket.folder.is_dir():
-        raise Failure(f"{folder} is not a directory")
     with reported(folder):
+        bucket = Bucket(folder)
+        if bucket.folder is not None and not bucket.folder.is_dir():
+            raise Failure(f"{folder} is not a directory")
         found = [one._replace(name=bucket.url(one.name)) for one in list_backups(bucket)]
         if not found:
             has_log = "log" in bucket.subfolders("")
@@ -159,17 +183,6 @@ async def backup_list(
     else:
         for one in found:
             write("\t".join(_columns(one)).rstrip())
-
-
-@contextmanager
-def reported(name: str) -> Iterator[None]:
-    """Turn an error about the file `name` into a Failure."""
-    try:
-        yield
-    except BackupError as error:
-        raise Failure(escaped(str(error))) from None
-    except OSError as error:
-        raise Failure(f"{error.filename or name}: {error.strerror or error}") from None
 
 
 def _print_result(session: Session, what: str, one: Listed) -> None:
@@ -197,4 +210,4 @@ def _json(one: Listed) -> dict[str, Any]:
     if one.header is None:
         return found | ({"error": one.problem} if one.problem else {"format": "etcd"})
     found |= {"format": "kvstore", "encrypted": one.is_encrypted, "store_size": one.header.store_bytes}
-    return found | {name: value for name, value in one.header.to_json().items() if name != "files"}
+    return found | {name: value for name, value in one.header.to_json().items() if name not in _INTERNAL_FIELDS}

@@ -2,6 +2,7 @@
 
 import sys
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -9,6 +10,7 @@ import typer
 
 from kvstore.client.errors import ClientError, PermissionDenied
 from kvstore.client.types import HashKv, Status
+from kvstore.kvctl.commands.destination import shipping_text
 from kvstore.kvctl.endpoints import UNPUBLISHED, Cluster, all_targets, query_each, raise_failures, targets
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import duration, present, quote, size, write, write_json, write_table
@@ -37,6 +39,8 @@ STATUS_TITLES = (
 async def endpoint_status(session: Session, cluster: Cluster = False) -> None:
     """Print the status of each endpoint: version, data size, leader, term and log positions.
 
+    With -w table, a line on stderr says up to when the shipped log can be restored.
+
     Example:
 
     kvctl endpoint status --cluster -w table
@@ -48,6 +52,7 @@ async def endpoint_status(session: Session, cluster: Cluster = False) -> None:
         write_json([{"Endpoint": url, "Status": _status_json(status)} for url, status in found])
     elif session.write_out is WriteOut.TABLE:
         write_table(STATUS_TITLES, [_status_row(url, status) for url, status in found])
+        await _say_shipping(session, [url for url, _ in found])
     else:
         for url, status in found:
             if session.write_out is WriteOut.FIELDS:
@@ -55,6 +60,17 @@ async def endpoint_status(session: Session, cluster: Cluster = False) -> None:
             else:
                 write(", ".join(_status_row(url, status)))
     await raise_failures(session, "status", responses)
+
+
+async def _say_shipping(session: Session, urls: list[str]) -> None:
+    """Tell on stderr how current the backups are. The table itself stays as etcdctl prints it."""
+    if urls:
+        with suppress(ClientError):  # etcd does not know the request
+            async with session.client((urls[0],)) as client:
+                found = [peer.shipping for peer in (await client.peers()).peers if peer.shipping]
+            if found:
+                worst = max(found, key=lambda one: (one.is_stale, not one.is_standby, one.lag))
+                print(f"Shipped log: {shipping_text(worst)}", file=sys.stderr)
 
 
 def _status_row(url: str, status: Status) -> tuple[str, ...]:

@@ -35,9 +35,7 @@ async def job_run(
     session: Session,
     job: Annotated[Job, typer.Argument(help="The job to run.")],
     keep: Annotated[int, typer.Option(min=0, help="Number of backups to keep; 0 keeps all.")] = 7,
-    try_restore: Annotated[
-        bool, typer.Option("--try-restore", help="Verify the backup with a trial restore next to its file.")
-    ] = False,
+    try_restore: Annotated[bool, typer.Option("--try-restore", help="Verify the backup with a trial restore.")] = False,
 ) -> None:
     """Make one member write a complete backup to its --backup-dir and --backup-url, and print the result.
 

@@ -10,8 +10,8 @@ from kvstore.backup import disk
 from kvstore.backup.archive import Archive, is_backup
 from kvstore.cli.progress import Progress
 from kvstore.kvctl.changes import say
-from kvstore.kvctl.commands.backup import check_output, reported
-from kvstore.kvctl.failures import Failure
+from kvstore.kvctl.commands.backup import check_output
+from kvstore.kvctl.failures import Failure, reported
 from kvstore.kvctl.formats import size, write, write_json, write_table
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut

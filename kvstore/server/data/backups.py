@@ -12,13 +12,12 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, final
+from typing import Any, Final, final
 
 import structlog
 
 from kvstore.backup import codec, disk
 from kvstore.backup.archive import KIND, Header
-from kvstore.backup.bucket import Bucket
 from kvstore.backup.codec import BackupError
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.slices import in_thread
@@ -100,17 +99,13 @@ class Backups:
         self._snapshots = snapshots
         self._running: set[object] = set()
 
-    def key(self) -> bytes | None:
-        """Read the key in --backup-key-file. Raises BackupError."""
-        return codec.read_key(self._replica.config.backup_key_file)
+    def keys(self) -> list[bytes]:
+        """Read the keys in --backup-key-file. Raises BackupError."""
+        return codec.read_keys(self._replica.config.backup_key_file)
 
-    async def write(self, bucket: Bucket, key: bytes | None = None) -> Header:
-        """Store a backup under the `file_name` of the returned header. Raises KvError, BackupError."""
-        async with self.checkpoint() as checkpoint:
-            if bucket.folder is not None:
-                disk.check_room(bucket.folder, checkpoint.header.store_bytes)
-            await asyncio.to_thread(bucket.put, checkpoint.header.file_name, checkpoint.encoded(key))
-        return checkpoint.header
+    def key(self) -> bytes | None:
+        """Read the key that encrypts. Raises BackupError."""
+        return codec.read_key(self._replica.config.backup_key_file)
 
     async def stream(self) -> AsyncGenerator[tuple[bytes, int], None]:
         """Yield an unencrypted backup in parts, with the bytes of the store that remain after each. Raises KvError."""
@@ -129,13 +124,13 @@ class Backups:
             raise KvError(Code.ABORTED, f"kvstore: {error}") from error
 
     @asynccontextmanager
-    async def checkpoint(self) -> AsyncIterator[_Checkpoint]:
-        """Hold the present state for a backup. Raises KvError, BackupError."""
+    async def checkpoint(self, **labels: Any) -> AsyncIterator[_Checkpoint]:
+        """Hold the present state for a backup, with `labels` in its header. Raises KvError, BackupError."""
         if len(self._running) >= BACKUPS_MAX:
             raise BUSY.fresh()
         self._running.add(slot := object())
         try:
-            checkpoint = await self._take()
+            checkpoint = await self._take(labels)
             guard = asyncio.create_task(checkpoint.guard())
             guard.add_done_callback(lambda _: self._running.discard(slot))  # a stalled reader may never return
             try:
@@ -147,7 +142,7 @@ class Backups:
             self._running.discard(slot)
         log.info("took a backup", revision=checkpoint.header.revision, bytes=checkpoint.header.store_bytes)
 
-    async def _take(self) -> _Checkpoint:
+    async def _take(self, labels: dict[str, Any]) -> _Checkpoint:
         replica = self._replica
         disk.check_room(replica.config.data_dir, 0)
         is_current = False
@@ -170,5 +165,8 @@ class Backups:
             version=VERSION,
             is_current=is_current,
             files={path.name: path.stat().st_size for path in sorted(folder.iterdir())},
+            timeline=replica.cluster.timeline(),
+            lineage=replica.cluster.lineage(),
+            **labels,
         )
         return _Checkpoint(folder, header)

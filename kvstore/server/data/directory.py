@@ -5,6 +5,7 @@
     DATA/log/          the Raft log, term and vote (raft/storage)
     DATA/CURRENT       which state-INDEX/ is the store (kvstore/mvcc; folders.py)
     DATA/lost-entries  the member has lost acknowledged entries and must not start again (rollback.py)
+    DATA/restored/     a complete directory that was restored at a start, and is moved up (recovery/bootstrap.py)
     DATA/forced        empty; the last start had --force-new-cluster (recovery/force.py)
     DATA/bootstrap-with-features
                        empty; this release bootstrapped or restored the directory, so the cluster's first entry may set
@@ -31,6 +32,7 @@ import fcntl
 import json
 import os
 import secrets
+import shutil
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
@@ -74,6 +76,7 @@ LOCK_FILE: Final = "LOCK"
 LOG_DIRECTORY: Final = "log"
 LOST_ENTRIES_FILE: Final = "lost-entries"
 FORCED_FILE: Final = "forced"
+RESTORED_DIRECTORY: Final = "restored"
 FEATURES_FILE: Final = "bootstrap-with-features"  # a file, because older releases reject unknown fields in member.json
 
 
@@ -125,21 +128,26 @@ async def open_member(
     new_instance: Callable[[], int] = random_instance,
     channel_factory: ChannelFactory = make_peer_channel,
     server_factory: ServerFactory = make_peer_server,
+    before_bootstrap: Callable[[ServerConfig, ChannelFactory, ServerFactory], Awaitable[None]] | None = None,
 ) -> OpenMember:
     """Create or check the directory, and open log and store. Raises BootstrapError.
 
-    channel_factory, server_factory: how to reach the other members, and be reached, for a member that joins them. The
-    other parameters are for tests with small segments or simulated disks and random numbers.
+    channel_factory, server_factory: how to reach the other members, and be reached, for a member that joins them.
+    before_bootstrap: may refuse a new cluster, or restore one into RESTORED_DIRECTORY.
+    The other parameters are for tests with small segments or simulated disks and random numbers.
     """
     path = config.data_dir
     lock = take_lock(path)
     try:
-        found = read_identity(path)
+        found = _adopt_restored(path) or read_identity(path)
         if config.discovery.domain:
             config = await discovered(config, has_data=found is not None and found.bootstrapped)
         joining, with_features = None, False
         if found is None or not found.bootstrapped:
             config, joining, with_features = await _find_cluster(config, channel_factory, server_factory)
+            if joining is None and before_bootstrap is not None:
+                await before_bootstrap(config, channel_factory, server_factory)
+                found = _adopt_restored(path) or found
         else:
             await _check_restart(config, found, channel_factory)
         members = first_members(config) if joining is None else joining.first
@@ -167,6 +175,23 @@ async def open_member(
         if isinstance(error, OSError):
             raise BootstrapError(_unusable(path, error)) from error
         raise
+
+
+def _adopt_restored(path: Path) -> Identity | None:
+    """Move a restored directory's files into the data directory, which may be a mount point and so cannot be replaced.
+
+    member.json moves last, so the next start goes on if this is interrupted.
+    """
+    restored = path / RESTORED_DIRECTORY
+    if not (restored / MEMBER_FILE).exists() or ((own := read_identity(path)) is not None and own.bootstrapped):
+        return None
+    sync_directory(path)
+    for source in sorted(restored.iterdir(), key=lambda source: source.name == MEMBER_FILE):
+        shutil.rmtree(path / source.name, ignore_errors=True)  # what an interrupted bootstrap has left
+        source.replace(path / source.name)
+        sync_directory(path)
+    restored.rmdir()
+    return read_identity(path)
 
 
 async def _find_cluster(

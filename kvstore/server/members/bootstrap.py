@@ -76,7 +76,7 @@ async def agree_on_members(
     async with serve_identity(config, server_factory, ticket, own):
         while True:
             seen = await look(config.join, channel_factory)
-            step = next_step(own, ticket, seen)
+            step = next_step(own, ticket, seen, may_restore=config.backup_on_bootstrap == "restore")
             if step.action is Action.BOOTSTRAP:
                 log.info("bootstrapping cluster", members=step.text)
                 return Agreement(_with_initial_members(config, step.text), not all(map(supports_level, seen.values())))
@@ -94,11 +94,11 @@ async def agree_on_members(
             await asyncio.sleep(POLL_SECONDS)
 
 
-def next_step(own: Founder, ticket: str, seen: Mapping[str, MemberView]) -> Step:
+def next_step(own: Founder, ticket: str, seen: Mapping[str, MemberView], *, may_restore: bool = False) -> Step:
     """What to do after a look at the addresses. seen: those that have answered."""
     clusters = {view.cluster_id: url for url, view in seen.items() if view.cluster_id}
     if clusters:
-        return _beside(own, clusters)
+        return _beside(own, clusters, may_restore)
     if problem := _problem(own, ticket, seen):
         return Step(Action.WAIT, problem)
     members = ",".join(sorted([f"{view.founder.name}={url}" for url, view in seen.items()]))
@@ -132,12 +132,12 @@ def _problem(own: Founder, ticket: str, seen: Mapping[str, MemberView]) -> str:
     return ""
 
 
-def _beside(own: Founder, clusters: Mapping[int, str]) -> Step:
-    """Some founders are members already."""
+def _beside(own: Founder, clusters: Mapping[int, str], may_restore: bool) -> Step:
+    """Some founders are members already. A restored cluster has another id, which the restore itself compares."""
     if not own.promise:
         return Step(Action.JOIN)
     promised = cluster_id([member_id([url], own.token) for _, url in members_of(own.promise)])
-    if promised in clusters:
+    if promised in clusters or may_restore:
         return Step(Action.BOOTSTRAP, own.promise)  # all have promised, or there would be no cluster
     [*_, (other, url)] = clusters.items()
     return Step(

@@ -5,13 +5,14 @@ directly is queried through a member that reaches it, so all members give the sa
 """
 
 import asyncio
+from collections.abc import Callable
 from typing import Final, final
 
 import structlog
 from google.protobuf.message import DecodeError
 
 from kvstore.errors import Code, KvError
-from kvstore.pb.peer_pb2 import Link, LookRequest, NextStep, PeerStatus, Standing
+from kvstore.pb.peer_pb2 import Link, LookRequest, NextStep, PeerStatus, ShippingStatus, Standing
 from kvstore.server.members.autopilot_loop import AutopilotLoop
 from kvstore.server.members.leader_calls import LOOK, LeaderCalls
 from kvstore.server.members.peers import Peers
@@ -25,7 +26,15 @@ RESPONSE_SECONDS: Final = 1.0
 
 @final
 class Overview:
-    def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers, autopilot: AutopilotLoop) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        calls: LeaderCalls,
+        peers: Peers,
+        autopilot: AutopilotLoop,
+        shipping: Callable[[], ShippingStatus | None],
+    ) -> None:
+        self._shipping = shipping
         self._replica = replica
         self._calls = calls
         self._peers = peers
@@ -104,6 +113,7 @@ class Overview:
                 for one, answers, since in self._peers.links()
             ],
             next=[NextStep(member=plan.member, text=plan.text) for plan in self._autopilot.plans],
+            shipping=self._shipping(),
         )
 
 

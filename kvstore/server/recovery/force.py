@@ -31,7 +31,7 @@ from kvstore.server.data.folders import FolderError, StateFolders
 from kvstore.server.data.repair import is_marked_corrupt
 from kvstore.server.data.restore import RestoreError
 from kvstore.server.fsync import sync_directory
-from kvstore.server.recovery.new_cluster import drop_unfinished
+from kvstore.server.recovery.new_cluster import drop_unfinished, next_lineage
 from kvstore.server.recovery.replay import opened, replay
 from kvstore.server.recovery.rescue import read_tail
 from kvstore.settings.config import ServerConfig
@@ -95,7 +95,7 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
             )
         drop_unfinished(store)
         group = WriteGroup(store, emit_events=False)
-        replace_members(group, identity.cluster_id, [own], is_same_cluster=True)
+        replace_members(group, identity.cluster_id, [own], next_lineage(store, {}), is_same_cluster=True)
         group.commit(index, term)
     sync_directory(path)
     write_identity(path, replace(identity, joined=True))  # from now on, its id does not follow from the settings

@@ -6,7 +6,7 @@ Members that were restored from different states by mistake therefore refuse eac
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeAlias
@@ -14,6 +14,7 @@ from typing import Final, TypeAlias
 from kvstore.backup.archive import Archive
 from kvstore.backup.bucket import open_file
 from kvstore.backup.codec import BackupError
+from kvstore.backup.lineage import Lineage, Position
 from kvstore.backup.load import Loaded
 from kvstore.common.times import shown_ns
 from kvstore.mvcc import schema
@@ -45,19 +46,24 @@ class Meter:
     advance: Callable[[int], None] = lambda _: None
 
 
-def restore_from(config: ServerConfig, source: Source, bump: int = 0) -> tuple[Restored, list[str]]:
+def restore_from(
+    config: ServerConfig, source: Source, bump: int = 0, left_behind: Mapping[str, Position] | None = None
+) -> tuple[Restored, list[str]]:
     """Create config.data_dir from a source, and return the result with notes for the operator. Blocks.
 
-    bump: raises the revision by this number and compacts all older ones. Raises RestoreError.
+    bump: raises the revision by this number and compacts all older ones.
+    left_behind: the ends of the timelines among which the source was chosen. Raises RestoreError.
     """
     try:
         with new_directory(config.data_dir) as part:
-            return asyncio.run(_build(config, part, source, bump))
+            return asyncio.run(_build(config, part, source, bump, left_behind or {}))
     except BackupError as error:
         raise RestoreError(str(error)) from error
 
 
-async def _build(config: ServerConfig, part: Path, source: Source, bump: int) -> tuple[Restored, list[str]]:
+async def _build(
+    config: ServerConfig, part: Path, source: Source, bump: int, left_behind: Mapping[str, Position]
+) -> tuple[Restored, list[str]]:
     folder = part / "store"
     notes = await source(folder)
     members = first_members(config)
@@ -68,7 +74,7 @@ async def _build(config: ServerConfig, part: Path, source: Source, bump: int) ->
         position = (ClusterTable(store).cluster_id, index, term, store.current_revision, store.last_entry_time, bump)
         cluster = cluster_id([*(member.id for member in members), *position])
         group = WriteGroup(store, emit_events=False)
-        replace_members(group, cluster, members, is_same_cluster=False)
+        replace_members(group, cluster, members, next_lineage(store, left_behind), is_same_cluster=False)
         if bump:
             _bump_revision(group, bump, index, term)
         group.commit(index, term)
@@ -79,19 +85,25 @@ async def _build(config: ServerConfig, part: Path, source: Source, bump: int) ->
     return Restored(cluster, own, loaded), notes
 
 
-def backup_source(location: str, key: bytes | None, meter: Meter) -> Source:
+def next_lineage(store: MvccStore, left_behind: Mapping[str, Position]) -> str:
+    """Return the encoded lineage of a cluster that begins with this store."""
+    table, at = ClusterTable(store), Position(store.applied_index, store.applied_term)
+    return Lineage.decode(table.lineage()).branch(table.timeline(), at, left_behind).encode()
+
+
+def backup_source(location: str, keys: Sequence[bytes], meter: Meter) -> Source:
     """The source for a complete backup at a path or URL."""
 
     async def unpack(folder: Path) -> list[str]:
         with open_file(location) as file:
-            archive = Archive(file, location, key)
+            archive = Archive(file, location, keys)
             header = archive.header
             meter.begin(header.store_bytes)
             archive.unpack(folder, meter.advance)
         notes = [f"the backup was taken from {header.member} at {shown_ns(header.time_ns)}; later writes are missing"]
         if not header.is_current:
             notes.append("that member had no quorum then, so earlier writes may be missing too")
-        if key is not None and not archive.is_encrypted:
+        if keys and not archive.is_encrypted:
             notes.append("the backup is not encrypted, so the key was not used")
         return notes
 

@@ -1,20 +1,24 @@
 """Takes the state at a time, a revision or an entry from a shipped log: a base backup, and the parts after it.
 
-No entry is ever skipped. If a file that the target needs is missing or corrupt, the restore fails and names it.
+No entry is ever skipped. An older base backup stands in for one that cannot be read. If a file that the target needs is
+missing or corrupt, the restore fails and names it.
 """
 
 import shutil
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
+from datetime import timedelta
 from itertools import takewhile
 from pathlib import Path
+from time import time_ns
 from typing import Final, final
 
-from kvstore.backup.archive import Archive
-from kvstore.backup.bucket import Bucket
+from kvstore.backup.catalog import Catalog, Summary, table
 from kvstore.backup.codec import BackupError
+from kvstore.backup.drivers import is_fault_of_file
+from kvstore.backup.timeline import PARTS, Base, Part, chain_after
 from kvstore.common.times import shown_ns
 from kvstore.mvcc.history.records import Records, last_time
 from kvstore.mvcc.history.time_corrections import read_offset
@@ -22,19 +26,8 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import EncodedBatch
 from kvstore.server.data.restore import RestoreError
 from kvstore.server.recovery.new_cluster import Meter, Source
+from kvstore.server.recovery.parts import Contents, fingerprint, read_part
 from kvstore.server.recovery.replay import entry_time, opened, replay
-from kvstore.server.recovery.timeline import (
-    PARTS,
-    Base,
-    Contents,
-    Part,
-    Timeline,
-    bucket_at,
-    chain_after,
-    fingerprint,
-    started_at,
-    timeline_names,
-)
 from kvstore.state.cluster import ClusterTable
 from kvstore.state.command import encode_batch
 from raft.types import INDEX_MAX, Entry
@@ -62,88 +55,78 @@ class Target:
         )
 
 
-def has_log(location: str) -> bool:
-    """Whether a folder or URL is a backup folder with a shipped log, or one timeline of it. Raises BackupError."""
-    root = bucket_at(location)
-    return bool(timeline_names(root) or Timeline(root).bases())
-
-
-def log_source(location: str, target: Target, key: bytes | None, meter: Meter) -> Source:
-    """The source for a folder or URL that `has_log`."""
+def log_source(catalog: Catalog, chosen: Summary, target: Target, keys: Sequence[bytes], meter: Meter) -> Source:
+    """The source for one timeline of a destination."""
 
     async def rebuild(folder: Path) -> list[str]:
-        timeline, others = _choose_timeline(bucket_at(location), target)
-        notes = [f"other timelines, which --from also accepts: {', '.join(others)}"] if others else []
+        others = [one for one in catalog.timelines if one is not chosen]
+        notes = [f"other timelines, which --timeline selects:\n{table(others)}"] if others else []
         try:
-            return await _Rebuilding(timeline, target, key, meter).run(folder) + notes
-        except RestoreError as error:
+            return notes + await _rebuild(chosen, target, keys, meter, folder)
+        except (RestoreError, BackupError) as error:
             raise RestoreError("; ".join([str(error), *notes])) from error
 
     return rebuild
 
 
-def _choose_timeline(root: Bucket, target: Target) -> tuple[Timeline, list[str]]:
-    """Return the newest timeline that had begun at the target's time, and the locations of the others."""
-    timelines = {name: Timeline.of(root, name) for name in timeline_names(root)}
-    if not timelines:
-        return Timeline(root), []
-    begun = [name for name in timelines if target.time is None or started_at(name) <= target.time]
-    *older, chosen = begun or list(timelines)[:1]
-    for name in older:
-        if _end_time(timelines[name]) > started_at(chosen):
-            raise RestoreError(
-                f"{root.location} has the logs of clusters that ran at the same time; give one of them as --from: "
-                + ", ".join(timeline.bucket.location for timeline in timelines.values())
+async def _rebuild(chosen: Summary, target: Target, keys: Sequence[bytes], meter: Meter, folder: Path) -> list[str]:
+    unusable: list[str] = []
+    for base in _bases_for(chosen, target):
+        rebuilding = _Rebuilding(chosen, base, target, keys, meter)
+        try:
+            rebuilding.unpack(folder)
+        except BackupError as error:
+            if not is_fault_of_file(error):
+                raise
+            shutil.rmtree(folder, ignore_errors=True)
+            unusable.append(str(error))
+            continue
+        try:
+            return [f"used an older base backup, because {cause}" for cause in unusable[:1]] + await rebuilding.run(
+                folder
             )
-    # Members that are started on empty disks ship too, and their timeline would hide the data that was lost.
-    if older and any(base.revision <= 1 for base in timelines[chosen].bases()):
+        except RestoreError as error:
+            raise RestoreError("; with an older base backup: ".join([*unusable[:1], str(error)])) from error
+    raise RestoreError(unusable[0])
+
+
+def _bases_for(chosen: Summary, target: Target) -> list[Base]:
+    """Return the base backups from before the target, the newest first."""
+    location = chosen.timeline.bucket.location
+    if not chosen.bases:
+        raise RestoreError(f"{location} has no base backup")
+    found = [base for base in reversed(chosen.bases) if target.includes(base)]
+    if not found:
+        oldest = chosen.bases[0]
         raise RestoreError(
-            f"the newest timeline in {root.location} began as an empty cluster, so it lacks the data of the earlier "
-            f"ones; give one of them as --from: {', '.join(map(_described, timelines.values()))}"
+            f"the oldest state in {location} is that of {shown_ns(oldest.time + 999_999_999)} "
+            f"(revision {oldest.revision}, entry {oldest.last}); choose a later one"
         )
-    return timelines.pop(chosen), [_described(timeline) for timeline in timelines.values()]
-
-
-def _described(timeline: Timeline) -> str:
-    end = _end_time(timeline)
-    return f"{timeline.bucket.location} ({f'until {shown_ns(end)}' if end else 'no base backup'})"
-
-
-def _end_time(timeline: Timeline) -> int:
-    newest = timeline.bases()[-1:]
-    parts = [part for base in newest for part in timeline.parts(base.last)]
-    return max([base.time for base in newest] + [part.time for part in parts], default=0)
+    return found
 
 
 @final
 class _Rebuilding:
-    def __init__(self, timeline: Timeline, target: Target, key: bytes | None, meter: Meter) -> None:
-        self._timeline = timeline
-        self._location = timeline.bucket.location
+    def __init__(self, chosen: Summary, base: Base, target: Target, keys: Sequence[bytes], meter: Meter) -> None:
+        self._timeline = chosen.timeline
+        self._location = chosen.timeline.bucket.location
         self._target = target
-        self._key = key
+        self._keys = keys
         self._meter = meter
         self._has_plain_files = False
         self._is_cut = False  # whether only a part of the last entry was applied
-        self._bases = timeline.bases()
-        self._base = self._choose_base()
-        self._parts = timeline.parts(self._base.last)
-        self._chain = chain_after(self._base.last, self._parts)
+        self._bases = chosen.bases
+        self._base = base
+        self._parts = chosen.parts
+        self._chain = chain_after(base.last, chosen.parts)
 
-    def _choose_base(self) -> Base:
-        if not self._bases:
-            raise RestoreError(f"{self._location} has no base backup")
-        usable = [base for base in self._bases if self._target.includes(base)]
-        if not usable:
-            oldest = self._bases[0]
-            raise RestoreError(
-                f"the oldest state in {self._location} is that of {shown_ns(oldest.time + 999_999_999)} "
-                f"(revision {oldest.revision}, entry {oldest.last}); choose a later one"
-            )
-        return usable[-1]
+    def unpack(self, folder: Path) -> None:
+        with self._timeline.open_base(self._base, self._keys) as archive:
+            self._has_plain_files = not archive.is_encrypted
+            self._meter.begin(archive.header.store_bytes + sum([part.data_bytes for part in self._chain]))
+            archive.unpack(folder, self._meter.advance)
 
     async def run(self, folder: Path) -> list[str]:
-        self._unpack(folder)
         target = self._target
         async with opened(folder) as store:
             if target.revision is not None:
@@ -156,21 +139,6 @@ class _Rebuilding:
             if not is_reached:
                 self._check_end(store)
             return self._notes(store, is_reached)
-
-    def _unpack(self, folder: Path) -> None:
-        base, url = self._base, self._timeline.bucket.url(self._base.name)
-        try:
-            with self._timeline.bucket.open(base.name) as file:
-                archive = Archive(file, url, self._key)
-                if (archive.header.index, archive.header.revision) != (base.last, base.revision):
-                    raise archive.decoder.corrupt(f"it holds the state after entry {archive.header.index}")
-                self._has_plain_files = not archive.is_encrypted
-                self._meter.begin(archive.header.store_bytes + sum([part.data_bytes for part in self._chain]))
-                archive.unpack(folder, self._meter.advance)
-        except BackupError as error:
-            if base != self._bases[0] and str(error).startswith(url) and "encrypted" not in str(error):
-                raise RestoreError(f"{error}; if you move it away, the base backup before it is used") from error
-            raise
 
     # Replay
 
@@ -241,7 +209,7 @@ class _Rebuilding:
         ahead: deque[tuple[Part, Future[Contents]]] = deque()
         with ThreadPoolExecutor(DOWNLOADS) as pool:
             for part in self._chain:
-                ahead.append((part, pool.submit(self._timeline.read, part, self._key)))
+                ahead.append((part, pool.submit(read_part, self._timeline, part, self._keys)))
                 if len(ahead) == DOWNLOADS:
                     yield ahead.popleft()
             yield from ahead
@@ -270,10 +238,11 @@ class _Rebuilding:
             f"from the log; the last is entry {store.applied_index}, written {shown_ns(last_time(store))}"
         ]
         if not is_reached:
-            notes.append("the shipped log ends there; writes that had not been shipped yet are missing")
+            age = timedelta(seconds=max(time_ns() - last_time(store), 0) // 10**9)
+            notes.append(f"the shipped log ends there, {age} ago; writes that had not been shipped yet are missing")
         if target.revision is not None and store.current_revision != target.revision:
             notes.append(f"revision {target.revision} is in the middle of one request, which was left out")
-        if self._key is not None and self._has_plain_files:
+        if self._keys and self._has_plain_files:
             notes.append("some files are not encrypted, so the key could not prove that they are genuine")
         same = f"--at {target.revision}" if self._is_cut else f"--before-index {store.applied_index + 1}"
         return [*notes, f"to restore exactly this state on the other members: --from {self._location} {same}"]
@@ -281,10 +250,10 @@ class _Rebuilding:
 
 def _check_link(url: str, contents: Contents, timeline: str, index: int, previous: str) -> None:
     """Raise BackupError unless a part continues the history whose last entry has this index and fingerprint."""
-    if contents.timeline != timeline:
-        raise BackupError(f"{url} belongs to timeline {contents.timeline}, not to {timeline}")
+    if contents.header.timeline != timeline:
+        raise BackupError(f"{url} belongs to timeline {contents.header.timeline}, not to {timeline}")
     overlap = index - contents.entries[0].index
-    found = fingerprint(contents.entries[overlap]) if overlap >= 0 else contents.previous
+    found = fingerprint(contents.entries[overlap]) if overlap >= 0 else contents.header.previous
     if found and previous and found != previous:
         raise BackupError(f"{url} does not continue the part before it, as if a copy of the cluster had written it")
 

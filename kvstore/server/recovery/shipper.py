@@ -7,10 +7,13 @@ may lack the setting or the network path.
 The Raft log is the only buffer. Nothing is done on the path of a write: every few seconds the applied entries are read
 from the log, and a thread compresses and stores them. The log's compaction waits for that, but only up to a size.
 Beyond it, or after a snapshot, entries are missing from the timeline, and a new base backup continues it.
+
+What a member reports is what the files in the store can restore (coverage.py), not what it has uploaded. Shipping,
+listing, base backups and pruning are separate tasks, so that a request that hangs holds up only one of them.
 """
 
 import asyncio
-from collections import deque
+import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, final
@@ -19,16 +22,23 @@ import structlog
 
 from kvstore.backup.bucket import Bucket
 from kvstore.backup.codec import BackupError
+from kvstore.backup.drivers import Forbidden
+from kvstore.backup.timeline import FOLDER, Timeline, new_name, started_at
+from kvstore.common.times import shown_ns
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
+from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb.command_pb2 import TimelineChange
+from kvstore.pb.peer_pb2 import ShippingStatus
 from kvstore.server.background import Background
 from kvstore.server.data.backups import Backups
 from kvstore.server.members.features import FeatureGate
 from kvstore.server.members.peers import Peers
+from kvstore.server.recovery.coverage import Coverage
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
-from kvstore.server.recovery.timeline import Timeline, bucket_at, new_name
-from kvstore.server.recovery.writer import PART_TIMEOUT, Diverged, TimelineWriter
+from kvstore.server.recovery.parts import applied_entries
+from kvstore.server.recovery.replay import entry_time
+from kvstore.server.recovery.writer import Diverged, TimelineWriter
 from kvstore.server.replica import Replica
 from kvstore.state.command import Op
 from raft.storage.base import LogStorage
@@ -38,14 +48,15 @@ log = structlog.get_logger(__name__)
 SHIP_SECONDS: Final = 2.0
 CHECK_SECONDS: Final = 0.25
 PRUNE_SECONDS: Final = 3600.0
+READ_BACK_SECONDS: Final = 3600.0
 STOP_SECONDS: Final = 2.0  # how long a member that stops may take to ship its last entries
 RETRY_SECONDS_MAX: Final = 4.0
 RENEW_RETRY_SECONDS_MAX: Final = 60.0  # each attempt flushes the store
 WARN_SECONDS: Final = 60.0
+STALE_SECONDS: Final = 60.0  # as in the alert KvstoreLogShippingLags
 STANDBY_CHECKS: Final = 3  # a follower steps in when so many checks in a row find no new entries
 STEP_IN_SECONDS: Final = 3600.0  # after which it stands by again, as it does when there is a new leader
 HELD_BYTES_MAX: Final = 256 << 20  # of log that is kept only because it has not been shipped
-_MARKS_MAX: Final = 10_000
 
 
 @final
@@ -65,7 +76,7 @@ class LogShipper:
         location = config.backup_url or config.backup_dir
         self.failures = 0
         self.last_failure = ""  # its reason
-        self._root = bucket_at(location) if location and config.backup_log_retention else None
+        self._root = Bucket(location) if location and config.backup_log_retention else None
         self._replica = replica
         self._storage = storage
         self._backups = backups
@@ -75,21 +86,62 @@ class LogShipper:
         self._writer: TimelineWriter | None = None
         self._supervisor = Background()
         self._session = Background()
-        self._marks: deque[tuple[int, float]] = deque()  # applied indexes that are not safe yet, and since when
-        self._safe = 0  # the last index that is restorable, or that another member has shipped
+        self._coverage: Coverage | None = None  # of the cluster's timeline, once it has one
+        self._started = replica.now()
+        self._oldest_write = (0, 0)  # an index, and the log time of the first write after it
         self._stepped_in = (0, 0.0)  # in which term, and until when
         self._prune_at = replica.now() + PRUNE_SECONDS
         self._warn_at = 0.0
+        self._warn_stale_at = self._started + WARN_SECONDS  # a new member needs time for its first base backup
 
     @property
     def lag_seconds(self) -> float:
-        """The age of the oldest applied entry that cannot be restored yet, or 0 if shipping is off."""
-        return self._replica.now() - self._marks[0][1] if self._marks else 0.0
+        """The age of the oldest applied write that cannot be restored, or 0 if there is none or shipping is off."""
+        replica, coverage = self._replica, self._coverage
+        if self._root is None:
+            return 0.0
+        if coverage is None or not coverage.is_listed:
+            return replica.now() - self._started
+        since = self._unrestorable_since(coverage)
+        return 0.0 if since is None else max((replica.log_time() - since) / 1e9, 0.001)
+
+    def _unrestorable_since(self, coverage: Coverage) -> int | None:
+        """Return a log time. If the member no longer has the oldest such write, that of the one before it."""
+        store = self._replica.store
+        if coverage.point is None:
+            return started_at(coverage.timeline.name) + read_offset(store)
+        safe = min(coverage.restorable, self._writer.shipped) if self._writer else coverage.restorable
+        if safe >= store.applied_index:
+            return None
+        if self._oldest_write[0] != safe:
+            entries = applied_entries(self._storage, store, safe + 1, store.applied_index)
+            time = next(filter(None, map(entry_time, entries)), 0)
+            if not time:
+                return None if entries else coverage.point.time + read_offset(store)
+            self._oldest_write = (safe, time)
+        return self._oldest_write[1]
+
+    @property
+    def restorable_time(self) -> int:
+        """The cluster time of the newest state that can be restored, or 0 if none is known."""
+        return self._coverage.point.time if self._coverage and self._coverage.point else 0
+
+    def status(self) -> ShippingStatus | None:
+        if self._root is None:
+            return None
+        lag = self.lag_seconds
+        return ShippingStatus(
+            is_standby=self._writer is None and bool(self._replica.config.backup_url) and not self._replica.leads,
+            restorable_time=self.restorable_time,
+            lag_ms=math.ceil(lag * 1000),
+            is_stale=lag > STALE_SECONDS,
+        )
 
     async def compact(self, index: int) -> None:
         """Compact the log up to `index`, except for entries that may still have to be shipped."""
         if self._root is not None:
-            needed_after = max(self._writer.shipped if self._writer else self._safe, self._storage.first_index - 1)
+            shipped = self._writer.shipped if self._writer else self._coverage.next_part_after if self._coverage else 0
+            needed_after = max(shipped, self._storage.first_index - 1)
             if needed_after < index and self._storage.bytes_after(needed_after) <= HELD_BYTES_MAX:
                 index = needed_after
         await self._replica.node.compact(index)
@@ -106,22 +158,29 @@ class LogShipper:
     def start(self) -> None:
         if self._root is not None:
             self._supervisor.start(self._supervise(self._root))
+            self._supervisor.start(self._check_permission(self._root))
+
+    async def require_timeline(self) -> None:
+        """Give the cluster a timeline, also if it ships no log: the name marks its backup files. Raises KvError."""
+        if not self._replica.cluster.timeline():
+            await self._begin_timeline("")
 
     async def _supervise(self, root: Bucket) -> None:
         """Begin a new session whenever this member's role or the timeline changes."""
         current, is_shared = None, bool(self._replica.config.backup_url)
         while True:
-            self._mark()
             replica = self._replica
             name, term = replica.cluster.timeline(), replica.node.term if is_shared else 0
             has_stepped_in = term == self._stepped_in[0] and replica.now() < self._stepped_in[1]
             ships = not is_shared or replica.leads or has_stepped_in
             if self._published.is_set() and current != (name, term, ships):
                 await self._session.stop()
-                if current is not None and name != current[0]:
-                    self._safe = 0
+                if current is None or name != current[0]:
+                    self._coverage = Coverage(Timeline.of(root, name)) if name else None
+                    self._oldest_write = (0, 0)
                 current, self._writer = (name, term, ships), None
-                self._session.start(self._ship(root, name) if ships else self._stand_by(root, name, term))
+                self._session.start(self._ship(self._coverage) if ships else self._stand_by(self._coverage, term))
+            self._warn_if_stale()
             await asyncio.sleep(CHECK_SECONDS)
 
     async def stop(self) -> None:
@@ -132,56 +191,75 @@ class LogShipper:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._attempt(self._writer.ship), STOP_SECONDS)
 
-    def _mark(self) -> None:
-        now, applied, marks = self._replica.now(), self._replica.store.applied_index, self._marks
-        if len(marks) >= _MARKS_MAX:
-            marks[-1] = (applied, marks[-1][1])
-        elif applied > (marks[-1][0] if marks else self._safe):
-            marks.append((applied, now))
-        if self._writer is not None:
-            self._safe = self._writer.restorable
-        while marks and marks[0][0] <= self._safe:
-            marks.popleft()
+    def _warn_if_stale(self) -> None:
+        """This needs no failed attempt, because a folder that hangs produces none."""
+        if self._replica.now() >= self._warn_stale_at and (lag := self.lag_seconds) > STALE_SECONDS:
+            self._warn_stale_at = self._replica.now() + WARN_SECONDS
+            log.warning(
+                "the shipped log is stale, so a restore would lose writes",
+                restorable_until=shown_ns(self.restorable_time) if self.restorable_time else "nothing",
+                lag_seconds=round(lag),
+                last_failure=self.last_failure or "none; the store is slow or does not respond",
+            )
+
+    async def _check_permission(self, root: Bucket) -> None:
+        """Shipping tries the other permissions at once, but nothing is deleted for days."""
+        with suppress(BackupError):  # shipping reports all other errors
+            try:
+                await in_daemon_thread(lambda: root.delete(f"{FOLDER}/permission-check"))
+            except Forbidden as error:
+                log.warning("old backups cannot be pruned; a lifecycle rule can do that instead", reason=str(error))
 
     # One session
 
-    async def _stand_by(self, root: Bucket, name: str, term: int) -> None:
+    async def _stand_by(self, coverage: Coverage | None, term: int) -> None:
         """Follow how far another member has shipped, until it seems that none does."""
-        timeline, idle_checks = Timeline.of(root, name, PART_TIMEOUT), 0
+        replica, idle_checks, audit_at = self._replica, 0, 0.0
 
         async def check() -> None:
-            nonlocal idle_checks
-            before, checks, idle_checks = self._safe, idle_checks, 0
-            if name:
-                self._safe = await in_daemon_thread(lambda: timeline.last_index(before))
-            if self._safe == before and self._replica.leader_id:
+            nonlocal idle_checks, audit_at
+            checks, idle_checks = idle_checks, 0
+            if coverage is not None:
+                before, applied = (coverage.last, coverage.next_part_after), replica.store.applied_index
+                if replica.now() >= audit_at or coverage.point is None or coverage.restorable < coverage.last:
+                    await coverage.list_all()
+                    audit_at = replica.now() + coverage.audit_seconds
+                elif applied > coverage.last:
+                    await coverage.list_new()
+                if (coverage.last, coverage.next_part_after) != before or applied <= coverage.last:
+                    return
+            if replica.leader_id:
                 idle_checks = checks + 1
 
-        while idle_checks < STANDBY_CHECKS:
+        while idle_checks <= STANDBY_CHECKS:
+            await self._attempt(check)
             await asyncio.sleep(SHIP_SECONDS)
-            if self._marks:
-                await self._attempt(check)
         log.warning("the leader does not ship the log, so this member does; check its --backup-url")
-        self._stepped_in = (term, self._replica.now() + STEP_IN_SECONDS)
+        self._stepped_in = (term, replica.now() + STEP_IN_SECONDS)
 
-    async def _ship(self, root: Bucket, name: str) -> None:
-        async def resume() -> None:
-            if not name:
-                await self._begin_timeline(name)
-                return
-            writer = TimelineWriter(self._replica, self._storage, self._backups, root, name)
-            try:
-                await writer.resume()
-            except Diverged:
-                log.warning("the shipped log has entries that this cluster lacks, so a new timeline begins", old=name)
-                await self._begin_timeline(name)
-            else:
-                self._writer = writer
+    async def _ship(self, coverage: Coverage | None) -> None:
+        if coverage is None:
+            await self._retry(self.require_timeline, RETRY_SECONDS_MAX)
+            return
+        writer = TimelineWriter(self._replica, self._storage, self._backups, coverage, self._session)
+        await self._retry(writer.resume, RETRY_SECONDS_MAX)
+        self._writer = writer
+        self._session.start(self._audit(writer, coverage))
+        self._session.start(self._repeat(lambda: self._renew(writer), CHECK_SECONDS, RENEW_RETRY_SECONDS_MAX))
+        self._session.start(self._repeat(lambda: self._prune(writer), CHECK_SECONDS, RETRY_SECONDS_MAX))
+        await self._repeat(writer.ship, SHIP_SECONDS, RETRY_SECONDS_MAX)
 
-        await self._retry(resume, RETRY_SECONDS_MAX)
-        if (writer := self._writer) is not None:
-            self._session.start(self._repeat(lambda: self._maintain(writer), CHECK_SECONDS, RENEW_RETRY_SECONDS_MAX))
-            await self._repeat(writer.ship, SHIP_SECONDS, RETRY_SECONDS_MAX)
+    async def _audit(self, writer: TimelineWriter, coverage: Coverage) -> None:
+        async def read_back() -> None:
+            with suppress(Forbidden):  # `resume` has reported it
+                await writer.read_back()
+
+        read_at = self._replica.now() + READ_BACK_SECONDS
+        while True:
+            await asyncio.sleep(coverage.audit_seconds)
+            await self._retry(writer.audit, RETRY_SECONDS_MAX)
+            if self._replica.now() >= read_at and await self._attempt(read_back):
+                read_at = self._replica.now() + READ_BACK_SECONDS
 
     async def _begin_timeline(self, replaces: str) -> None:
         """Propose a new name. If several members do, the first one counts, and `_supervise` sees it."""
@@ -191,14 +269,23 @@ class LogShipper:
         publish.timeline.CopyFrom(TimelineChange(name=name, replaces=replaces))
         await self._replica.propose_one(Op.MEMBER_PUBLISH, publish.SerializeToString())
 
-    async def _maintain(self, writer: TimelineWriter) -> None:
-        """Prune if that is due, and renew the base backup. After a failure, pruning may make room for the retry."""
-        if self._replica.now() >= self._prune_at:
-            self._prune_at = self._replica.now() + PRUNE_SECONDS
-            await self._attempt(writer.prune)  # the credentials may not allow deleting
+    async def _leave_timeline(self) -> None:
+        assert self._coverage is not None
+        name = self._coverage.timeline.name
+        log.warning("the shipped log has entries that this cluster lacks, so a new timeline begins", old=name)
+        await self._begin_timeline(name)
+
+    async def _renew(self, writer: TimelineWriter) -> None:
         if writer.needs_base:
             await writer.renew()
             self._prune_at = 0.0
+
+    async def _prune(self, writer: TimelineWriter) -> None:
+        """A failure is not retried before the next time, since the credentials may not allow deleting."""
+        if self._replica.now() >= self._prune_at:
+            self._prune_at = self._replica.now() + PRUNE_SECONDS
+            with suppress(Forbidden):  # this was reported at the start
+                await writer.prune()
 
     async def _repeat(self, work: Callable[[], Awaitable[None]], seconds: float, retry_seconds_max: float) -> None:
         while True:
@@ -214,7 +301,11 @@ class LogShipper:
     async def _attempt(self, work: Callable[[], Awaitable[None]]) -> bool:
         """Return whether the work succeeded. No failure of the backup store may stop the member."""
         try:
-            await work()
+            try:
+                await work()
+            except Diverged:
+                await self._leave_timeline()
+                return False
         except Exception as error:  # top of a task
             self.failures += 1
             known = str(error) if isinstance(error, BackupError | OSError) else repr(error)

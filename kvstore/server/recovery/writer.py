@@ -1,37 +1,41 @@
-"""Appends one member's applied entries to a timeline, and renews its base backup. shipper.py decides when."""
+"""Appends a member's entries to a timeline, checks it, and renews its base backup. shipper.py decides when."""
 
 import asyncio
-from datetime import timedelta
-from typing import Final, final
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final, TypeVar, final
 
 import structlog
 
-from kvstore.backup.bucket import Bucket, BucketError
+from kvstore.backup import pruning
 from kvstore.backup.codec import BackupError
+from kvstore.backup.drivers import Forbidden, is_fault_of_file
+from kvstore.backup.timeline import Base, Part, PartHeader, Timeline, body_of
 from kvstore.common.room import require_disk
 from kvstore.common.times import shown_ns
 from kvstore.errors import KvError
 from kvstore.mvcc.history.records import last_time
 from kvstore.mvcc.history.time_corrections import read_offset
+from kvstore.mvcc.range import count_keys
+from kvstore.server.background import Background
 from kvstore.server.data.backups import Backups
-from kvstore.server.recovery import pruning
+from kvstore.server.recovery.coverage import Coverage
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
+from kvstore.server.recovery.parts import applied_entries, encode_entries, fingerprint
 from kvstore.server.recovery.replay import entry_time
-from kvstore.server.recovery.timeline import Base, Contents, Part, Timeline, fingerprint, last_restorable
 from kvstore.server.replica import Replica
-from raft.errors import Compacted
 from raft.storage.base import LogStorage
 from raft.types import Entry
 
 log = structlog.get_logger(__name__)
 
-PART_BYTES: Final = 16 << 20  # of entries; this bounds the memory that shipping takes
-READ_BYTES: Final = 256 << 10  # of entries that are read in one turn of the event loop
-PART_TIMEOUT: Final = timedelta(seconds=30)
+T = TypeVar("T")
+
 # A new base backup is due after this much log, unless the store is larger: then copying it would cost more than replay.
 RENEW_BYTES: Final = 256 << 20
 RENEW_PARTS: Final = 10_000
 RENEW_SECONDS: Final = 86_400.0
+COUNT_SECONDS: Final = 0.05  # how long a file waits for the number of keys, before it takes the previous one
 
 
 class Diverged(Exception):
@@ -42,68 +46,87 @@ class Diverged(Exception):
 class TimelineWriter:
     """Call `resume` first. The other methods may run side by side. They raise BackupError, KvError and OSError."""
 
-    def __init__(self, replica: Replica, storage: LogStorage, backups: Backups, root: Bucket, name: str) -> None:
-        self.name = name
+    def __init__(
+        self, replica: Replica, storage: LogStorage, backups: Backups, coverage: Coverage, session: Background
+    ) -> None:
         self.shipped = 0  # the index of the last entry that needs no shipping
-        self.restorable = 0  # the last entry that a base backup and an unbroken chain of parts reach
         self._replica = replica
         self._store = replica.store
         self._storage = storage
         self._backups = backups
-        self._bucket = Timeline.of(root, name).bucket  # with the longer timeout that base backups need
-        self._timeline = Timeline.of(root, name, PART_TIMEOUT)
-        self._base: Base | None = None  # the newest one
-        self._parts: list[Part] = []  # after that base backup
-        self._data_bytes = 0  # in these parts
+        self._coverage = coverage
+        self._timeline = coverage.timeline
+        self._bucket = coverage.timeline.bucket
+        self._session = session
         self._previous = ""  # the fingerprint of entry `shipped`, if it is known
-        self._key: bytes | None = None  # of that base backup; a restore takes one key for all its files
+        # Each key with the entry after which it is used. It changes at a base backup, so one key restores any moment.
+        self._keys: list[tuple[int, bytes | None]] = []
+        self._wants_base = False  # because the key has changed, or a file cannot be read
+        self._key_count: int | None = None
+        self._counting: asyncio.Task[None] | None = None
         self._lacks_room = False  # for a base backup
         self._shipping = asyncio.Lock()  # held from reading entries until their part is stored
         self._renewing = asyncio.Lock()
 
     async def resume(self) -> None:
         """Find where the timeline ends. Raises Diverged."""
-        bases = await in_daemon_thread(self._timeline.bases)
-        if bases:
-            self._parts = await in_daemon_thread(lambda: self._timeline.parts(bases[-1].last))
-            self._set_base(bases[-1])
-        self.shipped = self._parts[-1].last if self._parts else self.restorable
-        if self.shipped > self._store.applied_index:
-            await self._replica.linearizable()
-            if self.shipped > self._store.applied_index:
-                raise Diverged
-        if self._parts:
-            await self._check_last_part()
-        elif not bases:
-            self.shipped = self._store.applied_index
-        if bases and self.restorable:
-            await self._check_key([bases[-1], *self._parts[-1:]])
+        self._keys = [(0, await in_daemon_thread(self._backups.key))]
+        await self.audit()
+        self.shipped = self._coverage.next_part_after or self._store.applied_index
+        try:
+            await self.read_back()
+        except Forbidden as error:
+            log.warning("cannot read the shipped log back, so a new base backup is taken", reason=str(error))
+            self._wants_base = True
         log.info("shipping the log", to=self._bucket.location, index=self.shipped)
 
-    async def _check_last_part(self) -> None:
-        part = self._parts[-1]
+    # Checks
+
+    async def audit(self) -> None:
+        """List the timeline, since files may have vanished. Raises Diverged."""
+        coverage, before = self._coverage, self._coverage.restorable
+        await coverage.list_all()
+        if coverage.restorable < before:
+            log.warning("files of the shipped log are gone, so a new base backup is taken", index=coverage.restorable)
+        if coverage.last > self._store.applied_index:
+            await self._replica.linearizable()
+            if coverage.last > self._store.applied_index:
+                raise Diverged
+        await self._check_key()
+
+    async def read_back(self) -> None:
+        """Read the last part, and the beginning of the newest usable base backup. Raises Diverged."""
+        keys, coverage = await in_daemon_thread(self._backups.keys), self._coverage
+        if (part := coverage.last_part) is not None:
+            # A part from before the base backup is not needed for the latest state, and may have an earlier key.
+            is_needed = coverage.base is None or part.last > coverage.base.last
+            if found := await self._read(part, partial(_last_fingerprint, self._timeline, part, keys, is_needed)):
+                own = applied_entries(self._storage, self._store, part.last, part.last)
+                if own and fingerprint(own[0]) != found:
+                    raise Diverged
+                if part.last == self.shipped:
+                    self._previous = found
+        while (base := coverage.base) is not None:
+            key = await self._read(base, partial(_key_of, self._timeline, base, keys))
+            self._wants_base |= key != (self._keys[-1][1] or b"")
+            if key is not None:
+                break
+
+    async def _read(self, file: Base | Part, read: Callable[[], T]) -> T | None:
+        """Return None for a file that cannot be restored, which then counts as missing."""
         try:
-            self._previous = await in_daemon_thread(lambda: self._timeline.check(part))
-        except BucketError:
-            raise
+            return await in_daemon_thread(read)
         except BackupError as error:
-            log.warning("the shipped log is corrupt, so a new base backup is taken", reason=str(error))
-            self.restorable = 0
-            return
-        if any(fingerprint(own) != self._previous for own in self._read(part.last, part.last) or ()):
-            raise Diverged
+            if not is_fault_of_file(error):
+                raise
+            log.warning("a file of the shipped log is unusable", reason=str(error))
+        self._coverage.unusable.add(file.name)
+        await self._coverage.list_all()
+        return None
 
-    async def _check_key(self, files: list[Base | Part]) -> None:
-        key = self._key = await in_daemon_thread(self._backups.key)
-        if not await in_daemon_thread(lambda: all(self._timeline.fits_key(file, key) for file in files)):
-            log.warning("the shipped log is corrupt or has another key, so a new base backup is taken")
-            self.restorable = 0
-
-    def _set_base(self, base: Base) -> None:
-        self._base = base
-        self._parts = [part for part in self._parts if part.last > base.last]
-        self._data_bytes = sum([part.data_bytes for part in self._parts])
-        self.restorable = last_restorable(base, self._parts)
+    async def _check_key(self) -> None:
+        if await in_daemon_thread(self._backups.key) != self._keys[-1][1]:
+            self._wants_base = True
 
     # Parts
 
@@ -111,54 +134,59 @@ class TimelineWriter:
         """Ship everything that has been applied by now."""
         applied = self._store.applied_index
         while self.shipped < applied:
-            if self._lacks_room and (self._base is None or self.restorable < self.shipped):
+            if self._lacks_room and self._coverage.restorable < self.shipped:
                 self._skip()  # no base backup leads to these entries, and they would take the room that one needs
                 return
             async with self._shipping:
-                entries = await self._next_entries(applied)
-                if not entries:
+                while self._keys[1:] and self._keys[1][0] <= self.shipped:
+                    del self._keys[0]
+                if entries := await self._next_entries(min([applied, *[index for index, _ in self._keys[1:]]])):
+                    await self._write_part(entries)
+                else:
                     self._skip()
-                    log.warning("entries left the log before they were shipped, so a new base backup is taken")
-                    return
-                await self._write_part(entries)
 
     def _skip(self) -> None:
-        self.shipped, self._previous = self._store.applied_index, ""
+        if self._coverage.restorable > self.shipped:
+            self.shipped = self._coverage.restorable
+        else:
+            self.shipped = self._store.applied_index
+            if not self._lacks_room:
+                log.warning("entries left the log before they were shipped, so a new base backup is taken")
+        self._previous = ""
 
     async def _next_entries(self, high: int) -> list[Entry]:
+        """Take as many as the link carries in a few seconds, so that a backlog becomes restorable piece by piece."""
         entries: list[Entry] = []
-        low, size = self.shipped + 1, 0
-        while low <= high and size < PART_BYTES and (found := self._read(low, high)):
+        low, room = self.shipped + 1, self._bucket.link.window
+        while low <= high and room > 0 and (found := applied_entries(self._storage, self._store, low, high, room)):
             entries += found
             low += len(found)
-            size += sum([len(entry.data) for entry in found])
+            room -= sum([len(entry.data) for entry in found])
             await asyncio.sleep(0)
         return entries
-
-    def _read(self, low: int, high: int) -> list[Entry] | None:
-        """Return the first few of these applied entries, or None if the log does not have them any more."""
-        storage, store = self._storage, self._store
-        try:
-            # While a snapshot is being installed, the log may still hold uncommitted entries below the applied index.
-            if store.applied_index > storage.last_index or storage.term_at(store.applied_index) != store.applied_term:
-                return None
-            return storage.entries(low, high, READ_BYTES)
-        except Compacted:
-            return None
 
     async def _write_part(self, entries: list[Entry]) -> None:
         time = next(filter(None, map(entry_time, reversed(entries))), self._store.last_entry_time)
         size = sum([len(entry.data) for entry in entries])
         part = Part(entries[-1].index, entries[0].index, size, max(time - read_offset(self._store), 0))
-        contents = Contents(self.name, self._previous, entries, False)
+        header = PartHeader(self._timeline.name, self._previous, fingerprint(entries[-1]), await self._count_keys())
+        key = self._keys[0][1]
         await self._require_room(size)
-        key = await in_daemon_thread(self._backups.key)
-        await in_daemon_thread(lambda: self._timeline.write(part, contents, key))
-        self.shipped, self._previous = part.last, fingerprint(entries[-1])
-        self._parts.append(part)
-        self._data_bytes += size
-        if key == self._key and part.first - 1 <= self.restorable < part.last:
-            self.restorable = part.last
+        await self._check_key()
+        stored = await in_daemon_thread(lambda: self._timeline.write_part(part, header, encode_entries(entries), key))
+        self.shipped, self._previous = part.last, header.last
+        self._coverage.add(stored)
+
+    async def _count_keys(self) -> int | None:
+        """The number helps an operator to tell timelines apart. Only the first count of a large store takes long."""
+
+        async def count() -> None:
+            self._key_count = await count_keys(self._store)
+
+        if self._counting is None or self._counting.done():
+            self._counting = self._session.start(count())
+        await asyncio.wait([self._counting], timeout=COUNT_SECONDS)
+        return self._key_count
 
     async def _require_room(self, size: int) -> None:
         folder, store_bytes = self._bucket.folder, self._store.engine.size_bytes()
@@ -171,13 +199,14 @@ class TimelineWriter:
 
     @property
     def needs_base(self) -> bool:
-        if self._base is None or self.restorable < self.shipped:
+        coverage = self._coverage
+        if coverage.base is None or coverage.restorable < self.shipped or self._wants_base:
             return True
         seconds = min(RENEW_SECONDS, self._replica.config.backup_log_retention)
-        return bool(self._parts) and (
-            len(self._parts) >= RENEW_PARTS
-            or self._data_bytes >= max(RENEW_BYTES, self._base.size)
-            or self._parts[-1].time - self._base.time >= seconds * 1e9
+        return bool(coverage.parts) and (
+            len(coverage.parts) >= RENEW_PARTS
+            or coverage.data_bytes >= max(RENEW_BYTES, coverage.base.size)
+            or coverage.parts[-1].time - coverage.base.time >= seconds * 1e9
         )
 
     async def renew(self) -> None:
@@ -186,21 +215,31 @@ class TimelineWriter:
             await self._write_base()
 
     async def _write_base(self) -> None:
+        key = await in_daemon_thread(self._backups.key)
+        try:
+            await self._require_room_for_base()
+            async with self._backups.checkpoint(keys=await self._count_keys()) as checkpoint:
+                self._use_key(key)
+                header = checkpoint.header
+                base = Base(header.index, header.revision, max(last_time(self._store), 0), header.store_bytes)
+                await in_daemon_thread(lambda: self._bucket.put(base.name, checkpoint.encoded(key), base.size))
+        finally:
+            self._use_key(key)  # the old key may have leaked, so it is given up even without a base backup
+        self._wants_base = False
+        self._coverage.add(base)
+
+    async def _require_room_for_base(self) -> None:
         try:
             await self._require_room(self._store.engine.size_bytes())
         except KvError:
             self._lacks_room = True
             raise
         self._lacks_room = False
-        key = self._backups.key()
-        async with self._backups.checkpoint() as checkpoint:
-            header = checkpoint.header
-            base = Base(header.index, header.revision, max(last_time(self._store), 0), header.store_bytes)
-            await in_daemon_thread(lambda: self._bucket.put(base.name, checkpoint.encoded(key)))
-        if key != self._backups.key():
-            raise BackupError("the key has changed while a base backup was written")
-        self._key = key
-        self._set_base(base)
+
+    def _use_key(self, key: bytes | None) -> None:
+        if key != self._keys[-1][1]:
+            self._keys.append((self._store.applied_index, key))
+            self._wants_base = True
 
     async def drop_past(self) -> None:
         """Write a new base backup, and delete every file from before it."""
@@ -208,17 +247,27 @@ class TimelineWriter:
             if await in_daemon_thread(self._timeline.bases):  # otherwise nothing can be restored, so nothing is lost
                 await self._write_base()
             async with self._shipping:
-                index = self._base.last if self._base else self.shipped
+                index = self._coverage.base.last if self._coverage.base else self.shipped
                 await in_daemon_thread(lambda: pruning.drop_before(self._timeline, index))
 
     async def prune(self) -> None:
         since = min(self._replica.agreed_time(), self._replica.log_time() - read_offset(self._store))
         since -= int(self._replica.config.backup_log_retention * 1e9)
-        store_bytes = self._store.engine.size_bytes()
-        expected = self.restorable
-        pruned = await in_daemon_thread(lambda: pruning.prune(self._timeline, since, store_bytes))
-        if pruned.restorable < expected:
-            log.warning("files of the shipped log are missing, so a new base backup is taken", index=pruned.restorable)
-            self.restorable = 0
-        if pruned.is_early:
-            log.warning("pruned the shipped log early to save disk space", restorable_since=shown_ns(pruned.since))
+        store_bytes, unusable = self._store.engine.size_bytes(), set(self._coverage.unusable)
+        early = await in_daemon_thread(lambda: pruning.prune_log(self._timeline, since, store_bytes, unusable))
+        if early is not None:
+            log.warning("pruned the shipped log early to save disk space", restorable_since=shown_ns(early.time))
+
+
+def _last_fingerprint(timeline: Timeline, part: Part, keys: Sequence[bytes], with_body: bool) -> str:
+    with timeline.open_part(part, keys) as (header, decoder):
+        if with_body:
+            body_of(part, decoder)
+        return header.last
+
+
+def _key_of(timeline: Timeline, base: Base, keys: Sequence[bytes]) -> bytes:
+    """Return which of the keys a base backup was encrypted with, or b"" if it was not."""
+    with timeline.open_base(base, keys) as archive:
+        next(archive.decoder.pieces(), None)
+        return archive.decoder.key or b""

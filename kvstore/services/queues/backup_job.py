@@ -1,4 +1,8 @@
-"""The built-in job `backup`: writes a complete backup to --backup-dir, copies it to --backup-url, and prunes both."""
+"""The built-in job `backup`: writes a complete backup to --backup-dir, copies it to --backup-url, and prunes both.
+
+A job that fails deletes no finished backup, and adds none that would push one out later. If only its copy has failed,
+its file stays under another name, until the next job has written one.
+"""
 
 import asyncio
 import os
@@ -8,71 +12,112 @@ import tempfile
 from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, final
 
-from kvstore.backup import bucket
-from kvstore.backup.archive import FILE_NAME
-from kvstore.common.redaction import redact_urls
-from kvstore.server.fsync import sync_directory
+import structlog
+
+from kvstore.backup import disk
+from kvstore.backup.archive import FILE_NAME, Header
+from kvstore.backup.bucket import Bucket
+from kvstore.backup.codec import BackupError
+from kvstore.backup.pruning import prune_files
+from kvstore.errors import KvError
+from kvstore.server.recovery.daemon_threads import in_daemon_thread
 from kvstore.server.server import KvServer
 
+log = structlog.get_logger(__name__)
+
 BACKUPS_KEPT: Final = 7
+UNCOPIED: Final = "uncopied-{:x}-"  # precedes the name of a backup whose copy has failed; with the member's id
+TRIAL_PREFIX: Final = "snapshot-file-trial"  # in the data directory, where a start removes it and an erasure awaits it
 
 
-async def back_up(server: KvServer, keep: int = BACKUPS_KEPT, try_restore: bool = False) -> dict[str, Any]:
-    """Write a backup, and only then delete older ones.
+@final
+class BackupJob:
+    def __init__(self, server: KvServer, task_id: str = "", attempt: int = 0) -> None:
+        self._server = server
+        self._labels = {"job": task_id, "attempt": attempt}
 
-    keep: how many backups to keep, including this one; 0 keeps all.
-    try_restore: whether the backup counts only after a trial restore.
-    """
-    if type(keep) is not int or keep < 0:
-        raise ValueError(f"keep must be a number of backups, or 0 for all, not {keep!r}")
-    folder = server.config.backup_dir
-    assert folder is not None, "only members with a backup directory take this job"
-    path = await _write_backup(server, folder, try_restore)
-    made = {"file": str(path), "bytes": path.stat().st_size}
-    await asyncio.to_thread(_prune, path.parent, keep, path)
-    if url := server.config.backup_url:
-        await asyncio.to_thread(bucket.upload, path, url)
-        await asyncio.to_thread(_prune, url, keep, path)
-        made["url"] = redact_urls(f"{url}/{path.name}")
-    return made
+    async def run(self, keep: int = BACKUPS_KEPT, try_restore: bool = False) -> dict[str, Any]:
+        """Write a backup, and only then delete older ones.
+
+        keep: how many backups to keep, including this one; 0 keeps all.
+        try_restore: whether the backup counts only after a trial restore.
+        """
+        if type(keep) is not int or keep < 0:
+            raise ValueError(f"keep must be a number of backups, or 0 for all, not {keep!r}")
+        config = self._server.config
+        assert config.backup_dir is not None, "only members with a backup directory take this job"
+        with suppress(KvError):  # a backup that nothing prunes is better than none
+            await self._server.shipper.require_timeline()
+        header, path = await self._write(config.backup_dir, try_restore)
+        buckets = [Bucket(config.backup_dir), *([Bucket(config.backup_url)] if config.backup_url else [])]
+        made = {"file": buckets[0].url(header.file_name), "bytes": path.stat().st_size}
+        for bucket in buckets[1:]:
+            await in_daemon_thread(partial(bucket.upload, header.file_name, path))
+            made["url"] = bucket.url(header.file_name)
+        await in_daemon_thread(partial(_move, path, path.with_name(header.file_name)))
+        for bucket in buckets if keep else ():
+            try:
+                await in_daemon_thread(partial(prune_files, bucket, header, keep))
+            except BackupError as error:  # a retry would only write another backup
+                log.warning("could not delete old backups", reason=str(error))
+                made["warning"] = f"could not delete old backups: {error}"
+        return made
+
+    async def _write(self, folder: Path, try_restore: bool) -> tuple[Header, Path]:
+        """Write the backup under the name that it keeps until it has been copied."""
+        server, prefix = self._server, UNCOPIED.format(self._server.member_id)
+        # The name is fixed, so that each job removes what a killed one has left.
+        staging = folder / f".unfinished-{server.member_id:x}"
+        clear = partial(shutil.rmtree, staging, ignore_errors=True)
+        await in_daemon_thread(clear)
+        try:
+            key = await in_daemon_thread(server.backups.key)
+            async with server.backups.checkpoint(**self._labels) as checkpoint:
+                header, name = checkpoint.header, checkpoint.header.file_name
+                await in_daemon_thread(partial(disk.check_room, folder, header.store_bytes))
+                await in_daemon_thread(partial(Bucket(staging).put, name, checkpoint.encoded(key)))
+            if try_restore:
+                # The trial's files are not encrypted, and the data directory has the same values already.
+                await _try_restore(
+                    staging / name, server.config.backup_key_file, server.config.data_dir if key else staging
+                )
+            path = folder / (prefix + name)
+            await in_daemon_thread(partial(_move, staging / name, path))
+            await in_daemon_thread(partial(_remove_others, path, prefix + FILE_NAME.format("*", "*")))
+        finally:
+            await in_daemon_thread(clear)
+        return header, path
 
 
-async def _write_backup(server: KvServer, folder: Path, try_restore: bool) -> Path:
-    # The name is fixed, so that each job removes what a killed one has left.
-    staging = folder / f".unfinished-{server.member_id:x}"
-    await asyncio.to_thread(shutil.rmtree, staging, ignore_errors=True)
-    try:
-        name = (await server.backups.write(bucket.Bucket(staging), server.backups.key())).file_name
-        if try_restore:
-            await _try_restore(staging / name, server.config.backup_key_file)
-        await asyncio.to_thread((staging / name).replace, folder / name)
-    finally:
-        await asyncio.to_thread(shutil.rmtree, staging, ignore_errors=True)
-    await asyncio.to_thread(sync_directory, folder)
-    return folder / name
+def _move(source: Path, target: Path) -> None:
+    source.replace(target)
+    disk.sync_folder(target.parent)
 
 
-def _prune(location: str | Path, keep: int, newest: Path) -> None:
-    if keep:
-        bucket.prune(location, FILE_NAME.format("*", "*"), keep, newest.name)
+def _remove_others(path: Path, pattern: str) -> None:
+    for other in set(path.parent.glob(pattern)) - {path}:
+        other.unlink(missing_ok=True)
 
 
-async def _try_restore(file: Path, key_file: Path | None = None) -> None:
-    """Restore a backup and read all its rows, next to its file. Raises RuntimeError.
+async def _try_restore(file: Path, key_file: Path | None, scratch: Path) -> None:
+    """Restore a backup and read all its rows, in a subfolder of `scratch`. Raises RuntimeError.
 
     This runs the commands that an operator would use, so it does not slow down the member's event loop.
     """
     key = [f"--key-file={key_file}"] if key_file else []
-    await _run_trial(file, lambda folder: ["kvstore", "restore", f"--from={file}", f"--data-dir={folder}/data", *key])
-    await _run_trial(file, lambda _: ["kvstore.kvctl.main", "backup", "verify", "--deep", *key, "--", str(file)])
+    await _run_trial(
+        scratch, lambda folder: ["kvstore", "restore", f"--from={file}", f"--data-dir={folder}/data", *key]
+    )
+    await _run_trial(scratch, lambda _: ["kvstore.kvctl.main", "backup", "verify", "--deep", *key, "--", str(file)])
 
 
-async def _run_trial(file: Path, command: Callable[[str], list[str]]) -> None:
+async def _run_trial(scratch: Path, command: Callable[[str], list[str]]) -> None:
     """Run a Python module. `command` gets a temporary directory, and returns the module's name and arguments."""
-    folder = tempfile.TemporaryDirectory(prefix="restore-", dir=file.parent)
+    folder = tempfile.TemporaryDirectory(prefix=TRIAL_PREFIX, dir=scratch)
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-P", "-m", *command(folder.name)),
         stdout=DEVNULL,

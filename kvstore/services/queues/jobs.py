@@ -12,7 +12,6 @@ import json
 import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final, final
 
 import structlog
@@ -27,7 +26,7 @@ from kvstore.pb.rpc_pb2 import HashKVRequest, HashKVResponse, LeaseGrantRequest
 from kvstore.server.background import Background
 from kvstore.server.requests.proposal import Answer
 from kvstore.server.server import KvServer
-from kvstore.services.queues.backup_job import back_up
+from kvstore.services.queues.backup_job import BackupJob
 from kvstore.state.command import Op
 from kvstore.state.queues.reads import read_raw_task
 from kvstore.state.queues.tasks import TaskEvents
@@ -44,10 +43,6 @@ class MemberJobs:
     def __init__(self, server: KvServer) -> None:
         self._server = server
         self._queues = [f"{MEMBER_QUEUE}{server.member_id:x}", *([BACKUP_QUEUE] if server.config.backup_dir else [])]
-        self._functions: dict[str, Callable[..., Awaitable[Any]]] = {
-            "hash": self._hash,
-            "backup": partial(back_up, server),
-        }
         self._lease = 0
         self._handed: asyncio.Queue[pb.Delivery] = asyncio.Queue()
         self._background = Background()
@@ -115,7 +110,11 @@ class MemberJobs:
         task = pb.Task.FromString(read_raw_task(self._server.store, delivery.item))
         log.info("running a built-in job", task=task.id, job=task.name)
         end: dict[str, Any] = {"id": task.id, "token": delivery.number}
-        function = self._functions.get(task.name)
+        functions: dict[str, Callable[..., Awaitable[Any]]] = {
+            "hash": self._hash,
+            "backup": BackupJob(self._server, task.id, delivery.attempt).run,
+        }
+        function = functions.get(task.name)
         if function is None:
             await self._task(fail=pb.TaskFailRequest(**end, error=f"unknown built-in job {task.name!r}", is_final=True))
             return

@@ -33,7 +33,7 @@ def parts_of(files: dict[str, bytes], key: bytes | None = None) -> list[bytes]:
 
 
 def verify(data: bytes, key: bytes | None = None) -> None:
-    Archive(io.BytesIO(data), "the-file", key).verify()
+    Archive(io.BytesIO(data), "the-file", [key] if key else []).verify()
 
 
 @with_and_without_key
@@ -43,7 +43,7 @@ def test_files_come_back_as_they_were(tmp_path: Path, key: bytes | None) -> None
     assert 5 << 20 < len(data) < 5.05 * 2**20, "zeros are compressed, and random bytes do not grow"
     assert (b"secret" in data) == (key is None)
     progress: list[int] = []
-    Archive(io.BytesIO(data), "the-file", key).unpack(tmp_path / "store", progress.append)
+    Archive(io.BytesIO(data), "the-file", [key] if key else []).unpack(tmp_path / "store", progress.append)
     assert {path.name: path.read_bytes() for path in (tmp_path / "store").iterdir()} == files
     assert sum(progress) == sum(map(len, files.values()))
 
@@ -108,7 +108,7 @@ def test_memory_does_not_grow_with_the_store() -> None:
     verify(b"".join(parts_of(FILES, KEY)), KEY)  # imports the libraries
     tracemalloc.start()
     try:
-        Archive(io.BufferedReader(codec.PieceFile(encode(KIND, header, [piece] * count, KEY))), "", KEY).verify()
+        Archive(io.BufferedReader(codec.PieceFile(encode(KIND, header, [piece] * count, KEY))), "", [KEY]).verify()
         assert tracemalloc.get_traced_memory()[1] < 10 * len(piece)
     finally:
         tracemalloc.stop()

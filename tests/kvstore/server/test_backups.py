@@ -68,7 +68,7 @@ async def test_a_backup_has_every_row(member: LiveMember, kvctl: Kvctl) -> None:
     assert made["size"] == Path("a.db").stat().st_size
     assert b"secret" not in Path("a.db").read_bytes()
     with Path("a.db").open("rb") as file:
-        Archive(file, "a.db", codec.read_key(Path("key"))).unpack(Path("store"))
+        Archive(file, "a.db", codec.read_keys(Path("key"))).unpack(Path("store"))
     with closing(open_read_only(Path("store"))) as engine:
         assert rows_of(engine) == rows_of(member.server.store.engine)
     await until(lambda: not checkpoints(member))
@@ -173,9 +173,6 @@ async def test_the_job_encrypts_and_deletes_old_backups_only_after_a_success(
         raise RuntimeError("the backup cannot be restored")
 
     folder, key_file = tmp_path / "backups", tmp_path / "key"
-    folder.mkdir()
-    old = folder / "kvstore-2001-01-01T00-00-00Z-1.db"
-    old.touch()
 
     def files() -> list[Path]:
         return [path for path in folder.iterdir() if path.name != "log"]
@@ -183,15 +180,18 @@ async def test_the_job_encrypts_and_deletes_old_backups_only_after_a_success(
     async with Live(tmp_path, 1, backup_dir=folder, backup_key_file=key_file) as live:
         server = live.running[0].server
         with pytest.raises(BackupError, match="cannot read the key file"):
-            await backup_job.back_up(server, keep=1)
+            await backup_job.BackupJob(server).run(keep=1)
         key_file.write_text("ab" * 32)
+        old = Path((await backup_job.BackupJob(server).run())["file"])
+        async with Client(live.running[0].url) as client:
+            await client.put("a later", "revision")
         monkeypatch.setattr(backup_job, "_try_restore", failing_trial)
         with pytest.raises(RuntimeError):
-            await backup_job.back_up(server, keep=1, try_restore=True)
+            await backup_job.BackupJob(server).run(keep=1, try_restore=True)
         assert files() == [old]
-        made = Path((await backup_job.back_up(server, keep=1))["file"])
+        made = Path((await backup_job.BackupJob(server).run(keep=1))["file"])
     assert files() == [made]
     with made.open("rb") as file:
-        archive = Archive(file, "", codec.read_key(key_file))
+        archive = Archive(file, "", codec.read_keys(key_file))
         archive.verify()
     assert archive.is_encrypted

@@ -19,7 +19,7 @@ from kvstore.pb.command_pb2 import TimeCorrection
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskSchedule
 from kvstore.server.members import clocks
 from kvstore.server.members.leader_calls import CLOCK
-from kvstore.services.queues.backup_job import back_up
+from kvstore.services.queues.backup_job import BackupJob
 from kvstore.state.command import Op
 from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.schedules import read_schedule
@@ -179,17 +179,6 @@ def test_dates_grow_with_revisions_across_corrections() -> None:
     assert [date_of(corrections, revision, at) for revision, at in log_times.items()] == [10, 30, 30, 30, 40]
 
 
-async def test_a_backup_that_is_dated_in_the_future_does_not_push_out_the_new_one(tmp_path: Path) -> None:
-    folder = tmp_path / "backups"
-    folder.mkdir()
-    old, future = folder / "kvstore-2001-01-01T00-00-00Z-1.db", folder / "kvstore-2150-01-01T00-00-00Z-1.db"
-    old.touch()
-    future.touch()
-    async with Live(tmp_path, 1, backup_dir=folder) as live:
-        made = await back_up(live.members["m1"].server, keep=1)
-    assert set(folder.iterdir()) == {Path(made["file"]), future}
-
-
 async def test_a_backup_has_the_correction_that_its_timers_need(tmp_path: Path) -> None:
     async with Live(tmp_path, 1, backup_dir=tmp_path) as live:
         member = live.members["m1"]
@@ -198,7 +187,7 @@ async def test_a_backup_has_the_correction_that_its_timers_need(tmp_path: Path) 
         async with Client(member.url) as client:
             await client.correct_time()
         offset = read_offset(member.server.store)
-        made = await back_up(member.server)
+        made = await BackupJob(member.server).run()
         url = member.config.initial_advertise_peer_urls[0]
         await member.stop()
         command = [

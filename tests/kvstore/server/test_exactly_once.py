@@ -190,7 +190,7 @@ async def test_a_key_outlasts_leaders_restarts_snapshots_and_backups(tmp_path: P
 
     restored = Live(tmp_path / "restored", 1)
     [founder] = restored.create()
-    await asyncio.to_thread(restore_from, founder.config, backup_source(str(tmp_path / "backup"), None, Meter()))
+    await asyncio.to_thread(restore_from, founder.config, backup_source(str(tmp_path / "backup"), [], Meter()))
     try:
         await start(founder)
         await check(founder)

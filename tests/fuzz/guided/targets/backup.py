@@ -12,14 +12,14 @@ from pathlib import Path
 from cryptography.cobblestone import Cobblestone256Encryptor
 from zstandard import ZstdCompressor
 
-from kvstore.backup import archive, codec
+from kvstore.backup import archive, codec, timeline
 from kvstore.backup.bucket import Bucket
 from kvstore.common.times import shown_ns
-from kvstore.server.recovery import timeline
+from kvstore.server.recovery import parts
 from raft.types import Entry, EntryKind
 from tests.fuzz.guided.support import CUT, chunks, scratch
 
-MODULES = ("kvstore.backup.codec", "kvstore.backup.archive", "kvstore.server.recovery.timeline")
+MODULES = ("kvstore.backup.codec", "kvstore.backup.archive", "kvstore.backup.timeline", "kvstore.server.recovery.parts")
 WORDS = (b"9" * 20, b"[" * 64, b"\\ud800", b"\\n", b"../", b"null", b"1e9", b"-", b"\x02\x00\x10\x00" * 16)
 
 IS_PART, COMPRESS, ENCRYPT = 1, 2, 4
@@ -35,7 +35,9 @@ def seeds() -> list[bytes]:
     files = {0: (archive.KIND, b"".join(codec.encode(archive.KIND, header.to_json(), [b"abc", bytes(300)])))}
     with scratch() as folder:
         entries = [Entry(1, 1, b"", EntryKind.NOOP), Entry(2, 1, b"hello", EntryKind.CONFIGURATION)]
-        timeline.Timeline(Bucket(folder)).write(PART, timeline.Contents("t", "", entries, False), None)
+        timeline.Timeline(Bucket(folder)).write_part(
+            PART, timeline.PartHeader("t", "", "1/0"), parts.encode_entries(entries), None
+        )
         files[IS_PART] = timeline.KIND, (folder / PART.name).read_bytes()
     found = []
     for flag, (kind, data) in files.items():
@@ -83,8 +85,8 @@ def _read_backup(folder: Path, content: bytes) -> bytes:
     for listed in archive.list_backups(Bucket(folder)):
         if listed.header:  # what kvctl prints
             f"{listed.header.file_name} {shown_ns(listed.header.time_ns)} {listed.header.member}".encode()
-    archive.Archive(io.BytesIO(content), "a.db", KEY).verify()
-    backup = archive.Archive(io.BytesIO(content), "a.db", KEY)
+    archive.Archive(io.BytesIO(content), "a.db", [KEY]).verify()
+    backup = archive.Archive(io.BytesIO(content), "a.db", [KEY])
     if backup.header.store_bytes > codec.PIECE_BYTES:
         raise codec.BackupError("too large for the scratch folder")
     with scratch() as store:
@@ -96,8 +98,4 @@ def _read_backup(folder: Path, content: bytes) -> bytes:
 def _read_part(folder: Path, content: bytes) -> bytes:
     (folder / timeline.PARTS).mkdir(exist_ok=True)
     (folder / PART.name).write_bytes(content)
-    files = timeline.Timeline(Bucket(folder))
-    files.fits_key(PART, KEY)
-    entries = files.read(PART, KEY).entries
-    files.check(PART)
-    return b"".join(timeline._ENTRY_HEAD.pack(one.term, one.kind, len(one.data)) + one.data for one in entries)
+    return parts.encode_entries(parts.read_part(timeline.Timeline(Bucket(folder)), PART, [KEY]).entries)

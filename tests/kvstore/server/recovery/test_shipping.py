@@ -1,6 +1,7 @@
 """Log shipping to a folder, and restores from it. tests/e2e/test_disaster.py has several members and S3."""
 
 import asyncio
+import re
 import secrets
 import shutil
 import threading
@@ -12,14 +13,15 @@ from urllib.request import urlopen
 
 import pytest
 
+from kvstore.backup import pruning
 from kvstore.backup.bucket import Bucket, BucketError
+from kvstore.backup.timeline import Base, Part, Timeline, spans, timeline_names
 from kvstore.client import Client, SyncClient
 from kvstore.embedded import Member
 from kvstore.mvcc.engine import Engine
 from kvstore.server.maintenance import erasure
 from kvstore.server.members.features import FeatureGate
-from kvstore.server.recovery import pruning, shipper, writer
-from kvstore.server.recovery.timeline import Base, Part, Timeline, last_restorable, timeline_names
+from kvstore.server.recovery import coverage, shipper, writer
 from kvstore.settings.config import resolve
 from kvstore.settings.values import SettingsError
 from tests.kvstore.server.erasing_support import files_with
@@ -52,7 +54,7 @@ def wait_shipped(client: SyncClient, folder: Path, number: int = 1) -> None:
 
     def is_shipped() -> bool:
         found = timelines(folder)[number - 1 : number]
-        return any(last_restorable(base, one.parts()) >= index for one in found for base in one.bases())
+        return any(span.end.last >= index for one in found for span in spans(one.bases(), one.parts()))
 
     wait_for(is_shipped, "the entry is shipped")
 
@@ -162,21 +164,13 @@ def test_a_new_history_gets_a_new_timeline(shipped: SimpleNamespace, folder: Pat
     with running(data, backup_dir=str(folder)) as client:
         put_shipped(client, folder, "new", 2)
     assert before.items() <= files_of(folder).items()
-    done = restore(tmp_path, folder)
+    old, new = timelines(folder)
+    if how != "restored":
+        assert "lacks writes that another one has" in restore(tmp_path, folder).refusal()
+    done = restore(tmp_path, folder, *([] if how == "restored" else [f"--timeline={new.name}"]))
     assert done.keys() == [*"abcd", "new"]
-    assert f"other timelines, which --from also accepts: {timelines(folder)[0].bucket.location}" in done.said
+    assert re.search(f"other timelines.*\n.*\n  {old.name} ", done.said)
     assert restore(tmp_path, folder, at(shipped.changes[1].time_ns + 2000)).keys() == list("ab")
-
-
-def test_a_member_on_an_empty_disk_does_not_hide_the_lost_data(folder: Path, tmp_path: Path) -> None:
-    with running(tmp_path / "empty", backup_dir=str(folder)) as client:
-        wait_for(lambda: any(one.bases() for one in timelines(folder)[1:]), "the empty store is shipped")
-        put_shipped(client, folder, "new", 2)
-    lost, empty = (one.bucket.location for one in timelines(folder))
-    said = restore(tmp_path, folder).refusal()
-    assert "began as an empty cluster" in said
-    assert f"{lost} (until 20" in said
-    assert [restore(tmp_path, one).keys() for one in (lost, empty)] == [list("abcd"), ["new"]]
 
 
 def test_clusters_that_share_a_folder_are_kept_apart(tmp_path: Path) -> None:
@@ -186,7 +180,7 @@ def test_clusters_that_share_a_folder_are_kept_apart(tmp_path: Path) -> None:
         with running(tmp_path / "two", backup_dir=str(folder)) as two:
             put_shipped(two, folder, "two", 2)
         put_shipped(one, folder, "one more")
-    assert "clusters that ran at the same time" in restore(tmp_path, folder).refusal()
+    assert "lacks writes that another one has" in restore(tmp_path, folder).refusal()
     assert [restore(tmp_path, one.bucket.location).keys() for one in timelines(folder)] == [
         ["one", "one more"],
         ["two"],
@@ -209,11 +203,11 @@ def test_an_outage_of_the_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
     """The log is kept for a while. If that is not enough, a new base backup follows the hole."""
     folder, is_up, real_put = tmp_path / "backups", threading.Event(), Bucket.put
 
-    def put(bucket: Bucket, name: str, data: bytes) -> None:
+    def put(bucket: Bucket, name: str, *data: object) -> None:
         if not is_up.is_set():
             is_up.wait()
             raise BucketError("timed out")
-        real_put(bucket, name, data)
+        real_put(bucket, name, *data)
 
     is_up.set()
     monkeypatch.setattr(Bucket, "put", put)
@@ -245,13 +239,15 @@ def test_base_backups_are_renewed_and_old_ones_pruned(tmp_path: Path, monkeypatc
         wait_for(lambda: [base.revision for base in timelines(folder)[0].bases()] == [4, 5], "two bases are left")
     newest = max(folder.rglob("*.db"))
     flip_byte(newest, -20)
+    done = restore(tmp_path, folder)
+    assert f"used an older base backup, because {newest} is corrupt" in done.said
+    assert done.keys() == list("abcd")
+    max(folder.rglob("*.log")).unlink()
     assert f"{newest} is corrupt" in restore(tmp_path, folder).refusal()
-    newest.unlink()
-    assert restore(tmp_path, folder).keys() == list("abcd")
 
 
 def test_lost_files_are_replaced_by_a_base_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shipper, "PRUNE_SECONDS", 0.01)
+    monkeypatch.setattr(coverage, "AUDIT_SECONDS", 0.01)
     folder = tmp_path / "backups"
     with running(tmp_path / "data", backup_dir=str(folder)) as client:
         put_shipped(client, folder, "a")
@@ -278,11 +274,11 @@ def test_what_pruning_keeps(
     timeline = Timeline(Bucket(tmp_path))
     for index in (10, 20, 30, 40):
         timeline.bucket.put(Base(index, index, index).name, bytes(150_000))
-        timeline.bucket.put(Part(index + 5, index - 4, 0, index + 5).name, b"")
-    pruned = pruning.prune(timeline, since, 0)
+        timeline.bucket.put(Part(index + 5, index - 4, 0, index + 5).name, b"entries")
+    early = pruning.prune_log(timeline, since, 0)
     assert [base.last for base in timeline.bases()] == kept
-    assert last_restorable(timeline.bases()[0], timeline.parts()) == pruned.restorable == 45
-    assert (len(timeline.parts()), pruned.is_early) == (len(kept), free < 10**12)
+    assert [span.end.last for span in spans(timeline.bases(), timeline.parts())] == [45]
+    assert (len(timeline.parts()), early is not None) == (len(kept), free < 10**12)
 
 
 def test_shipping_pauses_before_the_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,156 @@
+"""The timelines in a destination, and the choice of the one to restore. Reading blocks, and raises BackupError.
+
+A timeline is chosen without asking only if no other one has entries that its lineage does not settle. Being the newest
+counts for nothing, since members that restart on empty disks ship a timeline too.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Final
+
+from kvstore.backup.bucket import Bucket, split_location
+from kvstore.backup.codec import BackupError
+from kvstore.backup.drivers import Forbidden, Transient
+from kvstore.backup.lineage import Lineage, Position
+from kvstore.backup.timeline import (
+    FOLDER,
+    Base,
+    Part,
+    Timeline,
+    cluster_of,
+    is_name,
+    started_at,
+    timeline_names,
+)
+from kvstore.common.sizes import shown_bytes
+from kvstore.common.times import shown_ns
+
+TITLES: Final = ("TIMELINE", "CLUSTER", "PARENT", "FIRST", "LAST", "KEYS", "SIZE")
+_HEADERS_MAX: Final = 3  # how many of the newest files are tried for one that can be read
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """A timeline that has at least one file."""
+
+    timeline: Timeline
+    bases: list[Base]
+    parts: list[Part]
+    lineage: Lineage
+    term: int  # of its last entry; 0 if that is unknown
+    keys: int | None  # about how many there were at its end
+
+    @property
+    def name(self) -> str:
+        return self.timeline.name or self.timeline.bucket.location
+
+    @property
+    def newest(self) -> Base | Part:
+        files: list[Base | Part] = [*self.bases[-1:], *self.parts[-1:]]
+        return max(files, key=lambda file: file.last)
+
+    @property
+    def end(self) -> Position:
+        return Position(self.newest.last, self.term)
+
+    @property
+    def size(self) -> int:
+        return sum([base.size for base in self.bases]) + sum([part.size for part in self.parts])
+
+    def columns(self) -> list[str]:
+        cluster = cluster_of(self.name)
+        return [
+            self.name,
+            f"{cluster:x}" if cluster else "unknown",
+            self.lineage.parent or "none",
+            shown_ns(self.bases[0].time) if self.bases else "no base backup",
+            shown_ns(self.newest.time),
+            "unknown" if self.keys is None else str(self.keys),
+            shown_bytes(self.size),
+        ]
+
+
+@dataclass(frozen=True, slots=True)
+class Catalog:
+    location: str  # of the destination
+    timelines: list[Summary]  # the oldest first
+    named: str = ""  # the timeline whose own folder was given
+
+    def choose(self, name: str = "", time: int | None = None) -> Summary:
+        """Return the timeline whose name is or ends with `name`, or else the one that leaves nothing behind.
+
+        time: the moment to restore, if it is not the latest. Timelines that began after it do not count.
+        """
+        if name := name.rstrip("/") or self.named:
+            found = [one for one in self.timelines if one.name.endswith(name)]
+            if len(found) != 1:
+                raise BackupError(f"{self.location} has {len(found)} timelines named {name}:\n{table(self.timelines)}")
+            return found[0]
+        if not self.timelines:
+            raise BackupError(f"{self.location} has no shipped log")
+        if (complete := self.complete(time)) is not None:
+            return complete
+        raise BackupError(
+            f"each timeline in {self.location} lacks writes that another one has:\n{table(self.timelines)}\n"
+            "Choose one with --timeline NAME. One without a parent began as a new cluster, as it does when members "
+            "restart on empty disks."
+        )
+
+    def complete(self, time: int | None = None) -> Summary | None:
+        """Return the timeline whose lineage settles all others, if there is one."""
+        begun = [one for one in self.timelines if time is None or started_at(one.name) <= time] or self.timelines[:1]
+        for one in reversed(begun):
+            if all(other is one or one.lineage.settles(other.name, other.end) for other in begun):
+                return one
+        return None
+
+    def ends(self) -> dict[str, Position]:
+        return {one.name: one.end for one in self.timelines}
+
+
+def read_catalog(location: str) -> Catalog:
+    """List the timelines in a destination, which may also be given as the folder of one of them."""
+    root = Bucket(location)
+    parent, _, name = root.location.rpartition("/")
+    if is_name(name) and parent.rpartition("/")[2] == FOLDER:
+        with suppress(Forbidden):  # credentials may be limited to one timeline
+            catalog = _catalog(split_location(parent)[0])
+            return Catalog(catalog.location, catalog.timelines, name)
+    return _catalog(root)
+
+
+def _catalog(root: Bucket) -> Catalog:
+    timelines = [Timeline(root), *[Timeline.of(root, name) for name in timeline_names(root)]]
+    return Catalog(root.location, [summary for one in timelines if (summary := _summary(one))])
+
+
+def _summary(timeline: Timeline) -> Summary | None:
+    bases, parts = timeline.bases(), timeline.parts()
+    lineage, term, keys = Lineage(), 0, None
+    for base in reversed(bases[-_HEADERS_MAX:]):
+        with _unless_transient(), timeline.open_base(base) as archive:
+            lineage, term, keys = Lineage.decode(archive.header.lineage), archive.header.term, archive.header.keys
+            break
+    if parts and (not bases or parts[-1].last > bases[-1].last):
+        keys = None
+        with _unless_transient(), timeline.open_part(parts[-1]) as (header, _):
+            term, keys = int(header.last.partition("/")[0]), header.keys
+    return Summary(timeline, bases, parts, lineage, term, keys) if bases or parts else None
+
+
+@contextmanager
+def _unless_transient() -> Iterator[None]:
+    """Skip a header that cannot be read. A restore or a verification that needs the file will name it."""
+    try:
+        yield
+    except Transient:
+        raise
+    except (BackupError, ValueError):
+        pass
+
+
+def table(timelines: Sequence[Summary]) -> str:
+    rows = [TITLES, *[[ascii(cell)[1:-1] for cell in one.columns()] for one in timelines]]
+    widths = [max(len(row[column]) for row in rows) for column in range(len(TITLES))]
+    return "\n".join("  " + "  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)

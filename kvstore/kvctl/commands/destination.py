@@ -1,0 +1,151 @@
+"""The `kvctl backup` subcommands about a whole destination: its timelines, its verification, and how current it is."""
+
+from collections.abc import Sequence
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from kvstore.client.types import Peer, Shipping
+from kvstore.common.times import shown_ns
+from kvstore.kvctl.changes import say
+from kvstore.kvctl.failures import Failure, reported
+from kvstore.kvctl.formats import escaped, write, write_json, write_table
+from kvstore.kvctl.session import Session
+from kvstore.kvctl.settings import WriteOut
+
+if TYPE_CHECKING:
+    from kvstore.backup.catalog import Catalog, Summary
+
+STATUS_TITLES: Final = ("MEMBER", "ROLE", "STATUS")
+PROBLEMS_SHOWN: Final = 20
+
+
+async def backup_status(session: Session) -> None:
+    """Show up to when the shipped log can be restored, as each member has found by listing its files.
+
+    The exit code is 1 if no member ships the log, or if writes that are older than a minute cannot be restored.
+
+    Example:
+
+    kvctl backup status -w table
+    """
+    session.no_fields("backup status")
+    async with session.client() as client:
+        peers = (await client.peers()).peers
+    if session.write_out is WriteOut.JSON:
+        write_json([_status_json(peer) for peer in peers])
+    else:
+        _write_rows(session, STATUS_TITLES, [_status_row(peer) for peer in peers])
+    found = [peer for peer in peers if peer.shipping]
+    if not found:
+        raise Failure("no member reports that it ships the log; set --backup-url or --backup-dir on the members")
+    if stale := [peer.member.name for peer in found if peer.shipping and peer.shipping.is_stale]:
+        raise Failure(f"the shipped log is stale; the log of {escaped(', '.join(stale))} gives the cause")
+
+
+def shipping_text(shipping: Shipping) -> str:
+    if not shipping.restorable_time_ns:
+        return "nothing can be restored" + ("" if shipping.is_stale else " yet")
+    until = f"restorable up to {shown_ns(shipping.restorable_time_ns)}"
+    missing = f"the writes of the last {shipping.lag:.0f} s are missing" if shipping.lag else "no write is missing"
+    return f"{'STALE: ' * shipping.is_stale}{until}; {missing}"
+
+
+def _status_row(peer: Peer) -> list[str]:
+    if peer.shipping is None:
+        return [peer.member.name, "", "reports no shipping" if peer.is_reachable else "unreachable"]
+    return [peer.member.name, "standby" if peer.shipping.is_standby else "shipper", shipping_text(peer.shipping)]
+
+
+def _status_json(peer: Peer) -> dict[str, Any]:
+    shipping = peer.shipping and asdict(peer.shipping)
+    return {"member": peer.member.name, "is_reachable": peer.is_reachable, "shipping": shipping}
+
+
+async def backup_timelines(
+    session: Session,
+    destination: Annotated[str, typer.Argument(metavar="DESTINATION", help="A --backup-dir or --backup-url.")],
+) -> None:
+    """List the timelines of a shipped log, oldest first. This needs neither a cluster nor a key.
+
+    KEYS is about how many keys the cluster had at the LAST time. A timeline without a PARENT began as a new cluster.
+
+    Example:
+
+    kvctl backup timelines s3://backups/prod -w table
+    """
+    from kvstore.backup.catalog import TITLES, read_catalog
+
+    session.no_fields("backup timelines")
+    with reported(destination):
+        catalog = read_catalog(destination)
+    if not catalog.timelines:
+        raise Failure(f"{escaped(catalog.location)} has no shipped log")
+    if session.write_out is WriteOut.JSON:
+        write_json([_timeline_json(one) for one in catalog.timelines])
+    else:
+        _write_rows(session, TITLES, [one.columns() for one in catalog.timelines])
+    if advice := _choice_needed(catalog):
+        say(f"Warning: {advice}")
+
+
+def _timeline_json(one: "Summary") -> dict[str, Any]:
+    from kvstore.backup.timeline import cluster_of
+
+    return {
+        "timeline": one.name,
+        "cluster_id": cluster_of(one.name),
+        "parent": one.lineage.parent,
+        "first_time_ns": one.bases[0].time if one.bases else None,
+        "last_time_ns": one.newest.time,
+        "keys": one.keys,
+        "size": one.size,
+    }
+
+
+def _choice_needed(catalog: "Catalog") -> str:
+    if catalog.timelines and catalog.complete() is None:
+        return "each timeline lacks writes that another one has, so a restore needs --timeline and cannot be unattended"
+    return ""
+
+
+def verify_destination(session: Session, destination: str, keys: Sequence[bytes], *, is_deep: bool) -> None:
+    """Verify all backup files and timelines in a folder, or one timeline. Raises BackupError, Failure."""
+    from kvstore.backup.archive import list_backups
+    from kvstore.backup.bucket import Bucket
+    from kvstore.backup.catalog import read_catalog
+    from kvstore.backup.verify import Verifier
+    from kvstore.cli.progress import Progress
+
+    bucket, catalog = Bucket(destination), read_catalog(destination)
+    files, timelines = list_backups(bucket), [catalog.choose()] if catalog.named else catalog.timelines
+    if not files and not timelines:
+        raise Failure(f"{escaped(bucket.location)} has no backups and no shipped log")
+    with Progress("verify", sum([one.size for one in files] + [one.size for one in timelines]), in_bytes=True) as bar:
+        verifier = Verifier(keys, is_deep=is_deep, on_progress=bar.advance)
+        for file in files:
+            verifier.backup_file(bucket, file)
+        spans = [(one.name, span) for one in timelines for span in verifier.timeline(one)]
+    findings = verifier.findings
+    findings.warnings += filter(None, [_choice_needed(catalog)])
+    if session.write_out is WriteOut.JSON:
+        restorable = [{"timeline": name, "from_ns": span.base.time, "to_ns": span.end.time} for name, span in spans]
+        write_json({"destination": bucket.location, "restorable": restorable, **asdict(findings)})
+    else:
+        for name, span in spans:
+            write(f"{escaped(name)}: restorable from {shown_ns(span.base.time)} to {shown_ns(span.end.time)}")
+        write(f"Verified {findings.files} files in {escaped(bucket.location)}")
+        for text in [f"Warning: {text}" for text in findings.warnings] + findings.problems[:PROBLEMS_SHOWN]:
+            say(escaped(text))
+    if findings.problems:
+        raise Failure(f"{escaped(bucket.location)} has {len(findings.problems)} problems; -w json lists them all")
+
+
+def _write_rows(session: Session, titles: Sequence[str], rows: list[list[str]]) -> None:
+    rows = [[escaped(cell) for cell in row] for row in rows]
+    if session.write_out is WriteOut.TABLE:
+        write_table(titles, rows)
+    else:
+        for row in rows:
+            write("\t".join(row))

@@ -1,0 +1,150 @@
+"""--backup-on-bootstrap: what a member without data does if its destination holds backups.
+
+A member cannot tell its first start from one after the loss of its disk, but the destination and its peers can:
+
+    the destination is empty              it bootstraps
+    a peer knows it as started before     it has lost its disk alone, and must be replaced
+    a peer has bootstrapped this cluster  it is late, and the backups are its own cluster's
+    otherwise                             it warns, refuses or restores
+
+Each member restores by itself, once it has seen that no initial member has the old data. They choose the same state
+because nobody ships to the old timelines any more, and members that did not would get different cluster ids.
+"""
+
+import asyncio
+import secrets
+import shutil
+from collections.abc import Iterable
+from dataclasses import replace
+from fnmatch import fnmatchcase
+from typing import Final
+
+import structlog
+
+from kvstore.backup.archive import FILE_NAME
+from kvstore.backup.bucket import Bucket
+from kvstore.backup.catalog import Catalog, read_catalog
+from kvstore.backup.codec import BackupError, read_keys
+from kvstore.backup.timeline import FOLDER, Timeline, cluster_of, timeline_names
+from kvstore.pb.peer_pb2 import MemberView
+from kvstore.server.data.directory import RESTORED_DIRECTORY, BootstrapError, first_members
+from kvstore.server.data.restore import RestoreError
+from kvstore.server.members.auto_join import POLL_SECONDS, ServerFactory, look, serve_identity
+from kvstore.server.members.leader_calls import ChannelFactory
+from kvstore.server.members.peers import lost_data
+from kvstore.server.recovery.daemon_threads import in_daemon_thread
+from kvstore.server.recovery.new_cluster import Meter, restore_from
+from kvstore.server.recovery.point_in_time import Target, log_source
+from kvstore.settings.config import ServerConfig
+from kvstore.state.cluster import cluster_id
+
+log = structlog.get_logger(__name__)
+
+WARN_SECONDS: Final = 5.0  # how long a member that would only warn waits for its destination
+BUMP_REVISION: Final = 1_000_000_000  # clients remember revisions that were lost
+PAGE: Final = "docs/operations/disaster-recovery.md"
+
+
+async def check_backups(config: ServerConfig, channel_factory: ChannelFactory, server_factory: ServerFactory) -> None:
+    """Call it before a member bootstraps. It may leave a restored directory behind. Raises BootstrapError."""
+    location, only_warns = config.backup_url or config.backup_dir, config.backup_on_bootstrap == "warn"
+    if not location:
+        return
+    root = Bucket(location)
+    try:
+        found = await asyncio.wait_for(in_daemon_thread(lambda: _find(root)), WARN_SECONDS if only_warns else None)
+        if not only_warns and config.backup_url and root.folder and not await in_daemon_thread(root.folder.is_dir):
+            raise BackupError("the folder does not exist; mount it, or create it for a new cluster")
+    except (BackupError, TimeoutError) as error:
+        problem = f"cannot tell whether {root.location} holds the backups of an earlier cluster"
+        if not only_warns:
+            raise BootstrapError(f"{problem}: {error}") from error
+        log.warning(problem, reason=str(error) or "it does not respond")
+        return
+    if not found:
+        return
+    running = _running(await look(tuple(_peer_urls(config)), channel_factory), config)
+    if config.backup_on_bootstrap == "restore" and running != _empty_cluster_id(config):
+        async with serve_identity(config, server_factory, secrets.token_hex(16)):
+            running = await _wait_for_peers(config, channel_factory)
+            if running != _empty_cluster_id(config):
+                await in_daemon_thread(lambda: _restore(config, root, running))
+    elif running == _empty_cluster_id(config):
+        return
+    elif only_warns:
+        log.error(
+            "bootstrapping an EMPTY cluster, although there are backups of an earlier one",
+            backups=found,
+            what_to_do=f"if its data was lost, stop all members and restore it ({PAGE}); see --backup-on-bootstrap",
+        )
+    else:
+        raise BootstrapError(
+            f"this member has no data, but {found} is a backup of an earlier cluster; restore it ({PAGE}), or start "
+            "with --backup-on-bootstrap=warn to bootstrap an empty cluster"
+        )
+
+
+def _find(root: Bucket) -> str:
+    """Return the location of some backup, or ""."""
+    for name in reversed(timeline_names(root)):
+        if (timeline := Timeline.of(root, name)).bases() or timeline.parts():
+            return root.url(f"{FOLDER}/{name}")
+    files = [name for name, _ in root.list() if fnmatchcase(name, FILE_NAME.format("*", "*"))]
+    return root.url(files[-1]) if files else ""
+
+
+def _peer_urls(config: ServerConfig) -> Iterable[str]:
+    return (urls[0] for name, urls in config.initial_cluster if name != config.name)
+
+
+def _empty_cluster_id(config: ServerConfig) -> int:
+    return cluster_id([member.id for member in first_members(config)])
+
+
+def _running(seen: dict[str, MemberView], config: ServerConfig) -> int:
+    """Return the id of the peers' cluster, or 0. Raises BootstrapError if this member has lost its disk."""
+    views = [view for view in seen.values() if view.cluster_id]
+    for row in [row for view in views for row in view.members if row.member.name == config.name and row.instance]:
+        if config.backup_on_bootstrap != "warn":
+            raise BootstrapError(lost_data(f"{row.member.ID:x}", config.name, row.member.peerURLs))
+    return views[0].cluster_id if views else 0
+
+
+async def _wait_for_peers(config: ServerConfig, channel_factory: ChannelFactory) -> int:
+    """Wait until all initial members are seen to have no data, or one has a cluster. Returns that cluster's id or 0."""
+    urls, logged = tuple(_peer_urls(config)), list[str]()
+    if urls and not config.backup_url:
+        raise BootstrapError("--backup-on-bootstrap=restore needs a --backup-url, so that all members restore the same")
+    while True:
+        seen = await look(urls, channel_factory)
+        missing = [url for url in urls if url not in seen]
+        if (running := _running(seen, config)) or not missing:
+            return running
+        if missing != logged:
+            log.warning("waiting to restore, since an unreachable member may still have the data", members=missing)
+            logged = missing
+        await asyncio.sleep(POLL_SECONDS)
+
+
+def _restore(config: ServerConfig, root: Bucket, running: int) -> None:
+    """running: the id of the cluster that the peers have restored already, or 0. Blocks."""
+    folder = config.data_dir / RESTORED_DIRECTORY
+    unchecked = folder.with_suffix(".unchecked")
+    shutil.rmtree(unchecked, ignore_errors=True)
+    try:
+        found = read_catalog(root.location).timelines
+        catalog = Catalog(root.location, [one for one in found if not running or cluster_of(one.name) != running])
+        chosen = catalog.choose()
+        log.warning("this member has no data, so it restores the latest state", timeline=chosen.name)
+        source = log_source(catalog, chosen, Target(), read_keys(config.backup_key_file), Meter())
+        made, notes = restore_from(replace(config, data_dir=unchecked), source, BUMP_REVISION, catalog.ends())
+    except (BackupError, RestoreError) as error:
+        raise BootstrapError(f"cannot restore unattended, so use `kvstore restore` ({PAGE}): {error}") from error
+    if running and made.cluster_id != running:
+        shutil.rmtree(unchecked)
+        raise BootstrapError(
+            f"the other members belong to cluster {running:x}, which did not begin with the latest state in "
+            f"{root.location}; add this member to it (docs/operations/membership.md#a-member-lost-its-disk)"
+        )
+    unchecked.rename(folder)
+    log.warning("restored the cluster", keys=made.loaded.keys, revision=made.loaded.revision, notes=notes[:-1])

@@ -1,0 +1,93 @@
+"""What a timeline can restore, as far as one member knows from listing it and from its own uploads."""
+
+from typing import Final, final
+
+from kvstore.backup.timeline import Base, Part, Timeline, chain_after
+from kvstore.server.recovery.daemon_threads import in_daemon_thread
+
+AUDIT_SECONDS: Final = 15.0  # between two listings, for each page of names that a listing takes
+_PAGE_NAMES: Final = 1000
+
+
+@final
+class Coverage:
+    """Call it on the event loop, with one listing at a time. Listings raise BackupError."""
+
+    def __init__(self, timeline: Timeline) -> None:
+        self.timeline = timeline
+        self.is_listed = False
+        self.base: Base | None = None  # the newest usable one
+        self.parts: list[Part] = []  # after that base backup
+        self.data_bytes = 0  # in these parts
+        self.point: Base | Part | None = None  # the file with which the newest restorable state ends
+        self.last = 0  # the last entry in any file
+        self.last_part: Part | None = None  # it may end before the base backup
+        self.unusable: set[str] = set()  # the files that this member could not read
+        self._added: list[Base | Part] | None = None  # since the listing that is under way began
+
+    @property
+    def restorable(self) -> int:
+        """The last entry that a base backup and an unbroken chain of parts reach."""
+        return self.point.last if self.point else 0
+
+    @property
+    def next_part_after(self) -> int:
+        """The entry after which the parts must go on, so that the moments before the newest base backup are covered."""
+        return self.last_part.last if self.last_part else self.last
+
+    @property
+    def audit_seconds(self) -> float:
+        return AUDIT_SECONDS * (1 + len(self.parts) // _PAGE_NAMES)
+
+    def add(self, file: Base | Part) -> None:
+        """Note a file that has been stored."""
+        self.unusable.discard(file.name)
+        if self._added is not None:
+            self._added.append(file)
+        self._note(file)
+
+    async def list_new(self) -> None:
+        """Look only for later parts, which takes one request."""
+        after = self.next_part_after
+        for part in await in_daemon_thread(lambda: self.timeline.parts(after)):
+            self._note(part)
+
+    async def list_all(self) -> None:
+        """Forget what is not there any more."""
+        unusable, added = set(self.unusable), list[Base | Part]()
+        self._added = added
+        try:
+            bases, parts = await in_daemon_thread(lambda: _newest_files(self.timeline, unusable))
+        finally:
+            self._added = None
+        self.base = self.point = self.last_part = None
+        self.parts, self.data_bytes, self.last, self.is_listed = [], 0, 0, True
+        listed: list[Base | Part] = [*bases[-1:], *sorted(parts, key=lambda part: part.first)]
+        for file in listed + added:
+            self._note(file)
+
+    def _note(self, file: Base | Part) -> None:
+        self.last = max(self.last, file.last)
+        if isinstance(file, Part) and (self.last_part is None or file.last > self.last_part.last):
+            self.last_part = file
+        if not file.size or file.name in self.unusable or (self.base is not None and file.last <= self.base.last):
+            return
+        if isinstance(file, Base):
+            self.base, self.parts = file, [part for part in self.parts if part.last > file.last]
+            self.data_bytes = sum([part.data_bytes for part in self.parts])
+            chain = chain_after(file.last, self.parts)
+            self.point = chain[-1] if chain else file
+        else:
+            self.parts.append(file)
+            self.data_bytes += file.data_bytes
+            if self.point is not None and file.first - 1 <= self.point.last < file.last:
+                self.point = file
+
+
+def _newest_files(timeline: Timeline, unusable: set[str]) -> tuple[list[Base], list[Part]]:
+    """List the usable base backups, and the parts after the newest one or, if there are none, after the one before."""
+    bases = [base for base in timeline.bases() if base.size and base.name not in unusable]
+    parts = timeline.parts(bases[-1].last if bases else 0)
+    if not parts and len(bases) > 1:
+        parts = timeline.parts(bases[-2].last)
+    return bases, parts

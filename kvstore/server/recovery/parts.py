@@ -1,0 +1,59 @@
+"""The log entries in a part of a shipped log (kvstore/backup/timeline.py)."""
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from kvstore.backup.codec import BackupError
+from kvstore.backup.timeline import ENTRY_HEAD, Part, PartHeader, Timeline, body_of
+from kvstore.mvcc.store import MvccStore
+from kvstore.server.recovery.replay import entry_time
+from raft.errors import Compacted
+from raft.storage.base import LogStorage
+from raft.storage.record import KINDS
+from raft.types import Entry, EntryKind
+
+READ_BYTES: Final = 256 << 10  # of entries that are read in one turn of the event loop
+
+
+class Contents(NamedTuple):
+    header: PartHeader
+    entries: list[Entry]
+    is_encrypted: bool
+
+
+def fingerprint(entry: Entry) -> str:
+    return f"{entry.term}/{entry_time(entry)}"
+
+
+def applied_entries(storage: LogStorage, store: MvccStore, low: int, high: int, size: int = READ_BYTES) -> list[Entry]:
+    """Return the first few of these applied entries, or none if the member's log does not have them any more."""
+    try:
+        # While a snapshot is being installed, the log may still hold uncommitted entries below the applied index.
+        if store.applied_index > storage.last_index or storage.term_at(store.applied_index) != store.applied_term:
+            return []
+        return storage.entries(low, high, min(size, READ_BYTES))
+    except Compacted:
+        return []
+
+
+def encode_entries(entries: list[Entry]) -> bytes:
+    return b"".join(
+        [piece for one in entries for piece in (ENTRY_HEAD.pack(one.term, one.kind, len(one.data)), one.data)]
+    )
+
+
+def read_part(timeline: Timeline, part: Part, keys: Sequence[bytes]) -> Contents:
+    """Blocks. Raises BackupError."""
+    with timeline.open_part(part, keys) as (header, decoder):
+        body = body_of(part, decoder)
+    entries: list[Entry] = []
+    at = 0
+    while at + ENTRY_HEAD.size <= len(body):
+        term, kind, size = ENTRY_HEAD.unpack_from(body, at)
+        if kind not in KINDS:
+            raise BackupError(f"{decoder.name} has an entry of the unknown kind {kind}; use a newer version")
+        at += ENTRY_HEAD.size + size
+        entries.append(Entry(part.first + len(entries), term, body[at - size : at], EntryKind(kind)))
+    if at != len(body) or len(entries) != part.last - part.first + 1:
+        raise decoder.corrupt(f"it does not hold the entries {part.first} to {part.last}")
+    return Contents(header, entries, decoder.is_encrypted)
