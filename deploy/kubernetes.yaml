@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ b70519c231f05116
+# Written by `make manifests` from chart/ cb11cd50c8bf072e
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.
@@ -43,6 +43,17 @@ spec:
       app.kubernetes.io/instance: kvstore
       app.kubernetes.io/component: member
 ---
+# Source: kvstore/templates/fewer.yaml
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: kvstore-replicas
+  labels:
+    app.kubernetes.io/name: kvstore
+    app.kubernetes.io/instance: kvstore
+data:
+  replicas: "3"
+---
 # Source: kvstore/templates/backup.yaml
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -54,7 +65,7 @@ metadata:
   annotations: {helm.sh/resource-policy: keep} # backups outlive the release
 spec:
   accessModes: [ReadWriteOnce]
-  resources: {requests: {storage: 10Gi}}
+  resources: {requests: {storage: 70Gi}}
 ---
 # Source: kvstore/templates/network.yaml
 # Routes clients to any member that is ready.
@@ -116,7 +127,7 @@ spec:
   updateStrategy:
     type: RollingUpdate
     # With the feature gate MaxUnavailableStatefulSet, no pod is restarted while any other is down. Without it, the
-    # chart's pre-upgrade hook checks this once.
+    # chart's hook checks this once, before an upgrade or a rollback.
     rollingUpdate: {maxUnavailable: 1}
   template:
     metadata:
@@ -127,6 +138,7 @@ spec:
     spec:
       terminationGracePeriodSeconds: 30
       automountServiceAccountToken: false
+      enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -155,6 +167,25 @@ spec:
         - name: kvstore
           image: kvstore:0.2.0
           imagePullPolicy: IfNotPresent
+          command: [sh, -ec]
+          args:
+            - |
+              # A removed member can never start on its data again, so a pod that is still wanted joins as a new member.
+              data=${KVSTORE_DATA_DIR:-$ETCD_DATA_DIR}
+              started=${TMPDIR:-/tmp}/started # lasts as long as the pod
+              if [ -e "$data/removed" ]; then
+                if [ -e "$started" ]; then # a scale-down removes the member first and deletes its pod next
+                  echo "This member was removed. It joins again in two minutes, unless its pod is deleted."
+                  trap 'exit 0' TERM
+                  sleep 120 &
+                  wait
+                fi
+                echo "Moving the removed member's data to $data.removed, and joining as a new member."
+                rm -rf "$data.removed"
+                mv "$data" "$data.removed"
+              fi
+              touch "$started"
+              exec kvstore serve
           env:
             - name: KVSTORE_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -207,6 +238,45 @@ spec:
 
 ---
 # Source: kvstore/templates/backup.yaml
+# A WaitForFirstConsumer storage class binds a claim only when a pod mounts it, and `helm --wait` waits for that.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: kvstore-bind-fd6e2f
+  labels:
+    app.kubernetes.io/name: kvstore
+    app.kubernetes.io/instance: kvstore
+spec:
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: kvstore
+        app.kubernetes.io/instance: kvstore
+    spec:
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: bind
+          image: kvstore:0.2.0
+          imagePullPolicy: IfNotPresent
+          command: ["true"]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts: [{name: backup, mountPath: /backup}]
+      volumes:
+        - {name: backup, persistentVolumeClaim: {claimName: kvstore-backup}}
+---
+# Source: kvstore/templates/backup.yaml
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -221,6 +291,7 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 3
+      activeDeadlineSeconds: 21600 # a job that hangs would prevent all later ones
       template:
         metadata:
           labels:
@@ -230,6 +301,7 @@ spec:
         spec:
           restartPolicy: Never
           automountServiceAccountToken: false
+          enableServiceLinks: false
           securityContext:
             runAsNonRoot: true
             runAsUser: 10001
@@ -248,11 +320,72 @@ spec:
               command: [sh, -ec]
               args:
                 - |
+                  exec 9>.lock
+                  flock 9 # a job that was started by hand may run beside the scheduled one
+                  rm -f kvstore-*.part kvstore-*.unverified # left by a job that failed
                   file=kvstore-$(date -u +%Y-%m-%dT%H-%M-%SZ).db
-                  rm -f kvstore-*.db.part # left by a job that was killed
-                  kvctl backup create $file
-                  kvctl backup verify $file || { rm $file; exit 1; }
-                  ls kvstore-*.db | head -n -30 | xargs -r rm --
+                  kvctl backup create $file.unverified
+                  kvctl backup verify $file.unverified
+                  mv $file.unverified $file
+                  sync .
+                  python - $file 30 <<'END'
+                  """Deletes old backups in the working directory, after the backup NEW has been verified. Arguments: NEW KEEP."""
+                  
+                  import json
+                  import os
+                  import re
+                  import shutil
+                  import subprocess
+                  import sys
+                  
+                  RESERVE_BYTES = 64 << 20  # that kvctl leaves free
+                  GROWTH = 1.5  # of the store until the next backup
+                  
+                  
+                  def of_same_cluster(backups, new):
+                      """Return the backup `new` and the earlier ones of its cluster, newest first.
+                  
+                      A cluster that restarted empty has the same ID, but counts from the start again.
+                      """
+                      found = []
+                      for one in sorted(backups, key=lambda one: one["file"], reverse=True):
+                          if not re.fullmatch(r"kvstore-[\dT-]+Z\.db", one["file"]) or not one.get("is_current"):
+                              continue
+                          if not found:
+                              found = [one] if one["file"] == new else []
+                          elif one["cluster_id"] == found[-1]["cluster_id"] and all(
+                              one[counter] <= found[-1][counter] for counter in ("term", "index", "revision")
+                          ):
+                              found.append(one)
+                          else:
+                              break
+                      return found
+                  
+                  
+                  def expired(backups, new, keep, free):
+                      """Return the names of the files to delete, each with the reason."""
+                      own = of_same_cluster(backups, new)
+                      last_of_day = {}  # these stay, so that repeated jobs do not push out earlier days
+                      for one in own:
+                          last_of_day.setdefault(one["file"].partition("T")[0], one)
+                      daily = list(last_of_day.values())[:keep]
+                      doomed = {one["file"]: "it has expired" for one in own[keep:] if one not in daily}
+                      free += sum(one["size"] for one in own if one["file"] in doomed)
+                      # A job deletes nothing before it has succeeded, so this one must leave room for the next.
+                      for one in [one for one in own[::-1] if one not in daily] + daily[:1:-1]:
+                          if one["file"] not in doomed and free < GROWTH * own[0]["store_size"] + RESERVE_BYTES:
+                              doomed[one["file"]] = "the volume is too small for backup.keep; raise backup.size"
+                              free += one["size"]
+                      return doomed
+                  
+                  
+                  if __name__ == "__main__":
+                      listing = json.loads(subprocess.check_output(["kvctl", "backup", "list", "-w", "json"]))
+                      listing = [one | {"file": os.path.basename(one["file"])} for one in listing]
+                      for name, reason in expired(listing, sys.argv[1], int(sys.argv[2]), shutil.disk_usage(".").free).items():
+                          print(f"Deleting {name}, because {reason}.")
+                          os.remove(name)
+                  END
                   kvctl backup list
               securityContext:
                 allowPrivilegeEscalation: false

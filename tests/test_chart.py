@@ -1,7 +1,11 @@
-"""deploy/chart: its manifests match Kubernetes' schemas, and its pods' commands work as local processes."""
+"""deploy/chart: its manifests match Kubernetes' schemas, and its pods' commands work as local processes.
+
+`make chart` (tests/chart) runs it on a control plane.
+"""
 
 import json
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -17,11 +21,14 @@ import yaml
 from tests.support.cluster import Cluster, Member, clean_environment
 from tests.support.ports import free_ports
 from tests.support.programs import kvctl
+from tests.support.waiting import wait_for
 from tools.manifests import CHART, HEAD, MANIFESTS, head
 
 SCHEMAS = Path(__file__).parent.parent / "build/schemas"
 NAMESPACE = "default"
 KEPT = 30
+GIB = 1 << 30
+EXPIRED = runpy.run_path(str(CHART / "scripts/prune.py"))["expired"]
 
 
 def manifests() -> dict[tuple[str, str], Any]:
@@ -119,49 +126,170 @@ def test_pods_make_a_cluster_that_grows_and_is_saved(pods: Pods, tmp_path: Path)
     fourth.wait_ready()
     assert fourth.status().header.cluster_id == initial[0].status().header.cluster_id  # type: ignore[union-attr]
 
-    backup = container(manifests()["CronJob", "kvstore-backup"]["spec"]["jobTemplate"]["spec"])
     folder = tmp_path / "backup"
     folder.mkdir()
-    for day in range(KEPT):
-        (folder / f"kvstore-2020-01-{day + 1:02}T03-00-00Z.db").touch()
     with kvctl() as program:
-        environment = {"PATH": f"{program}:/usr/bin:/bin", "KVCTL_ENDPOINTS": initial[0].target}
-        command = [*backup["command"], *backup["args"]]
-        subprocess.run(command, cwd=folder, env=clean_environment() | environment, check=True, timeout=100)
-    found = sorted(file.name for file in folder.iterdir())
-    assert len(found) == KEPT
-    assert found[0] == "kvstore-2020-01-02T03-00-00Z.db"
-    assert (folder / found[-1]).stat().st_size > 0
+        environment = {"PATH": f"{program}:{sys.prefix}/bin:/usr/bin:/bin", "KVCTL_ENDPOINTS": initial[0].target}
+        old = [folder / f"kvstore-2020-01-{day + 1:02}T03-00-00Z.db" for day in range(KEPT)]
+        subprocess.run(["kvctl", "backup", "create", old[0]], env=clean_environment() | environment, check=True)
+        for file in old[1:]:
+            shutil.copy(old[0], file)
+        subprocess.run(backup_command(), cwd=folder, env=clean_environment() | environment, check=True, timeout=100)
+    *kept, new = sorted(folder.glob("kvstore-*"))
+    assert kept == old[1:]
+    assert new.suffix == ".db"
 
 
-def hook_command(template: str, tmp_path: Path, *values: str) -> list[str]:
-    """Render a hook for a release that has three pods, since there is no Kubernetes to look them up in."""
-    if shutil.which("helm") is None:
-        pytest.skip("helm is not installed")
-    chart = shutil.copytree(CHART, tmp_path / "chart")
-    file = chart / "templates" / template
-    file.write_text(re.sub(r'lookup "apps/v1".*Release.Name', 'dict "spec" (dict "replicas" 3)', file.read_text()))
-    helm = ["helm", "template", "kvstore", str(chart), f"--show-only=templates/{template}", *values]
-    rendered = subprocess.run(helm, check=True, capture_output=True, text=True).stdout
-    found = container(yaml.safe_load(rendered)["spec"])
+def test_a_pod_mounts_the_backup_claim_at_install() -> None:
+    [job] = [one for (kind, _), one in manifests().items() if kind == "Job"]
+    [volume] = job["spec"]["template"]["spec"]["volumes"]
+    assert ("PersistentVolumeClaim", volume["persistentVolumeClaim"]["claimName"]) in manifests()
+
+
+def test_members_get_no_service_variables() -> None:
+    assert manifests()["StatefulSet", "kvstore"]["spec"]["template"]["spec"]["enableServiceLinks"] is False
+
+
+def fake(folder: Path, program: str, script: str) -> dict[str, str]:
+    """Return an environment in which `program` is this shell script."""
+    (folder / program).write_text(f"#!/bin/sh\n{script}")
+    (folder / program).chmod(0o755)
+    return {"PATH": f"{folder}:/usr/bin:/bin"}
+
+
+def test_a_removed_member_waits_in_its_pod_and_joins_anew_in_the_next(tmp_path: Path) -> None:
+    data, member = tmp_path / "data", container(manifests()["StatefulSet", "kvstore"]["spec"])
+    command = [*member["command"], *member["args"]]
+    environment = fake(tmp_path, "kvstore", "ls $ETCD_DATA_DIR") | {"ETCD_DATA_DIR": str(data), "TMPDIR": str(tmp_path)}
+    data.mkdir()
+    (data / "log").touch()
+    assert subprocess.check_output(command, env=environment) == b"log\n"
+
+    (data / "removed").touch()
+    fake(tmp_path, "sleep", "touch $TMPDIR/waits; exec tail --pid=$PPID -f /dev/null")
+    with subprocess.Popen(command, env=environment) as restarted:
+        wait_for((tmp_path / "waits").exists)
+        restarted.terminate()
+    assert (restarted.returncode, data.exists()) == (0, True)
+
+    (tmp_path / "started").unlink()
+    subprocess.run(command, env=environment, check=False)
+    assert (data.exists(), (tmp_path / "data.removed/log").exists()) == (False, True)
+
+
+def backup_command() -> list[str]:
+    found = container(manifests()["CronJob", "kvstore-backup"]["spec"]["jobTemplate"]["spec"])
     return [*found["command"], *found["args"]]
 
 
-def test_the_scale_down_hook_fails_if_kvctl_does(tmp_path: Path) -> None:
-    command = hook_command("fewer.yaml", tmp_path, "--set=replicas=1")
-    members = "a, started, kvstore-0, x\nb, started, kvstore-1, x\nc, unstarted, , http://kvstore-2.kvstore-peers:2380"
-    (tmp_path / "kvctl").write_text(
-        f'#!/bin/sh\n[ $2 = $FAILS ] && exit 1\n[ $2 = list ] && echo "{members}" || echo $3'
+@pytest.mark.parametrize("verify", ["exit 1", "kill -9 $PPID"])
+def test_a_backup_that_was_not_verified_does_not_count(tmp_path: Path, verify: str) -> None:
+    environment = fake(tmp_path, "kvctl", f"[ $2 = create ] && touch $3 || {verify}")
+    assert subprocess.run(backup_command(), cwd=tmp_path, env=environment, check=False).returncode
+    assert not list(tmp_path.glob("*.db"))
+
+
+def backup(day: int, hour: int = 3, **header: object) -> dict[str, Any]:
+    """Return a row of `kvctl backup list` for a store of 2 GiB that does not compress."""
+    position = 100 * day + hour
+    row = {"file": f"kvstore-2026-01-{day:02}T{hour:02}-00-00Z.db", "size": 2 * GIB, "store_size": 2 * GIB}
+    return row | {"cluster_id": 1, "term": 2, "index": position, "revision": position, "is_current": True} | header
+
+
+def remaining(backups: list[dict[str, Any]], keep: int, volume: int = 1000 * GIB) -> list[dict[str, Any]]:
+    """Run a job for each of the backups in turn, and return what is left."""
+    kept: list[dict[str, Any]] = []
+    for new in backups:
+        kept.append(new)
+        free = volume - sum(one["size"] for one in kept)
+        assert free > 0, "the volume is full"
+        doomed = EXPIRED(kept, new["file"], keep, free)
+        kept = [one for one in kept if one["file"] not in doomed]
+    return kept
+
+
+def test_the_default_claim_holds_thirty_backups_of_a_full_store() -> None:
+    size = manifests()["PersistentVolumeClaim", "kvstore-backup"]["spec"]["resources"]["requests"]["storage"]
+    month = [backup(day) for day in range(1, 32)]
+    assert remaining(month, KEPT, int(size.removesuffix("Gi")) * GIB * 95 // 100) == month[1:]
+
+
+def test_a_small_volume_keeps_room_for_the_next_backup() -> None:
+    month = [backup(day) for day in range(1, 32)]
+    assert remaining(month, KEPT, 10 * GIB) == month[-3:]
+    assert remaining(month, KEPT, 13 * GIB // 2) == month[-2:]
+
+
+@pytest.mark.parametrize("volume", [10 * GIB, 1000 * GIB])
+def test_repeated_jobs_do_not_push_out_earlier_days(volume: int) -> None:
+    backups = [backup(1), backup(2), *(backup(3, hour) for hour in range(24))]
+    kept = remaining(backups, 3, volume)
+    assert [*kept[:2], kept[-1]] == [*backups[:2], backups[-1]]
+    assert len(kept) <= 5
+
+
+@pytest.mark.parametrize("other", [{"revision": 1}, {"index": 1}, {"term": 1}, {"cluster_id": 2}], ids=str)
+def test_another_cluster_expires_only_its_own_backups(other: dict[str, int]) -> None:
+    old, new = [backup(1), backup(2)], [backup(day, **other) for day in range(3, 9)]
+    assert remaining(old + new, 2) == old + new[-2:]
+
+
+def test_a_backup_without_a_majority_replaces_none() -> None:
+    backups = [backup(1), backup(2, is_current=False)]
+    assert remaining(backups, 1) == backups
+
+
+def rendered(tmp_path: Path, template: str, existing: object, *values: str) -> dict[str, Any]:
+    """Return the template's objects by kind, with `existing` as the result of `lookup`."""
+    if shutil.which("helm") is None:
+        pytest.skip("helm is not installed")
+    chart = shutil.copytree(CHART, tmp_path / "chart", dirs_exist_ok=True)
+    file = chart / "templates" / template
+    file.write_text(re.sub(r'lookup ".* }}', f"fromJson `{json.dumps(existing)}` }}}}", file.read_text()))
+    helm = ["helm", "template", "kvstore", str(chart), f"--show-only=templates/{template}", *values]
+    return {one["kind"]: one for one in yaml.safe_load_all(subprocess.check_output(helm))}
+
+
+def hook_command(job: dict[str, Any]) -> list[str]:
+    found = container(job["spec"])
+    return [*found["command"], *found["args"]]
+
+
+def test_an_existing_backup_claim_keeps_its_size_unless_one_is_given(tmp_path: Path) -> None:
+    existing = {"spec": {"resources": {"requests": {"storage": "10Gi"}}}}
+    for values, size in ([], "10Gi"), (["--set=backup.size=20Gi"], "20Gi"):
+        claim = rendered(tmp_path, "backup.yaml", existing, *values)["PersistentVolumeClaim"]
+        assert claim["spec"]["resources"]["requests"]["storage"] == size
+
+
+def test_the_scale_down_hook_is_stored_for_rollbacks_and_runs_in_upgrades_that_need_it(tmp_path: Path) -> None:
+    for replicas, in_upgrade in (3, False), (5, True):
+        job = rendered(tmp_path, "fewer.yaml", {"spec": {"replicas": replicas}})["Job"]
+        hooks = job["metadata"]["annotations"]["helm.sh/hook"].split(",")
+        assert ("pre-rollback" in hooks, "pre-upgrade" in hooks) == (True, in_upgrade)
+
+
+def test_the_scale_down_hook_removes_the_highest_first_and_fails_if_members_would_stay(tmp_path: Path) -> None:
+    command = hook_command(rendered(tmp_path, "fewer.yaml", {}, "--set=replicas=2")["Job"])
+    members = "".join(
+        f"a{n}, unstarted, , http://kvstore-{n}.kvstore-peers.default.svc:2380, \n" for n in (0, 2, 10, 1)
     )
-    (tmp_path / "kvctl").chmod(0o755)
-    for fails, expected in {"nothing": (0, "c\nb\n"), "list": (1, ""), "remove": (1, "")}.items():
-        environment = {"PATH": f"{tmp_path}:/usr/bin:/bin", "FAILS": fails}
+    members += "b, started, kvstore-7, http://kvstore-7.kvstore-peers.other.svc:2380, "
+    path = fake(tmp_path, "kvctl", f'[ $2 = $FAILS ] && exit 1\n[ $2 = list ] && echo "{members}" || echo $3')
+    for fails, present, expected in [
+        ("nothing", "2", (0, "a10\na2\n")),
+        ("remove", "11", (1, "")),
+        ("list", "11", (1, "")),
+        ("list", "", (1, "")),
+        ("list", "2", (0, "")),
+    ]:
+        environment = path | {"FAILS": fails, "PRESENT_REPLICAS": present}
         done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
         assert (done.returncode, done.stdout) == expected
 
 
 def test_an_upgrade_stops_if_it_would_restart_a_member_above_one_that_is_down(tmp_path: Path) -> None:
-    _, flag, script, *pods = hook_command("ready.yaml", tmp_path)
+    _, flag, script, *pods = hook_command(rendered(tmp_path, "ready.yaml", {})["Job"])
     assert pods == [f"kvstore-{number}.kvstore-peers.default.svc:2381" for number in range(3)]
     with Cluster(1, tmp_path / "cluster") as cluster:
         up, down = cluster.members[0].target, f"127.0.0.1:{free_ports(1)[0]}"

@@ -21,6 +21,6 @@ def head(manifests: str) -> str:
 
 
 if __name__ == "__main__":
-    command = ["helm", "template", "kvstore", str(CHART)]
+    command = ["helm", "template", "kvstore", str(CHART), "--no-hooks"]
     text = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
     MANIFESTS.write_text(head(text) + text)

@@ -28,11 +28,11 @@ tls:
 
 backup:
   schedule: "0 3 * * *" # empty disables backups
-  keep: 30 # how many of the newest backups to keep; 0 keeps all
-  size: 10Gi
+  keep: 30 # keeps this many of the newest backups, and the last one of this many days; 0 keeps all
+  size: "" # default: the size of the existing claim, or else 70Gi, which holds 30 backups of 2 GiB
   keySecret: "" # name of a Secret whose entry `key` encrypts the backups: 64 hexadecimal digits
 
-# Name of a backup file to restore the first member from, if it has no data. See docs/operations/backup-restore.md.
+# Name of a backup file to restore the first member from, if it has no data. See docs/operations/kubernetes.md.
 restore: ""
 
 # Create alerts and a scrape job for the Prometheus Operator, and a dashboard for Grafana's sidecar.

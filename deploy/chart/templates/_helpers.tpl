@@ -16,8 +16,12 @@ app.kubernetes.io/component: member
 {{ if .Values.tls.issuer }}https{{ else }}http{{ end }}
 {{- end }}
 
-{{- /* The environment that a pod needs to run kvctl: endpoints, certificates and credentials. */}}
+{{- /* The environment that a pod needs to run kvctl: endpoints, certificates and credentials. It ends with the list
+`env`, so that a template can add variables. */}}
 {{- define "kvstore.kvctl" -}}
+{{- with .Values.secret -}}
+envFrom: [{secretRef: {name: {{ . }}}}]
+{{ end -}}
 env:
   - name: KVCTL_ENDPOINTS
     value: {{ include "kvstore.scheme" . }}://{{ .Release.Name }}.{{ .Release.Namespace }}.svc:2379
@@ -26,22 +30,41 @@ env:
   - {name: KVCTL_CERT, value: /etc/kvstore/tls.crt}
   - {name: KVCTL_KEY, value: /etc/kvstore/tls.key}
   {{- end }}
-{{- with .Values.secret }}
-envFrom: [{secretRef: {name: {{ . }}}}]
-{{- end }}
 {{- end }}
 
-{{- define "kvstore.podSecurity" -}}
-runAsNonRoot: true
-runAsUser: 10001
-runAsGroup: 10001
-fsGroup: 10001
-fsGroupChangePolicy: OnRootMismatch
-seccompProfile: {type: RuntimeDefault}
+{{- /* What all pods share. Service links are off because variables such as KVSTORE_PORT look like settings. */}}
+{{- define "kvstore.pod" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
 {{- end }}
 
 {{- define "kvstore.containerSecurity" -}}
 allowPrivilegeEscalation: false
 readOnlyRootFilesystem: true
 capabilities: {drop: [ALL]}
+{{- end }}
+
+{{- /* A pod that only mounts the backup claim. */}}
+{{- define "kvstore.bind" -}}
+metadata:
+  labels: {{- include "kvstore.labels" . | nindent 4 }}
+spec:
+  restartPolicy: Never
+  {{- include "kvstore.pod" . | nindent 2 }}
+  containers:
+    - name: bind
+      image: {{ include "kvstore.image" . }}
+      imagePullPolicy: {{ .Values.image.pullPolicy }}
+      command: ["true"]
+      securityContext: {{- include "kvstore.containerSecurity" . | nindent 8 }}
+      volumeMounts: [{name: backup, mountPath: /backup}]
+  volumes:
+    - {name: backup, persistentVolumeClaim: {claimName: {{ .Release.Name }}-backup}}
 {{- end }}

@@ -1,5 +1,7 @@
 {{- if .Values.backup.schedule }}
 {{- $name := printf "%s-backup" .Release.Name }}
+{{- /* Not every storage class can enlarge a claim, so an existing one keeps its size unless a size is given. */}}
+{{- $old := lookup "v1" "PersistentVolumeClaim" .Release.Namespace $name }}
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -11,7 +13,17 @@ spec:
   {{- with .Values.storage.className }}
   storageClassName: {{ . }}
   {{- end }}
-  resources: {requests: {storage: {{ .Values.backup.size }}}}
+  resources: {requests: {storage: {{ .Values.backup.size | default (dig "spec" "resources" "requests" "storage" "70Gi" $old) }}}}
+---
+# A WaitForFirstConsumer storage class binds a claim only when a pod mounts it, and `helm --wait` waits for that.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- /* The pod of a Job cannot be changed, so another pod needs another name. */}}
+  name: {{ .Release.Name }}-bind-{{ include "kvstore.bind" . | sha256sum | trunc 6 }}
+  labels: {{- include "kvstore.labels" . | nindent 4 }}
+spec:
+  template: {{- include "kvstore.bind" . | nindent 4 }}
 ---
 apiVersion: batch/v1
 kind: CronJob
@@ -25,14 +37,14 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 3
+      activeDeadlineSeconds: 21600 # a job that hangs would prevent all later ones
       template:
         metadata:
           labels: {{- include "kvstore.labels" . | nindent 12 }}
             app.kubernetes.io/component: backup
         spec:
           restartPolicy: Never
-          automountServiceAccountToken: false
-          securityContext: {{- include "kvstore.podSecurity" . | nindent 12 }}
+          {{- include "kvstore.pod" . | nindent 10 }}
           containers:
             - name: backup
               image: {{ include "kvstore.image" . }}
@@ -42,15 +54,21 @@ spec:
               command: [sh, -ec]
               args:
                 - |
+                  exec 9>.lock
+                  flock 9 # a job that was started by hand may run beside the scheduled one
+                  rm -f kvstore-*.part kvstore-*.unverified # left by a job that failed
                   file=kvstore-$(date -u +%Y-%m-%dT%H-%M-%SZ).db
-                  rm -f kvstore-*.db.part # left by a job that was killed
                   {{- if .Values.backup.keySecret }}
                   export KVSTORE_BACKUP_KEY_FILE=/etc/kvstore-backup/key
                   {{- end }}
-                  kvctl backup create $file
-                  kvctl backup verify $file || { rm $file; exit 1; }
+                  kvctl backup create $file.unverified
+                  kvctl backup verify $file.unverified
+                  mv $file.unverified $file
+                  sync .
                   {{- if gt (int .Values.backup.keep) 0 }}
-                  ls kvstore-*.db | head -n -{{ int .Values.backup.keep }} | xargs -r rm --
+                  python - $file {{ int .Values.backup.keep }} <<'END'
+                  {{- .Files.Get "scripts/prune.py" | trim | nindent 18 }}
+                  END
                   {{- end }}
                   kvctl backup list
               securityContext: {{- include "kvstore.containerSecurity" . | nindent 16 }}

@@ -1,13 +1,25 @@
-{{- /* Removes members from the cluster before a scale-down. Otherwise they would count as members that are down. */}}
+{{- /* Removes members from the cluster when the replicas are lowered. Otherwise they would count as members that are
+down. It runs again afterwards, for a member that was still joining.
+
+A rollback runs this hook as it was rendered for the target revision, so the hook finds the members when it runs. It must
+not block the rollback of a cluster that is broken, unless members have to go; the ConfigMap tells it which case it is. */}}
 {{- $old := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
-{{- if and $old (lt (int .Values.replicas) (int (dig "spec" "replicas" 0 $old))) }}
+{{- $isLowered := lt (int .Values.replicas) (int (dig "spec" "replicas" 0 $old)) }}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ .Release.Name }}-replicas
+  labels: {{- include "kvstore.labels" . | nindent 4 }}
+data:
+  replicas: {{ .Values.replicas | quote }}
+---
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ .Release.Name }}-fewer
   labels: {{- include "kvstore.labels" . | nindent 4 }}
   annotations:
-    helm.sh/hook: pre-upgrade
+    helm.sh/hook: pre-rollback,post-rollback{{ if $isLowered }},pre-upgrade,post-upgrade{{ end }}
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 3
@@ -16,26 +28,29 @@ spec:
       labels: {{- include "kvstore.labels" . | nindent 8 }}
     spec:
       restartPolicy: Never
-      automountServiceAccountToken: false
-      securityContext: {{- include "kvstore.podSecurity" . | nindent 8 }}
+      {{- include "kvstore.pod" . | nindent 6 }}
       containers:
         - name: fewer
           image: {{ include "kvstore.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           {{- include "kvstore.kvctl" . | nindent 10 }}
+            - name: PRESENT_REPLICAS
+              valueFrom: {configMapKeyRef: {name: {{ .Release.Name }}-replicas, key: replicas, optional: true}}
           command: [sh, -ec]
           args:
             - |
-              members=$(kvctl member list) # not in a pipeline, which would hide its failure
-              {{- range $n := untilStep (sub (int (dig "spec" "replicas" 0 $old)) 1 | int) (sub (int .Values.replicas) 1 | int) -1 }}
-              {{- /* A member that has never started has no name yet, only its peer URL. */}}
-              id=$(echo "$members" | awk -F', ' -v pod={{ $.Release.Name }}-{{ $n }} '$3 == pod || index($4, "//" pod ".") {print $1}')
-              for one in $id; do kvctl member remove "$one"; done
-              {{- end }}
+              replicas={{ int .Values.replicas }}
+              if ! members=$(kvctl member list); then
+                [ "$PRESENT_REPLICAS" ] && [ "$PRESENT_REPLICAS" -le $replicas ] || exit 1
+              fi
+              # A member that has never started has no name yet, so the peer URL gives the number of its pod.
+              echo "$members" | sed -n 's|^\([0-9a-f]*\),.*//{{ .Release.Name }}-\([0-9]*\)\.{{ .Release.Name }}-peers\.{{ .Release.Namespace }}\.svc:2380.*|\2 \1|p' |
+                sort -rn | while read -r number id; do
+                  [ "$number" -lt $replicas ] || kvctl member remove "$id"
+                done
           securityContext: {{- include "kvstore.containerSecurity" . | nindent 12 }}
           {{- if .Values.tls.issuer }}
           volumeMounts: [{name: certificate, mountPath: /etc/kvstore}]
       volumes:
         - {name: certificate, secret: {secretName: {{ .Release.Name }}-tls}}
           {{- end }}
-{{- end }}

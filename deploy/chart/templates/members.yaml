@@ -19,15 +19,14 @@ spec:
   updateStrategy:
     type: RollingUpdate
     # With the feature gate MaxUnavailableStatefulSet, no pod is restarted while any other is down. Without it, the
-    # chart's pre-upgrade hook checks this once.
+    # chart's hook checks this once, before an upgrade or a rollback.
     rollingUpdate: {maxUnavailable: 1}
   template:
     metadata:
       labels: {{- include "kvstore.member" . | nindent 8 }}
     spec:
       terminationGracePeriodSeconds: 30
-      automountServiceAccountToken: false
-      securityContext: {{- include "kvstore.podSecurity" . | nindent 8 }}
+      {{- include "kvstore.pod" . | nindent 6 }}
       topologySpreadConstraints:
         {{- range $key, $when := dict "kubernetes.io/hostname" "DoNotSchedule" "topology.kubernetes.io/zone" "ScheduleAnyway" }}
         - maxSkew: 1
@@ -40,6 +39,9 @@ spec:
         - name: kvstore
           image: {{ include "kvstore.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
+          command: [sh, -ec]
+          args:
+            - | {{- .Files.Get "scripts/member.sh" | trim | nindent 14 }}
           env: {{- if .Values.restore }} &env{{ end }}
             - name: KVSTORE_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -96,6 +98,9 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/kvstore}
             - {name: tmp, mountPath: /tmp}
+            {{- if .Values.backup.keySecret }}
+            - {name: backup-key, mountPath: /etc/kvstore-backup}
+            {{- end }}
             {{- if .Values.tls.issuer }}
             - {name: certificate, mountPath: /etc/kvstore}
             {{- end }}
@@ -129,9 +134,9 @@ spec:
         - {name: tmp, emptyDir: {}}
         {{- if .Values.restore }}
         - {name: backup, persistentVolumeClaim: {claimName: {{ $name }}-backup}}
+        {{- end }}
         {{- with .Values.backup.keySecret }}
         - {name: backup-key, secret: {secretName: {{ . }}}}
-        {{- end }}
         {{- end }}
         {{- if .Values.tls.issuer }}
         - {name: certificate, secret: {secretName: {{ $name }}-tls}}
