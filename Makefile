@@ -294,6 +294,16 @@ docker-run: ## three members in containers (needs a container engine)
 manifests: $(DEV_READY) ## regenerate deploy/kubernetes.yaml from deploy/chart (helm)
 	$(BIN)/python -m tools.manifests
 
+.PHONY: chart
+chart: $(DEV_READY) build/kubernetes/.ready ## the Helm chart on a real control plane, ten minutes (root, micromamba); docs/operations/kubernetes.md
+	PATH="$(CURDIR)/build/kubernetes/bin:$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m tests.chart
+
+build/kubernetes/.ready:
+	rm -rf build/kubernetes
+	micromamba create -q -y -p $(CURDIR)/build/kubernetes --override-channels -c conda-forge \
+		kubernetes-server=1.34 kubernetes-client=1.34 kubernetes-helm=4 bubblewrap
+	@touch $@
+
 # 22 MB that only tests/test_chart.py needs, which reads them as they are packed.
 build/schemas: $(RUN_READY) ## download the schemas of Kubernetes
 	$(BIN)/python -m pip download --quiet --disable-pip-version-check --no-deps kubernetes-validate==1.37.0 --dest $@

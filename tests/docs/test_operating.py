@@ -15,9 +15,7 @@ LOSE_DISK = "systemctl kill kvstore; rm -r /var/lib/kvstore/data"
 NOT_RUN = {
     "deploy#1-install",  # needs root and a package index
     "upgrade#rolling-upgrade:2",  # the same; tests/e2e/test_upgrade.py upgrades real members
-    "deploy#kubernetes",  # these need Kubernetes; tests/test_chart.py runs what the pods run
-    "backup-restore#kubernetes",
-    "backup-restore#kubernetes:2",
+    *(block for block in page_blocks() if block.startswith("kubernetes#")),  # `make chart` runs these
 }
 
 

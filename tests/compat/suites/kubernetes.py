@@ -86,7 +86,7 @@ class Api:
             return response.status, json.loads(answer) if answer.startswith("{") else answer
         except (OSError, http.client.HTTPException) as error:
             self._own.connection.close()
-            if idle and isinstance(error, http.client.RemoteDisconnected):  # the server had closed it meanwhile
+            if idle and isinstance(error, http.client.RemoteDisconnected | ssl.SSLEOFError):  # closed by the server
                 return self(method, path, body)
             return 0, repr(error)
 

@@ -1,0 +1,88 @@
+"""Takes the Helm chart through its life on a real Kubernetes control plane, while a client writes: `make chart`.
+
+It needs root, and leaves its logs in build/chart.
+
+Everything runs in new network, mount and PID namespaces. When their first process exits, for whatever reason, the
+kernel kills the others and removes the interfaces and mounts. docs/operations/kubernetes.md says which parts are real.
+"""
+
+import compileall
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+import traceback
+from pathlib import Path
+
+from tests.chart.control_plane import control_plane
+from tests.chart.network import GATEWAY, Network
+from tests.chart.nodes import Nodes
+from tests.chart.pod import ROOT
+from tests.chart.steps import STEPS, Release, shell
+from tests.support.certificates import Certificates
+
+LIMIT_SECONDS = 1500
+
+
+def isolate(folder: Path) -> None:
+    """Give this mount namespace its own network namespaces and name server."""
+    subprocess.run(["mount", "-t", "tmpfs", "run", "/run"], check=True)
+    resolver = Path("/etc/resolv.conf").resolve()
+    if resolver.is_relative_to("/run"):  # as with systemd-resolved
+        resolver.parent.mkdir(parents=True, exist_ok=True)
+        resolver.touch()
+    (folder / "resolv.conf").write_text(f"nameserver {GATEWAY}\n")
+    subprocess.run(["mount", "--bind", folder / "resolv.conf", resolver], check=True)
+    shutil.copytree(ROOT / "deploy/chart", folder / "kvstore/deploy/chart")  # where the manual's commands expect it
+
+
+def run(folder: Path) -> None:
+    isolate(folder)
+    network, certificates = Network(), Certificates(folder)
+    with control_plane(folder, certificates) as api:
+        release = Release(api, Nodes(api, network, folder, certificates.server))
+        version = json.loads(shell("kubectl version -o json"))["serverVersion"]["gitVersion"]
+        print(f"Kubernetes {version} on three kvstore members, Helm {shell('helm version --short').strip()}")
+        for step in STEPS:
+            began = time.monotonic()
+            result = step(release)
+            writes = release.writer.check()
+            print(f"ok {time.monotonic() - began:3.0f} s  {step.__doc__}: {result}; {writes}", flush=True)
+
+
+def fail(error: BaseException | None) -> None:
+    """Exit from any thread, and with that stop all processes of the namespace."""
+    traceback.print_exception(error)
+    print(f"FAILED; the logs are in {Path.home()}", flush=True)
+    os._exit(1)
+
+
+def main() -> None:
+    folder = ROOT / "build/chart"
+    if sys.argv[1:] != ["isolated"] or os.getpid() != 1:
+        if os.geteuid():
+            sys.exit("This needs root, to create namespaces.")
+        for package in ("kvstore", "raft"):  # the pods cannot write bytecode
+            compileall.compile_dir(ROOT / package, quiet=1)
+        unshare = ["unshare", "--net", "--mount", "--pid", "--mount-proc", "--kill-child"]
+        command = [*unshare, sys.executable, "-m", "tests.chart", "isolated"]
+        os.execvpe("unshare", command, {"PATH": os.environ["PATH"], "HOME": str(folder)})
+    threading.excepthook = lambda failure: fail(failure.exc_value)
+    signal.signal(signal.SIGALRM, lambda *_: fail(TimeoutError(f"the run took more than {LIMIT_SECONDS} s")))
+    signal.alarm(LIMIT_SECONDS)
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(parents=True)
+    try:
+        run(folder)
+    except (Exception, KeyboardInterrupt) as error:
+        fail(error)
+    print("All steps passed.", flush=True)
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    main()
