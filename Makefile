@@ -262,6 +262,8 @@ lock: $(DEV_READY) ## pin the newest versions pyproject.toml allows, with hashes
 		--custom-compile-command "make lock" -o tools/docs-requirements.lock
 	$(BIN)/uv pip compile --group fuzz --python-version 3.11 --generate-hashes --upgrade --quiet --no-annotate \
 		--custom-compile-command "make lock" -o tools/fuzz-requirements.lock
+	$(BIN)/uv pip compile --group dist --universal --python-version 3.11 --generate-hashes --upgrade --quiet --no-annotate \
+		--custom-compile-command "make lock" -o tools/dist-requirements.lock
 
 .PHONY: docs
 docs: $(DEV_READY) ## build the manual into build/site, with search; a broken link fails
@@ -273,6 +275,17 @@ docs: $(DEV_READY) ## build the manual into build/site, with search; a broken li
 .PHONY: build test-compiled test-compiled-fast
 build: $(DEV_READY) ## a wheel in dist/ whose hot path is compiled (a C compiler, Python's headers; three minutes)
 	$(BIN)/python -m tools.build_compiled
+
+.PHONY: dist
+dist: build/dist-tools/.ready ## the files of a release in dist/, each checked, installed and tried (Linux, a C compiler; ten minutes)
+	$(BIN)/python -m tools.dist build/dist-tools/bin
+
+# pyelftools, which auditwheel needs, is in the public domain.
+build/dist-tools/.ready: tools/dist-requirements.lock | $(DEV_READY)
+	$(BIN)/uv venv --quiet --clear --python $(BIN)/python $(@D)
+	$(BIN)/uv pip install --python $(@D) --quiet --no-deps --require-hashes -r $<
+	$(BIN)/pip-licenses --python $(@D)/bin/python --from=mixed --partial-match --allow-only="$(LICENSES_DEV);Public Domain" >/dev/null
+	@touch $@
 
 # The copy has a .venv of its own, so that the programs that tests start come from the wheel too.
 test-compiled: build ## the whole suite on the compiled wheel

@@ -12,6 +12,7 @@ import re
 import shlex
 import subprocess
 import sys
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from textwrap import indent
@@ -29,7 +30,8 @@ from tools.pages import filled
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 SHARING_A_MEMBER = [page for page in PAGES if page.parent.name != "operations"]
-PROGRAMS = [*SHARING_A_MEMBER, ROOT / "deploy" / "client" / "README.md"]
+ON_PYPI = [ROOT / "kvstore" / "README.md", ROOT / "deploy" / "client" / "README.md"]
+PROGRAMS = [*SHARING_A_MEMBER, *ON_PYPI]
 BEYOND = re.compile(
     r"""  ^(make|docker|sudo|etcd|pip|\.venv/bin/\S+)\s      # builds, servers, tests and measurements
         | \bkvstore\ (serve|local)\b
@@ -185,6 +187,13 @@ def test_links_lead_somewhere() -> None:
             target = page.parent / path if path else page
             assert target.exists(), f"{page.name}: {path}"
             assert not heading or heading in headings(target), f"{page.name}: {path}#{heading}"
+
+
+@pytest.mark.parametrize("project", [ROOT, ROOT / "deploy" / "client"], ids=name_of)
+def test_descriptions_on_pypi_have_no_relative_links(project: Path) -> None:
+    page = project / tomllib.loads((project / "pyproject.toml").read_text())["project"]["readme"]
+    assert re.findall(r"\]\((?!https://)[^)]*\)", page.read_text()) == []
+    assert page in ON_PYPI
 
 
 def test_each_promise_has_evidence_that_exists() -> None:
