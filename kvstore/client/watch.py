@@ -239,6 +239,7 @@ class WatchHub:
         for watch in list(self._watches):
             watch.close()
         if task is not None:
+            task.cancel()  # if the server has cancelled the last watch, closing the others has not done so
             with suppress(asyncio.CancelledError):
                 await task
 
