@@ -17,7 +17,7 @@ import os
 import tempfile
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from contextlib import aclosing, asynccontextmanager
-from itertools import chain
+from itertools import chain, count
 from pathlib import Path
 from typing import IO, Final, final
 
@@ -225,15 +225,16 @@ class SnapshotFiles:
         self._store = store
         self._cluster = cluster
         self._folder = folder
-        self._open = 0
+        self.open: set[str] = set()  # labels of the files that are being made or sent, which have no names on the disk
+        self._numbers = count(1)
         self._making = asyncio.Lock()
 
     @asynccontextmanager
     async def file(self) -> AsyncIterator[SpooledFile]:
         """A complete file of the state at some moment since the call. Raises KvError, StoreError, OSError."""
-        if self._open >= FILES_MAX:
+        if len(self.open) >= FILES_MAX:
             raise TOO_MANY_REQUESTS.fresh()
-        self._open += 1
+        self.open.add(label := f"{FILE_PREFIX}{next(self._numbers)}")
         try:
             spooled = SpooledFile(self._folder)
             try:
@@ -244,7 +245,7 @@ class SnapshotFiles:
             finally:
                 await in_thread(spooled.close)  # deletes the file, which takes a while
         finally:
-            self._open -= 1
+            self.open.remove(label)
 
     async def _make(self, spooled: SpooledFile) -> None:
         spooled.check_room(self._store.size_bytes())

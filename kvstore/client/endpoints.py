@@ -5,6 +5,7 @@ never became READY, the request was never sent. After that, only a response reve
 """
 
 import asyncio
+import logging
 import os
 import random
 import weakref
@@ -30,6 +31,7 @@ _READY: Final = grpc.ChannelConnectivity.READY
 LOGIN_SECONDS: Final = 5.0  # checking a password is slow on purpose, and the token goes through the log
 BACKOFF_SECONDS_MIN: Final = 0.05
 BACKOFF_SECONDS_MAX: Final = 2.0
+QUOTA_RETRY_SECONDS: Final = 2.0
 
 # How grpc-core's pick-first policy says that a call found no connection.
 _NEVER_LEFT: Final = "failed to connect to all addresses"
@@ -284,6 +286,13 @@ def to_client_error(error: grpc.aio.AioRpcError, endpoint: Endpoint, *, mutation
 def with_jitter(seconds: float) -> float:
     """Lengthen a wait at random, so that calls that were refused together do not all return together."""
     return seconds * random.uniform(1.0, 1.5)
+
+
+async def wait_for_quota(refusal: ClientError) -> None:
+    """Pause before a refused stream is opened again. Another one may close, and a lost one soon stops counting."""
+    # Not structlog, which by default writes to standard output, where the program may be printing the stream.
+    logging.getLogger(__name__).warning("a stream was refused and will be retried: %s", refusal.message)
+    await asyncio.sleep(with_jitter(QUOTA_RETRY_SECONDS))
 
 
 def _now() -> float:

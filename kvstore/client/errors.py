@@ -155,7 +155,10 @@ class RateLimited(Overloaded):
 
 
 class QuotaExceeded(ClientError):
-    """The request would exceed the quota of a prefix or a user. Nothing was changed, and retrying does not help."""
+    """The request would exceed the quota of a prefix or a user. Nothing was changed.
+
+    Retrying helps only after keys have been deleted, or streams have been closed.
+    """
 
     code = Code.RESOURCE_EXHAUSTED
 

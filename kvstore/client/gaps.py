@@ -13,7 +13,8 @@ from typing import Any, Final, final
 
 from kvstore.client.calls import Calls
 from kvstore.client.durations import InvalidOption
-from kvstore.client.errors import MessagesPruned, NotFound, RevisionError, Unavailable, Unimplemented
+from kvstore.client.endpoints import wait_for_quota
+from kvstore.client.errors import MessagesPruned, NotFound, QuotaExceeded, RevisionError, Unavailable, Unimplemented
 from kvstore.client.history import CaughtUp, follow_lists
 from kvstore.client.types import Change
 from kvstore.common.offsets import END_OF_REVISION, Offset
@@ -69,7 +70,7 @@ async def follow_past_gaps(
 ) -> AsyncGenerator[list[Change | CaughtUp] | MessagesPruned, None]:
     """Like `follow_lists`, for an ordered subscription at the offset `after`. It continues behind pruned history.
 
-    It also waits for an unreachable cluster, and may then repeat changes of the last revision.
+    It also waits for an unreachable cluster or a full quota, and may then repeat changes of the last revision.
     """
     refused: RevisionError | None = None
     while True:
@@ -89,11 +90,11 @@ async def follow_past_gaps(
                     yield items
         except RevisionError as error:
             refused = error
-        except Unavailable:
+        except (Unavailable, QuotaExceeded) as error:
             refused = None
             if after[0] >= max(request.from_revision, 1):
                 request.from_revision, request.from_time = after[0] + (after[1] == END_OF_REVISION), 0
-            await asyncio.sleep(RETRY_SECONDS)
+            await (wait_for_quota(error) if isinstance(error, QuotaExceeded) else asyncio.sleep(RETRY_SECONDS))
 
 
 async def _skip_pruned(calls: Calls, name: str, after: Offset) -> TaskSkipPrunedResponse:

@@ -17,8 +17,8 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar, final
 
 from kvstore.client.calls import Calls, Stream
-from kvstore.client.endpoints import Endpoint
-from kvstore.client.errors import Unavailable, Unimplemented
+from kvstore.client.endpoints import Endpoint, wait_for_quota
+from kvstore.client.errors import QuotaExceeded, Unavailable, Unimplemented
 from kvstore.client.quotas import QuotaClient
 from kvstore.client.types import Bytes, Change, KeyValue, key_range, to_bytes
 from kvstore.pb import history_pb2 as pb
@@ -429,7 +429,8 @@ class HistoryClient(QuotaClient):
         only: "PUT" or "DELETE" to return only changes of that type.
         timeout: the seconds without a reachable member after which `Unavailable` is raised.
 
-        After a failover, the stream resumes without gaps or duplicates.
+        After a failover, the stream resumes without gaps or duplicates. If the user's quota has no room for the
+        stream, the start raises `QuotaExceeded`, whereas a stream that resumes waits for room.
         """
         first, end = key_range(key, range_end, prefix or not key, from_key)
         request = pb.FollowRequest(
@@ -456,6 +457,12 @@ async def follow_lists(
     while True:
         try:
             stream = await calls.open(lambda e: e.history.Follow, request, timeout)
+        except QuotaExceeded as error:
+            if responded_at == -math.inf:
+                raise
+            await wait_for_quota(error)  # the stream that broke may still count
+            responded_at = now()
+            continue
         except Unavailable:
             if calls.is_closed or now() >= responded_at + timeout:
                 raise

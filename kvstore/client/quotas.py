@@ -96,7 +96,7 @@ class QuotaClient(ErasureClient):
 
         user: an existing user, or "*" for each other user except root, and for each connection without a user.
         max_requests_per_second: further requests get `RateLimited`. None keeps the current limit, and 0 means no limit.
-        max_watches: the same for open watches. Further ones are cancelled.
+        max_watches: the same for open watches and other streams, such as those of workers. Further ones are refused.
         """
         _check_limits(32, max_requests_per_second=max_requests_per_second, max_watches=max_watches)
         quota = pb.UserQuota(user=user, max_requests_per_second=max_requests_per_second, max_watches=max_watches)

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Final, TypeVar, final
 
 from kvstore.client import txn
+from kvstore.client.endpoints import wait_for_quota
 from kvstore.client.errors import (
     CLIENT_CLOSED,
     ClientError,
@@ -22,11 +23,13 @@ from kvstore.client.errors import (
     PreconditionFailed,
     SessionExpired,
     Unavailable,
+    WatchCanceled,
 )
 from kvstore.client.lock_queue import Claim, first, wait_deleted
 from kvstore.client.subscription_session import SubscriptionSession
 from kvstore.client.tasks import TaskCalls
 from kvstore.common.offsets import Offset, decode_offset, encode_offset, offset_key
+from kvstore.errors import QUOTA_EXCEEDED
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task
 
@@ -73,8 +76,14 @@ class Turn:
             # A restore with --mark-compacted ends the wait, so an idle subscriber notices it too.
             while (revision := await self._check()) and not await self._is_rewound():
                 deleted = partial(wait_deleted, self._client, self._claim.key, revision)
-                with suppress(SessionExpired):  # the next check finds out what that means
+                try:
                     await self.session.run(self.session.retry(deleted))
+                except SessionExpired:
+                    pass  # the next check finds out what that means
+                except WatchCanceled as refusal:
+                    if QUOTA_EXCEEDED not in refusal.message:
+                        raise
+                    await wait_for_quota(refusal)  # the subscriber's own streams may have taken the room
         except ClientError as failure:
             error = failure
         finally:

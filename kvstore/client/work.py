@@ -7,8 +7,8 @@ from typing import Any, Final, final
 
 import grpc.aio
 
-from kvstore.client.endpoints import EOF, Endpoint, EndpointPool, to_client_error, with_jitter
-from kvstore.client.errors import ClientError, RateLimited, Unavailable
+from kvstore.client.endpoints import EOF, Endpoint, EndpointPool, to_client_error, wait_for_quota, with_jitter
+from kvstore.client.errors import ClientError, QuotaExceeded, RateLimited, Unavailable
 from kvstore.common.starts import needs_start
 from kvstore.pb import tasks_pb2 as pb
 
@@ -26,6 +26,7 @@ class WorkStream:
     """The attempts assigned to a worker, from any reachable member. It can be iterated once.
 
     After a reconnect, the member resends all attempts that the worker holds, so an attempt may arrive more than once.
+    While the user's quota has no room for the stream, it logs a warning and keeps trying.
     """
 
     def __init__(
@@ -86,6 +87,8 @@ class WorkStream:
                         yield message
                 except RateLimited as error:
                     await asyncio.sleep(with_jitter(error.retry_after))
+                except QuotaExceeded as error:
+                    await wait_for_quota(error)
                 except Unavailable:
                     self._pool.failed(endpoint)
                 except ClientError as error:

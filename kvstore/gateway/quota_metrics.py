@@ -38,13 +38,13 @@ def user_quota_metrics(quotas: UserQuotas) -> Iterable[Metric]:
         limits[quota.user, "watches"] = quota.max_watches
     yield gauges(
         "kvstore_user_quota_limit",
-        "Requests a second or open watches that the user may have on each member.",
+        "Requests a second or open watches and streams that the user may have on each member.",
         ("user", "resource"),
         _set(limits),
     )
     yield gauges(
         "kvstore_user_watches",
-        "Open watches of a user that has a quota. For the default quota, the most that one client has.",
+        "Open watches and streams of a user that has a quota. For the default quota, the most that one client has.",
         ("user",),
         {(quota.user,): quota.watches for quota in usage},
     )

@@ -64,7 +64,9 @@ async def range_stream(store: MvccStore, request: RangeRequest, bytes_max: int) 
     revision = request.revision if request.revision > 0 else newest
     low, high = range_bounds(request.key, request.range_end)
     keys, sent = FIRST_KEYS, 0
-    while True:
+
+    async def read() -> tuple[list[bytes], int, bool]:
+        """Return the next KeyValues, the count of those beyond the limit, and whether the range ends with them."""
         with store.view() as view:
             check_revision(view, revision)
             source = source_of(view, low, high, revision)
@@ -72,9 +74,12 @@ async def range_stream(store: MvccStore, request: RangeRequest, bytes_max: int) 
                 source = Unexpired(source, view)
             wanted = min(keys, request.limit - sent) if request.limit > 0 else keys
             kvs, fitted = await _read(view, source, wanted, bytes_max, request.keys_only)
-            sent += len(kvs)
-            behind = await _count(view, source) if sent == request.limit else 0
-            last = source.ended and fitted
+            behind = await _count(view, source) if sent + len(kvs) == request.limit else 0
+            return kvs, behind, source.ended and fitted
+
+    while True:
+        kvs, behind, last = await read()
+        sent += len(kvs)
         size = sum(map(len, kvs))
         if size > SMALL_BYTES and not store.responses.has_room(size):
             raise store.responses.refusal(size)
@@ -93,6 +98,7 @@ async def _stream_whole(store: MvccStore, request: RangeRequest, bytes_max: int)
     try:
         with store.view() as view:
             whole, newest = await range_(view, request, meter), view.current_revision
+        del view  # it would keep a database open that a snapshot has replaced
         size = meter.size
     finally:
         meter.release()

@@ -276,6 +276,7 @@ class ReadView(EngineReader):
     """The store as it was when the view was made, whatever has been applied or compacted since.
 
     Close it, because it keeps files and memory in use. Several scans of one view can be used in turn.
+    A scan keeps the files for as long as it exists, so a generator must not have one in a variable while it yields.
     """
 
     def __init__(self, store: "MvccStore", engine: Engine, options: StoreOptions) -> None:

@@ -165,7 +165,10 @@ class KvServer:
         self.corruption = Corruption(self, calls, self.peers, self.alarms)
         self.compactor = Compactor(member.store)
         self.defragmenter = Defragmenter(self, self.compactor)
-        self.eraser = Eraser(self, calls, self.peers, self.features, member.storage, member.folders)
+        self.snapshot_files = SnapshotFiles(member.store, member.cluster, member.folders.path)
+        self.eraser = Eraser(
+            self, calls, self.peers, self.features, member.storage, member.folders, self.snapshot_files
+        )
         self.history = HistoryPruner(self, self.features)
         self.leases = Leases(self, calls)
         self.auth = Auth(self, config.auth)
@@ -179,7 +182,6 @@ class KvServer:
         self.backups = Backups(self, self.snapshots)
         self.shipper = LogShipper(self, member.storage, self.backups, self.peers, self.features, self.published)
         self.overview = Overview(self, calls, self.peers, self.autopilot, self.shipper.status)
-        self.snapshot_files = SnapshotFiles(member.store, member.cluster, member.folders.path)
         self.node = Node(
             node_config(self.member_id, config),
             member.storage,

@@ -1,15 +1,17 @@
-"""Applies the quotas of users on this member: it tells the RPC server their rates, and counts their watches.
+"""Applies the quotas of users on this member: it tells the RPC server their rates, and counts watches and streams.
 
 A caller without a user has the default quota, for each connection by itself. Addresses would not tell clients apart,
 since many share one behind a proxy or on one machine.
 """
 
 from collections import Counter
-from collections.abc import Callable, Sized
+from collections.abc import Callable, Iterator, Sized
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Final, final
 
 import structlog
 
+from kvstore.common.slots import Slots
 from kvstore.errors import KvError, quota_exceeded
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.quota_pb2 import UserQuota
@@ -28,6 +30,23 @@ UNLIMITED_METHODS: Final = frozenset(
 MESSAGES_PER_SECOND: Final = 1000
 RENEWALS_PER_SECOND: Final = 2
 LOG_SECONDS: Final = 60.0
+# Every other stream counts as one watch.
+UNCOUNTED_STREAMS: Final = frozenset(
+    (
+        "/etcdserverpb.Watch/Watch",  # each of its watches counts
+        "/v3electionpb.Election/Observe",  # its watch counts
+        "/etcdserverpb.Lease/LeaseKeepAlive",  # a refusal would cost the client its leases and locks
+        "/grpc.health.v1.Health/Watch",
+    )
+)
+# With or without a quota: the counted streams of one method that each client may have, and all clients together.
+SLOTS: Final = (1_000, 2_000)
+SLOTS_BY_METHOD: Final = {
+    "/kvstore.v1.History/Diff": (16, 32),  # each may take 5 MB of memory
+    "/kvstore.v1.Tasks/Work": None,  # apply limits the workers, and callers without a login must not keep them out
+}
+
+Owner = tuple[str, str]  # a user and a connection, of which one is ""
 
 
 @final
@@ -40,12 +59,14 @@ class UserQuotas:
         self._now = now
         self._log_at = 0.0
         self.rate_limited: Counter[str] = Counter()  # refused calls by user; "" for callers without one
-        # By user and connection, of which one is "": the watches of each stream, by the stream's id.
-        self._watches: dict[tuple[str, str], dict[int, Sized]] = {}
-        self._owners: dict[int, tuple[str, str]] = {}
+        self._watches: dict[Owner, dict[int, Sized]] = {}  # the watches of each watch stream, by the stream's id
+        self._owners: dict[int, Owner] = {}
+        self._streams: Counter[Owner] = Counter()
+        self._slots: dict[str, Slots] = {}  # by method
 
     def guard(self, rules: Rules) -> None:
-        """Give an RPC server a rate limiter for as long as any user has a rate."""
+        """Count the streams of an RPC server, and give it a rate limiter for as long as any user has a rate."""
+        rules.open_stream = self._open_stream
         limiter = RateLimiter(self, self._now)
 
         def refresh() -> None:
@@ -62,12 +83,6 @@ class UserQuotas:
             return users[user]
         return None if self._auth.table.is_root(user) else users.get(EVERYONE)
 
-    def _user(self, sender: Sender) -> str:
-        try:
-            return self._auth.identify(sender).user
-        except KvError:
-            return ""
-
     # The policy of the rate limiter
 
     def of_calls(self, method: str, sender: Sender) -> Limit | None:
@@ -80,32 +95,57 @@ class UserQuotas:
         return Limit(limit.client, limit.per_second + MESSAGES_PER_SECOND + RENEWALS_PER_SECOND * self._leases())
 
     def _rate(self, sender: Sender) -> Limit | None:
-        user = self._user(sender)
+        user = _user(self._auth, sender)
         quota = self.quota_of(user)
         if quota is None or not quota.max_requests_per_second:
             return None
         return Limit(_client(user, sender), quota.max_requests_per_second)
 
     def refused(self, sender: Sender) -> None:
-        user = self._user(sender)
+        user = _user(self._auth, sender)
         self.rate_limited[user] += 1
         if self._now() >= self._log_at:
             self._log_at = self._now() + LOG_SECONDS
             log.warning("a client exceeds its request rate", user=user, peer=sender.peer)
 
-    # Watches
+    # Watches and streams
+
+    def _open_stream(self, method: str, sender: Sender) -> AbstractContextManager[None]:
+        return nullcontext() if method in UNCOUNTED_STREAMS else self._counted(method, sender)
+
+    @contextmanager
+    def _counted(self, method: str, sender: Sender) -> Iterator[None]:
+        user = _user(self._auth, sender)
+        owner = _owner(user, sender)
+        self._check_room(owner, sender)
+        if method not in self._slots and (limits := SLOTS_BY_METHOD.get(method, SLOTS)):
+            self._slots[method] = Slots(*limits)
+        with self._slots[method].take(_client(user, sender)) if method in self._slots else nullcontext():
+            self._streams[owner] += 1
+            try:
+                yield
+            finally:
+                self._streams[owner] -= 1
+                if not self._streams[owner]:
+                    del self._streams[owner]
+
+    def _check_room(self, owner: Owner, sender: Sender) -> None:
+        quota = self.quota_of(owner[0]) if self._table.users else None
+        if quota is not None and 0 < quota.max_watches <= self._open(owner):
+            raise quota_exceeded(f"{_client(owner[0], sender)} may have {quota.max_watches} open watches and streams")
+
+    def _open(self, owner: Owner) -> int:
+        return self._streams[owner] + sum(map(len, self._watches.get(owner, {}).values()))
 
     def admit_watch(self, user: str, sender: Sender, watches: Sized) -> None:
         """Check that a stream may add one to its `watches`, which count from now on. Raises KvError."""
         known = self._owners.get(id(watches))
-        owner = known if known is not None and known[0] == user else (user, "" if user else sender.peer)
+        owner = known if known is not None and known[0] == user else _owner(user, sender)
         if owner is not known:  # it is the stream's first watch, or authentication was switched on or off
             self.forget_watches(watches)
             self._owners[id(watches)] = owner
             self._watches.setdefault(owner, {})[id(watches)] = watches
-        quota = self.quota_of(user) if self._table.users else None
-        if quota is not None and 0 < quota.max_watches <= sum(map(len, self._watches[owner].values())):
-            raise quota_exceeded(f"{_client(user, sender)} may have {quota.max_watches} open watches")
+        self._check_room(owner, sender)
 
     def forget_watches(self, watches: Sized) -> None:
         owner = self._owners.pop(id(watches), None)
@@ -121,14 +161,30 @@ class UserQuotas:
         found = {name: UserQuota() for name in sorted(self._table.users)}
         for name, quota in found.items():
             quota.CopyFrom(self._table.users[name])
-        for (user, _), streams in self._watches.items():
-            if (applied := self.quota_of(user)) is not None:
+        for owner in {*self._watches, *self._streams}:
+            if (applied := self.quota_of(owner[0])) is not None:
                 quota = found[applied.user]
-                quota.watches = max(quota.watches, sum(map(len, streams.values())))
+                quota.watches = max(quota.watches, self._open(owner))
         for user, count in self.rate_limited.items():
             if (applied := self.quota_of(user)) is not None:
                 found[applied.user].rate_limited += count
         return list(found.values())
+
+
+def client_of(auth: Auth, sender: Sender) -> str:
+    """Return the name under which a caller takes `Slots`: that of its user, or else of its connection."""
+    return _client(_user(auth, sender), sender)
+
+
+def _user(auth: Auth, sender: Sender) -> str:
+    try:
+        return auth.identify(sender).user
+    except KvError:
+        return ""
+
+
+def _owner(user: str, sender: Sender) -> Owner:
+    return user, "" if user else sender.peer
 
 
 def _client(user: str, sender: Sender) -> str:

@@ -21,8 +21,10 @@ from kvstore.pb.v3election_pb2 import (
     ResignResponse,
 )
 from kvstore.pb.v3election_pb2_grpc import ElectionServicer
+from kvstore.rpc.server.generated import ContextCaller
 from kvstore.rpc.server.local import LocalMethods
 from kvstore.server.auth import Auth
+from kvstore.server.user_quotas import client_of
 from kvstore.services.lock_queue import Claim, Queue, Waiters, new_lease
 from kvstore.services.loopback import InnerClient
 
@@ -35,12 +37,13 @@ NOT_LEADER: Final = KvError(Code.UNKNOWN, "election: not leader")
 class ElectionService(ElectionServicer):
     def __init__(self, methods: LocalMethods, auth: Auth, waiters: Waiters) -> None:
         self._inner = partial(InnerClient, methods, auth=auth)
+        self._auth = auth
         self._waiters = waiters
 
     async def Campaign(self, request: CampaignRequest, context: Any) -> CampaignResponse:
         """Returns when the caller leads, however long that takes. As at etcd, the header is from when it joined."""
         queue = Queue(self._waiters, self._inner(context), request.name)
-        with self._waiters.one_more():
+        with self._waiters.slots.take(client_of(self._auth, ContextCaller(context))):
             claim, joined = await queue.join(request.lease, request.value)
             if not joined.succeeded and joined.responses[0].response_range.kvs[0].value != request.value:
                 try:
@@ -75,7 +78,7 @@ class ElectionService(ElectionServicer):
     async def Observe(self, request: LeaderRequest, context: Any) -> AsyncIterator[LeaderResponse]:
         """The leader, each new value that it proclaims, then the next leader, and so on without end."""
         queue = Queue(self._waiters, self._inner(context), request.name)
-        with self._waiters.one_more():
+        with self._waiters.slots.take(client_of(self._auth, ContextCaller(context))):
             async with aclosing(queue.observe()) as values:
                 async for header, kv in values:
                     yield LeaderResponse(header=header, kv=kv)

@@ -7,8 +7,10 @@ from kvstore.errors import Code, KvError
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from kvstore.pb.v3lock_pb2 import LockRequest, LockResponse, UnlockRequest, UnlockResponse
 from kvstore.pb.v3lock_pb2_grpc import LockServicer
+from kvstore.rpc.server.generated import ContextCaller
 from kvstore.rpc.server.local import LocalMethods
 from kvstore.server.auth import Auth
+from kvstore.server.user_quotas import client_of
 from kvstore.services.lock_queue import Queue, Waiters
 from kvstore.services.loopback import InnerClient
 
@@ -19,12 +21,13 @@ SESSION_EXPIRED: Final = KvError(Code.UNKNOWN, "mutex: session is expired")
 class LockService(LockServicer):
     def __init__(self, methods: LocalMethods, auth: Auth, waiters: Waiters) -> None:
         self._inner = partial(InnerClient, methods, auth=auth)
+        self._auth = auth
         self._waiters = waiters
 
     async def Lock(self, request: LockRequest, context: Any) -> LockResponse:
         """Returns when the caller has the lock, however long that takes. A lease that has it already gets it again."""
         queue = Queue(self._waiters, self._inner(context), request.name)
-        with self._waiters.one_more():
+        with self._waiters.slots.take(client_of(self._auth, ContextCaller(context))):
             claim, joined = await queue.join(request.lease, b"")
             holder = joined.responses[1].response_range.kvs
             if not holder or holder[0].create_revision == claim.revision:

@@ -11,12 +11,13 @@ still being created. The key is left to expire with its lease only if the whole 
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Coroutine, Iterator
-from contextlib import aclosing, contextmanager
+from collections.abc import AsyncGenerator, Coroutine
+from contextlib import aclosing
 from typing import Any, Final, TypeAlias, final
 
 import structlog
 
+from kvstore.common.slots import Slots
 from kvstore.errors import TOO_MANY_REQUESTS, KvError
 from kvstore.pb.kv_pb2 import Event, KeyValue
 from kvstore.pb.rpc_pb2 import (
@@ -37,7 +38,8 @@ from kvstore.services.loopback import InnerClient, unknown
 log = structlog.get_logger(__name__)
 
 SESSION_TTL: Final = 60  # seconds; for callers that name no lease. Nobody keeps theirs alive (as at etcd)
-WAITERS_MAX: Final = 10_000  # calls of both services that wait or observe; each has a task and a watch
+# Calls of both services that wait or observe, of each client and in all. Each has a task and a watch.
+WAITER_SLOTS: Final = (10_000, 12_000)
 TIDY_SECONDS: Final = 1.0  # when the member stops: for deleting the keys of the calls that this ended
 
 Value: TypeAlias = tuple[ResponseHeader, KeyValue]
@@ -47,21 +49,9 @@ Value: TypeAlias = tuple[ResponseHeader, KeyValue]
 class Waiters:
     """Counts the calls that wait, and cleans up after those that have ended."""
 
-    def __init__(self, most: int = WAITERS_MAX) -> None:
-        self._most = most
-        self._count = 0
+    def __init__(self) -> None:
+        self.slots = Slots(*WAITER_SLOTS, unknown(TOO_MANY_REQUESTS))
         self._tasks: set[asyncio.Task[None]] = set()  # the loop keeps only weak references to tasks
-
-    @contextmanager
-    def one_more(self) -> Iterator[None]:
-        """Raises KvError if there are too many."""
-        if self._count >= self._most:
-            raise unknown(TOO_MANY_REQUESTS)
-        self._count += 1
-        try:
-            yield
-        finally:
-            self._count -= 1
 
     def tidy(self, work: Coroutine[Any, Any, Any]) -> None:
         """Do this although the caller may be gone."""

@@ -1,6 +1,7 @@
 """etcdserverpb.Maintenance: this member's status, alarms and maintenance operations. Most need no quorum."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
 from typing import Any
 
 from kvstore.backup.save import blobs
@@ -30,6 +31,7 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.pb.rpc_pb2_grpc import MaintenanceServicer
 from kvstore.server.maintenance.alarms import text_of
 from kvstore.server.server import KvServer
+from kvstore.services.downloads import until_stalled
 from kvstore.services.permissions import check_root, while_allowed
 from kvstore.version import ETCD_VERSION
 
@@ -106,6 +108,11 @@ class MaintenanceService(MaintenanceServicer):
 
     @while_allowed(lambda table, who, _: table.refuse_root(who))
     async def Snapshot(self, request: SnapshotRequest, context: Any) -> AsyncIterator[SnapshotResponse]:
+        async with aclosing(until_stalled(self._server, self._snapshot())) as responses:
+            async for response in responses:
+                yield response
+
+    async def _snapshot(self) -> AsyncGenerator[SnapshotResponse, None]:
         async with self._server.snapshot_files.file() as file:
             async for blob, remaining in blobs(file):
                 yield SnapshotResponse(

@@ -34,6 +34,7 @@ from kvstore.pb.rpc_pb2 import SnapshotResponse
 from kvstore.server.maintenance.comparison import NOBODY
 from kvstore.server.members.features import VOTER_TARGET
 from kvstore.server.server import KvServer
+from kvstore.services.downloads import until_stalled
 from kvstore.services.permissions import check_root, identify, while_allowed
 
 
@@ -96,7 +97,7 @@ class PeersService(PeersServicer):
 
     @while_allowed(lambda table, who, _: table.refuse_root(who))
     async def Backup(self, request: BackupRequest, context: Any) -> AsyncIterator[SnapshotResponse]:
-        async with aclosing(self._server.backups.stream()) as parts:
+        async with aclosing(until_stalled(self._server, self._server.backups.stream())) as parts:
             async for blob, remaining in parts:
                 yield SnapshotResponse(blob=blob, remaining_bytes=remaining)
 

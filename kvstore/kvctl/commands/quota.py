@@ -43,7 +43,7 @@ async def quota_set(
         int | None, typer.Option(min=0, max=COUNT_MAX, help="The user's requests a second, on each member.")
     ] = None,
     max_watches: Annotated[
-        int | None, typer.Option(min=0, max=COUNT_MAX, help="The user's open watches, on each member.")
+        int | None, typer.Option(min=0, max=COUNT_MAX, help="The user's open watches and streams, on each member.")
     ] = None,
 ) -> None:
     """Set the quota of a prefix or a user. Requires root.

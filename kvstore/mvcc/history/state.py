@@ -5,6 +5,8 @@ two revisions name the keys that changed, and `versions` has what they were befo
 
 Memory is limited: at most KEYS_MAX changed keys are looked at together, the first ones in key order. Then the same
 events are read again for the next ones.
+
+The generators leave all reading to functions that return, so that a slow client keeps no files in use (see `ReadView`).
 """
 
 import asyncio
@@ -43,19 +45,24 @@ async def state_at(
     """The KeyValues of [low, high), in lists of limited size. There may be empty ones."""
     ended = False
     while not ended:
-        found: list[bytes] = []
-        size = 0
-        with await _known_view(store, low, high, revision) as view:
-            source, budget = source_of(view, low, high, revision), view.budget()
-            while not source.ended and size < LIST_BYTES and len(found) < LIST_EVENTS:
-                kvs = source.kvs(_STEP)
-                found += kvs
-                size += sum(map(len, kvs))
-                await budget.pause_if_spent()
-            ended = source.ended
+        found, ended = await _some_kvs(store, low, high, revision)
         yield found
         if found:
             low = key_of(found[-1]) + b"\0"
+
+
+async def _some_kvs(store: MvccStore, low: bytes, high: bytes | None, revision: int) -> tuple[list[bytes], bool]:
+    """Return the first KeyValues of [low, high), and whether they are all."""
+    found: list[bytes] = []
+    size = 0
+    with await _known_view(store, low, high, revision) as view:
+        source, budget = source_of(view, low, high, revision), view.budget()
+        while not source.ended and size < LIST_BYTES and len(found) < LIST_EVENTS:
+            kvs = source.kvs(_STEP)
+            found += kvs
+            size += sum(map(len, kvs))
+            await budget.pause_if_spent()
+        return found, source.ended
 
 
 Difference = tuple[bytes | None, bytes | None]  # the KeyValue before and after
@@ -70,32 +77,36 @@ async def differences(
             yield [(None, kv) for kv in kvs]
         return
     while True:
-        with await _known_view(store, low, high, old) as view:
-            keys, until = await _changed(view, low, high, old, new)
+        keys, until = await _changed(store, low, high, old, new)
         while keys:
-            pairs: list[Difference] = []
-            size = done = 0
-            with await _known_view(store, low, high, old) as view:
-                budget = view.budget()
-                for key in keys:
-                    before, after = kv_at(view, key, old), kv_at(view, key, new)
-                    if _value(before) != _value(after):
-                        pairs.append((before, after))
-                        size += len(before or b"") + len(after or b"")
-                    done += 1
-                    if size >= LIST_BYTES or len(pairs) >= LIST_EVENTS:
-                        break
-                    await budget.pause_if_spent()
-            del keys[:done]
-            if pairs:
+            if pairs := await _take_differences(await _known_view(store, low, high, old), keys, old, new):
                 yield pairs
         if until == high or until is None:
             return
         low = until
 
 
+async def _take_differences(view: ReadView, keys: list[bytes], old: int, new: int) -> list[Difference]:
+    """Remove the first keys from the list, and return those that differ. Closes the view."""
+    pairs: list[Difference] = []
+    size = done = 0
+    with view:
+        budget = view.budget()
+        for key in keys:
+            before, after = kv_at(view, key, old), kv_at(view, key, new)
+            if _value(before) != _value(after):
+                pairs.append((before, after))
+                size += len(before or b"") + len(after or b"")
+            done += 1
+            if size >= LIST_BYTES or len(pairs) >= LIST_EVENTS:
+                break
+            await budget.pause_if_spent()
+    del keys[:done]
+    return pairs
+
+
 async def _changed(
-    view: ReadView, low: bytes, high: bytes | None, old: int, new: int
+    store: MvccStore, low: bytes, high: bytes | None, old: int, new: int
 ) -> tuple[list[bytes], bytes | None]:
     """The keys of [low, high) that changed after revision `old`, up to `new`, in order, and where they end.
 
@@ -103,19 +114,20 @@ async def _changed(
     """
     keys: list[bytes] = []
     known: set[bytes] = set()
-    budget = view.background_budget()
-    async for events in events_of(view, low, high, schema.event_from(old + 1), schema.event_from(new + 1)):
-        # Key by key, because fifty thousand keys at once would take long.
-        for _, event in events:
-            key = event_key(event)
-            if key in known or (high is not None and key >= high):
-                continue
-            insort(keys, key)
-            known.add(key)
-            if len(keys) > KEYS_MAX:
-                high = keys.pop()
-                known.remove(high)
-            await budget.pause_if_spent()
+    with await _known_view(store, low, high, old) as view:
+        budget = view.background_budget()
+        async for events in events_of(view, low, high, schema.event_from(old + 1), schema.event_from(new + 1)):
+            # Key by key, because fifty thousand keys at once would take long.
+            for _, event in events:
+                key = event_key(event)
+                if key in known or (high is not None and key >= high):
+                    continue
+                insort(keys, key)
+                known.add(key)
+                if len(keys) > KEYS_MAX:
+                    high = keys.pop()
+                    known.remove(high)
+                await budget.pause_if_spent()
     return keys, high
 
 

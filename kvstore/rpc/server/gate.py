@@ -1,7 +1,8 @@
-"""Admission checks for each method: availability, rate, leader requirement and permissions."""
+"""Admission checks for each method: availability, rate, leader requirement, permissions and open streams."""
 
 from collections.abc import Callable
-from typing import Protocol
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from typing import Protocol, final
 
 import structlog
 
@@ -18,7 +19,7 @@ from kvstore.rpc.server.base import (
     WatchedCall,
 )
 from kvstore.rpc.server.counts import MethodCounts
-from kvstore.rpc.server.rate_limits import RateLimiter
+from kvstore.rpc.server.rate_limits import RateLimiter, Sender
 
 log = structlog.get_logger(__name__)
 
@@ -56,6 +57,9 @@ class Rules:
     # None while no client has a limited rate. It may change at any time.
     limiter: RateLimiter | None = None
 
+    # Entered for as long as a stream of the method with this path is open. Entering raises KvError to refuse it.
+    open_stream: Callable[[str, Sender], AbstractContextManager[None]] = staticmethod(lambda *_: nullcontext())
+
     # Wraps calls for tracing. Set this before the server starts.
     watched: Callable[[str, list[Call]], list[Call]] | None = None
 
@@ -75,13 +79,56 @@ class Gate:
         return self.rules.refusal(self.method) if self._is_declared else PERMISSION_DENIED
 
     def opening(self, factory: StreamHandlerFactory) -> StreamHandlerFactory:
-        """Wrap a stream handler factory in the permission check."""
+        """Wrap a stream handler factory in the permission check and in `Rules.open_stream`."""
+
+        def counted(stream: Stream) -> StreamHandler:
+            with ExitStack() as stack:
+                try:
+                    stack.enter_context(self.rules.open_stream(self.method, stream))
+                except KvError as error:
+                    stream.close(error.fresh())
+                    return _Refused()
+                return _Counted(factory(stream), stack.pop_all())
 
         def open_(stream: Stream) -> StreamHandler:
             guard = self.rules.guard
-            return guard.open(stream, factory) if guard is not None and guard.is_on else factory(stream)
+            return guard.open(stream, counted) if guard is not None and guard.is_on else counted(stream)
 
         return open_
+
+
+@final
+class _Counted:
+    """A stream's handler that also leaves a context when the stream closes."""
+
+    __slots__ = ("_handler", "_stack", "drained", "half_closed", "received")
+
+    def __init__(self, handler: StreamHandler, stack: ExitStack) -> None:
+        self._handler = handler
+        self._stack = stack
+        # Bound methods, so that a message costs no additional call.
+        self.received, self.drained, self.half_closed = handler.received, handler.drained, handler.half_closed
+
+    def closed(self) -> None:
+        with self._stack:
+            self._handler.closed()
+
+
+@final
+class _Refused:
+    """The handler of a stream that was closed when it opened."""
+
+    def received(self, messages: list[bytes]) -> None:
+        pass
+
+    def drained(self) -> None:
+        pass
+
+    def half_closed(self) -> None:
+        pass
+
+    def closed(self) -> None:
+        pass
 
 
 def deliver(calls: list[Call], handler: CallHandler, gate: Gate, counts: MethodCounts, is_inner: bool = False) -> None:

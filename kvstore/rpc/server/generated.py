@@ -90,10 +90,11 @@ class GeneratedMethod:
         self._counts.received += 1
         try:
             await self._check(request, context)
-            async with aclosing(self._behaviour(self._parse(request), context)) as answers:
-                async for answer in answers:
-                    self._counts.sent += 1
-                    yield self._serialize(answer)
+            with self._gate.rules.open_stream(self._path, ContextCaller(context)):
+                async with aclosing(self._behaviour(self._parse(request), context)) as answers:
+                    async for answer in answers:
+                        self._counts.sent += 1
+                        yield self._serialize(answer)
         except Exception as error:
             await self._failed(context, error)
         except BaseException:
@@ -105,10 +106,11 @@ class GeneratedMethod:
         self._counts.started += 1
         try:
             await self._check(b"", context)
-            async with aclosing(self._behaviour(self._parsed(requests), context)) as answers:
-                async for answer in answers:
-                    self._counts.sent += 1
-                    yield self._serialize(answer)
+            with self._gate.rules.open_stream(self._path, ContextCaller(context)):
+                async with aclosing(self._behaviour(self._parsed(requests), context)) as answers:
+                    async for answer in answers:
+                        self._counts.sent += 1
+                        yield self._serialize(answer)
         except Exception as error:
             await self._failed(context, error)
         except BaseException:

@@ -267,7 +267,7 @@ class _Calls(_Method):
 class _Streams(_Method):
     def __init__(self, factory: StreamHandlerFactory, gate: Gate, counts: MethodCounts, budget: ResponseBudget) -> None:
         self._budget = budget
-        self._factory = factory
+        self._factory = gate.opening(factory)
         self._gate = gate
         self._counts = counts
 

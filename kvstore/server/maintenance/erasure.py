@@ -22,6 +22,7 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from kvstore.auth.table import Identity
+from kvstore.backup.save import SnapshotFiles
 from kvstore.common.failpoints import fail_async
 from kvstore.common.room import require_disk
 from kvstore.errors import MALFORMED, Code, KvError
@@ -62,6 +63,7 @@ class Eraser:
         features: FeatureGate,
         storage: LogStorage,
         folders: StateFolders,
+        snapshot_files: SnapshotFiles,
     ) -> None:
         self._replica = replica
         self._store = replica.store
@@ -70,6 +72,7 @@ class Eraser:
         self._features = features
         self._storage = storage
         self._folders = folders
+        self._snapshot_files = snapshot_files
         self._rows_due = asyncio.Event()
         self._files_due = asyncio.Event()
         self._activity = self._problem = ""
@@ -216,7 +219,10 @@ class Eraser:
             await store.flush()
 
     async def _wait_for_old_files(self, state: str) -> None:
-        """Wait for the snapshots, backups and reads that began earlier. Their owners remove their files."""
+        """Wait for the snapshots, backups and reads that began earlier. Their owners remove their files.
+
+        A download does so too if its client has stopped reading (services/downloads.py).
+        """
         waiting = self._old_files()
         while waiting and self._store.engine.path.name == state:
             self._activity = f"waiting for a snapshot, backup or read that uses {min(waiting)}"
@@ -233,7 +239,7 @@ class Eraser:
         self._problem = ""
 
     def _old_files(self) -> set[str]:
-        return self._other_folders() | unused_files(self._store.engine)
+        return self._other_folders() | self._snapshot_files.open | unused_files(self._store.engine)
 
     def _other_folders(self) -> set[str]:
         """Return the names of checkpoints, snapshot files, and states that are arriving or have been replaced."""

@@ -9,10 +9,11 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from functools import partial
 from itertools import starmap
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, TypeVar
 
 from kvstore.common.key_ranges import range_bounds
-from kvstore.errors import FUTURE_REVISION, KEY_NOT_PROVIDED, TOO_MANY_REQUESTS, Code, KvError
+from kvstore.common.slots import Slots
+from kvstore.errors import FUTURE_REVISION, KEY_NOT_PROVIDED, Code, KvError
 from kvstore.mvcc.encoding import without_value
 from kvstore.mvcc.history.changes import read_history
 from kvstore.mvcc.history.digest import digest
@@ -29,39 +30,22 @@ from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.rpc.server.generated import ContextCaller
 from kvstore.server.requests.claims import claim_of
 from kvstore.server.server import KvServer
+from kvstore.server.user_quotas import client_of
 from kvstore.services.history.follow import follow
 from kvstore.services.permissions import check, identify, may_read_range, while_allowed
 
 T = TypeVar("T")
 
 HEARTBEAT_SECONDS: Final = 1.0  # how long a stream is silent at most
-FOLLOWERS_MAX: Final = 1_000  # each gets a sign every second
-SEARCHES_MAX: Final = 16  # each may take 5 MB of memory
+DIGEST_SLOTS: Final = (16, 32)  # for each client, and in all
 ERASURES_MAX: Final = 100  # in one response
 ERASE_KEY_BYTES_MAX: Final = 4096  # the record of an erasure is kept for ever
-
-
-@final
-class Slots:
-    """For `with`: so many streams of a kind at once, and the others are refused."""
-
-    def __init__(self, free: int) -> None:
-        self.free = free
-
-    def __enter__(self) -> None:
-        if not self.free:
-            raise TOO_MANY_REQUESTS.fresh()
-        self.free -= 1
-
-    def __exit__(self, *_: object) -> None:
-        self.free += 1
 
 
 class HistoryService(HistoryServicer):
     def __init__(self, server: KvServer) -> None:
         self._server = server
-        self._followers = Slots(FOLLOWERS_MAX)
-        self._searches = Slots(SEARCHES_MAX)
+        self._digests = Slots(*DIGEST_SLOTS)
 
     @while_allowed(may_read_range)
     async def Read(self, request: pb.ReadHistoryRequest, context: Any) -> AsyncIterator[pb.ReadHistoryResponse]:
@@ -112,12 +96,11 @@ class HistoryService(HistoryServicer):
             to_time=time_of(store, new),
         )
         found = differences(store, *range_bounds(request.key, request.range_end), min(old, new), max(old, new))
-        with self._searches:
-            yield answer()
-            async with aclosing(limited(found, request.limit)) as pages:
-                async for pairs, more in pages:
-                    sides = pairs if old <= new else [(after, before) for before, after in pairs]
-                    yield answer(differences=starmap(_difference, sides), more=more)
+        yield answer()
+        async with aclosing(limited(found, request.limit)) as pages:
+            async for pairs, more in pages:
+                sides = pairs if old <= new else [(after, before) for before, after in pairs]
+                yield answer(differences=starmap(_difference, sides), more=more)
 
     @while_allowed(may_read_range)
     async def Follow(self, request: pb.FollowRequest, context: Any) -> AsyncIterator[pb.FollowResponse]:
@@ -126,12 +109,11 @@ class HistoryService(HistoryServicer):
             request.from_revision = max(request.from_revision, revision_since(store, request.from_time))
         if request.range_end not in (b"", b"\0") and request.key >= request.range_end:
             raise _bad(EMPTY_RANGE)
-        with self._followers:
-            async with aclosing(with_heartbeats(follow(self._server.hub, request))) as responses:
-                async for news in responses:
-                    response = news or pb.FollowResponse()
-                    response.header.CopyFrom(self._server.header_message(store.current_revision))
-                    yield response
+        async with aclosing(with_heartbeats(follow(self._server.hub, request))) as responses:
+            async for news in responses:
+                response = news or pb.FollowResponse()
+                response.header.CopyFrom(self._server.header_message(store.current_revision))
+                yield response
 
     async def Budget(self, request: pb.HistoryBudgetRequest, context: Any) -> pb.HistoryBudgetResponse:
         server, store = self._server, self._server.store
@@ -166,7 +148,7 @@ class HistoryService(HistoryServicer):
             await server.linearizable()  # the other members may have applied more revisions, or an erasure
         if request.to_revision > store.current_revision:
             raise FUTURE_REVISION.fresh()
-        with self._searches:
+        with self._digests.take(client_of(server.auth, ContextCaller(context))):
             found = await digest(store, request.from_revision, request.to_revision)
         return pb.HistoryDigestResponse(header=server.header_message(store.current_revision), sha256=found)
 
@@ -181,9 +163,8 @@ class HistoryService(HistoryServicer):
         wanted = pb.Erasure(
             key=request.key, range_end=request.range_end, revision=request.revision or store.current_revision
         )
-        with self._searches:
-            await server.eraser.check_possible()
-            response = await preview(store, wanted)
+        await server.eraser.check_possible()
+        response = await preview(store, wanted)
         claim = claim_of(ContextCaller(context), b"erase", request.SerializeToString())
         erasure = wanted if request.dry_run else await server.eraser.propose(wanted, who, claim)
         response.erasure.CopyFrom(erasure)

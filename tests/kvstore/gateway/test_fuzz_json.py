@@ -6,7 +6,6 @@ The handlers are a front's own, of every kind; what they answer is random too, s
 import asyncio
 import json
 from collections.abc import AsyncIterator
-from types import SimpleNamespace
 from typing import Any
 
 from hypothesis import HealthCheck, given, settings
@@ -15,19 +14,11 @@ from hypothesis import strategies as st
 from kvstore.gateway.routes import ROUTES
 from kvstore.gateway.rpc import Gateway
 from kvstore.rpc.server.base import Call, Stream
-from kvstore.rpc.server.gate import Gate
+from kvstore.rpc.server.gate import Gate, Rules
 from kvstore.rpc.server.local import LocalMethods
 
 LIMIT = 4000
 EXAMPLES = 300
-NOBODY_IS_ASKED: Any = SimpleNamespace(
-    refusal=lambda path: None,
-    guard=None,
-    is_leaderless=lambda: False,
-    declares=lambda path: True,
-    watched=None,
-    limiter=None,
-)
 
 leaves = st.none() | st.booleans() | st.integers() | st.floats() | st.text() | st.binary().map(repr) | st.just("YQ==")
 names = st.sampled_from(sorted({name for route in ROUTES.values() for name in route.request.DESCRIPTOR.fields_by_name}))
@@ -46,11 +37,11 @@ class Methods:
         self.open = 0
         for route in ROUTES.values():
             if route.client_streaming:
-                self.local.add_stream(route.method, self.stream, Gate(NOBODY_IS_ASKED, route.method))
+                self.local.add_stream(route.method, self.stream, Gate(Rules(), route.method))
             elif route.server_streaming:
                 self.local.add_generated(route.method, _ServerStream())
             else:
-                self.local.add_calls(route.method, self.calls, Gate(NOBODY_IS_ASKED, route.method))
+                self.local.add_calls(route.method, self.calls, Gate(Rules(), route.method))
 
     def calls(self, calls: list[Call]) -> None:
         for call in calls:

@@ -4,7 +4,6 @@ import asyncio
 import base64
 import json
 from collections.abc import AsyncIterator
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,7 +20,7 @@ from kvstore.gateway.rpc import Gateway
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.rpc.server.base import Call, Stream
-from kvstore.rpc.server.gate import Gate
+from kvstore.rpc.server.gate import Gate, Rules
 from kvstore.rpc.server.http1 import Http1Handover, Http1Limits, Http1Listener
 from kvstore.rpc.server.local import LocalMethods
 from tests.support.waiting import until
@@ -33,16 +32,9 @@ LIMIT = 1000
 
 def gate(path: str) -> Gate:
     """Nobody is asked who it is; a txn is not served."""
-    refusals = {"/etcdserverpb.KV/Txn": COMPACTED}
-    server: Any = SimpleNamespace(
-        refusal=refusals.get,
-        guard=None,
-        is_leaderless=lambda: False,
-        declares=lambda path: True,
-        watched=None,
-        limiter=None,
-    )
-    return Gate(server, path)
+    rules = Rules()
+    rules.refusal = {"/etcdserverpb.KV/Txn": COMPACTED}.get
+    return Gate(rules, path)
 
 
 class Methods:

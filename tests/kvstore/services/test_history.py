@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -86,20 +85,6 @@ async def test_points_that_make_no_sense_are_refused(peer: Peer) -> None:
     ):
         call = getattr(peer.history, type(request).__name__.removesuffix("Request").removesuffix("History"))
         assert (await refused(anext(aiter(call(request))))).message == expected
-
-
-async def test_searches_have_a_limit(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each takes memory as long as its client reads."""
-    monkeypatch.setattr(service, "SEARCHES_MAX", 1)
-    history: Any = service.HistoryService(peer.server)  # type: ignore[abstract, arg-type]
-    caller = SimpleNamespace(invocation_metadata=tuple, auth_context=dict)
-    request = DiffRequest(from_revision=2, **EVERYTHING)
-    reading = history.Diff(request, caller)
-    await anext(reading)
-    with pytest.raises(errors.KvError, match="too many requests"):
-        await anext(history.Diff(request, caller))
-    await reading.aclose()
-    await anext(history.Diff(request, caller))
 
 
 async def test_read_between_times(peer: Peer) -> None:

@@ -26,6 +26,7 @@ from kvstore.services.loopback import InnerClient, origin_of
 from kvstore.state.command import Op
 from tests.kvstore.services.member import FakeServer, RunningMember
 from tests.kvstore.services.test_services import refused
+from tests.support.waiting import until
 
 
 class Peer:
@@ -182,14 +183,24 @@ async def test_errors_of_the_inner_calls_are_unknown(peer: Peer) -> None:
     assert await refused(peer.lock(1)) == KvError(Code.UNKNOWN, errors.NO_SPACE.message)
 
 
-async def test_waiters_are_bounded() -> None:
-    few = Waiters(1)
-    with few.one_more():
-        with pytest.raises(KvError) as caught, few.one_more():
-            pass
-        assert caught.value.message == errors.TOO_MANY_REQUESTS.message
-    with few.one_more():
-        pass
+async def test_waiters_are_bounded_for_each_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lock_queue, "WAITER_SLOTS", (1, 2))
+    async with RunningMember(tmp_path) as member:
+
+        def lock(client: str) -> Any:
+            request = LockRequest(name=b"a").SerializeToString()
+            return member.local.call("/v3lockpb.Lock/Lock", request, Origin(peer=client))
+
+        await lock("holder")
+        waiting = []
+        for client in ("greedy", "other"):
+            waiting.append(asyncio.create_task(lock(client)))
+            await until(lambda: member.server.hub.watcher_count == len(waiting))
+            with pytest.raises(KvError) as caught:
+                await lock(client)
+            assert caught.value == KvError(Code.UNKNOWN, errors.TOO_MANY_REQUESTS.message)
+        for task in waiting:
+            task.cancel()
 
 
 async def test_inner_calls_are_made_in_the_callers_name(peer: Peer) -> None:

@@ -4,27 +4,30 @@ import asyncio
 import json
 import sys
 from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing
 from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
-from urllib.request import urlopen
+from urllib.request import Request, urlopen
 
 import grpc.aio
 import pytest
 
-from kvstore.client import Client, PrefixQuota, SyncClient, errors
+from kvstore.client import Client, PrefixQuota, SyncClient, endpoints, errors
 from kvstore.embedded import Member
-from kvstore.errors import retry_after
+from kvstore.errors import quota_exceeded, retry_after
 from kvstore.kvctl.main import build
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import rpc_pb2_grpc, v3lock_pb2, v3lock_pb2_grpc
 from kvstore.rpc import make_channel
 from kvstore.rpc.server import rate_limits
 from kvstore.rpc.server.session import ServerSession
+from kvstore.server.user_quotas import UNCOUNTED_STREAMS
 from kvstore.state import quota_commands
 from tests.kvstore.server.live import Live, refused
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
+from tests.support.websocket import WebSocket
 
 
 @pytest.fixture(params=["native", "grpcio"])
@@ -90,6 +93,70 @@ async def test_watches_are_limited_across_streams(member: RunningMember) -> None
         await until(lambda: not member.server.hub.watcher_count, "the end of the watches")
         async with other.watch("ann/3"), other.watch("ann/4"):
             assert member.server.hub.watcher_count == 2
+
+
+async def test_every_kind_of_stream_counts_as_a_watch(member: RunningMember) -> None:
+    async with (
+        client_of(member, "root") as root,
+        client_of(member, "ann") as ann,
+        client_of(member, "bob") as bob,
+        grpc.aio.insecure_channel(member.url.removeprefix("http://")) as channel,
+    ):
+        await root.set_user_quota("*", max_watches=1)
+        token = await token_of(channel, "ann")
+        streams = {one.path for one in member.local.counts._all if one.kind != "unary"}
+        only_for_root = {"/etcdserverpb.Maintenance/Snapshot", "/kvstore.v1.Peers/Backup"}
+        async with aclosing(ann.follow("ann/")) as changes:
+            await anext(changes)
+            assert [quota.watches for quota in (await ann.quotas()).users] == [1]
+            for method in streams - UNCOUNTED_STREAMS - only_for_root:
+                request = pb.RangeRequest(key=b"ann/").SerializeToString()  # the key is the first field of each
+                error = await refused(channel.unary_stream(method)(request, metadata=token).read())
+                assert error == quota_exceeded('user "ann" may have 1 open watches and streams'), method
+            with pytest.raises(errors.QuotaExceeded):
+                await anext(ann.follow("ann/"))
+            with pytest.raises(errors.WatchCanceled, match="1 open watches and streams"):
+                await anext(await ann.watch("ann/").__aenter__())
+            assert await ann.lease_keep_alive_once((await ann.lease_grant(60)).id)
+            async with aclosing(bob.follow("bob/")) as others:
+                await anext(others)
+        await until(lambda: not member.server.user_quotas._streams, "the end of the streams")
+
+
+@pytest.mark.parametrize("join", [Client.consume, Client.subscribe])
+async def test_a_consumer_waits_for_room_in_its_quota(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, join: Any
+) -> None:
+    """A consumer of a group has the same stream as a worker."""
+    monkeypatch.setattr(endpoints, "QUOTA_RETRY_SECONDS", 0.01)
+    async with Live(tmp_path, 1) as live, Client(live.running[0].url) as client:
+        await client.set_user_quota("*", max_watches=1)
+        await client.publish("orders", "a cat")
+        async with client.watch("takes the room"), join(client, "mail", topic="orders") as messages:
+            receiving = asyncio.ensure_future(anext(aiter(messages)))
+            await until(lambda: receiving.done() or caplog.text.count("1 open watches and streams") > 6)
+            assert not receiving.done()
+            await client.set_user_quota("*", max_watches=4)
+            assert "a cat" in repr(await receiving)
+
+
+async def test_a_follower_that_resumes_waits_for_room_in_its_quota(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(endpoints, "QUOTA_RETRY_SECONDS", 0.01)
+    async with Live(tmp_path, 1) as live, Client(live.running[0].url) as client:
+        member = live.running[0]
+        await client.set_user_quota("*", max_watches=1)
+        async with aclosing(client.follow("key")) as changes:
+            await anext(changes)
+            await member.stop()
+            await member.start()
+            async with client.watch("takes the room"):
+                receiving = asyncio.ensure_future(anext(changes))
+                await until(lambda: receiving.done() or "1 open watches and streams" in caplog.text)
+                assert not receiving.done()
+                await client.put("key", "value")
+            assert (await receiving).event.kv.value == b"value"
 
 
 async def test_only_root_changes_quotas_and_users_see_their_own(member: RunningMember) -> None:
@@ -169,6 +236,27 @@ def test_http_says_when_to_retry_only_for_a_rate_limit(embedded: Member, monkeyp
         assert (put().code, put().headers["retry-after"]) == (429, "1")
         assert client.remove_user_quota("*"), "this call is never limited"
         client.remove_prefix_quota("http")
+
+
+def test_streams_of_the_gateway_count_too() -> None:
+    with Member() as member, SyncClient(member.address) as client:
+        client.auth.user_add("root", "secret")
+        client.auth.role_add("root")
+        client.auth.user_grant_role("root", "root")
+        client.set_user_quota("root", max_watches=1)
+        client.auth.enable()
+        url, (host, port) = f"http://{member.address}/v3", member.address.split(":")
+        with urlopen(f"{url}/auth/authenticate", b'{"name": "root", "password": "secret"}') as response:
+            token = json.load(response)["token"]
+        follow = Request(f"{url}/history/follow", b'{"key": "YQ=="}', {"Authorization": token})
+        with urlopen(follow):
+            with pytest.raises(HTTPError) as raised:
+                urlopen(follow)
+            with raised.value as refusal:
+                assert (refusal.code, b"1 open watches and streams" in refusal.read()) == (429, True)
+            with WebSocket(host, int(port), "/v3/tasks/work", ["Bearer", token]) as socket:
+                socket.send('{"worker": 1}')
+                assert "1 open watches and streams" in (socket.receive() or "")
 
 
 def test_kvctl(embedded: Member, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:

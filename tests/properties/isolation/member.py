@@ -55,8 +55,7 @@ class LocalServer(RpcServer):
         self.local.add_calls(method, handler, Gate(self, method))
 
     def add_stream(self, method: str, factory: StreamHandlerFactory) -> None:
-        gate = Gate(self, method)
-        self.local.add_stream(method, gate.opening(factory), gate)
+        self.local.add_stream(method, factory, Gate(self, method))
 
     def add_servicer(self, add_to_server: Callable[[Any, Any], None], servicer: object) -> None:
         add_to_server(servicer, WrappingRegistry(Mock(), set(), partial(Gate, self), self.local))

@@ -1,0 +1,57 @@
+"""Snapshots and backups that a client downloads: the only streams that keep files on the member's disk.
+
+All other streams read the store anew for each message, so their clients may pause for as long as they like.
+"""
+
+import asyncio
+import math
+from collections.abc import AsyncGenerator
+from typing import Final, TypeVar
+
+import structlog
+
+from kvstore.errors import Code, KvError
+from kvstore.server.server import KvServer
+
+log = structlog.get_logger(__name__)
+
+T = TypeVar("T")
+
+STALL_SECONDS: Final = 600.0
+ERASURE_STALL_SECONDS: Final = 10.0  # an erasure cannot finish while the files exist
+CHECK_SECONDS: Final = 1.0
+
+
+async def until_stalled(server: KvServer, parts: AsyncGenerator[T, None]) -> AsyncGenerator[T, None]:
+    """Yield the parts, but close their generator if the client stops reading. Raises KvError when that client resumes.
+
+    A task does the closing, because no code of a generator runs while the transport waits for its client.
+    """
+    now = asyncio.get_running_loop().time
+    unread_since, reason = math.inf, ""
+
+    async def close_when_stalled() -> None:
+        nonlocal reason
+        while not reason:
+            await asyncio.sleep(CHECK_SECONDS)
+            if now() - unread_since >= STALL_SECONDS:
+                reason = f"nothing was read for {STALL_SECONDS:.0f} s"
+            elif now() - unread_since >= ERASURE_STALL_SECONDS and server.eraser.finished < server.store.erasures:
+                reason = f"nothing was read for {ERASURE_STALL_SECONDS:.0f} s, and an erasure was waiting"
+        log.warning("abandoned the download of a snapshot or backup", reason=reason)
+        await parts.aclose()
+
+    closing = asyncio.create_task(close_when_stalled())
+    try:
+        async for part in parts:
+            unread_since = now()
+            yield part
+            unread_since = math.inf
+            if reason:
+                raise KvError(Code.ABORTED, f"kvstore: the download was abandoned, because {reason}")
+    finally:
+        if reason:
+            await asyncio.shield(closing)
+        else:
+            closing.cancel()
+            await parts.aclose()
