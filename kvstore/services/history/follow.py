@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import final
 
+from kvstore.common.memory_budget import Backlog, ResponseBudget
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.history.changes import read_history
 from kvstore.mvcc.watch import WatchHub
@@ -70,9 +71,9 @@ async def _changes(
 
 
 async def _watched(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> AsyncGenerator[Span, None]:
-    """Until the watch is overtaken by a compaction, or a revision is too large for it. The rest is read as history."""
+    """Until the watch is overtaken by a compaction, or needs too much memory. The rest is read as history."""
     done = first - 1
-    mailbox = Mailbox()
+    mailbox = Mailbox(hub.store.responses)
     stream = hub.open_stream(mailbox)
     try:
         stream.create(WatchCreateRequest(key=key, range_end=range_end, start_revision=first, progress_notify=True))
@@ -96,22 +97,41 @@ async def _watched(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> A
                 yield done + 1, done
     finally:
         stream.close()
+        mailbox.close()
 
 
 @final
 class Mailbox:
-    """A WatchSink for one reader."""
+    """A WatchSink for one reader. If the memory budget drops its messages, the reader finds its watch cancelled."""
 
-    def __init__(self) -> None:
+    def __init__(self, budget: ResponseBudget) -> None:
         self._messages: asyncio.Queue[bytes] = asyncio.Queue()
-        self.queued_bytes = 0
+        self._budget = budget
+        self._backlog = Backlog(budget, self._drop)
+        self._is_dropped = False
+
+    @property
+    def queued_bytes(self) -> int:
+        return self._backlog.size
 
     def send(self, messages: list[bytes]) -> None:
+        if self._is_dropped:
+            return
         for message in messages:
             self._messages.put_nowait(message)
-            self.queued_bytes += len(message)
+            self._backlog.add(len(message))
+        self._budget.enforce_ceiling()
 
     async def take(self) -> bytes:
         message = await self._messages.get()
-        self.queued_bytes -= len(message)
+        self._backlog.add(-len(message))
         return message
+
+    def close(self) -> None:
+        self._backlog.close()
+
+    def _drop(self) -> None:
+        self._is_dropped = True
+        while not self._messages.empty():
+            self._messages.get_nowait()
+        self._messages.put_nowait(WatchResponse(canceled=True).SerializeToString())

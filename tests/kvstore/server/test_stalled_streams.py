@@ -149,6 +149,25 @@ async def test_a_download_may_pause_unless_an_erasure_waits(
             await anext(paused)
 
 
+async def test_the_events_of_a_stalled_follower_count_for_the_memory_budget(member: LiveMember) -> None:
+    budget, values = member.server.store.responses, [bytes([number]) * 100_000 for number in range(5)]
+    request = history_pb2.FollowRequest(key=b"new", from_revision=member.server.store.current_revision + 1)
+    async with AsyncExitStack() as stack, Client(member.url) as client:
+        follower = await stall(stack, member, "/kvstore.v1.History/Follow", request, 1)
+        reading = asyncio.ensure_future(anext(follower))
+        await until(lambda: member.server.hub.watcher_count)
+        for value in values:
+            await client.put("new", value)
+        assert budget.used > 300_000
+        budget.make_room(budget.limit)
+        assert budget.used < 100_000
+
+        changes = list(history_pb2.FollowResponse.FromString(await reading).changes)
+        while len(changes) < len(values):
+            changes += history_pb2.FollowResponse.FromString(await anext(follower)).changes
+        assert [change.event.kv.value for change in changes] == values
+
+
 async def test_one_client_cannot_take_all_slots(member: LiveMember, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(user_quotas.SLOTS_BY_METHOD, DIFF, (2, 3))
     monkeypatch.setattr(user_quotas, "SLOTS", (2, 3))
