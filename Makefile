@@ -303,6 +303,14 @@ docker: ## build the image (needs a container engine; COMPILE_KVSTORE=0 for the 
 docker-run: ## three members in containers (needs a container engine)
 	$(ENGINE) compose -f deploy/compose.yaml up
 
+.PHONY: alerts
+alerts: MINUTES = 10
+alerts: $(DEV_READY) build/prometheus/bin/prometheus ## a real Prometheus watches members under load for MINUTES; no alert may fire (micromamba)
+	$(BIN)/python -m tests.live_alerts build/prometheus/bin/prometheus $(MINUTES)
+
+build/prometheus/bin/prometheus:
+	micromamba create -q -y -p $(CURDIR)/build/prometheus --override-channels -c conda-forge prometheus
+
 .PHONY: manifests
 manifests: $(DEV_READY) ## regenerate deploy/kubernetes.yaml from deploy/chart (helm)
 	$(BIN)/python -m tools.manifests

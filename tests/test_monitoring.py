@@ -1,7 +1,8 @@
 """deploy/chart/monitoring: alerts and dashboard query existing metrics, and each alert fires when it should.
 
-Samples from real members are given to promtool as one healthy hour. No alert may fire in that hour, and each alert
-must fire once its samples are replaced by bad values.
+The samples of a real member are given to promtool as those of three voters and two learners, which are scraped at
+different moments. Each scenario changes some values, and names all alerts that fire. So every alert must stay quiet in
+all other scenarios. `make alerts` (tests/live_alerts.py) runs the rules in a real Prometheus.
 """
 
 import json
@@ -9,8 +10,10 @@ import re
 import shutil
 import ssl
 import subprocess
-from collections.abc import Iterator
-from functools import partial
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
@@ -28,33 +31,122 @@ from tests.support.waiting import wait_for
 
 ROOT = Path(__file__).parent.parent
 FOLDER = ROOT / "deploy/chart/monitoring"
-MINUTES = 70  # some alerts wait for an hour
+MINUTE = 60
+STEP = 20  # seconds between two values in promtool's notation
+SCRAPED_AT = {"m1": 0, "m2": 20, "m3": 40, "l1": 40, "l2": 20}  # the second of each minute; l1 and l2 are learners
+RATE = 100  # log entries a second
+NO_JOB = 'job=""'  # selects KvstoreNotScraped
 
-# The bad values for each alert: a pattern for the series' names, and their values in promtool's notation.
-WRONG = {
-    "KvstoreNoQuorum": {"has_leader": "0"},
-    "KvstoreNoSpace": {"alarms.*NOSPACE": "1"},
-    "KvstoreCorrupt": {"alarms.*CORRUPT": "1"},
-    "KvstoreNotScraped": {},  # there are no series at all
-    "KvstoreMemberDown": {"^up.*m2": "0"},
-    "KvstoreMembersDisconnected": {"active_peers.*m1": "_"},
-    "KvstoreMemberLags": {"applied_total.*m1": "5000"},
-    "KvstoreQuotaNear": {"db_total_size_in_bytes": "1900000000"},
-    "KvstoreDiskFills": {"disk_free": "1000"},
-    "KvstoreHistoryFillsDisk": {"full_seconds": "864000"},
-    "KvstoreDiskSlow": {r'fsync.*le="(8.192|\+Inf)"': "0+9"},
-    "KvstoreLeaderChanges": {"leader_changes": "0+1"},
-    "KvstoreWritesFail": {"proposals_failed": "0+60"},
-    "KvstoreBackupFailed": {"tasks.*dead": "1"},
-    "KvstoreSubscriptionGap": {"subscription_gaps": "0+1"},
-    "KvstoreSubscriptionHoldsHistory": {"history_unread_bytes": "1500000000"},
-    "KvstorePrefixQuotaNear": {"prefix_quota_used.*keys": "9"},
-    "KvstoreClientRateLimited": {"rate_limited": "0+600"},
-    "KvstoreLogShippingLags": {"shipping_lag.*m1": "600"},
-    "KvstoreClockSkew": {"clock_skew.*m1": "-5"},
-    "KvstoreTimeAhead": {"time_ahead": "86400"},
-    "KvstoreFilesRunOut": {"open_fds": "1000000"},
-    "KvstoreCertificateExpires": {"valid_until.*crt": "1000000"},
+# A pattern for series, such as `name{instance="m1",...}`, and their value: a number, or a function of the second.
+# A member whose `up` is 0 has no other series, and None stands for a series that is absent.
+Values = dict[str, float | Callable[[int], float | None] | None]
+
+HEALTHY: Values = {
+    "^up|has_leader": 1,
+    "is_learner.*l[12]": 1,
+    "start_time": -86_400,
+    "applied_total": lambda second: RATE * second,
+    "alarms": None,
+    # The following values would depend on the machine that runs the test.
+    r'fsync.*le="(0.512|8.192|\+Inf)"': lambda second: second,
+    "fsync": lambda second: 0.9 * second,
+    "disk_size": 100e9,
+    "disk_free": 30e9,
+    "full_seconds|leader_changes|proposals_failed|clock_skew|time_ahead": 0,
+}
+
+
+@dataclass
+class Scenario:
+    firing: str  # the names of the alerts, without "Kvstore"
+    values: Values
+    minutes: int = 25
+
+
+def during(first: float, last: float, value: float, otherwise: float) -> Callable[[int], float]:
+    """A value that holds from one minute to another."""
+    return lambda second: value if first * MINUTE <= second < last * MINUTE else otherwise
+
+
+def down(*members: str) -> Values:
+    names = "|".join(members)
+    return {f'^up.*"({names})"': 0, f'active_peers.*Remote="({names})"': None}
+
+
+def counting(*minutes: float, each: int = 1) -> Callable[[int], float]:
+    """A counter that rises at these minutes."""
+    return lambda second: each * sum(minute * MINUTE <= second for minute in minutes)
+
+
+def rolling_restart() -> Values:
+    """Each member is down for a minute, and the leadership moves each time. A restart resets the counters."""
+    stops = dict(zip(SCRAPED_AT, range(3, 13, 2), strict=True))
+    values: Values = {}
+    for member, stop in stops.items():
+        before, after = counting(*stops.values()), counting(*[one for one in stops.values() if one >= stop])
+        values[f"^up.*{member}"] = during(stop, stop + 1, 0, 1)
+        values[f"start_time.*{member}"] = during(0, stop + 1, -86_400, (stop + 1) * MINUTE)
+        values[f"leader_changes.*{member}"] = lambda at, stop=stop, before=before, after=after: (
+            before(at) if at < stop * MINUTE else after(at)
+        )
+    return values
+
+
+SCENARIOS = {
+    "healthy": Scenario("", {}, minutes=70),
+    "idle": Scenario("", {"applied_total|fsync": 7}),
+    "a burst of writes each minute": Scenario("", {"applied_total": lambda second: 9000 * ((second + 30) // MINUTE)}),
+    "a follower is ten seconds behind": Scenario("", {"applied_total.*m1": lambda second: RATE * max(second - 10, 0)}),
+    "a learner catches up": Scenario("", {"applied_total.*l1": lambda second: RATE * second * (second > 4 * MINUTE)}),
+    "a rolling restart": Scenario("", rolling_restart()),
+    "three elections": Scenario("", {"leader_changes": counting(3, 6, 9), "has_leader": during(3, 3.1, 0, 1)}),
+    "writes time out during one failover": Scenario("", {"proposals_failed": counting(3, 4, 5, each=500)}),
+    "a disk stalls for two minutes": Scenario("", {r'fsync.*le="(8.192|\+Inf)"': counting(3, 4, each=99), "fsync": 0}),
+    "a clock is stepped": Scenario("", {"clock_skew.*m1": during(3, 8, 5, 0), "time_ahead": during(3, 8, 90, 0)}),
+    "the backup store is away for four minutes": Scenario("", {"shipping_lag.*m1": during(3, 7, 200, 2)}),
+    "a client has a burst": Scenario("", {"rate_limited": counting(3, 4, each=9000)}),
+    "the store is compacted at its quota": Scenario("", {"db_total_size_in_bytes": during(3, 5, 1.9e9, 1.5e9)}),
+    "a subscription lost messages long ago": Scenario("", {"subscription_gaps": 3}),
+    "a member was removed": Scenario("", {'known_peers.*Remote="l2"': 0, "l2": None}),
+    "a voter is down": Scenario("MemberDown MembersDisconnected", down("m3")),
+    "a voter and the learners are down": Scenario("MemberDown MembersDisconnected", down("m3", "l1", "l2")),
+    "only Prometheus cannot reach a majority": Scenario("MemberDown", {"^up.*(m2|m3|l1)": 0}),
+    "a link is broken": Scenario("MembersDisconnected", {'active_peers.*"m2".*Remote="m3"': None}),
+    "a voter is cut off": Scenario(
+        "MembersDisconnected MemberLags", {"active_peers.*m3": None, "(has_leader|applied_total).*m3": 0}
+    ),
+    # In these, the learners still report the leader that they have last heard of.
+    "two voters are down": Scenario(
+        "NoQuorum MemberDown MembersDisconnected", {**down("m2", "m3"), "has_leader.*m1": 0, "applied_total": 7}
+    ),
+    "no voter reaches another": Scenario("NoQuorum", {"has_leader.*m[123]": 0, "applied_total": 7}),
+    "all are down": Scenario("NoQuorum MemberDown", down(*SCRAPED_AT)),
+    "a learner is stuck": Scenario("MemberLags", {"applied_total.*l1": 7}),
+    "a follower is two minutes behind": Scenario(
+        "MemberLags", {"applied_total.*m3": lambda second: RATE * max(second - 2 * MINUTE, 0)}
+    ),
+    "four elections": Scenario("LeaderChanges", {"leader_changes": counting(3, 6, 9, 12)}),
+    "elections while a member keeps crashing": Scenario(
+        "LeaderChanges", {"leader_changes": lambda second: second // MINUTE, "start_time.*m3": lambda second: second}
+    ),
+    "NOSPACE": Scenario("NoSpace", {"alarms.*NOSPACE": 1}),
+    "CORRUPT": Scenario("Corrupt", {"alarms.*CORRUPT": 1}),
+    "the store is nearly full": Scenario("QuotaNear", {"db_total_size_in_bytes": 1.9e9}),
+    "a disk is nearly full": Scenario("DiskFills", {"disk_free.*m1": 19e9}),
+    "a disk has no room for a copy of the store": Scenario("DiskFills", {"store_disk_bytes.*m1": 31e9}),
+    "history grows": Scenario("HistoryFillsDisk", {"full_seconds": 864_000}, minutes=70),
+    "a disk is slow": Scenario("DiskSlow", {r'fsync.*le="(8.192|\+Inf)"': lambda second: second, "fsync": 0}),
+    "writes keep failing": Scenario("WritesFail", {"proposals_failed": lambda second: second}),
+    "a backup job failed": Scenario("BackupFailed", {"tasks.*dead": 1}),
+    "a subscription loses messages": Scenario("SubscriptionGap", {"subscription_gaps": counting(3)}),
+    "a subscription is far behind": Scenario("SubscriptionHoldsHistory", {"history_unread_bytes.*m1": 1.5e9}),
+    "a prefix is nearly full": Scenario("PrefixQuotaNear", {"prefix_quota_used.*keys": 9}),
+    "a client keeps exceeding its rate": Scenario("ClientRateLimited", {"rate_limited": lambda second: 10 * second}),
+    "the log is not shipped": Scenario("LogShippingLags", {"shipping_lag.*m1": lambda second: second}),
+    "a clock is wrong": Scenario("ClockSkew", {"clock_skew.*m1": -5}),
+    "the cluster time is wrong": Scenario("TimeAhead", {"time_ahead": 86_400}),
+    "file descriptors run out": Scenario("FilesRunOut", {"open_fds": 900, "max_fds": 1000}),
+    "a certificate expires": Scenario("CertificateExpires", {"valid_until.*crt": 1e6}),
 }
 
 
@@ -73,9 +165,20 @@ def dashboard_queries() -> list[str]:
 def words(expression: str) -> set[str]:
     """Names of metrics and labels: what stands outside of quotes and is no function or keyword."""
     bare = re.sub(
-        r'"[^"]*"|\b(by|on|without|group_right|group_left|or|unless|bool)\b|\b\w+(?= ?\(| by )|\b\d\w*', " ", expression
+        r'"[^"]*"|\b(by|on|without|group_right|group_left|or|unless|bool|offset)\b|\b\w+(?= ?\(| by )|\b\d\w*',
+        " ",
+        expression,
     )
     return set(re.findall(r"[A-Za-z_]\w*", bare))
+
+
+@cache
+def rule_words() -> list[set[str]]:
+    return [words(rule["expr"]) for rule in alerts()]
+
+
+def metric(series: str) -> str:
+    return series.partition("{")[0]
 
 
 @pytest.fixture(scope="module")
@@ -160,32 +263,74 @@ def test_each_alert_says_what_to_do() -> None:
         assert heading in headings(ROOT / path), rule["alert"]
 
 
-def test_alerts_fire_when_they_should(page: list[str], promtool: Any) -> None:
-    """Each alert has a cluster of its own in which something is wrong, and fires for this one only."""
-    names = [rule["alert"] for rule in alerts()]
-    assert set(names) == set(WRONG)
-    samples = dict(line.rsplit(" ", 1) for line in page if not line.startswith("#"))
-    used = set().union(*[words(rule["expr"]) for rule in alerts()])
+def real_samples(page: list[str]) -> dict[str, dict[str, float]]:
+    """The series that the rules read, by member. Each has those of the real m1, but its own id and its own peers."""
+    used = set().union(*rule_words()) - {"etcd_server_id", "etcd_network_known_peers", "etcd_network_active_peers"}
+    real = dict(line.rsplit(" ", 1) for line in page if metric(line) in used and 'instance="m1"' in line)
+    real = {name: value for name, value in real.items() if not re.search(r'\ble="(?!0.256|0.512|8.192|\+Inf)', name)}
+    found = {}
+    for member in SCRAPED_AT:
+        own = f'instance="{member}",job="kvstore"'
+        samples = found[member] = {name.replace('"m1"', f'"{member}"'): float(value) for name, value in real.items()}
+        samples[f'etcd_server_id{{{own},server_id="{member}"}}'] = 1
+        for peer in SCRAPED_AT:
+            for kind in ("known",) if peer == member else ("known", "active"):
+                samples[f'etcd_network_{kind}_peers{{{own},Local="{member}",Remote="{peer}"}}'] = 1
+    return found
 
-    def series(alert: str) -> Iterator[dict[str, str]]:
-        for name, healthy in samples.items():
-            if name.partition("{")[0] in used:
-                wrong = [value for pattern, value in WRONG.get(alert, {}).items() if re.search(pattern, name)]
-                value = wrong[0] if wrong else "_" if "alarms" in name else healthy
-                yield {"series": name.replace('"kvstore"', f'"kvstore {alert}"'), "values": f"{value}x{MINUTES}"}
 
-    def group(clusters: list[str], *firing: str) -> dict[str, Any]:
-        check = {
-            "expr": 'count by (alertname, job) (ALERTS{alertstate="firing"}) > bool 0',
-            "eval_time": f"{MINUTES}m",
-            "exp_samples": [{"labels": f"{{{labels}}}", "value": 1} for labels in firing],
-        }
-        found = [one for cluster in clusters for one in series(cluster)]
-        return {"interval": "1m", "input_series": found, "promql_expr_test": [check]}
+def stored(scenario: Scenario, real: dict[str, dict[str, float]]) -> dict[str, str]:
+    """What Prometheus stores if it scrapes each member once a minute, in promtool's notation."""
+    changes = [(re.compile(pattern), value) for pattern, value in [*scenario.values.items(), *HEALTHY.items()]]
+    found = {}
+    for member, samples in real.items():
+        seconds = range(SCRAPED_AT[member], scenario.minutes * MINUTE, MINUTE)
+        scrapes = {}
+        for name, sample in samples.items():
+            value = next((value for pattern, value in changes if pattern.search(name)), sample)
+            scrapes[name] = [value(second) for second in seconds] if callable(value) else [value] * len(seconds)
+        up = next(values for name, values in scrapes.items() if metric(name) == "up")
+        for name, values in scrapes.items():
+            kept = values if values is up else [one if is_up else None for one, is_up in zip(values, up, strict=True)]
+            text = " _ _ ".join(map(str, kept)).replace("None", "stale")
+            found[name] = "_ " * (SCRAPED_AT[member] // STEP) + text
+    return found
 
-    expected = [f'alertname="{name}",job="kvstore {name}"' for name in names if name != "KvstoreNotScraped"]
-    expected.append('alertname="KvstoreNoQuorum",job="kvstore KvstoreMemberDown"')  # it is one of two
-    tests = [group(["healthy", *names], *expected), group([], 'alertname="KvstoreNotScraped"')]
+
+def needed_series(series: dict[str, str], healthy: dict[str, str]) -> dict[str, str]:
+    """To save time, omit the input of rules that would see the same values as in the healthy scenario."""
+    changed = {metric(name) for name, values in series.items() if not healthy[name].startswith(values)}
+    # The rules that read `up` would fire without their input.
+    needed = set().union(*[read for read in rule_words() if not changed or read & {"up", *changed}])
+    return {name: values for name, values in series.items() if metric(name) in needed}
+
+
+def fired(job: str, names: str, minutes: int) -> dict[str, Any]:
+    """A check of promtool that exactly these alerts have fired at some time."""
+    return {
+        "expr": f'group by (alertname) (count_over_time(ALERTS{{alertstate="firing", {job}}}[{minutes}m]))',
+        "eval_time": f"{minutes}m",
+        "exp_samples": [{"labels": f'{{alertname="Kvstore{name}"}}', "value": 1} for name in names.split()],
+    }
+
+
+def test_each_alert_has_a_scenario() -> None:
+    named = {f"Kvstore{name}" for scenario in SCENARIOS.values() for name in scenario.firing.split()}
+    assert named | {"KvstoreNotScraped"} == {rule["alert"] for rule in alerts()}
+
+
+def test_alerts_fire_in_their_scenarios_and_in_no_others(page: list[str], promtool: Any) -> None:
+    """Scenarios of one length are jobs in one test of promtool, because each test costs it a quarter of a second."""
+    real = real_samples(page)
+    healthy = stored(SCENARIOS["healthy"], real)
+    series, checks = defaultdict(list), defaultdict(list)
+    for name, scenario in SCENARIOS.items():
+        job = f'job="kvstore: {name}"'
+        for one, values in needed_series(stored(scenario, real), healthy).items():
+            series[scenario.minutes].append({"series": one.replace('job="kvstore"', job), "values": values})
+        checks[scenario.minutes] += [fired(job, scenario.firing, scenario.minutes), fired(NO_JOB, "", scenario.minutes)]
+    checks[15] = [fired(NO_JOB, "NotScraped", 15)]  # this test has no series
+    tests = [{"interval": f"{STEP}s", "input_series": series[one], "promql_expr_test": checks[one]} for one in checks]
     promtool({"rule_files": [str(FOLDER / "alerts.yaml")], "tests": tests}, "test", "rules")
 
 

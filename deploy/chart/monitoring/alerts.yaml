@@ -1,12 +1,14 @@
 # Prometheus alerting rules for kvstore members. They select scrape jobs whose name starts with "kvstore".
 # `critical` should page someone; `warning` can wait until morning. Each `runbook` is a section of the manual.
+# Prometheus scrapes each member at a different moment, so no rule compares members' current values with each other.
 groups:
   - name: kvstore
     rules:
+      # Counting the members that are up would count learners. A learner also goes on reporting a leader that is gone.
       - alert: KvstoreNoQuorum
         expr: |
-          max by (namespace, job) (etcd_server_has_leader{job=~"kvstore.*"}) == 0
-            or sum by (namespace, job) (up{job=~"kvstore.*"}) <= count by (namespace, job) (up{job=~"kvstore.*"}) / 2
+          count by (namespace, job) (up{job=~"kvstore.*"})
+            unless on (namespace, job) (etcd_server_has_leader{job=~"kvstore.*"} == 1 unless etcd_server_is_learner == 1)
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -61,14 +63,15 @@ groups:
           action: "Run `kvctl peers`. If no member reaches it, it is down. Otherwise, check the network."
           runbook: docs/operations/monitoring.md#cluster-status
 
+      # A minute ago is before the member's last scrape. With longer scrape intervals, that holds after each scrape.
       - alert: KvstoreMemberLags
         expr: |
-          max by (namespace, job) (etcd_server_proposals_applied_total{job=~"kvstore.*"})
+          max by (namespace, job) (etcd_server_proposals_applied_total{job=~"kvstore.*"} offset 1m)
             - on (namespace, job) group_right () etcd_server_proposals_applied_total{job=~"kvstore.*"} > 1000
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.job }} is {{ $value }} log entries behind"
+          summary: "{{ $labels.instance }} of {{ $labels.job }} lacks {{ $value }} log entries that another member had applied a minute ago"
           action: "Compare its disk and CPU load with the other members'. Treat it as down until it has caught up."
           runbook: docs/operations/troubleshooting.md#a-member-lags-or-is-stuck
 
@@ -112,16 +115,20 @@ groups:
           action: "Check what else writes to this disk. If the member is the leader, `kvctl move-leader` helps at once."
           runbook: docs/operations/troubleshooting.md#slow-writes-and-leader-changes
 
+      # Each restart may change the leader once. `increase` extrapolates, so three changes are more than 3.
       - alert: KvstoreLeaderChanges
-        expr: max by (namespace, job) (increase(etcd_server_leader_changes_seen_total{job=~"kvstore.*"}[15m])) > 3
+        expr: |
+          max by (namespace, job) (increase(etcd_server_leader_changes_seen_total{job=~"kvstore.*"}[15m]))
+            >= 4 + sum by (namespace, job) (time() - process_start_time_seconds{job=~"kvstore.*"} < bool 15 * 60)
         labels: {severity: warning}
         annotations:
           summary: "The leader of {{ $labels.job }} has changed {{ $value | humanize }} times in 15 minutes; each change pauses writes"
           action: "Members are missing heartbeats. Look for a slow disk, a busy CPU or a network problem."
           runbook: docs/operations/troubleshooting.md#slow-writes-and-leader-changes
 
+      # The range is shorter than `for`, or the writes that one failover loses would be enough.
       - alert: KvstoreWritesFail
-        expr: rate(etcd_server_proposals_failed_total{job=~"kvstore.*"}[15m]) > 0.1
+        expr: rate(etcd_server_proposals_failed_total{job=~"kvstore.*"}[5m]) > 0.1
         for: 15m
         labels: {severity: warning}
         annotations:
