@@ -13,6 +13,7 @@ from typing import Final
 
 from kvstore.cli.main import GRPC_ENVIRONMENT, as_ours
 from kvstore.cli.serve import USAGE_ERROR, serve_config
+from kvstore.common import hangups
 from kvstore.settings.config import ServerConfig, resolve
 from kvstore.settings.flags import SETTINGS
 from kvstore.settings.values import SettingsError
@@ -23,6 +24,7 @@ OS_NAMES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
 def main() -> None:
+    hangups.hold()
     os.environ.update(GRPC_ENVIRONMENT | os.environ)
     arguments = sys.argv[1:]
     if arguments in (["--version"], ["-version"]):

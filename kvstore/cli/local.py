@@ -27,6 +27,7 @@ from rich.filesize import decimal
 from rich.live import Live
 from rich.table import Table
 
+from kvstore.common import hangups
 from kvstore.member.logs import FIRST_KEYS
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from kvstore.rpc import make_channel
@@ -79,7 +80,7 @@ class LocalMember:
                 stdout=log,
                 stderr=log,
                 start_new_session=True,  # so that Ctrl-C reaches only this process, which then stops them
-                preexec_fn=_die_with_parent if LIBC is not None else None,  # noqa: PLW1509  # it makes one system call
+                preexec_fn=_prepare_child if LIBC is not None else None,  # noqa: PLW1509  # it only makes system calls
             )
 
     @property
@@ -127,8 +128,9 @@ def _readable(line: str) -> str:
         return line
 
 
-def _die_with_parent() -> None:
-    """Run in the child process, so that a member exits even if its parent is killed with SIGKILL."""
+def _prepare_child() -> None:
+    """Make a member exit even if its parent is killed with SIGKILL, and survive a SIGHUP that comes at once."""
+    hangups.hold()
     assert LIBC is not None
     LIBC.prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
 
@@ -178,6 +180,11 @@ class LocalCluster:
         while not all(member.status is not None and member.status.leader for member in self.members):
             await asyncio.sleep(POLL_SECONDS / 5)
             await self.wait_leader()
+
+    def reload(self) -> None:
+        for member in self.members:
+            if member.process is not None:
+                member.process.send_signal(signal.SIGHUP)
 
     async def stop(self) -> None:
         """Send SIGTERM to all members, then SIGKILL to those that do not exit in time."""
@@ -287,6 +294,7 @@ async def _run(cluster: LocalCluster, tour: Tour | None) -> int:
     stopping = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stopping.set)
+    asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, _hangup_handler(cluster, console, stopping))
     cluster.start()
     work = asyncio.create_task(_play(cluster, tour, console))
     stop = asyncio.create_task(stopping.wait())
@@ -299,8 +307,32 @@ async def _run(cluster: LocalCluster, tour: Tour | None) -> int:
             await work
         return 0
     finally:
-        console.print("stopping all members")
+        with contextlib.suppress(OSError):  # the terminal may be gone
+            console.print("stopping all members")
         await cluster.stop()
+
+
+def _hangup_handler(cluster: LocalCluster, console: Console, stopping: asyncio.Event) -> Callable[[], None]:
+    """SIGHUP is passed on to the members, unless it means that the terminal was closed and nohup was not used."""
+    needs_terminal = _has_terminal() and signal.getsignal(signal.SIGHUP) != signal.SIG_IGN
+
+    def handle() -> None:
+        if needs_terminal and not _has_terminal():
+            console.quiet = True
+            stopping.set()
+        else:
+            cluster.reload()
+            console.print("passed SIGHUP on to the members")
+
+    return handle
+
+
+def _has_terminal() -> bool:
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY))
+    except OSError:
+        return False
+    return True
 
 
 async def _play(cluster: LocalCluster, tour: Tour | None, console: Console) -> int:

@@ -9,7 +9,7 @@ import sys
 from typing import Final
 
 from kvstore.cli.process import end
-from kvstore.cli.serve import serve
+from kvstore.common import hangups
 from kvstore.settings.flags import SETTINGS
 
 # By default grpc logs to stderr the errors that it also raises. Its fork handlers are only needed by child processes
@@ -21,6 +21,9 @@ def main() -> None:
     os.environ.update(GRPC_ENVIRONMENT | os.environ)
     arguments = sys.argv[1:]
     if arguments[:1] == ["serve"]:
+        hangups.hold()
+        from kvstore.cli.serve import serve  # after that, since it is most of the time that imports take
+
         arguments[1:] = [as_ours(argument) for argument in arguments[1:]]
         flags = known_flags(arguments[1:])
         if flags is not None:

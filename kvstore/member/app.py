@@ -7,7 +7,7 @@ serializable reads. "ready" is logged when this member's name and URLs have gone
 there is a quorum.
 
 The exit code is 0 after SIGTERM or SIGINT, and 1 after a fatal error. The first signal transfers leadership, lets calls
-in flight finish and makes the state durable. A second signal exits immediately.
+in flight finish and makes the state durable. A second signal exits immediately. SIGHUP reloads the certificates.
 """
 
 import asyncio
@@ -21,13 +21,20 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-from kvstore.common import descriptors
+from kvstore.common import descriptors, hangups
 from kvstore.common.event_loop import loop_factory
 from kvstore.common.failpoints import FailpointError, arm_all
 from kvstore.member import logs, memory, umask
 from kvstore.member.exits import FAILED, NeedsRepair, die
 from kvstore.member.exits import explain as explain  # noqa: PLC0414 -- programs import it from here
-from kvstore.member.tls import channel_tls, make_certificates, peer_port_tls, server_tls, tls_problem
+from kvstore.member.tls import (
+    channel_tls,
+    make_certificates,
+    peer_port_tls,
+    reload_certificates,
+    server_tls,
+    tls_problem,
+)
 from kvstore.settings.config import ServerConfig
 from kvstore.version import is_compiled
 
@@ -91,7 +98,7 @@ def run(config: ServerConfig) -> int:
 
 
 async def _serve(config: ServerConfig) -> None:
-    await serve(config, _on_signals(), memory.settle, die)
+    await serve(config, _on_signals(config), memory.settle, die)
 
 
 async def serve(
@@ -416,12 +423,14 @@ def _raft_tracer(config: ServerConfig) -> "Tracer | None":
     return JsonlTracer(config.raft_trace.open("a", buffering=1).write, time.monotonic_ns)
 
 
-def _on_signals() -> asyncio.Event:
+def _on_signals(config: ServerConfig) -> asyncio.Event:
     """An event that the first SIGTERM or SIGINT sets. The second one ends the process."""
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, _signalled, stopping)
+    loop.add_signal_handler(signal.SIGHUP, reload_certificates, config)
+    hangups.release()
     return stopping
 
 

@@ -10,7 +10,7 @@ import sys
 from contextlib import suppress
 from typing import Final, NoReturn
 
-from kvstore.common import descriptors
+from kvstore.common import descriptors, hangups
 from kvstore.member import logs, umask
 
 FAILED: Final = 1
@@ -30,6 +30,7 @@ def die(error: BaseException) -> NoReturn:
         log.error("member is restarting to repair its store", reason=explain(error))
         logs.flush()
         umask.restore()
+        hangups.hold()
         with suppress(OSError):
             os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
     log.critical("member is exiting after a fatal error", reason=explain(error), error=type(error).__name__)

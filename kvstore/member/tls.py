@@ -7,10 +7,12 @@ import ssl
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+import structlog
+
 from kvstore.common.urls import unix_path
 from kvstore.rpc.address import host_of, host_port
 from kvstore.rpc.certificate_policy import Allowed
-from kvstore.rpc.tls import ChannelTls, ServerTls, TlsVersions
+from kvstore.rpc.tls import ChannelTls, ServerTls, TlsVersions, reload_all
 from kvstore.settings.config import ServerConfig
 from kvstore.settings.tls import TlsFiles
 
@@ -89,6 +91,19 @@ def _file_problem(tls: ServerTls, prefix: str) -> str:
     except ValueError as error:
         return f"--{prefix or 'client-'}crl-file: {tls.crl_file} is not a certificate revocation list: {error}"
     return ""
+
+
+def reload_certificates(config: ServerConfig) -> None:
+    """Handle SIGHUP. The files are also checked, because grpcio's ports read them only at their next handshake."""
+    log = structlog.get_logger("kvstore")
+    if config.client_tls is None and config.peer_tls is None:
+        log.info("there are no certificates to reload, and other settings need a restart", signal="SIGHUP")
+        return
+    error = reload_all()
+    if problem := tls_problem(config, config.rpc) or error:
+        log.warning("new certificates cannot be read; keeping the previous ones", reason=problem, signal="SIGHUP")
+    else:
+        log.info("reloaded certificates", signal="SIGHUP")
 
 
 def make_certificates(config: ServerConfig) -> None:

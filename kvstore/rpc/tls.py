@@ -10,7 +10,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, final
+from typing import Any, Final, Protocol, final
+from weakref import WeakSet
 
 import structlog
 
@@ -22,6 +23,25 @@ log = structlog.get_logger(__name__)
 ALPN: Final = ("h2", "http/1.1")
 RELOAD_SECONDS: Final = 1.0  # how often the files are checked for changes
 _PEM_BODY: Final = re.compile(rb"CERTIFICATE-----([^-]+)-----END")
+
+
+class Reloadable(Protocol):
+    def load(self) -> None:
+        """Read the certificate files again. Raises OSError or ValueError, in which case nothing changes."""
+
+
+RELOADABLE: Final[WeakSet[Reloadable]] = WeakSet()  # everything in this process that holds certificates
+
+
+def reload_all() -> str:
+    """Read all certificate files again, even those that look unchanged. Returns the first error, or ""."""
+    problem = ""
+    for one in list(RELOADABLE):
+        try:
+            one.load()
+        except (OSError, ValueError) as error:
+            problem = problem or str(error)
+    return problem
 
 
 def client_context(cafile: Path | None = None) -> ssl.SSLContext:
@@ -215,6 +235,7 @@ class LiveTls:
         self.context = _ReplaceableContext(ssl.PROTOCOL_TLS_SERVER)
         self.admission = Admission(tls.allowed, of_its_address=isinstance(tls, ServerTls) and tls.of_its_address)
         self.load()
+        RELOADABLE.add(self)
 
     def load(self) -> None:
         """Reload the files. Raises OSError, ssl.SSLError or ValueError, in which case nothing changes."""

@@ -1,11 +1,13 @@
 """Tests `kvstore local`: the tour without a terminal, and a member that exits unexpectedly."""
 
+import fcntl
 import os
 import re
 import signal
 import socket
 import subprocess
 import sys
+import termios
 from pathlib import Path
 
 import pytest
@@ -63,6 +65,38 @@ def test_a_member_that_dies_is_shown_and_not_restarted_and_the_data_stays(tmp_pa
         assert "member m1 exited with code -9; its last log lines" in text
         assert READY in text
         assert "all members have exited" in text
+
+
+def test_sighup_stops_the_cluster_only_if_the_terminal_is_closed(tmp_path: Path) -> None:
+    log = tmp_path / "out"
+    terminal, its_end = os.openpty()
+
+    def take_terminal() -> None:
+        os.setsid()
+        fcntl.ioctl(its_end, termios.TIOCSCTTY, 0)
+        signal.signal(signal.SIGHUP, signal.SIG_DFL)  # the tests may run under nohup
+
+    with log.open("w") as out:
+        process = subprocess.Popen(
+            command("--size=1", f"--base-port={ports_in_a_row(2)}"),
+            stdout=out,
+            stderr=out,
+            env={**clean_environment(), "TMPDIR": str(tmp_path)},
+            preexec_fn=take_terminal,  # noqa: PLW1509
+        )
+    os.close(its_end)
+    try:
+        with open(terminal, "rb"):
+            wait_for(lambda: "m1: leader" in log.read_text(), "the member's line", TIMEOUT_SECONDS)
+            (member_log,) = tmp_path.glob("*/m1.log")
+            process.send_signal(signal.SIGHUP)
+            wait_for(lambda: "no certificates to reload" in member_log.read_text(), "the member's response")
+            assert process.poll() is None
+        assert process.wait(30) == 0
+        assert not member_log.parent.exists()
+    finally:
+        process.kill()
+        process.wait()
 
 
 def test_ctrl_c_stops_all_members(tmp_path: Path) -> None:

@@ -1,6 +1,6 @@
 """The relay process. It exits when its member closes the link or dies.
 
-It ignores SIGINT and SIGTERM, because the member may get the same signal and still have responses to send.
+It ignores SIGHUP, SIGINT and SIGTERM, because the member may get the same signal and still have responses to send.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from kvstore.rpc.server.relay import link
 from kvstore.rpc.server.relay.link import DATA, Link, Note, Orders
 from kvstore.rpc.server.sockets import serve
 from kvstore.rpc.server.tcp_liveness import POLL_SECONDS, TcpLiveness
-from kvstore.rpc.tls import RELOAD_SECONDS, LiveTls
+from kvstore.rpc.tls import RELOAD_SECONDS, LiveTls, reload_all
 
 REPORT_BYTES: Final = link.UNWRITTEN_BYTES_MAX // 8  # smaller amounts are not worth a WRITTEN note
 
@@ -97,6 +97,8 @@ class Member(Link):
         for kind, number, value in notes:
             if kind == link.STOP_LISTENING:
                 self._stop_listening()
+            elif kind == link.RELOAD:
+                reload_all()  # the member logs the result for the same files
             elif (client := self.clients.get(number)) is None:
                 continue
             elif kind == DATA:
@@ -151,7 +153,7 @@ async def relay(orders: Orders) -> None:
 
 
 if __name__ == "__main__":
-    for ignored in (signal.SIGINT, signal.SIGTERM):
+    for ignored in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
         signal.signal(ignored, signal.SIG_IGN)
     with asyncio.Runner(loop_factory=loop_factory()) as runner:
         runner.run(relay(pickle.load(sys.stdin.buffer)))

@@ -19,6 +19,7 @@ READING: Final = 4  # whether to read
 CLOSE: Final = 5
 ABORT: Final = 6
 STOP_LISTENING: Final = 7
+RELOAD: Final = 8  # the certificates
 
 UNWRITTEN_BYTES_MAX: Final = 512 * 1024  # per connection; beyond this the member waits for WRITTEN
 _SIZE_BYTES: Final = 8

@@ -12,9 +12,9 @@ from typing import Any, Final, NamedTuple, final
 
 import structlog
 
-from kvstore.rpc.server.relay.link import DATA, OPENED, STOP_LISTENING, WRITTEN, Link, Note, Orders
+from kvstore.rpc.server.relay.link import DATA, OPENED, RELOAD, STOP_LISTENING, WRITTEN, Link, Note, Orders
 from kvstore.rpc.server.relay.transport import RelayedTransport
-from kvstore.rpc.tls import ServerTls
+from kvstore.rpc.tls import RELOADABLE, ServerTls
 
 log = structlog.get_logger(__name__)
 
@@ -74,6 +74,12 @@ class Relays:
         self._links: set[_Relay] = set()
         self._is_stopping = False
         self._tasks = [asyncio.create_task(self._keep_one()) for _ in range(count)]
+        RELOADABLE.add(self)
+
+    def load(self) -> None:
+        """Make the relays read their certificate files again."""
+        for link in self._links:
+            link.send(RELOAD, 0)
 
     def stop_listening(self) -> None:
         self._is_stopping = True
