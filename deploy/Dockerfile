@@ -21,14 +21,17 @@ RUN PYTHONPATH=/opt/mypyc /opt/kvstore/bin/pip install --no-cache-dir --no-deps 
 
 FROM python:3.11-slim
 COPY --from=build /opt/kvstore /opt/kvstore
-RUN useradd --system --uid 10001 --user-group --home-dir /var/lib/kvstore --create-home kvstore
+# A new volume takes the owner of the folder that it is mounted on.
+RUN useradd --system --uid 10001 --user-group --home-dir /var/lib/kvstore --create-home kvstore && \
+    install -d -o kvstore -g kvstore -m 0700 /mnt/backups
 ENV PATH=/opt/kvstore/bin:$PATH
-USER kvstore
+# Kubernetes' runAsNonRoot refuses a user name.
+USER 10001
 WORKDIR /var/lib/kvstore
 VOLUME /var/lib/kvstore
 EXPOSE 2379 2380
-# This is a linearizable read, so a healthy member can reach a majority.
-HEALTHCHECK --interval=10s --timeout=6s --start-period=30s CMD ["kvctl", "endpoint", "health"]
+# This requests /health of process 1, so a healthy member can reach a majority. It needs no login.
+HEALTHCHECK --interval=10s --timeout=10s --start-period=30s CMD ["python", "-m", "kvstore.cli.health", "1"]
 # Defaults for a single member. KVSTORE_* variables override ETCD_*; flags in a CMD would override both.
 # The peer address is IPv4 because localhost also resolves to ::1, which a container without IPv6 cannot listen on.
 ENV ETCD_DATA_DIR=/var/lib/kvstore/data \

@@ -9,7 +9,18 @@ x-member: &member
     context: ..
     dockerfile: deploy/Dockerfile
   restart: unless-stopped
-  stop_grace_period: 10s
+  stop_grace_period: 30s
+  # Docker would restart a removed member for ever, and `restart: on-failure` would start no member after a reboot.
+  # So the container of a removed member stays idle.
+  entrypoint:
+    - sh
+    - -c
+    - |
+      [ -e "$${KVSTORE_DATA_DIR:-$$ETCD_DATA_DIR}/removed" ] || exec kvstore serve "$$@"
+      trap 'exit 0' TERM INT
+      echo "this member was removed from the cluster; delete its container and its volume" >&2
+      sleep infinity & wait
+    - sh
 
 x-cluster: &cluster
   KVSTORE_INITIAL_CLUSTER: ${MEMBERS:-m1=http://m1:2380,m2=http://m2:2380,m3=http://m3:2380}

@@ -176,6 +176,7 @@ ENTRY_POINTS = {
     "kvstore/rpc/server/relay/__main__.py": "kvstore/rpc/server/relay/pool.py runs it",
     "kvstore/tasks/stand_in.py": "kvstore/tasks/keeper_main.py imports it by name",
     "kvstore/testing/member.py": "kvstore/testing/cluster.py runs it",
+    "kvstore/cli/health.py": "the HEALTHCHECK of deploy/Dockerfile runs it",
     "kvstore/testing/plugin.py": "pytest finds it by its entry point",
 }
 

@@ -16,6 +16,7 @@ NOT_RUN = {
     "deploy#1-install",  # needs root and a package index
     "upgrade#rolling-upgrade:2",  # the same; tests/e2e/test_upgrade.py upgrades real members
     *(block for block in page_blocks() if block.startswith("kubernetes#")),  # `make chart` runs these
+    "deploy#use-another-folder",  # needs systemd
 }
 
 

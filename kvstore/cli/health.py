@@ -1,0 +1,96 @@
+"""The health check of the container image: `python -m kvstore.cli.health PID` exits with 0 if that member is healthy.
+
+It requests /health, which needs no login, on a port that it finds in the member's own settings. A health check inherits
+the container's variables but not its flags, so the flags are read from the command line of the process PID.
+"""
+
+import os
+import socket
+import ssl
+import sys
+from collections.abc import Mapping
+from http import HTTPStatus
+from http.client import HTTPConnection, HTTPException
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+from kvstore.cli import etcd
+from kvstore.common.urls import is_secure, unix_path
+from kvstore.settings.config import ServerConfig, resolve
+from kvstore.settings.flags import LOCAL_CLIENT
+from kvstore.settings.tls import TlsFiles
+from kvstore.settings.values import SettingsError
+
+TIMEOUT_SECONDS: Final = 8.0  # longer than the member's own timeout, so that its reason is shown
+LOOPBACK: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+
+
+def member_config(words: list[str], environment: Mapping[str, str]) -> ServerConfig:
+    """Resolve the settings of a command line, in which an init process or Python may come before the member."""
+    names = [Path(word).name for word in words]
+    if "kvstore-etcd" in names:
+        return etcd.settings(words[names.index("kvstore-etcd") + 1 :], environment)
+    serves = [at for at in range(len(names)) if names[at : at + 2] == ["kvstore", "serve"]]
+    flags = etcd.go_flags(words[serves[0] + 2 :]) if serves else {}
+    return resolve(flags, environment, {"advertise-client-urls": LOCAL_CLIENT})  # it is required, but not used here
+
+
+def health_url(config: ServerConfig) -> str | None:
+    """Choose a port that serves /health. A metrics port with TLS comes last: it also checks the caller's address."""
+    clients = config.listen_client_http_urls or (() if config.rpc == "grpcio" else config.listen_client_urls)
+    return min((*clients, *config.listen_metrics_urls), key=is_secure, default=None)
+
+
+def _context(files: TlsFiles, environment: Mapping[str, str]) -> ssl.SSLContext:
+    """The member's certificate is not verified: it need not name this address, and the request holds no secret."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    if files.client_auth:
+        cert, key = [environment.get(f"KVCTL_{one}") or environment.get(f"ETCDCTL_{one}") for one in ("CERT", "KEY")]
+        context.load_cert_chain(cert or files.cert_file, key or files.key_file)
+    return context
+
+
+def request_health(url: str, config: ServerConfig, environment: Mapping[str, str]) -> tuple[int, str]:
+    """Return the status and the body of /health. Raises OSError or HTTPException."""
+    parts = urlsplit(url)
+    connection = HTTPConnection("localhost")
+    try:
+        if unix_path(url):
+            connection.sock = socket.socket(socket.AF_UNIX)
+            connection.sock.settimeout(TIMEOUT_SECONDS)
+            connection.sock.connect(unix_path(url))
+        else:
+            host = parts.hostname or ""
+            connection.sock = socket.create_connection((LOOPBACK.get(host, host), parts.port or 0), TIMEOUT_SECONDS)
+        if config.client_tls is not None and is_secure(url):
+            connection.sock = _context(config.client_tls, environment).wrap_socket(connection.sock)
+        connection.request("GET", "/health", headers={"Host": min(config.host_whitelist, default="localhost")})
+        response = connection.getresponse()
+        return response.status, response.read().decode(errors="replace").strip()
+    finally:
+        connection.close()
+
+
+def main() -> None:
+    try:
+        words = os.fsdecode(Path(f"/proc/{sys.argv[1]}/cmdline").read_bytes()).split("\0")[:-1]
+        config = member_config(words, os.environ)
+    except (OSError, SettingsError) as error:
+        sys.exit(f"the member's settings cannot be read: {error}")
+    url = health_url(config)
+    if url is None:  # grpcio serves no HTTP/1.1. This check needs a login if authentication is on.
+        import subprocess
+
+        sys.exit(subprocess.call(["kvctl", "endpoint", "health"]) != 0)
+    try:
+        status, body = request_health(url, config, os.environ)
+    except (OSError, HTTPException) as error:
+        sys.exit(f"{url}: {error}")
+    print(f"{url}: {body}")
+    sys.exit(status != HTTPStatus.OK)
+
+
+if __name__ == "__main__":
+    main()
