@@ -7,7 +7,6 @@ must be at any moment, and the clients' own records say what the history must be
 
 import asyncio
 import itertools
-import os
 import random
 import re
 import shutil
@@ -29,7 +28,7 @@ from kvstore.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
 from kvstore.pb.tasks_pb2 import Task
 from tests.kvstore.server.recovery.support import restore, running
 from tests.support.cluster import Cluster
-from tests.support.s3 import can_serve_s3, s3_server
+from tests.support.s3 import served_bucket
 from tests.support.waiting import until, wait_for
 
 URL = "s3://backups/prod"
@@ -39,14 +38,7 @@ FLAGS = ["--snapshot-count=200", "--log-segment-bytes=16384", "--snapshot-catchu
 
 @pytest.fixture
 def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    if not can_serve_s3():
-        pytest.skip("needs an rclone that can serve S3")
-    (tmp_path / "s3/backups").mkdir(parents=True)
-    for name in [name for name in os.environ if name.startswith("AWS_")]:
-        monkeypatch.delenv(name)
-    with s3_server(tmp_path / "s3") as environment:
-        for name, value in environment.items():
-            monkeypatch.setenv(name, value)
+    with served_bucket(tmp_path / "s3", monkeypatch):
         yield
 
 

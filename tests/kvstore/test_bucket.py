@@ -1,36 +1,30 @@
-"""Backups in a real server of S3, which checks signatures: rclone's."""
+"""Folders and buckets. One server of S3 is real and checks signatures, and the other has faults."""
 
 import os
-import shutil
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from kvstore.backup import bucket
-from tests.support.ports import free_ports
+from kvstore.backup import bucket, disk, drivers
+from kvstore.backup.bucket import Bucket, Link
+from kvstore.settings.config import resolve
+from kvstore.settings.values import SettingsError
+from tests.support.faulty_s3 import URL, FaultyS3, faulty_s3
+from tests.support.s3 import served_bucket
 
 
 @pytest.fixture
 def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """The folder behind s3://backups."""
-    if shutil.which("rclone") is None or "--auth-key" not in subprocess.getoutput("rclone serve s3 --help"):
-        pytest.skip("needs an rclone that can serve S3")
-    folder, address = tmp_path / "s3" / "backups", f"127.0.0.1:{free_ports(1)[0]}"
-    folder.mkdir(parents=True)
-    for name in [name for name in os.environ if name.startswith("AWS_")]:
-        monkeypatch.delenv(name)
-    wanted = {"ENDPOINT": f"http://{address}", "ALLOW_HTTP": "true", "ACCESS_KEY_ID": "ann", "SECRET_ACCESS_KEY": "cat"}
-    for name, value in wanted.items():
-        monkeypatch.setenv(f"AWS_{name}", value)
-    command = ["rclone", "serve", "s3", f"--addr={address}", "--auth-key=ann,cat", str(folder.parent)]
-    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as server:
-        try:
-            assert any(address in line for line in server.stderr)
-            yield folder
-        finally:
-            server.kill()
+    with served_bucket(tmp_path / "s3", monkeypatch) as folder:
+        yield folder
+
+
+@pytest.fixture
+def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultyS3]:
+    monkeypatch.setattr(bucket, "RETRY_SECONDS", 0)
+    with faulty_s3(monkeypatch) as server:
+        yield server
 
 
 def test_large_files_come_back_whole(served: Path, tmp_path: Path) -> None:
@@ -39,3 +33,130 @@ def test_large_files_come_back_whole(served: Path, tmp_path: Path) -> None:
     assert (served / "ours/k.db").read_bytes() == large
     bucket.download("s3://backups/ours/k.db", tmp_path / "back")
     assert (tmp_path / "back").read_bytes() == large
+
+
+def test_wrong_settings_are_named(served: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(drivers.Missing, match=r"s3://backups: .*none.db not found"):
+        read(Bucket("s3://backups"), "none.db")
+    with pytest.raises(drivers.BucketError, match="create the bucket"):
+        Bucket("s3://other").list()
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "dog")
+    with pytest.raises(drivers.BucketError, match="SignatureDoesNotMatch") as caught:
+        Bucket("s3://backups").put("file", b"")
+    assert "permission s3" not in str(caught.value)
+    monkeypatch.delenv("AWS_ALLOW_HTTP")
+    with pytest.raises(drivers.BucketError, match="set AWS_ALLOW_HTTP=true"):
+        Bucket("s3://backups").list()
+
+
+def read(folder: Bucket, name: str) -> bytes:
+    with folder.open(name) as file:
+        return file.read()
+
+
+@pytest.mark.parametrize(
+    ("url", "cause"),
+    [
+        ("s3://bucket/prod?region=eu-west-1", "AWS_REGION"),
+        ("s3://bucket/prod#1", "must not contain"),
+        ("s3://id:hush@bucket/prod", "AWS_ACCESS_KEY_ID"),
+        ("s3://minio:9000/bucket", "AWS_ENDPOINT"),
+        ("s3:///prod", "must name a bucket"),
+        ("s3://bucket//prod", "must not contain //"),
+        ("s3://bucket/a/../b", "must not contain //"),
+        ("file://mnt/backups", "three slashes"),
+        ("memory:///", "must be a URL such as"),
+        ("s3://[bucket/prod", "Invalid"),
+    ],
+)
+def test_an_ambiguous_url_is_refused(url: str, cause: str) -> None:
+    for make, error in ((Bucket, drivers.BucketError), (lambda url: resolve({"backup-url": url}, {}), SettingsError)):
+        with pytest.raises(error, match="must be a URL" if "memory" in url else cause) as caught:
+            make(url)
+        assert "hush" not in str(caught.value)
+
+
+def test_a_file_url_is_a_folder_whose_new_parents_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    synced: list[Path] = []
+    monkeypatch.setattr(disk, "sync_folder", synced.append)
+    Bucket((tmp_path / "a b").as_uri() + "/").sub("log").put("base/1", b"one")
+    assert (tmp_path / "a b/log/base/1").read_bytes() == b"one"
+    assert synced == [tmp_path / name for name in ("", "a b", "a b/log", "a b/log/base")]
+
+
+@pytest.mark.parametrize("fault", ["hang", "error"])
+def test_each_kind_of_request_is_repeated(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+    def fail_first(request) -> bool:
+        is_first = s3.verbs.count(request.verb) == 1
+        return is_first and (request.hang() if fault == "hang" else request.refuse(503, "SlowDown"))
+
+    monkeypatch.setattr(bucket, "TIMEOUT_SECONDS", (0.5, 64))
+    s3.fault, folder = fail_first, Bucket(URL)
+    folder.put("a", iter([b"one", b"two"]))
+    assert (folder.list(), read(folder, "a")) == ([("a", 6)], b"onetwo")
+    folder.delete("a")
+    assert not s3.files
+    assert all(s3.verbs.count(verb) >= 2 for verb in ("PUT", "LIST", "GET", "DELETE"))
+
+
+def test_a_store_that_never_responds_is_given_up(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bucket, "TIMEOUT_SECONDS", (0.1, 0.1))
+    s3.fault = lambda request: request.hang()
+    with pytest.raises(drivers.TimedOut, match=URL):
+        read(Bucket(URL), "a")
+
+
+def test_a_download_resumes_as_long_as_it_makes_progress(s3: FaultyS3) -> None:
+    s3.files["prod/a"] = data = os.urandom(4 << 20)
+    s3.fault = lambda request: request.download(sent=600_000)
+    assert read(Bucket(URL), "a") == data
+    assert len(s3.verbs) > bucket.ATTEMPTS
+
+
+def test_checksums_are_sent_only_to_a_bucket_that_demands_them(s3: FaultyS3) -> None:
+    def demand(wanted: bool):
+        def fault(request) -> bool:
+            is_wrong = ("x-amz-checksum-sha256" in request.headers) != wanted
+            return is_wrong and request.refuse(400, "MissingContentMD5" if wanted else "NotImplemented")
+
+        return fault
+
+    for is_locked in (False, True):
+        s3.fault = demand(is_locked)
+        Bucket(URL).put(str(is_locked), b"data")
+    assert len(s3.files) == 2
+
+
+def test_a_missing_permission_and_an_archived_file_are_named(s3: FaultyS3) -> None:
+    s3.forbid("PUT", "GET", "LIST", "DELETE")
+    folder = Bucket(URL)
+    requests = {
+        "PutObject": lambda: folder.put("a", b""),
+        "GetObject": lambda: read(folder, "a"),
+        "ListBucket": folder.list,
+        "DeleteObject": lambda: folder.delete("a"),
+    }
+    for permission, request in requests.items():
+        with pytest.raises(drivers.Forbidden, match=f"need the permission s3:{permission}$"):
+            request()
+    assert len(s3.verbs) == 4, "a refusal is not repeated"
+    s3.fault = lambda request: request.refuse(403, "InvalidObjectState")
+    with pytest.raises(drivers.Archived, match="first restore it"):
+        read(folder, "a")
+
+
+@pytest.mark.parametrize("latency", [0.01, 20])
+@pytest.mark.parametrize("rate", [5_000, 440_000, 10**9])
+def test_uploads_adapt_to_a_link_that_changes(rate: int, latency: float) -> None:
+    link = Link()
+    for _ in range(10):
+        link.succeeded(link.window, 0.01)
+    assert link.window == bucket.WINDOW_BYTES[1]
+    arrived = []
+    for _ in range(30):
+        size = link.window
+        seconds = latency + size / rate
+        arrived.append(seconds <= link.deadline(size))
+        link.succeeded(size, seconds) if arrived[-1] else link.timed_out(size)
+    assert all(arrived[10:])
+    assert seconds <= latency + 4

@@ -1,5 +1,6 @@
 """A real S3 server on a loopback port, which checks signatures: rclone's."""
 
+import os
 import shutil
 import subprocess
 import threading
@@ -7,11 +8,37 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
 from tests.support.ports import free_ports
 
 
 def can_serve_s3() -> bool:
     return shutil.which("rclone") is not None and "--auth-key" in subprocess.getoutput("rclone serve s3 --help")
+
+
+def _environment(address: str) -> dict[str, str]:
+    wanted = {"ENDPOINT": f"http://{address}", "ALLOW_HTTP": "true", "ACCESS_KEY_ID": "ann", "SECRET_ACCESS_KEY": "cat"}
+    return {f"AWS_{name}": value for name, value in wanted.items()}
+
+
+def use_environment(monkeypatch: pytest.MonkeyPatch, address: str) -> None:
+    """Point this process and its children at a server, and at no other."""
+    for name in [name for name in os.environ if name.startswith("AWS_")]:
+        monkeypatch.delenv(name)
+    for name, value in _environment(address).items():
+        monkeypatch.setenv(name, value)
+
+
+@contextmanager
+def served_bucket(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """Serve s3://backups to this process and its children, or skip the test. Yields the bucket's folder."""
+    if not can_serve_s3():
+        pytest.skip("needs an rclone that can serve S3")
+    (folder / "backups").mkdir(parents=True)
+    with s3_server(folder) as environment:
+        use_environment(monkeypatch, environment["AWS_ENDPOINT"].removeprefix("http://"))
+        yield folder / "backups"
 
 
 @contextmanager
@@ -24,11 +51,6 @@ def s3_server(folder: Path) -> Iterator[dict[str, str]]:
             assert server.stderr is not None
             assert any(address in line for line in server.stderr)
             threading.Thread(target=server.stderr.read, daemon=True).start()  # a full pipe would block the server
-            yield {
-                "AWS_ENDPOINT": f"http://{address}",
-                "AWS_ALLOW_HTTP": "true",
-                "AWS_ACCESS_KEY_ID": "ann",
-                "AWS_SECRET_ACCESS_KEY": "cat",
-            }
+            yield _environment(address)
         finally:
             server.kill()

@@ -12,7 +12,6 @@ import pytest
 
 from kvstore.backup import codec
 from kvstore.backup.archive import Archive
-from kvstore.backup.codec import BackupError
 from kvstore.client import Client
 from kvstore.common import room
 from kvstore.errors import KvError
@@ -20,7 +19,6 @@ from kvstore.kvctl.main import build
 from kvstore.mvcc import schema
 from kvstore.mvcc.engine import Engine, open_read_only
 from kvstore.server.data import backups
-from kvstore.services.queues import backup_job
 from tests.kvstore.server.live import Live, LiveMember
 from tests.support.waiting import until
 
@@ -164,34 +162,3 @@ async def test_the_last_member_can_be_backed_up_and_says_so(
         await live.members["m2"].stop()
         code, _, err = await kvctl("backup", "create", str(tmp_path / "a.db"), "--endpoints", live.members["m1"].url)
     assert (code, err) == (0, "Warning: member m1 could not reach a majority, so it may lack the newest writes.\n")
-
-
-async def test_the_job_encrypts_and_deletes_old_backups_only_after_a_success(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def failing_trial(*_: object) -> None:
-        raise RuntimeError("the backup cannot be restored")
-
-    folder, key_file = tmp_path / "backups", tmp_path / "key"
-
-    def files() -> list[Path]:
-        return [path for path in folder.iterdir() if path.name != "log"]
-
-    async with Live(tmp_path, 1, backup_dir=folder, backup_key_file=key_file) as live:
-        server = live.running[0].server
-        with pytest.raises(BackupError, match="cannot read the key file"):
-            await backup_job.BackupJob(server).run(keep=1)
-        key_file.write_text("ab" * 32)
-        old = Path((await backup_job.BackupJob(server).run())["file"])
-        async with Client(live.running[0].url) as client:
-            await client.put("a later", "revision")
-        monkeypatch.setattr(backup_job, "_try_restore", failing_trial)
-        with pytest.raises(RuntimeError):
-            await backup_job.BackupJob(server).run(keep=1, try_restore=True)
-        assert files() == [old]
-        made = Path((await backup_job.BackupJob(server).run(keep=1))["file"])
-    assert files() == [made]
-    with made.open("rb") as file:
-        archive = Archive(file, "", codec.read_keys(key_file))
-        archive.verify()
-    assert archive.is_encrypted

@@ -6,11 +6,14 @@ import subprocess
 import urllib.request
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from kvstore import embedded
 from kvstore.client import SyncClient, txn
+from kvstore.server.recovery import shipper
 from kvstore.tasks.function import make_task
 from tests.support.browser import PROGRAM, Browser
 from tests.support.cluster import Cluster, Member
@@ -571,6 +574,16 @@ def test_metrics(browser: Browser) -> None:
     go(browser, "#/rates")  # the view's former URL
     browser.wait_text("% of a core")
     browser.wait_text("MiB")
+
+
+def test_members_show_what_the_shipped_log_can_restore(chromium: Browser, tmp_path: Path) -> None:
+    with embedded.Member(backup_dir=str(tmp_path / "backups")) as member, pytest.MonkeyPatch.context() as patch:
+        chromium.open(f"http://{member.address}/ui/")
+        chromium.wait_text("The shipped log can be restored up to 20")
+        patch.setattr(shipper, "STALE_SECONDS", -1)
+        chromium.wait_text("The shipped log is stale", ".problem")
+        chromium.open("about:blank")
+        chromium.run("1")  # receive the browser's pending events
 
 
 def test_users_log_in(browser: Browser, member: Member) -> None:

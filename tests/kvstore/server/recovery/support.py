@@ -2,17 +2,23 @@
 
 import shutil
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from dataclasses import dataclass
+from io import BytesIO, StringIO, TextIOWrapper
 from pathlib import Path
 from tempfile import mkdtemp
+from urllib.request import urlopen
 
 from typer.testing import CliRunner
 
+from kvstore.backup.bucket import Bucket
+from kvstore.backup.timeline import Timeline, spans, timeline_names
 from kvstore.cli.commands import app
 from kvstore.client import SyncClient
 from kvstore.debug.state import keys, open_state
 from kvstore.embedded import PEER_URL, Member
+from kvstore.kvctl.main import build
+from tests.support.waiting import wait_for
 
 ALONE = ("--name=embedded", f"--initial-advertise-peer-urls={PEER_URL}")
 
@@ -64,3 +70,38 @@ def flip_byte(path: Path, offset: int) -> None:
     data = bytearray(path.read_bytes())
     data[offset] ^= 1
     path.write_bytes(data)
+
+
+def timelines(folder: Path | str) -> list[Timeline]:
+    root = Bucket(folder)
+    return [Timeline.of(root, name) for name in timeline_names(root)]
+
+
+def put_shipped(client: SyncClient, folder: Path | str, key: str, number: int = 1) -> None:
+    """Put a key, and wait until timeline `number` can restore it."""
+    client.put(key, "v")
+    wait_shipped(client, folder, number)
+
+
+def wait_shipped(client: SyncClient, folder: Path | str, number: int = 1) -> None:
+    index = next(iter(client.history(backwards=True, limit=1))).index
+
+    def is_shipped() -> bool:
+        found = timelines(folder)[number - 1 : number]
+        return any(span.end.last >= index for one in found for span in spans(one.bases(), one.parts()))
+
+    wait_for(is_shipped, "the entry is shipped")
+
+
+def metric(member: Member, name: str) -> float:
+    with urlopen(f"http://{member.address}/metrics") as response:
+        lines = response.read().decode().splitlines()
+    return next(float(line.split()[1]) for line in lines if line.startswith(f"kvstore_log_shipping_{name} "))
+
+
+def kvctl(*arguments: str) -> tuple[int, str]:
+    """Run kvctl in this process. Returns its exit code, and its output followed by its errors."""
+    out, err = TextIOWrapper(BytesIO(), write_through=True), StringIO()
+    with redirect_stdout(out), redirect_stderr(err):
+        code = build().main(list(arguments), prog_name="kvctl", standalone_mode=False)
+    return int(code or 0), out.buffer.getvalue().decode() + err.getvalue()

@@ -5,64 +5,41 @@ import re
 import secrets
 import shutil
 import threading
-from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
-from urllib.request import urlopen
 
 import pytest
 
 from kvstore.backup import pruning
 from kvstore.backup.bucket import Bucket, BucketError
-from kvstore.backup.timeline import Base, Part, Timeline, spans, timeline_names
+from kvstore.backup.timeline import Base, Part, Timeline, spans
 from kvstore.client import Client, SyncClient
 from kvstore.embedded import Member
 from kvstore.mvcc.engine import Engine
 from kvstore.server.maintenance import erasure
 from kvstore.server.members.features import FeatureGate
-from kvstore.server.recovery import coverage, shipper, writer
+from kvstore.server.recovery import shipper, writer
 from kvstore.settings.config import resolve
 from kvstore.settings.values import SettingsError
 from tests.kvstore.server.erasing_support import files_with
-from tests.kvstore.server.recovery.support import Outcome, files_of, flip_byte, restore, running
+from tests.kvstore.server.recovery.support import (
+    Outcome,
+    files_of,
+    flip_byte,
+    metric,
+    put_shipped,
+    restore,
+    running,
+    timelines,
+    wait_shipped,
+)
 from tests.support.waiting import wait_for
 
 QUICK_COMPACTION = {"snapshot_count": "5", "log_segment_bytes": "4096"}
 
 
-@pytest.fixture(scope="module", autouse=True)
-def quick() -> Iterator[None]:
-    with pytest.MonkeyPatch.context() as patch:
-        for name in ("SHIP_SECONDS", "CHECK_SECONDS", "RETRY_SECONDS_MAX", "RENEW_RETRY_SECONDS_MAX"):
-            patch.setattr(shipper, name, 0.01)
-        yield
-
-
-def timelines(folder: Path) -> list[Timeline]:
-    return [Timeline.of(Bucket(folder), name) for name in timeline_names(Bucket(folder))]
-
-
-def put_shipped(client: SyncClient, folder: Path, key: str, number: int = 1) -> None:
-    """Put a key, and wait until timeline `number` can restore it."""
-    client.put(key, "v")
-    wait_shipped(client, folder, number)
-
-
-def wait_shipped(client: SyncClient, folder: Path, number: int = 1) -> None:
-    index = next(iter(client.history(backwards=True, limit=1))).index
-
-    def is_shipped() -> bool:
-        found = timelines(folder)[number - 1 : number]
-        return any(span.end.last >= index for one in found for span in spans(one.bases(), one.parts()))
-
-    wait_for(is_shipped, "the entry is shipped")
-
-
-def metric(member: Member, name: str) -> float:
-    with urlopen(f"http://{member.address}/metrics") as response:
-        lines = response.read().decode().splitlines()
-    return next(float(line.split()[1]) for line in lines if line.startswith(f"kvstore_log_shipping_{name} "))
+pytestmark = pytest.mark.usefixtures("quick")
 
 
 def at(time_ns: int) -> str:
@@ -244,16 +221,6 @@ def test_base_backups_are_renewed_and_old_ones_pruned(tmp_path: Path, monkeypatc
     assert done.keys() == list("abcd")
     max(folder.rglob("*.log")).unlink()
     assert f"{newest} is corrupt" in restore(tmp_path, folder).refusal()
-
-
-def test_lost_files_are_replaced_by_a_base_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(coverage, "AUDIT_SECONDS", 0.01)
-    folder = tmp_path / "backups"
-    with running(tmp_path / "data", backup_dir=str(folder)) as client:
-        put_shipped(client, folder, "a")
-        folder.rename(tmp_path / "gone")
-        put_shipped(client, folder, "b")
-    assert restore(tmp_path, folder).keys() == list("ab")
 
 
 @pytest.mark.parametrize(

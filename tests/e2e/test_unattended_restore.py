@@ -1,0 +1,66 @@
+"""--backup-on-bootstrap with three real members."""
+
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from kvstore.client import SyncClient
+from tests.kvstore.server.recovery.support import put_shipped
+from tests.support.cluster import Cluster, Member
+from tests.support.waiting import wait_for
+
+
+def lose(members: list[Member]) -> None:
+    for member in members:
+        member.kill()
+        shutil.rmtree(member.data_dir)
+
+
+@pytest.mark.parametrize("how", [pytest.param("initial-cluster", marks=pytest.mark.long), "bootstrap-expect"])
+def test_members_restore_by_themselves_only_if_all_have_lost_their_data(
+    make_cluster: Callable[..., Cluster], tmp_path: Path, how: str
+) -> None:
+    (folder := tmp_path / "shared").mkdir()
+    cluster = make_cluster(3, flags=[f"--backup-url={folder.as_uri()}", "--backup-on-bootstrap=restore"])
+    *early, late = cluster.members
+    for member in cluster.members if how == "bootstrap-expect" else ():
+        member.arguments.remove(f"--initial-cluster={cluster.initial_cluster}")
+        member.arguments += [f"--join={','.join(one.peer_url for one in cluster.members)}", "--bootstrap-expect=3"]
+    cluster.start()
+    with SyncClient(cluster.endpoints, timeout=30) as client:
+        put_shipped(client, folder, "kept")
+
+    lose(early)
+    late.kill()
+    for member in early:
+        member.start()
+    for member in early:
+        wait_for(lambda: "waiting to" in member.log().rpartition("ready to serve")[2], "it waits")  # noqa: B023
+    lose([late])
+    late.start()
+    for member in cluster.members:
+        member.wait_ready()
+        with SyncClient(member.client_url, timeout=30) as client:
+            found = client.get("kept")
+        assert (found.count, found.header.revision) == (1, 1_000_000_002)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("action", ["refuse", "restore"])
+def test_a_late_member_starts_and_one_that_lost_its_disk_does_not(
+    make_cluster: Callable[..., Cluster], tmp_path: Path, action: str
+) -> None:
+    (folder := tmp_path / "shared").mkdir()
+    cluster = make_cluster(3, flags=[f"--backup-url={folder.as_uri()}", f"--backup-on-bootstrap={action}"])
+    *early, late = cluster.members
+    for member in early:
+        member.start()
+    with SyncClient([member.client_url for member in early], timeout=30) as client:
+        put_shipped(client, folder, "kept")
+    late.start()
+    late.wait_ready()
+    lose([late])
+    late.start()
+    assert (late.wait_exit(), "kvctl member remove" in late.log()) == (1, True)

@@ -1,0 +1,15 @@
+"""Fixtures of the tests of log shipping."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from kvstore.server.recovery import shipper
+
+
+@pytest.fixture(scope="module")
+def quick() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        for name in ("SHIP_SECONDS", "CHECK_SECONDS", "RETRY_SECONDS_MAX", "RENEW_RETRY_SECONDS_MAX"):
+            patch.setattr(shipper, name, 0.01)
+        yield

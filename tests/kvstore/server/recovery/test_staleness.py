@@ -1,0 +1,140 @@
+"""What members and `kvctl backup` report is what can really be restored, whatever happens in the store."""
+
+import json
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from structlog.testing import capture_logs
+
+from kvstore.backup import bucket
+from kvstore.client import SyncClient
+from kvstore.embedded import Member
+from kvstore.server.recovery import coverage, shipper, writer
+from tests.kvstore.server.recovery.support import flip_byte, kvctl, metric, put_shipped, restore, running, timelines
+from tests.support.faulty_s3 import URL, FaultyS3, faulty_s3
+from tests.support.waiting import wait_for
+
+pytestmark = pytest.mark.usefixtures("quick")
+
+
+@pytest.fixture
+def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultyS3]:
+    monkeypatch.setattr(bucket, "RETRY_SECONDS", 0)
+    monkeypatch.setattr(coverage, "AUDIT_SECONDS", 0.02)
+    monkeypatch.setattr(shipper, "READ_BACK_SECONDS", 0.02)
+    with faulty_s3(monkeypatch) as server:
+        yield server
+
+
+@pytest.mark.parametrize("fault", ["all vanish", "a part vanishes", "a corrupt part", "a corrupt base backup"])
+def test_lost_files_raise_the_lag_until_a_base_backup_replaces_them(
+    s3: FaultyS3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    with Member(backup_url=URL) as member, SyncClient(member.address) as client:
+        status = ("backup", "status", f"--endpoints={member.address}")
+        for key in "abc":
+            put_shipped(client, URL, key)
+        wait_for(lambda: metric(member, "lag_seconds") == 0, "everything is restorable")
+        code, said = kvctl(*status)
+        assert (code, "no write is missing" in said) == (0, True)
+        newest = metric(member, "restorable_timestamp_seconds")
+
+        s3.forbid("PUT")
+        base, *_, middle, last = sorted(s3.files)
+        if fault == "all vanish":
+            s3.files.clear()
+        elif fault == "a part vanishes":
+            del s3.files[middle]
+        else:
+            s3.files[last if "part" in fault else base] = b"rotten"
+        wait_for(lambda: metric(member, "lag_seconds") > 0, "the loss is noticed")
+        assert metric(member, "restorable_timestamp_seconds") < newest
+        monkeypatch.setattr(shipper, "STALE_SECONDS", 0)
+        code, said = kvctl(*status)
+        assert (code, "the shipped log is stale" in said) == (1, True)
+        assert "Shipped log: " in kvctl("endpoint", "status", "-w", "table", status[2])[1]
+
+        s3.forbid()
+        wait_for(lambda: metric(member, "lag_seconds") == 0, "a new base backup")
+        assert restore(tmp_path, URL).keys() == list("abc")
+
+
+def test_a_store_that_hangs_causes_a_warning(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shipper, "STALE_SECONDS", 0.1)
+    monkeypatch.setattr(shipper, "WARN_SECONDS", 0.1)
+    monkeypatch.setattr(shipper, "STOP_SECONDS", 0)
+    s3.fault = lambda request: request.verb == "PUT" and request.hang()
+    with Member(backup_url=URL), capture_logs() as logs:
+        wait_for(lambda: any("the shipped log is stale" in line["event"] for line in logs), "the warning")
+
+
+def test_a_base_backup_that_hangs_holds_up_no_part(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bucket, "TIMEOUT_SECONDS", (600, 600))
+    monkeypatch.setattr(writer, "RENEW_PARTS", 1)
+    with Member(backup_url=URL) as member, SyncClient(member.address) as client:
+        put_shipped(client, URL, "a")
+        s3.fault = lambda request: request.verb == "PUT" and "/base/" in request.key and request.hang()
+        for key in "bcd":
+            put_shipped(client, URL, key)
+
+
+def test_write_only_credentials_ship_the_log(s3: FaultyS3, tmp_path: Path) -> None:
+    s3.forbid("GET", "DELETE")
+    for key in "ab":
+        with Member(tmp_path / "data", backup_url=URL) as member, SyncClient(member.address) as client:
+            put_shipped(client, URL, key)
+            assert metric(member, "failures_total") == 0
+    assert "s3:GetObject" in restore(tmp_path, URL).refusal()
+    s3.forbid("PUT", "DELETE")
+    assert restore(tmp_path, URL).keys() == list("ab")
+
+
+def test_status_fails_if_no_member_ships() -> None:
+    with Member() as member:
+        code, said = kvctl("backup", "status", f"--endpoints={member.address}")
+    assert (code, "no member reports that it ships the log" in said) == (1, True)
+
+
+def test_every_revision_around_a_change_of_key_needs_one_key(tmp_path: Path) -> None:
+    folder, key = tmp_path / "backups", tmp_path / "key"
+    for name, text in {"old": "ab" * 32, "new": "cd" * 32, "both": f"{'cd' * 32}\n{'ab' * 32}\n"}.items():
+        (tmp_path / name).write_text(text)
+    shutil.copy(tmp_path / "old", key)
+    with running(tmp_path / "data", backup_dir=str(folder), backup_key_file=str(key)) as client:
+        put_shipped(client, folder, "a")
+        Path(shutil.copy(tmp_path / "both", tmp_path / "next")).replace(key)
+        wait_for(lambda: client.put("b", "v") and len(timelines(folder)[0].bases()) == 2, "a second base backup")
+        put_shipped(client, folder, "c")
+    change = timelines(folder)[0].bases()[1].revision
+    for revision, name in ((change - 1, "old"), (change, "new"), (change + 1, "new"), (change - 1, "both")):
+        done = restore(tmp_path, folder, f"--at={revision}", f"--key-file={tmp_path / name}")
+        assert f"at revision {revision} " in done.said
+    assert kvctl("backup", "verify", str(folder), f"--key-file={key}")[0] == 0
+    assert kvctl("backup", "verify", str(folder), f"--key-file={tmp_path / 'new'}")[0] == 1
+    assert "only the checksums of encrypted files" in kvctl("backup", "verify", str(folder))[1]
+
+
+def test_verify_reads_every_file_of_a_destination(tmp_path: Path) -> None:
+    def verify() -> tuple[int, dict]:
+        code, said = kvctl("backup", "verify", folder.as_uri(), "-w", "json")
+        return code, json.loads(said.splitlines()[0])
+
+    (folder := tmp_path / "backups").mkdir()
+    assert "has no backups" in kvctl("backup", "verify", str(folder))[1]
+    with Member(backup_dir=str(folder)) as member, SyncClient(member.address) as client:
+        for key in "abcd":
+            put_shipped(client, folder, key)
+        assert kvctl("backup", "create", str(folder / "a.db"), f"--endpoints={member.address}")[0] == 0
+    files = sorted(path for path in folder.rglob("*") if path.is_file())
+    code, found = verify()
+    assert (code, found["files"], len(found["restorable"])) == (0, len(files), 1)
+    for path in files:
+        flip_byte(path, -20)
+        code, found = verify()
+        assert (code, found["problems"][0].startswith(f"{path} is corrupt")) == (1, True)
+        flip_byte(path, -20)
+    files[-2].unlink()
+    code, found = verify()
+    assert (code, "so the writes after" in found["problems"][0]) == (1, True)

@@ -1,0 +1,127 @@
+"""A destination with several timelines: which one a restore takes, and what a member without data does."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from kvstore.backup.lineage import Lineage, Position
+from kvstore.server.data import directory
+from kvstore.server.data.directory import BootstrapError
+from tests.kvstore.server.recovery.support import files_of, kvctl, put_shipped, restore, running, timelines
+
+pytestmark = pytest.mark.usefixtures("quick")
+
+ASKS = "lacks writes that another one has"
+
+
+@pytest.fixture(scope="module")
+def lost(tmp_path_factory: pytest.TempPathFactory, quick: None) -> Path:
+    """A cluster that has shipped the keys a, b and c."""
+    path = tmp_path_factory.mktemp("lost")
+    with running(path / "data", backup_dir=str(path / "backups")) as client:
+        for key in "abc":
+            put_shipped(client, path / "backups", key)
+    return path
+
+
+@pytest.fixture
+def folder(lost: Path, tmp_path: Path) -> Path:
+    return shutil.copytree(lost / "backups", tmp_path / "backups")
+
+
+def ship(data: Path, folder: Path, key: str, **settings: str) -> None:
+    """Run a cluster that begins a timeline, and put one key."""
+    number = len(timelines(folder)) + 1
+    with running(data, backup_dir=str(folder), **settings) as client:
+        put_shipped(client, folder, key, number)
+
+
+def test_a_restore_asks_once_about_a_cluster_that_restarted_empty(folder: Path, tmp_path: Path) -> None:
+    before = files_of(folder)
+    ship(tmp_path / "empty", folder, "stray", backup_log_retention="1ms")
+    assert before.items() <= files_of(folder).items()
+    old, empty = [one.name for one in timelines(folder)]
+    for options in ([], ["--at=now"], ["--at=2"], ["--before-index=99"]):
+        assert ASKS in restore(tmp_path, folder, *options).refusal()
+    said = restore(tmp_path, folder).refusal()
+    assert [line.split()[-3] for line in said.splitlines() if line.startswith((f"  {old}", f"  {empty}"))] == ["3", "1"]
+    assert "has 0 timelines named none" in restore(tmp_path, folder, "--timeline=none").refusal()
+    assert restore(tmp_path, folder, f"--timeline={empty[-12:]}").keys() == ["stray"]
+
+    ship(restore(tmp_path, folder, f"--timeline={old}").data_dir, folder, "d")
+    assert restore(tmp_path, folder).keys() == list("abcd")
+    listed = json.loads(kvctl("backup", "timelines", str(folder), "-w", "json")[1])
+    assert [(one["parent"], one["keys"]) for one in listed] == [("", 3), ("", 1), (old, 4)]
+
+
+def test_ancestors_need_no_choice_even_if_one_between_is_deleted(folder: Path, tmp_path: Path) -> None:
+    for key in "de":
+        ship(restore(tmp_path, folder).data_dir, folder, key)
+    shutil.rmtree(timelines(folder)[1].bucket.location)
+    assert restore(tmp_path, folder).keys() == list("abcde")
+
+
+def test_a_parent_that_went_on_after_the_restore_needs_a_choice(lost: Path, folder: Path, tmp_path: Path) -> None:
+    copy = restore(tmp_path, folder).data_dir
+    with running(shutil.copytree(lost / "data", tmp_path / "original"), backup_dir=str(folder)) as client:
+        put_shipped(client, folder, "later")
+    ship(copy, folder, "newest")
+    assert ASKS in restore(tmp_path, folder).refusal()
+    assert "a restore needs --timeline" in kvctl("backup", "verify", str(folder))[1]
+
+
+def test_a_timeline_without_a_base_backup_is_not_left_behind(folder: Path, tmp_path: Path) -> None:
+    data = restore(tmp_path, folder).data_dir
+    with running(data, backup_dir=str(folder)) as client:
+        for key in "de":
+            put_shipped(client, folder, key, 2)
+    shutil.rmtree(timelines(folder)[1].bucket.url("base"))
+    assert "no base backup" in restore(tmp_path, folder).refusal()
+
+
+def test_a_rescued_data_directory_continues_its_timeline(lost: Path, folder: Path, tmp_path: Path) -> None:
+    ship(restore(tmp_path, lost / "data").data_dir, folder, "d")
+    assert restore(tmp_path, folder).keys() == list("abcd")
+
+
+def test_entries_of_a_later_term_are_not_settled() -> None:
+    lineage = Lineage.decode(Lineage().branch("old", Position(105, 2), {}).encode())
+    assert lineage.settles("old", Position(103, 2))
+    assert not lineage.settles("old", Position(103, 3))
+    assert Lineage.decode('{"settled": [1]}') == Lineage()
+
+
+def test_a_member_refuses_to_bootstrap_beside_backups(folder: Path, tmp_path: Path) -> None:
+    def start(url: str) -> None:
+        with running(tmp_path / "data", backup_url=url, backup_on_bootstrap="refuse") as client:
+            client.put("k", "v")
+
+    with pytest.raises(BootstrapError, match="is a backup of an earlier cluster"):
+        start(folder.as_uri())
+    with pytest.raises(BootstrapError, match="the folder does not exist"):
+        start((tmp_path / "unmounted").as_uri())
+    (tmp_path / "unmounted").mkdir()
+    start((tmp_path / "unmounted").as_uri())
+    start((tmp_path / "unmounted").as_uri())  # it has data now
+
+
+def test_a_member_restores_by_itself_after_each_loss(folder: Path, tmp_path: Path) -> None:
+    for key in "de":
+        ship(tmp_path / key, folder, key, backup_on_bootstrap="restore")
+    with running(tmp_path / "e") as client:
+        found = client.get("", prefix=True)
+    assert (found.count, found.header.revision // 10**9) == (5, 2)
+    ship(tmp_path / "empty", folder, "stray")
+    with pytest.raises(BootstrapError, match=ASKS):
+        ship(tmp_path / "f", folder, "f", backup_on_bootstrap="restore")
+
+
+def test_a_restore_at_the_start_survives_a_crash(folder: Path, tmp_path: Path) -> None:
+    restored = tmp_path / "data" / directory.RESTORED_DIRECTORY
+    shutil.copytree(restore(tmp_path, folder).data_dir, restored)
+    (restored / "log").rename(tmp_path / "data/log")
+    with running(tmp_path / "data") as client:
+        assert client.get("", prefix=True).count == 3
+    assert not restored.exists()

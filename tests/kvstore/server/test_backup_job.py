@@ -1,0 +1,109 @@
+"""The built-in job `backup`: no failure and no other cluster costs a good backup."""
+
+import os
+from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from kvstore.backup import codec
+from kvstore.backup.archive import KIND, Archive, Header, list_backups
+from kvstore.backup.bucket import Bucket
+from kvstore.backup.codec import BackupError
+from kvstore.backup.pruning import prune_files
+from kvstore.backup.timeline import new_name
+from kvstore.pb.rpc_pb2 import PutRequest
+from kvstore.services.queues import backup_job
+from tests.kvstore.server.live import Live, LiveMember
+
+DAY = 86_400 * 10**9
+
+
+@pytest.fixture
+async def member(tmp_path: Path) -> AsyncIterator[LiveMember]:
+    (tmp_path / "key").write_text("ab" * 32)
+    settings = {"backup_dir": tmp_path / "local", "backup_url": (tmp_path / "remote").as_uri()}
+    async with Live(tmp_path, 1, backup_key_file=tmp_path / "key", backup_log_retention=0, **settings) as live:
+        yield live.running[0]
+
+
+async def back_up(member: LiveMember, task: str = "", attempt: int = 1, **arguments: object) -> dict:
+    await member.kv.Put(PutRequest(key=b"so that the name differs"))
+    return await backup_job.BackupJob(member.server, task, attempt).run(**arguments)
+
+
+def names(folder: Path) -> set[str]:
+    return {path.name for path in folder.iterdir()}
+
+
+def failing(error: Exception) -> Callable:
+    def fail(*_: object) -> None:
+        raise error
+
+    return fail
+
+
+@pytest.mark.parametrize("step", ["key", "trial", "copy"])
+async def test_failed_jobs_cost_no_backup(member: LiveMember, tmp_path: Path, step: str) -> None:
+    good = [Path((await back_up(member))["file"]).name for _ in range(2)]
+    target = {"key": (codec, "read_key"), "trial": (backup_job, "_try_restore"), "copy": (Bucket, "upload")}[step]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(*target, failing(BackupError(step)))
+        for _ in range(3):
+            with pytest.raises(BackupError, match=step):
+                await back_up(member, keep=2, try_restore=step == "trial")
+    assert names(tmp_path / "remote") == set(good) <= names(tmp_path / "local")
+    assert len(names(tmp_path / "local")) == 2 + (step == "copy"), "the newest uncopied backup is kept"
+    newest = Path((await back_up(member, keep=2))["file"])
+    assert names(tmp_path / "local") == names(tmp_path / "remote") == {good[1], newest.name}
+    with newest.open("rb") as file:
+        archive = Archive(file, "", codec.read_keys(tmp_path / "key"))
+        archive.verify()
+    assert archive.is_encrypted
+
+
+async def test_the_attempts_of_one_job_count_once(member: LiveMember, tmp_path: Path) -> None:
+    first = await back_up(member, "monday", keep=2)
+    for attempt in (1, 2, 3):
+        last = await back_up(member, "tuesday", attempt, keep=2)
+    assert names(tmp_path / "remote") == {Path(one["file"]).name for one in (first, last)}
+
+
+async def test_a_failure_to_prune_is_a_warning(member: LiveMember, monkeypatch: pytest.MonkeyPatch) -> None:
+    await back_up(member)
+    monkeypatch.setattr(Bucket, "delete", failing(BackupError("locked")))
+    assert (await back_up(member, keep=1))["warning"] == "could not delete old backups: locked"
+
+
+async def test_the_trial_of_an_encrypted_backup_stays_in_the_data_directory(
+    member: LiveMember, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def note(folder) -> None:
+        scratch.append((Path(folder.name).parent, bool(os.listdir(folder.name))))
+        cleanup(folder)
+
+    scratch, cleanup = [], backup_job.tempfile.TemporaryDirectory.cleanup
+    monkeypatch.setattr(backup_job.tempfile.TemporaryDirectory, "cleanup", note)
+    await back_up(member, try_restore=True)
+    assert scratch == [(member.config.data_dir, True), (member.config.data_dir, False)]
+
+
+def test_only_this_clusters_readable_and_earlier_files_are_pruned(tmp_path: Path) -> None:
+    position = {"cluster_id": 1, "index": 1, "term": 1, "revision": 1, "compact_revision": 0}
+    own = Header(**position, member="m", time_ns=30 * DAY, version="", is_current=True, files={})
+    own = replace(own, timeline=new_name(1, 10 * DAY))
+    kept = [
+        own,
+        replace(own, time_ns=99 * DAY),  # dated by a wrong clock
+        replace(own, time_ns=20 * DAY, timeline=new_name(1, 5 * DAY)),  # of a cluster with the same id
+        replace(own, time_ns=9 * DAY, timeline=""),  # of an earlier release, from before this cluster
+        replace(own, time_ns=21 * DAY, timeline="", cluster_id=2),
+    ]
+    pruned = [replace(own, time_ns=22 * DAY), replace(own, time_ns=11 * DAY, timeline="")]
+    folder = Bucket(tmp_path)
+    for header in kept + pruned:
+        folder.put(header.file_name, codec.encode(KIND, header.to_json(), []))
+    folder.put("kvstore-1970-01-02T00-00-00Z-1.db", b"unreadable")
+    prune_files(folder, own, 1)
+    assert [one.header for one in list_backups(folder)] == [None, *sorted(kept, key=lambda one: one.time_ns)]
