@@ -429,6 +429,7 @@ class MemberView(_message.Message):
     HAS_PREFIX_AGES_FIELD_NUMBER: _builtins.int
     HAS_ACKS_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
+    TIMELINE_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.int
     index: _builtins.int
     """applied"""
@@ -456,6 +457,8 @@ class MemberView(_message.Message):
     """it knows Request.ack"""
     feature_level: _builtins.int
     """the highest that it knows"""
+    timeline: _builtins.str
+    """Name of the cluster's shipped log. Empty if it has none yet."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberRow]: ...
     @_builtins.property
@@ -491,10 +494,11 @@ class MemberView(_message.Message):
         has_prefix_ages: _builtins.bool = ...,
         has_acks: _builtins.bool = ...,
         feature_level: _builtins.int = ...,
+        timeline: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards", "founder", b"founder", "learner_forwards", b"learner_forwards"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "first", b"first", "founder", b"founder", "has_acks", b"has_acks", "has_history", b"has_history", "has_history_state", b"has_history_state", "has_prefix_ages", b"has_prefix_ages", "has_subscriptions", b"has_subscriptions", "has_tasks", b"has_tasks", "index", b"index", "learner_forwards", b"learner_forwards", "members", b"members", "removed", b"removed", "ticket", b"ticket", "version", b"version", "vote_after_ms", b"vote_after_ms", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "first", b"first", "founder", b"founder", "has_acks", b"has_acks", "has_history", b"has_history", "has_history_state", b"has_history_state", "has_prefix_ages", b"has_prefix_ages", "has_subscriptions", b"has_subscriptions", "has_tasks", b"has_tasks", "index", b"index", "learner_forwards", b"learner_forwards", "members", b"members", "removed", b"removed", "ticket", b"ticket", "timeline", b"timeline", "version", b"version", "vote_after_ms", b"vote_after_ms", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__learner_forwards: _TypeAlias = _typing.Literal["learner_forwards"]  # noqa: Y015
     _WhichOneofArgType__learner_forwards: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards"]  # noqa: Y015

@@ -1,13 +1,21 @@
 """Every block of docs/operations/disaster-recovery.md works when it is pasted alone into a new shell."""
 
+import asyncio
+import re
+import time
 from pathlib import Path
 
 import pytest
 
-from tests.docs.machines import THREE_HEALTHY, Machines, machines, page_blocks
+from kvstore.client import Client, SyncClient
+from tests.docs.machines import NETWORK, THREE_HEALTHY, Machines, machines, page_blocks
+from tests.e2e.test_disaster import LOST_SECONDS_MAX, URL, Load, check_state
+from tests.support.s3 import can_serve_s3, s3_server
+from tests.support.waiting import until
 
 ALL = "m1 m2 m3"
 PAGE = "disaster-recovery#"
+EMPTY_SECONDS = 60
 SHIPPED = "ls /var/lib/kvstore/backups/log/*/base/*.db"
 
 
@@ -19,7 +27,8 @@ def test_each_recovery_from_the_page_alone(tmp_path: Path) -> None:
         site.paste(ALL, "deploy#3-start")
         site.paste("m1", "deploy#3-start:2", THREE_HEALTHY)
         site.run("m3", f"until {SHIPPED}; do sleep 1; done; kvctl put color green; kvctl put color red")
-        site.paste("m3", f"{PAGE}ship-the-log", "lag_seconds")
+        site.paste("m3", f"{PAGE}check-the-shipped-log", "m3\tshipper\trestorable up to")
+        site.paste("m3", f"{PAGE}check-the-shipped-log:2", "restorable from .*\nVerified")
 
         site.run("m1 m2", "systemctl kill kvstore; rm -r /var/lib/kvstore/data")
         site.paste(ALL, f"{PAGE}force-a-new-cluster")
@@ -35,6 +44,54 @@ def test_each_recovery_from_the_page_alone(tmp_path: Path) -> None:
         site.paste("m3", f"{PAGE}restore-to-a-point-in-time:2", "revision 1000000002 ", edits={"'latest'": "2"})
         check(site, "green")
     assert {block for block in page_blocks() if block.startswith(PAGE)} <= site.pasted
+
+
+@pytest.mark.long
+@pytest.mark.timeout(560)
+@pytest.mark.skipif(not can_serve_s3(), reason="needs an rclone that can serve S3")
+def test_drill_all_disks_are_lost_and_the_members_restart_empty(tmp_path: Path) -> None:
+    (tmp_path / "s3/backups").mkdir(parents=True)
+    with s3_server(tmp_path / "s3") as variables, machines(tmp_path) as site:
+        site.paste(ALL, "deploy#2-configure")
+        for name in ALL.split():
+            with (site.all[name].root / "etc/kvstore/kvstore.env").open("a") as file:
+                file.writelines(f"{one}={value}\n" for one, value in {**variables, "KVSTORE_BACKUP_URL": URL}.items())
+        site.paste(ALL, "deploy#3-start")
+        site.paste("m1", "deploy#3-start:2", THREE_HEALTHY)
+        load, lost_at = asyncio.run(lose_disks_under_load(site))
+
+        site.paste(ALL, "deploy#3-start")
+        site.paste("m1", "deploy#3-start:2", THREE_HEALTHY)
+        site.run(ALL, "cat $MACHINE/journal", "bootstrapping an EMPTY cluster")
+        site.run("m1", f"for n in $(seq {EMPTY_SECONDS}); do kvctl put stray $n; sleep 1.0; done")
+
+        site.paste(ALL, f"{PAGE}restore-to-a-point-in-time")
+        block, machine = page_blocks()[f"{PAGE}restore-to-a-point-in-time:2"], site.all["m1"]
+        said = machine.run(f"{{\n{block}}} || echo exit code $?")
+        print(said)
+        assert "exit code 1" in said
+        with_most_keys = max(re.findall(r"(?m)^  (\S+Z-\S+) .* (\d+) +\S+ .?B$", said), key=lambda row: int(row[1]))
+        said = machine.run(block.replace("timeline=''", f"timeline='{with_most_keys[0]}'"))
+        print(said)
+        site.paste("m2 m3", "membership#a-member-lost-its-disk:2", "is healthy")
+        with SyncClient(f"{NETWORK}3:2379", timeout=60) as client:
+            history = [change for change in client.history() if change.revision < 10**9]
+            written = {change.revision: (change.event.kv.key, change.event.kv.value) for change in history}
+            lost = [when for revision, (*kv, when) in load.acknowledged.items() if written.get(revision) != tuple(kv)]
+            seconds = lost_at - min(lost, default=lost_at)
+            print(f"{len(lost)} of {len(load.acknowledged)} acknowledged writes are lost: the last {seconds:.1f} s")
+            assert seconds <= LOST_SECONDS_MAX
+            check_state(client, history, bump=10**9)
+
+
+async def lose_disks_under_load(site: Machines) -> tuple[Load, float]:
+    async with Client([f"{NETWORK}{number}:2379" for number in (1, 2, 3)], timeout=5) as client:
+        load = Load(client)
+        await until(lambda: len(load.acknowledged) >= 1000, "the writes", 200)
+        await asyncio.to_thread(site.run, ALL, "systemctl kill kvstore; rm -r /var/lib/kvstore/*")
+        lost_at = time.monotonic()
+        await load.stop()
+    return load, lost_at
 
 
 def check(site: Machines, color: str) -> None:

@@ -400,6 +400,7 @@ class Peers:
             members=[MemberRow(member=one.message(), instance=one.instance) for one in self.rows()],
             first=[one.message() for one in cluster.first()],
             removed=cluster.removed(),
+            timeline=cluster.timeline(),
             version=ETCD_VERSION,
             has_tasks=True,
             has_history=True,

@@ -4,7 +4,7 @@ A member cannot tell its first start from one after the loss of its disk, but th
 
     the destination is empty              it bootstraps
     a peer knows it as started before     it has lost its disk alone, and must be replaced
-    a peer has bootstrapped this cluster  it is late, and the backups are its own cluster's
+    a peer has bootstrapped this cluster  it is late and bootstraps too, with a warning if the backups are not theirs
     otherwise                             it warns, refuses or restores
 
 Each member restores by itself, once it has seen that no initial member has the old data. They choose the same state
@@ -47,50 +47,51 @@ PAGE: Final = "docs/operations/disaster-recovery.md"
 
 async def check_backups(config: ServerConfig, channel_factory: ChannelFactory, server_factory: ServerFactory) -> None:
     """Call it before a member bootstraps. It may leave a restored directory behind. Raises BootstrapError."""
-    location, only_warns = config.backup_url or config.backup_dir, config.backup_on_bootstrap == "warn"
-    if not location:
+    location, action = config.backup_url or config.backup_dir, config.backup_on_bootstrap
+    if not location or not (found := await _list(root := Bucket(location), config)):
         return
-    root = Bucket(location)
-    try:
-        found = await asyncio.wait_for(in_daemon_thread(lambda: _find(root)), WARN_SECONDS if only_warns else None)
-        if not only_warns and config.backup_url and root.folder and not await in_daemon_thread(root.folder.is_dir):
+    seen = await look(tuple(_peer_urls(config)), channel_factory)
+    running, empty = _running(seen, config), _empty_cluster_id(config)
+    if running == empty:
+        theirs = [root.url(f"{FOLDER}/{view.timeline}") for view in seen.values()]
+        found = [one for one in found if one.startswith(root.url(FOLDER)) and one not in theirs]
+    elif action == "refuse":
+        raise BootstrapError(
+            f"this member has no data, but {found[-1]} is a backup of an earlier cluster; restore it ({PAGE}), or "
+            "start with --backup-on-bootstrap=warn to bootstrap an empty cluster"
+        )
+    elif action == "restore":
+        async with serve_identity(config, server_factory, secrets.token_hex(16)):
+            if (running := await _wait_for_peers(config, channel_factory)) != empty:
+                await in_daemon_thread(lambda: _restore(config, root, running))
+        return
+    if found:
+        log.error(
+            "bootstrapping an EMPTY cluster, although there are backups of an earlier one",
+            backups=found[-1],
+            what_to_do=f"if its data was lost, stop all members and restore it ({PAGE}); see --backup-on-bootstrap",
+        )
+
+
+async def _list(root: Bucket, config: ServerConfig) -> list[str]:
+    """Return the locations of the backup files, followed by those of the timelines. Raises BootstrapError."""
+    only_warns = config.backup_on_bootstrap == "warn"
+
+    def find() -> list[str]:
+        if not only_warns and config.backup_url and root.folder and not root.folder.is_dir():
             raise BackupError("the folder does not exist; mount it, or create it for a new cluster")
-    except (BackupError, TimeoutError) as error:
+        files = [root.url(name) for name, _ in root.list() if fnmatchcase(name, "*" + FILE_NAME.format("*", "*"))]
+        timelines = [Timeline(root), *[Timeline.of(root, name) for name in timeline_names(root)]]
+        return files + [one.bucket.location for one in timelines if one.bases() or one.parts()]
+
+    try:
+        return await asyncio.wait_for(in_daemon_thread(find), WARN_SECONDS if only_warns else None)
+    except (BackupError, OSError) as error:  # a TimeoutError is one too
         problem = f"cannot tell whether {root.location} holds the backups of an earlier cluster"
         if not only_warns:
             raise BootstrapError(f"{problem}: {error}") from error
         log.warning(problem, reason=str(error) or "it does not respond")
-        return
-    if not found:
-        return
-    running = _running(await look(tuple(_peer_urls(config)), channel_factory), config)
-    if config.backup_on_bootstrap == "restore" and running != _empty_cluster_id(config):
-        async with serve_identity(config, server_factory, secrets.token_hex(16)):
-            running = await _wait_for_peers(config, channel_factory)
-            if running != _empty_cluster_id(config):
-                await in_daemon_thread(lambda: _restore(config, root, running))
-    elif running == _empty_cluster_id(config):
-        return
-    elif only_warns:
-        log.error(
-            "bootstrapping an EMPTY cluster, although there are backups of an earlier one",
-            backups=found,
-            what_to_do=f"if its data was lost, stop all members and restore it ({PAGE}); see --backup-on-bootstrap",
-        )
-    else:
-        raise BootstrapError(
-            f"this member has no data, but {found} is a backup of an earlier cluster; restore it ({PAGE}), or start "
-            "with --backup-on-bootstrap=warn to bootstrap an empty cluster"
-        )
-
-
-def _find(root: Bucket) -> str:
-    """Return the location of some backup, or ""."""
-    for name in reversed(timeline_names(root)):
-        if (timeline := Timeline.of(root, name)).bases() or timeline.parts():
-            return root.url(f"{FOLDER}/{name}")
-    files = [name for name, _ in root.list() if fnmatchcase(name, FILE_NAME.format("*", "*"))]
-    return root.url(files[-1]) if files else ""
+        return []
 
 
 def _peer_urls(config: ServerConfig) -> Iterable[str]:
