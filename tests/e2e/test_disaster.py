@@ -10,6 +10,8 @@ import itertools
 import random
 import re
 import shutil
+import subprocess
+import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
@@ -26,13 +28,15 @@ from kvstore.client.errors import ClientError
 from kvstore.client.types import Change
 from kvstore.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
 from kvstore.pb.tasks_pb2 import Task
-from tests.kvstore.server.recovery.support import restore, running
+from tests.kvstore.server.recovery.support import put_shipped, restore, running, timelines
+from tests.support.builds import build_of, commit_of
 from tests.support.cluster import Cluster
 from tests.support.s3 import served_bucket
 from tests.support.waiting import until, wait_for
 
 URL = "s3://backups/prod"
 LOST_SECONDS_MAX = 10
+RELEASED = "099fef2"  # version 0.2.0
 FLAGS = ["--snapshot-count=200", "--log-segment-bytes=16384", "--snapshot-catchup-entries=0"]
 
 
@@ -220,6 +224,38 @@ def test_all_disks_are_lost(
         with running(done.data_dir) as client:
             assert list(client.history(to_revision=past[-1].revision)) == past
             check_state(client, past)
+
+
+@pytest.mark.long
+def test_both_releases_ship_to_one_timeline_and_restore_it(
+    make_cluster: Callable[..., Cluster], tmp_path: Path
+) -> None:
+    old = ["env", f"--chdir={build_of(commit_of(RELEASED))}"]
+    (key := tmp_path / "key").write_text("ab" * 32)
+    folder, keys = tmp_path / "shared", []
+    cluster = make_cluster(3, flags=[f"--backup-url={folder.as_uri()}", f"--backup-key-file={key}"])
+    for member in cluster.members:
+        member.wrapper = old
+    cluster.start()
+    with SyncClient(cluster.endpoints, timeout=30) as client:
+        for upgraded in cluster.members[:2]:
+            upgraded.stop()
+            upgraded.wrapper = []
+            upgraded.start()
+            upgraded.wait_ready()
+            for leader in (cluster.members[2], upgraded):
+                cluster.move_leader(leader)
+                keys.append(f"k{len(keys)}")
+                put_shipped(client, folder, keys[-1])
+    cluster.stop()
+    assert len(timelines(folder)) == 1
+    restored = restore(tmp_path, folder, f"--key-file={key}")
+    assert restored.keys() == keys
+
+    with running(restored.data_dir, backup_dir=str(folder)) as client:
+        put_shipped(client, folder, "new", 2)
+    command = [*old, sys.executable, "-m", "kvstore", "restore", f"--from={folder}", f"--data-dir={tmp_path}/old"]
+    assert "restored 5 keys" in subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
 
 @pytest.mark.long
