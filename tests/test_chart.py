@@ -228,9 +228,10 @@ def test_repeated_jobs_do_not_push_out_earlier_days(volume: int) -> None:
     assert len(kept) <= 5
 
 
-@pytest.mark.parametrize("other", [{"revision": 1}, {"index": 1}, {"term": 1}, {"cluster_id": 2}], ids=str)
-def test_another_cluster_expires_only_its_own_backups(other: dict[str, int]) -> None:
-    old, new = [backup(1), backup(2)], [backup(day, **other) for day in range(3, 9)]
+@pytest.mark.parametrize("other", [{"revision": 1}, {"index": 1}, {"term": 1}, {"cluster_id": 2}, {"timeline": "b"}])
+def test_another_cluster_expires_only_its_own_backups(other: dict[str, object]) -> None:
+    old = [backup(day, timeline="a") for day in (1, 2)]
+    new = [backup(day, timeline="a") | other for day in range(3, 9)]
     assert remaining(old + new, 2) == old + new[-2:]
 
 

@@ -27,7 +27,8 @@ DOCKERFILE = (ROOT / "deploy/Dockerfile").read_text()
 IMAGE_VARIABLES = dict(re.findall(r"\b(ETCD_\w+)=(\S+)", DOCKERFILE)) | {"PATH": f"{sys.prefix}/bin:/usr/bin:/bin"}
 ENTRYPOINT = json.loads(re.findall(r"^ENTRYPOINT (.*)", DOCKERFILE, re.MULTILINE)[-1])
 WORKDIR = re.findall(r"^WORKDIR (.*)", DOCKERFILE, re.MULTILINE)[-1]
-IMAGE_FOLDERS = ("/usr", "/bin", "/lib", "/lib64", "/etc/alternatives", "/etc/resolv.conf", sys.base_prefix, str(ROOT))
+SYSTEM = ("/usr", "/bin", "/lib", "/lib64", "/etc/alternatives", "/etc/resolv.conf", "/etc/ssl/certs")
+IMAGE_FOLDERS = (*SYSTEM, sys.base_prefix, str(ROOT))
 POLL_SECONDS = 0.2
 
 

@@ -11,20 +11,24 @@ RESERVE_BYTES = 64 << 20  # that kvctl leaves free
 GROWTH = 1.5  # of the store until the next backup
 
 
-def of_same_cluster(backups, new):
-    """Return the backup `new` and the earlier ones of its cluster, newest first.
+def continues(newer, older):
+    """A cluster that restarted empty has the same ID, but counts from the start again and ships another timeline."""
+    return (
+        newer["cluster_id"] == older["cluster_id"]
+        and all(newer[counter] >= older[counter] for counter in ("term", "index", "revision"))
+        and older.get("timeline", "") in ("", newer.get("timeline"))
+    )
 
-    A cluster that restarted empty has the same ID, but counts from the start again.
-    """
+
+def of_same_cluster(backups, new):
+    """Return the backup `new` and the earlier ones of its cluster, newest first."""
     found = []
     for one in sorted(backups, key=lambda one: one["file"], reverse=True):
         if not re.fullmatch(r"kvstore-[\dT-]+Z\.db", one["file"]) or not one.get("is_current"):
             continue
         if not found:
             found = [one] if one["file"] == new else []
-        elif one["cluster_id"] == found[-1]["cluster_id"] and all(
-            one[counter] <= found[-1][counter] for counter in ("term", "index", "revision")
-        ):
+        elif continues(found[-1], one):
             found.append(one)
         else:
             break
