@@ -9,15 +9,18 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import MISSING, asdict, dataclass, fields
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple, Self, final
 
 from kvstore.backup import disk
 from kvstore.backup.bucket import Bucket, open_file
 from kvstore.backup.codec import BackupError, Decoder, PieceFile, is_encoded
+from kvstore.backup.drivers import Stored, is_fault_of_file
 
 KIND: Final = "backup"
 FILE_NAME: Final = "kvstore-{}-{}.db"  # time, revision
+UNCOPIED: Final = "uncopied-"  # precedes the name of a job's backup whose copy has failed
 _STORE_FILE: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}")
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")  # JSON can express them, but they cannot be printed
 
@@ -156,6 +159,23 @@ def list_backups(bucket: Bucket) -> list[Listed]:
     """
     found = [one for name, size in bucket.list() if (one := _listed(bucket, name, size))]
     return sorted(found, key=lambda one: (one.header.time_ns if one.header else 0, one.name))
+
+
+def job_files(bucket: Bucket) -> list[Stored]:
+    """Return the files that are named like the backups of a job, oldest first. Raises BackupError."""
+    found = [one for one in bucket.list() if fnmatchcase(one.name.removeprefix(UNCOPIED), FILE_NAME.format("*", "*"))]
+    return sorted(found, key=lambda one: one.name.removeprefix(UNCOPIED))
+
+
+def read_header(bucket: Bucket, name: str) -> Header | None:
+    """Return None for a file that is corrupt, missing or archived. Raises BucketError."""
+    try:
+        with bucket.open(name) as file:
+            return Archive(file, bucket.url(name)).header
+    except BackupError as error:
+        if not is_fault_of_file(error):
+            raise
+        return None
 
 
 def _listed(bucket: Bucket, name: str, size: int) -> Listed | None:

@@ -37,6 +37,7 @@ RETRY_SECONDS: Final = 0.1  # before the second attempt; it triples with each on
 TIMEOUT_SECONDS: Final = (4.0, 64.0)  # the least and the most for a small request
 WINDOW_BYTES: Final = (16 << 10, 16 << 20)  # the upper limit bounds the memory that shipping takes
 WINDOW_SECONDS: Final = 2.0
+DOWNLOADS: Final = 8  # small files that a reader of many fetches at the same time
 CHUNK_BYTES_MIN: Final = 5 << 20  # of a multipart upload; S3 takes no smaller ones
 CHUNKS_MAX: Final = 5_000  # S3 takes twice as many
 
@@ -109,7 +110,7 @@ class Bucket:
         try:
             put(self.link.deadline(CHUNKS_AT_ONCE * chunk_bytes))
         except TimedOut:
-            self.link.timed_out(chunk_bytes)
+            self.link.timed_out(max(chunk_bytes, self.link.window))  # small requests would reset a longer timeout
             raise
 
     def upload(self, name: str, source: Path) -> None:

@@ -1,14 +1,15 @@
 """The timelines in a destination, and the choice of the one to restore. Reading blocks, and raises BackupError.
 
-A timeline is chosen without asking only if no other one has entries that its lineage does not settle. Being the newest
-counts for nothing, since members that restart on empty disks ship a timeline too.
+A timeline is chosen without asking only if no other one has entries that its lineage does not settle, and no backup
+file has. Being the newest counts for nothing, since members that restart on empty disks ship a timeline too.
 """
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple
 
+from kvstore.backup.archive import Header, job_files, read_header
 from kvstore.backup.bucket import Bucket, split_location
 from kvstore.backup.codec import BackupError
 from kvstore.backup.drivers import Forbidden, Transient
@@ -27,6 +28,11 @@ from kvstore.common.sizes import shown_bytes
 from kvstore.common.times import shown_ns
 
 TITLES: Final = ("TIMELINE", "CLUSTER", "PARENT", "FIRST", "LAST", "KEYS", "SIZE")
+_ADVICE: Final = (
+    "Choose a timeline with --timeline NAME. One without a parent began as a new cluster, as it does when members "
+    "restart on empty disks."
+)
+_FILES_MAX: Final = 100  # how many of the newest backup files are compared with the timelines
 _HEADERS_MAX: Final = 3  # how many of the newest files are tried for one that can be read
 
 
@@ -71,10 +77,34 @@ class Summary:
         ]
 
 
+class File(NamedTuple):
+    """A backup file beside the timelines. It may be newer than they are, if shipping has stopped."""
+
+    name: str  # its path or URL
+    header: Header
+
+    @property
+    def source(self) -> str:
+        """The name under which a lineage settles it."""
+        return self.header.timeline or self.header.file_name
+
+    @property
+    def end(self) -> Position:
+        return Position(self.header.index, self.header.term)
+
+    def is_covered_by(self, one: Summary) -> bool:
+        header = self.header
+        if not header.timeline and header.time_ns < started_at(one.name):
+            return True  # an earlier release wrote it, before the cluster began to ship
+        is_own = header.timeline == one.name if header.timeline else header.cluster_id == cluster_of(one.name)
+        return (is_own and header.index <= one.end.entry) or one.lineage.settles(self.source, self.end)
+
+
 @dataclass(frozen=True, slots=True)
 class Catalog:
     location: str  # of the destination
     timelines: list[Summary]  # the oldest first
+    files: list[File]  # likewise
     named: str = ""  # the timeline whose own folder was given
 
     def choose(self, name: str = "", time: int | None = None) -> Summary:
@@ -89,15 +119,23 @@ class Catalog:
             return found[0]
         if not self.timelines:
             raise BackupError(f"{self.location} has no shipped log")
-        if (complete := self.complete(time)) is not None:
-            return complete
-        raise BackupError(
-            f"each timeline in {self.location} lacks writes that another one has:\n{table(self.timelines)}\n"
-            "Choose one with --timeline NAME. One without a parent began as a new cluster, as it does when members "
-            "restart on empty disks."
-        )
+        if problem := self.choice_needed(time):
+            raise BackupError(f"{problem}:\n{table(self.timelines)}\n{_ADVICE}")
+        complete = self._complete(time)
+        assert complete is not None
+        return complete
 
-    def complete(self, time: int | None = None) -> Summary | None:
+    def choice_needed(self, time: int | None = None) -> str:
+        """Return why no timeline can be restored without asking, or ""."""
+        if (complete := self._complete(time)) is None:
+            return f"each timeline in {self.location} lacks writes that another one has" if self.timelines else ""
+        files = [one.name for one in self.files_beyond(complete) if time is None or one.header.time_ns <= time]
+        return f"the backup {files[-1]} has writes that the shipped log lacks, and --from takes it too" if files else ""
+
+    def files_beyond(self, chosen: Summary) -> list[File]:
+        return [one for one in self.files if not one.is_covered_by(chosen)]
+
+    def _complete(self, time: int | None) -> Summary | None:
         """Return the timeline whose lineage settles all others, if there is one."""
         begun = [one for one in self.timelines if time is None or started_at(one.name) <= time] or self.timelines[:1]
         for one in reversed(begun):
@@ -106,7 +144,9 @@ class Catalog:
         return None
 
     def ends(self) -> dict[str, Position]:
-        return {one.name: one.end for one in self.timelines}
+        """Return how far each timeline and the backup files of each cluster go."""
+        ends = [(one.name, one.end) for one in self.timelines] + [(one.source, one.end) for one in self.files]
+        return dict(sorted(ends))
 
 
 def read_catalog(location: str) -> Catalog:
@@ -115,14 +155,17 @@ def read_catalog(location: str) -> Catalog:
     parent, _, name = root.location.rpartition("/")
     if is_name(name) and parent.rpartition("/")[2] == FOLDER:
         with suppress(Forbidden):  # credentials may be limited to one timeline
-            catalog = _catalog(split_location(parent)[0])
-            return Catalog(catalog.location, catalog.timelines, name)
+            return replace(_catalog(split_location(parent)[0]), named=name)
     return _catalog(root)
 
 
 def _catalog(root: Bucket) -> Catalog:
     timelines = [Timeline(root), *[Timeline.of(root, name) for name in timeline_names(root)]]
-    return Catalog(root.location, [summary for one in timelines if (summary := _summary(one))])
+    files = []
+    for name, _ in job_files(root)[-_FILES_MAX:]:
+        with _unless_transient():
+            files += [File(root.url(name), header)] if (header := read_header(root, name)) else []
+    return Catalog(root.location, [summary for one in timelines if (summary := _summary(one))], files)
 
 
 def _summary(timeline: Timeline) -> Summary | None:

@@ -36,6 +36,10 @@ class BackupError(Exception):
     """The message is one line that names the file and the cause."""
 
 
+class KeyNeeded(BackupError):
+    """The file is encrypted, and no key was given."""
+
+
 def read_keys(path: Path | None) -> list[bytes]:
     """Read a key file, which has a key on each line: the first one encrypts, and all decrypt. Raises BackupError."""
     if path is None:
@@ -195,7 +199,7 @@ class Decoder:
         from cryptography.exceptions import InvalidTag
 
         if not self._keys:
-            raise BackupError(f"{self.name} is encrypted; give its key with --key-file")
+            raise KeyNeeded(f"{self.name} is encrypted; give its key with --key-file")
         # The message begins with a commitment to its key, so the wrong keys drop out before any data is decrypted.
         decryptors = {key: Cobblestone256Decryptor(key, self._context) for key in self._keys}
         for block in chain(self.blocks(), [b""]):

@@ -8,17 +8,15 @@ left can be restored, also if the process exits in between or another member pru
 
 import shutil
 import time
+from collections import Counter
 from collections.abc import Container
 from contextlib import suppress
-from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
 from kvstore.backup import disk
-from kvstore.backup.archive import FILE_NAME, Archive, Header
+from kvstore.backup.archive import UNCOPIED, Header, job_files, read_header
 from kvstore.backup.bucket import Bucket
-from kvstore.backup.codec import BackupError
-from kvstore.backup.drivers import is_fault_of_file
 from kvstore.backup.timeline import Base, Part, Timeline, started_at
 
 BASES_MIN: Final = 2  # so that one corrupt base backup loses nothing; a lack of disk space or an erasure leaves fewer
@@ -35,32 +33,26 @@ def reserve_bytes(folder: Path, store_bytes: int) -> int:
     return store_bytes + min(total // 10, RESERVE_BYTES_MAX)
 
 
-def prune_files(bucket: Bucket, newest: Header, keep: int) -> None:
+def prune_files(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool = False) -> None:
     """Delete this cluster's backup files, except for those of the last `keep` jobs. Raises BackupError.
 
-    Files that are dated after `newest` are kept and do not count, so that a wrong clock cannot push the real ones out.
+    The uncopied files of failed jobs are counted apart, and a job that has failed deletes only those. Files that are
+    dated after `newest` are kept and do not count, so that a wrong clock cannot push the real ones out.
     """
-    later, jobs = newest, 1
-    for name, _ in reversed(bucket.list()):
-        if not fnmatchcase(name, FILE_NAME.format("*", "*")) or name >= newest.file_name:
+    later, kept = newest, Counter([has_failed])  # by whether the job has failed
+    for name, _ in reversed(job_files(bucket)):
+        is_uncopied = name.startswith(UNCOPIED)
+        if name.removeprefix(UNCOPIED) >= newest.file_name or (has_failed and not is_uncopied):
             continue
-        header = _header(bucket, name)
+        header = read_header(bucket, name)
         if header is None or not _is_same_cluster(header, newest):
             continue
         is_repeated = bool(header.job) and header.job == later.job and header.attempt < later.attempt
-        later, jobs = header, jobs + (not is_repeated)
-        if is_repeated or jobs > keep:
+        if is_repeated or max(kept[is_uncopied], kept[False]) >= keep:
             bucket.delete(name)
-
-
-def _header(bucket: Bucket, name: str) -> Header | None:
-    try:
-        with bucket.open(name) as file:
-            return Archive(file, bucket.url(name)).header
-    except BackupError as error:
-        if not is_fault_of_file(error):
-            raise
-        return None
+        else:
+            kept[is_uncopied] += 1
+            later = later if is_uncopied and not has_failed else header
 
 
 def _is_same_cluster(header: Header, own: Header) -> bool:

@@ -8,7 +8,7 @@ from itertools import pairwise
 from typing import Final, TypeVar, final
 
 from kvstore.backup.archive import Archive, Listed, OnProgress
-from kvstore.backup.bucket import Bucket
+from kvstore.backup.bucket import DOWNLOADS, Bucket
 from kvstore.backup.catalog import Summary
 from kvstore.backup.codec import BackupError, Decoder
 from kvstore.backup.drivers import Missing, is_fault_of_file
@@ -17,7 +17,6 @@ from kvstore.common.times import shown_ns
 
 T = TypeVar("T")
 
-DOWNLOADS: Final = 8  # parts that are read at the same time
 _BATCH: Final = 256  # parts; it bounds how long an error or Ctrl-C waits
 
 

@@ -64,3 +64,20 @@ def test_a_late_member_starts_and_one_that_lost_its_disk_does_not(
     lose([late])
     late.start()
     assert (late.wait_exit(), "kvctl member remove" in late.log()) == (1, True)
+
+
+@pytest.mark.long
+def test_a_member_does_not_restore_beside_members_that_joined_later(
+    make_cluster: Callable[..., Cluster], tmp_path: Path
+) -> None:
+    (folder := tmp_path / "shared").mkdir()
+    cluster = make_cluster(1, flags=[f"--backup-url={folder.as_uri()}", "--backup-on-bootstrap=restore"])
+    cluster.start()
+    first = cluster.members[0]
+    cluster.join_member(first, "--name=added").wait_ready()
+    with SyncClient(first.client_url, timeout=30) as client:
+        put_shipped(client, folder, "kept")
+    lose([first])
+    first.start()
+    assert (first.wait_exit(), "still has data" in first.log()) == (1, True)
+    assert [path.name for path in first.data_dir.iterdir()] == ["LOCK"]

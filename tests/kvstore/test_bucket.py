@@ -160,3 +160,19 @@ def test_uploads_adapt_to_a_link_that_changes(rate: int, latency: float) -> None
         link.succeeded(size, seconds) if arrived[-1] else link.timed_out(size)
     assert all(arrived[10:])
     assert seconds <= latency + 4
+
+
+def test_a_large_upload_gets_more_time_although_small_requests_are_quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    def put(_self, _path: str, data: object, _chunk_bytes: int, seconds: float) -> None:
+        if not isinstance(data, bytes):
+            deadlines.append(seconds)
+            raise drivers.TimedOut("too slow")
+
+    monkeypatch.setattr(drivers.FolderDriver, "put", put)
+    folder, deadlines = Bucket("unused"), []
+    folder.link.window = bucket.WINDOW_BYTES[1]
+    for _ in range(3):
+        with pytest.raises(drivers.TimedOut):
+            folder.put("large", [bytes(bucket.CHUNK_BYTES_MIN)] * 2)
+        folder.put("small", b"")
+    assert deadlines[2] >= 4 * deadlines[1] >= 16 * deadlines[0]

@@ -8,7 +8,7 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 import pytest
 
-from tests.support.s3 import use_environment
+from tests.support.s3 import use_environment, wait_for_shipping_threads
 
 URL = "s3://bucket/prod"
 
@@ -36,10 +36,9 @@ class Request(BaseHTTPRequestHandler):
         return self.respond(status, f"<Error><Code>{code}</Code></Error>".encode())
 
     def hang(self) -> bool:
-        """Give no response until the client gives up."""
-        self.rfile.read(1)
-        self.close_connection = True
-        return True
+        """Give no response until the test is over."""
+        self.server.is_over.wait()
+        return self.refuse(403, "AccessDenied")
 
     def download(self, sent: int = -1) -> bool:
         data = self.server.files.get(self.key)
@@ -91,6 +90,7 @@ class FaultyS3(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Request)
         self.files: dict[str, bytes] = {}
         self.verbs: list[str] = []
+        self.is_over = threading.Event()
         self.fault: Callable[[Request], object] = lambda _: False  # true if it has dealt with the request
 
     def forbid(self, *verbs: str) -> None:
@@ -108,4 +108,6 @@ def faulty_s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultyS3]:
         try:
             yield server
         finally:
+            server.is_over.set()
+            wait_for_shipping_threads()
             server.shutdown()

@@ -10,7 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.server.recovery import daemon_threads
 from tests.support.ports import free_ports
+from tests.support.waiting import wait_for
 
 
 def can_serve_s3() -> bool:
@@ -28,6 +30,15 @@ def use_environment(monkeypatch: pytest.MonkeyPatch, address: str) -> None:
         monkeypatch.delenv(name)
     for name, value in _environment(address).items():
         monkeypatch.setenv(name, value)
+
+
+def wait_for_shipping_threads() -> None:
+    """They outlive an embedded member, and would send their last requests wherever the environment points next."""
+
+    def are_idle() -> bool:
+        return len(daemon_threads._idle) == sum(one.name == "log shipping" for one in threading.enumerate())
+
+    wait_for(are_idle, "the last requests of log shipping")
 
 
 @contextmanager

@@ -105,9 +105,8 @@ def _timeline_json(one: "Summary") -> dict[str, Any]:
 
 
 def _choice_needed(catalog: "Catalog") -> str:
-    if catalog.timelines and catalog.complete() is None:
-        return "each timeline lacks writes that another one has, so a restore needs --timeline and cannot be unattended"
-    return ""
+    problem = catalog.choice_needed()
+    return problem and f"{escaped(problem)}; a restore needs --timeline, and cannot be unattended"
 
 
 def verify_destination(session: Session, destination: str, keys: Sequence[bytes], *, is_deep: bool) -> None:

@@ -8,7 +8,8 @@ A member cannot tell its first start from one after the loss of its disk, but th
     otherwise                             it warns, refuses or restores
 
 Each member restores by itself, once it has seen that no initial member has the old data. They choose the same state
-because nobody ships to the old timelines any more, and members that did not would get different cluster ids.
+because nobody ships to the old timelines any more, and members that did not would get different cluster ids. Only the
+restored state names the members that were added later, so they are asked before it is used.
 """
 
 import asyncio
@@ -16,31 +17,35 @@ import secrets
 import shutil
 from collections.abc import Iterable
 from dataclasses import replace
-from fnmatch import fnmatchcase
+from functools import partial
+from pathlib import Path
 from typing import Final
 
 import structlog
 
-from kvstore.backup.archive import FILE_NAME
+from kvstore.backup.archive import job_files
 from kvstore.backup.bucket import Bucket
-from kvstore.backup.catalog import Catalog, read_catalog
+from kvstore.backup.catalog import Summary, read_catalog
 from kvstore.backup.codec import BackupError, read_keys
 from kvstore.backup.timeline import FOLDER, Timeline, cluster_of, timeline_names
+from kvstore.common.times import shown_ns
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.data.directory import RESTORED_DIRECTORY, BootstrapError, first_members
-from kvstore.server.data.restore import RestoreError
+from kvstore.server.data.restore import Restored, RestoreError
 from kvstore.server.members.auto_join import POLL_SECONDS, ServerFactory, look, serve_identity
 from kvstore.server.members.leader_calls import ChannelFactory
 from kvstore.server.members.peers import lost_data
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
 from kvstore.server.recovery.new_cluster import Meter, restore_from
 from kvstore.server.recovery.point_in_time import Target, log_source
+from kvstore.server.recovery.replay import opened
 from kvstore.settings.config import ServerConfig
-from kvstore.state.cluster import cluster_id
+from kvstore.state.cluster import ClusterTable, Member, cluster_id
 
 log = structlog.get_logger(__name__)
 
 WARN_SECONDS: Final = 5.0  # how long a member that would only warn waits for its destination
+SURVIVOR_POLLS: Final = 30  # for members that were added later, which may still be starting
 BUMP_REVISION: Final = 1_000_000_000  # clients remember revisions that were lost
 PAGE: Final = "docs/operations/disaster-recovery.md"
 
@@ -63,7 +68,7 @@ async def check_backups(config: ServerConfig, channel_factory: ChannelFactory, s
     elif action == "restore":
         async with serve_identity(config, server_factory, secrets.token_hex(16)):
             if (running := await _wait_for_peers(config, channel_factory)) != empty:
-                await in_daemon_thread(lambda: _restore(config, root, running))
+                await _restore(config, root, running, channel_factory)
         return
     if found:
         log.error(
@@ -80,7 +85,7 @@ async def _list(root: Bucket, config: ServerConfig) -> list[str]:
     def find() -> list[str]:
         if not only_warns and config.backup_url and root.folder and not root.folder.is_dir():
             raise BackupError("the folder does not exist; mount it, or create it for a new cluster")
-        files = [root.url(name) for name, _ in root.list() if fnmatchcase(name, "*" + FILE_NAME.format("*", "*"))]
+        files = [root.url(name) for name, _ in job_files(root)]
         timelines = [Timeline(root), *[Timeline.of(root, name) for name in timeline_names(root)]]
         return files + [one.bucket.location for one in timelines if one.bases() or one.parts()]
 
@@ -127,25 +132,63 @@ async def _wait_for_peers(config: ServerConfig, channel_factory: ChannelFactory)
         await asyncio.sleep(POLL_SECONDS)
 
 
-def _restore(config: ServerConfig, root: Bucket, running: int) -> None:
-    """running: the id of the cluster that the peers have restored already, or 0. Blocks."""
+async def _restore(config: ServerConfig, root: Bucket, running: int, channel_factory: ChannelFactory) -> None:
+    """running: the id of the cluster that the peers have restored already, or 0."""
     folder = config.data_dir / RESTORED_DIRECTORY
     unchecked = folder.with_suffix(".unchecked")
-    shutil.rmtree(unchecked, ignore_errors=True)
+    remove = partial(shutil.rmtree, unchecked, ignore_errors=True)
     try:
-        found = read_catalog(root.location).timelines
-        catalog = Catalog(root.location, [one for one in found if not running or cluster_of(one.name) != running])
-        chosen = catalog.choose()
-        log.warning("this member has no data, so it restores the latest state", timeline=chosen.name)
-        source = log_source(catalog, chosen, Target(), read_keys(config.backup_key_file), Meter())
-        made, notes = restore_from(replace(config, data_dir=unchecked), source, BUMP_REVISION, catalog.ends())
-    except (BackupError, RestoreError) as error:
-        raise BootstrapError(f"cannot restore unattended, so use `kvstore restore` ({PAGE}): {error}") from error
-    if running and made.cluster_id != running:
-        shutil.rmtree(unchecked)
-        raise BootstrapError(
-            f"the other members belong to cluster {running:x}, which did not begin with the latest state in "
-            f"{root.location}; add this member to it (docs/operations/membership.md#a-member-lost-its-disk)"
+        await in_daemon_thread(remove)
+        made, chosen, former = await in_daemon_thread(
+            lambda: _build(replace(config, data_dir=unchecked), root, running)
         )
+        if running and made.cluster_id != running:
+            raise RestoreError(f"the other members belong to cluster {running:x}, which began with another state")
+        if not running:
+            await _check_survivors(config, former, made.cluster_id, channel_factory)
+            if await in_daemon_thread(lambda: chosen.timeline.parts(chosen.end.entry)):
+                raise RestoreError(f"{chosen.name} is still growing, so its cluster is running")
+    except (BackupError, RestoreError) as error:
+        await in_daemon_thread(remove)
+        raise BootstrapError(f"cannot restore unattended ({PAGE}): {error}") from error
     unchecked.rename(folder)
-    log.warning("restored the cluster", keys=made.loaded.keys, revision=made.loaded.revision, notes=notes[:-1])
+    log.warning("restored the cluster", keys=made.loaded.keys, until=shown_ns(chosen.newest.time))
+
+
+def _build(config: ServerConfig, root: Bucket, running: int) -> tuple[Restored, Summary, list[Member]]:
+    """Restore the latest state. Also returns its timeline, and the members that its cluster had. Blocks."""
+    catalog = read_catalog(root.location)
+    if running:  # what that cluster has stored by now did not count when the peers chose
+        timelines = [one for one in catalog.timelines if cluster_of(one.name) != running]
+        files = [one for one in catalog.files if one.header.cluster_id != running]
+        catalog = replace(catalog, timelines=timelines, files=files)
+    chosen, former = catalog.choose(), list[Member]()
+    log.warning("this member has no data, so it restores the latest state", timeline=chosen.name)
+
+    async def source(folder: Path) -> list[str]:
+        notes = await log_source(catalog, chosen, Target(), read_keys(config.backup_key_file), Meter())(folder)
+        async with opened(folder) as store:
+            former.extend(ClusterTable(store).members())
+        return notes
+
+    return restore_from(config, source, BUMP_REVISION, catalog.ends())[0], chosen, former
+
+
+async def _check_survivors(
+    config: ServerConfig, former: list[Member], restored: int, channel_factory: ChannelFactory
+) -> None:
+    """Raise RestoreError if a former member has data, or if those that cannot be reached could be a majority."""
+    initial = dict(config.initial_cluster)
+    others = {one.peer_urls[0]: one for one in former if one.peer_urls not in initial.values()}
+    voters = [one for one in former if not one.is_learner]
+    for _ in range(SURVIVOR_POLLS):
+        seen = await look(tuple(others), channel_factory)
+        for url, view in seen.items():
+            if view.cluster_id not in (0, restored):
+                raise RestoreError(f"the former member at {url} still has data; join its cluster, or force a new one")
+        # A member with the name of an initial one has only changed its address.
+        unknown = [url for url, one in others.items() if url not in seen and one in voters and one.name not in initial]
+        if 2 * len(unknown) <= len(voters):
+            return
+        await asyncio.sleep(POLL_SECONDS)
+    raise RestoreError(f"the former members at {', '.join(unknown)} are unreachable, and may still be serving")

@@ -1,5 +1,6 @@
 """What a timeline can restore, as far as one member knows from listing it and from its own uploads."""
 
+from collections.abc import Callable
 from typing import Final, final
 
 from kvstore.backup.timeline import Base, Part, Timeline, chain_after
@@ -13,9 +14,10 @@ _PAGE_NAMES: Final = 1000
 class Coverage:
     """Call it on the event loop, with one listing at a time. Listings raise BackupError."""
 
-    def __init__(self, timeline: Timeline) -> None:
+    def __init__(self, timeline: Timeline, now: Callable[[], float]) -> None:
         self.timeline = timeline
-        self.is_listed = False
+        self.listed_at: float | None = None  # when the last complete listing succeeded
+        self._now = now
         self.base: Base | None = None  # the newest usable one
         self.parts: list[Part] = []  # after that base backup
         self.data_bytes = 0  # in these parts
@@ -34,6 +36,10 @@ class Coverage:
     def next_part_after(self) -> int:
         """The entry after which the parts must go on, so that the moments before the newest base backup are covered."""
         return self.last_part.last if self.last_part else self.last
+
+    @property
+    def is_cheap_to_list(self) -> bool:
+        return len(self.parts) < _PAGE_NAMES
 
     @property
     def audit_seconds(self) -> float:
@@ -61,7 +67,7 @@ class Coverage:
         finally:
             self._added = None
         self.base = self.point = self.last_part = None
-        self.parts, self.data_bytes, self.last, self.is_listed = [], 0, 0, True
+        self.parts, self.data_bytes, self.last, self.listed_at = [], 0, 0, self._now()
         listed: list[Base | Part] = [*bases[-1:], *sorted(parts, key=lambda part: part.first)]
         for file in listed + added:
             self._note(file)

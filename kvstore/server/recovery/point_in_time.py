@@ -13,8 +13,9 @@ from datetime import timedelta
 from itertools import takewhile
 from pathlib import Path
 from time import time_ns
-from typing import Final, final
+from typing import final
 
+from kvstore.backup.bucket import DOWNLOADS
 from kvstore.backup.catalog import Catalog, Summary, table
 from kvstore.backup.codec import BackupError
 from kvstore.backup.drivers import is_fault_of_file
@@ -31,8 +32,6 @@ from kvstore.server.recovery.replay import entry_time, opened, replay
 from kvstore.state.cluster import ClusterTable
 from kvstore.state.command import encode_batch
 from raft.types import INDEX_MAX, Entry
-
-DOWNLOADS: Final = 8  # parts that are fetched at the same time
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +60,7 @@ def log_source(catalog: Catalog, chosen: Summary, target: Target, keys: Sequence
     async def rebuild(folder: Path) -> list[str]:
         others = [one for one in catalog.timelines if one is not chosen]
         notes = [f"other timelines, which --timeline selects:\n{table(others)}"] if others else []
+        notes += [f"{one.name} has writes that are not in the result" for one in catalog.files_beyond(chosen)[-1:]]
         try:
             return notes + await _rebuild(chosen, target, keys, meter, folder)
         except (RestoreError, BackupError) as error:

@@ -96,14 +96,19 @@ class LogShipper:
 
     @property
     def lag_seconds(self) -> float:
-        """The age of the oldest applied write that cannot be restored, or 0 if there is none or shipping is off."""
+        """The age of the oldest applied write that cannot be restored, or 0 if there is none or shipping is off.
+
+        While the store cannot be listed, no file is known to be there, so the time since the last listing counts.
+        """
         replica, coverage = self._replica, self._coverage
         if self._root is None:
             return 0.0
-        if coverage is None or not coverage.is_listed:
+        if coverage is None or coverage.listed_at is None:
             return replica.now() - self._started
         since = self._unrestorable_since(coverage)
-        return 0.0 if since is None else max((replica.log_time() - since) / 1e9, 0.001)
+        lag = 0.0 if since is None else max((replica.log_time() - since) / 1e9, 0.001)
+        unlisted = replica.now() - coverage.listed_at
+        return max(lag, unlisted) if unlisted > max(STALE_SECONDS, 2 * coverage.audit_seconds) else lag
 
     def _unrestorable_since(self, coverage: Coverage) -> int | None:
         """Return a log time. If the member no longer has the oldest such write, that of the one before it."""
@@ -176,7 +181,7 @@ class LogShipper:
             if self._published.is_set() and current != (name, term, ships):
                 await self._session.stop()
                 if current is None or name != current[0]:
-                    self._coverage = Coverage(Timeline.of(root, name)) if name else None
+                    self._coverage = Coverage(Timeline.of(root, name), replica.now) if name else None
                     self._oldest_write = (0, 0)
                 current, self._writer = (name, term, ships), None
                 self._session.start(self._ship(self._coverage) if ships else self._stand_by(self._coverage, term))
@@ -221,7 +226,8 @@ class LogShipper:
             checks, idle_checks = idle_checks, 0
             if coverage is not None:
                 before, applied = (coverage.last, coverage.next_part_after), replica.store.applied_index
-                if replica.now() >= audit_at or coverage.point is None or coverage.restorable < coverage.last:
+                awaits_base = coverage.point is None or coverage.restorable < coverage.last
+                if replica.now() >= audit_at or (awaits_base and coverage.is_cheap_to_list):
                     await coverage.list_all()
                     audit_at = replica.now() + coverage.audit_seconds
                 elif applied > coverage.last:

@@ -8,7 +8,7 @@ from typing import Final, TypeVar, final
 import structlog
 
 from kvstore.backup import pruning
-from kvstore.backup.codec import BackupError
+from kvstore.backup.codec import BackupError, KeyNeeded
 from kvstore.backup.drivers import Forbidden, is_fault_of_file
 from kvstore.backup.timeline import Base, Part, PartHeader, Timeline, body_of
 from kvstore.common.room import require_disk
@@ -116,6 +116,11 @@ class TimelineWriter:
         """Return None for a file that cannot be restored, which then counts as missing."""
         try:
             return await in_daemon_thread(read)
+        except KeyNeeded as error:  # a new base backup would put the whole store there as plaintext
+            raise BackupError(
+                f"{self._bucket.location} is encrypted, but this member has no --backup-key-file; "
+                "to stop encrypting, use another destination"
+            ) from error
         except BackupError as error:
             if not is_fault_of_file(error):
                 raise

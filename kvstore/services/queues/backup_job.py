@@ -1,7 +1,7 @@
 """The built-in job `backup`: writes a complete backup to --backup-dir, copies it to --backup-url, and prunes both.
 
 A job that fails deletes no finished backup, and adds none that would push one out later. If only its copy has failed,
-its file stays under another name, until the next job has written one.
+its file stays under another name, and is counted apart.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from typing import Any, Final, final
 import structlog
 
 from kvstore.backup import disk
-from kvstore.backup.archive import FILE_NAME, Header
+from kvstore.backup.archive import UNCOPIED, Header
 from kvstore.backup.bucket import Bucket
 from kvstore.backup.codec import BackupError
 from kvstore.backup.pruning import prune_files
@@ -30,7 +30,6 @@ from kvstore.server.server import KvServer
 log = structlog.get_logger(__name__)
 
 BACKUPS_KEPT: Final = 7
-UNCOPIED: Final = "uncopied-{:x}-"  # precedes the name of a backup whose copy has failed; with the member's id
 TRIAL_PREFIX: Final = "snapshot-file-trial"  # in the data directory, where a start removes it and an erasure awaits it
 
 
@@ -53,23 +52,24 @@ class BackupJob:
         with suppress(KvError):  # a backup that nothing prunes is better than none
             await self._server.shipper.require_timeline()
         header, path = await self._write(config.backup_dir, try_restore)
-        buckets = [Bucket(config.backup_dir), *([Bucket(config.backup_url)] if config.backup_url else [])]
-        made = {"file": buckets[0].url(header.file_name), "bytes": path.stat().st_size}
+        local, name = Bucket(config.backup_dir), header.file_name
+        buckets = [local, *([Bucket(config.backup_url)] if config.backup_url else [])]
+        made = {"file": local.url(name), "bytes": (await in_daemon_thread(path.stat)).st_size}
         for bucket in buckets[1:]:
-            await in_daemon_thread(partial(bucket.upload, header.file_name, path))
-            made["url"] = bucket.url(header.file_name)
-        await in_daemon_thread(partial(_move, path, path.with_name(header.file_name)))
-        for bucket in buckets if keep else ():
             try:
-                await in_daemon_thread(partial(prune_files, bucket, header, keep))
-            except BackupError as error:  # a retry would only write another backup
-                log.warning("could not delete old backups", reason=str(error))
-                made["warning"] = f"could not delete old backups: {error}"
+                await in_daemon_thread(partial(bucket.upload, name, path))
+            except BackupError:
+                await _prune(local, header, keep, has_failed=True)
+                raise
+            made["url"] = bucket.url(name)
+        await in_daemon_thread(partial(_move, path, path.with_name(name)))
+        for bucket in buckets:
+            made |= await _prune(bucket, header, keep, has_failed=False)
         return made
 
     async def _write(self, folder: Path, try_restore: bool) -> tuple[Header, Path]:
         """Write the backup under the name that it keeps until it has been copied."""
-        server, prefix = self._server, UNCOPIED.format(self._server.member_id)
+        server = self._server
         # The name is fixed, so that each job removes what a killed one has left.
         staging = folder / f".unfinished-{server.member_id:x}"
         clear = partial(shutil.rmtree, staging, ignore_errors=True)
@@ -85,9 +85,8 @@ class BackupJob:
                 await _try_restore(
                     staging / name, server.config.backup_key_file, server.config.data_dir if key else staging
                 )
-            path = folder / (prefix + name)
+            path = folder / (UNCOPIED + name)
             await in_daemon_thread(partial(_move, staging / name, path))
-            await in_daemon_thread(partial(_remove_others, path, prefix + FILE_NAME.format("*", "*")))
         finally:
             await in_daemon_thread(clear)
         return header, path
@@ -98,9 +97,15 @@ def _move(source: Path, target: Path) -> None:
     disk.sync_folder(target.parent)
 
 
-def _remove_others(path: Path, pattern: str) -> None:
-    for other in set(path.parent.glob(pattern)) - {path}:
-        other.unlink(missing_ok=True)
+async def _prune(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool) -> dict[str, str]:
+    """Return a failure as a warning for the job's result, because a retry would only write another backup."""
+    try:
+        if keep:
+            await in_daemon_thread(partial(prune_files, bucket, newest, keep, has_failed=has_failed))
+    except BackupError as error:
+        log.warning("could not delete old backups", reason=str(error))
+        return {"warning": f"could not delete old backups: {error}"}
+    return {}
 
 
 async def _try_restore(file: Path, key_file: Path | None, scratch: Path) -> None:
@@ -117,7 +122,7 @@ async def _try_restore(file: Path, key_file: Path | None, scratch: Path) -> None
 
 async def _run_trial(scratch: Path, command: Callable[[str], list[str]]) -> None:
     """Run a Python module. `command` gets a temporary directory, and returns the module's name and arguments."""
-    folder = tempfile.TemporaryDirectory(prefix=TRIAL_PREFIX, dir=scratch)
+    folder = await in_daemon_thread(partial(tempfile.TemporaryDirectory, prefix=TRIAL_PREFIX, dir=scratch))
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-P", "-m", *command(folder.name)),
         stdout=DEVNULL,
@@ -129,7 +134,7 @@ async def _run_trial(scratch: Path, command: Callable[[str], list[str]]) -> None
     finally:
         with suppress(ProcessLookupError):
             process.kill()
-        await asyncio.to_thread(folder.cleanup)
+        await in_daemon_thread(folder.cleanup)
     if process.returncode:
         cause = errors.decode(errors="replace").strip().rpartition("\n")[2]  # earlier lines report the progress
         raise RuntimeError(f"the backup cannot be restored: {cause}")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.backup import codec
-from kvstore.backup.archive import KIND, Archive, Header, list_backups
+from kvstore.backup.archive import KIND, UNCOPIED, Archive, Header, list_backups
 from kvstore.backup.bucket import Bucket
 from kvstore.backup.codec import BackupError
 from kvstore.backup.pruning import prune_files
@@ -54,9 +54,9 @@ async def test_failed_jobs_cost_no_backup(member: LiveMember, tmp_path: Path, st
             with pytest.raises(BackupError, match=step):
                 await back_up(member, keep=2, try_restore=step == "trial")
     assert names(tmp_path / "remote") == set(good) <= names(tmp_path / "local")
-    assert len(names(tmp_path / "local")) == 2 + (step == "copy"), "the newest uncopied backup is kept"
-    newest = Path((await back_up(member, keep=2))["file"])
-    assert names(tmp_path / "local") == names(tmp_path / "remote") == {good[1], newest.name}
+    assert len(names(tmp_path / "local")) == 2 + 2 * (step == "copy"), "uncopied backups are counted apart"
+    newer, newest = [Path((await back_up(member, keep=2))["file"]) for _ in range(2)]
+    assert names(tmp_path / "local") == names(tmp_path / "remote") == {newer.name, newest.name}
     with newest.open("rb") as file:
         archive = Archive(file, "", codec.read_keys(tmp_path / "key"))
         archive.verify()
@@ -104,6 +104,8 @@ def test_only_this_clusters_readable_and_earlier_files_are_pruned(tmp_path: Path
     folder = Bucket(tmp_path)
     for header in kept + pruned:
         folder.put(header.file_name, codec.encode(KIND, header.to_json(), []))
+    kept.append(replace(kept[2], time_ns=19 * DAY))
+    folder.put(UNCOPIED + kept[-1].file_name, codec.encode(KIND, kept[-1].to_json(), []))
     folder.put("kvstore-1970-01-02T00-00-00Z-1.db", b"unreadable")
     prune_files(folder, own, 1)
     assert [one.header for one in list_backups(folder)] == [None, *sorted(kept, key=lambda one: one.time_ns)]

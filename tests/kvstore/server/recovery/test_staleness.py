@@ -12,7 +12,16 @@ from kvstore.backup import bucket
 from kvstore.client import SyncClient
 from kvstore.embedded import Member
 from kvstore.server.recovery import coverage, shipper, writer
-from tests.kvstore.server.recovery.support import flip_byte, kvctl, metric, put_shipped, restore, running, timelines
+from tests.kvstore.server.recovery.support import (
+    files_of,
+    flip_byte,
+    kvctl,
+    metric,
+    put_shipped,
+    restore,
+    running,
+    timelines,
+)
 from tests.support.faulty_s3 import URL, FaultyS3, faulty_s3
 from tests.support.waiting import wait_for
 
@@ -68,6 +77,24 @@ def test_a_store_that_hangs_causes_a_warning(s3: FaultyS3, monkeypatch: pytest.M
     s3.fault = lambda request: request.verb == "PUT" and request.hang()
     with Member(backup_url=URL), capture_logs() as logs:
         wait_for(lambda: any("the shipped log is stale" in line["event"] for line in logs), "the warning")
+
+
+def test_a_store_that_cannot_be_listed_raises_the_lag(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shipper, "STALE_SECONDS", 0.1)
+    with Member(backup_url=URL) as member:
+        wait_for(lambda: metric(member, "lag_seconds") == 0, "everything is restorable")
+        s3.forbid("LIST")
+        wait_for(lambda: metric(member, "lag_seconds") > 0.3, "the lag grows although nothing is written")
+
+
+def test_a_member_without_the_key_does_not_continue_an_encrypted_log(tmp_path: Path) -> None:
+    (key := tmp_path / "key").write_text("ab" * 32)
+    with running(tmp_path / "data", backup_dir=str(folder := tmp_path / "backups"), backup_key_file=str(key)) as client:
+        put_shipped(client, folder, "a")
+    before = files_of(folder)
+    with Member(tmp_path / "data", backup_dir=str(folder)) as member:
+        wait_for(lambda: metric(member, "failures_total") > 2, "shipping is refused")
+    assert files_of(folder) == before
 
 
 def test_a_base_backup_that_hangs_holds_up_no_part(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.backup.lineage import Lineage, Position
+from kvstore.client import SyncClient
+from kvstore.embedded import Member
 from kvstore.server.data import directory
 from kvstore.server.data.directory import BootstrapError
 from tests.kvstore.server.recovery.support import files_of, kvctl, put_shipped, restore, running, timelines
@@ -83,6 +85,18 @@ def test_a_timeline_without_a_base_backup_is_not_left_behind(folder: Path, tmp_p
 
 def test_a_rescued_data_directory_continues_its_timeline(lost: Path, folder: Path, tmp_path: Path) -> None:
     ship(restore(tmp_path, lost / "data").data_dir, folder, "d")
+    assert restore(tmp_path, folder).keys() == list("abcd")
+
+
+def test_a_backup_file_that_is_newer_than_the_log_needs_a_choice(lost: Path, folder: Path, tmp_path: Path) -> None:
+    data = shutil.copytree(lost / "data", tmp_path / "data")
+    with Member(data, backup_dir=str(folder), backup_log_retention="0") as member, SyncClient(member.address) as client:
+        client.put("unshipped", "v")
+        assert kvctl("job", "run", "backup", f"--endpoints={member.address}")[0] == 0
+    (file,) = folder.glob("*.db")
+    assert f"the backup {file} has writes that the shipped log lacks" in restore(tmp_path, folder).refusal()
+    assert str(file) in kvctl("backup", "verify", str(folder))[1]
+    ship(restore(tmp_path, folder, f"--timeline={timelines(folder)[0].name}").data_dir, folder, "d")
     assert restore(tmp_path, folder).keys() == list("abcd")
 
 
