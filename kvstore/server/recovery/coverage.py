@@ -25,6 +25,7 @@ class Coverage:
         self.last = 0  # the last entry in any file
         self.last_part: Part | None = None  # it may end before the base backup
         self.unusable: set[str] = set()  # the files that this member could not read
+        self._start = 0  # the last entry in the oldest usable base backup
         self._added: list[Base | Part] | None = None  # since the listing that is under way began
 
     @property
@@ -35,7 +36,7 @@ class Coverage:
     @property
     def next_part_after(self) -> int:
         """The entry after which the parts must go on, so that the moments before the newest base backup are covered."""
-        return self.last_part.last if self.last_part else self.last
+        return self.last_part.last if self.last_part else self._start
 
     @property
     def is_cheap_to_list(self) -> bool:
@@ -68,6 +69,7 @@ class Coverage:
             self._added = None
         self.base = self.point = self.last_part = None
         self.parts, self.data_bytes, self.last, self.listed_at = [], 0, 0, self._now()
+        self._start = bases[0].last if bases else 0
         listed: list[Base | Part] = [*bases[-1:], *sorted(parts, key=lambda part: part.first)]
         for file in listed + added:
             self._note(file)
@@ -79,6 +81,7 @@ class Coverage:
         if not file.size or file.name in self.unusable or (self.base is not None and file.last <= self.base.last):
             return
         if isinstance(file, Base):
+            self._start = self._start or file.last
             self.base, self.parts = file, [part for part in self.parts if part.last > file.last]
             self.data_bytes = sum([part.data_bytes for part in self.parts])
             chain = chain_after(file.last, self.parts)
@@ -91,9 +94,7 @@ class Coverage:
 
 
 def _newest_files(timeline: Timeline, unusable: set[str]) -> tuple[list[Base], list[Part]]:
-    """List the usable base backups, and the parts after the newest one or, if there are none, after the one before."""
+    """List the usable base backups, and the parts after the newest one that any part follows."""
     bases = [base for base in timeline.bases() if base.size and base.name not in unusable]
-    parts = timeline.parts(bases[-1].last if bases else 0)
-    if not parts and len(bases) > 1:
-        parts = timeline.parts(bases[-2].last)
-    return bases, parts
+    starts = [base.last for base in reversed(bases)] or [0]
+    return bases, next(filter(None, map(timeline.parts, starts)), [])

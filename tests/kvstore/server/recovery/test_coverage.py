@@ -1,0 +1,32 @@
+"""What a member concludes from a listing of its timeline."""
+
+from pathlib import Path
+
+import pytest
+
+from kvstore.backup.bucket import Bucket
+from kvstore.backup.timeline import Base, Part, Timeline
+from kvstore.server.recovery.coverage import Coverage
+
+
+@pytest.mark.parametrize(
+    ("bases", "parts", "expected"),
+    [
+        ([10], [], 10),
+        ([10, 20], [], 10),
+        ([10, 20], [(11, 25)], 25),
+        ([10, 20, 30], [(11, 15)], 15),
+        ([10, 20, 30], [(11, 20)], 20),
+    ],
+)
+async def test_shipping_resumes_after_the_last_part_however_many_base_backups_follow(
+    tmp_path: Path, bases: list[int], parts: list[tuple[int, int]], expected: int
+) -> None:
+    """Otherwise the moments between those base backups could never be restored."""
+    bucket = Bucket(tmp_path)
+    for file in [Base(last, 1, 1) for last in bases] + [Part(last, first, 1, 1) for first, last in parts]:
+        bucket.put(file.name, b"contents")
+    coverage = Coverage(Timeline(bucket), lambda: 0.0)
+    await coverage.list_all()
+    assert coverage.next_part_after == expected
+    assert coverage.restorable == max(bases[-1], expected)
