@@ -110,6 +110,11 @@ golden: $(DEV_READY) ## rewrite expected outputs: scripts, and transcripts from 
 sim: $(DEV_READY) ## simulate seeds FIRST..FIRST+N-1, or replay SEED=n (LEVEL=member: whole members, LEVEL=gossip; ARGS="--shrink")
 	$(BIN)/python -m tests.sim$(SIM_LEVEL) $(if $(SEED),$(SEED),$(FIRST)..$$(($(FIRST) + $(N) - 1))) $(ARGS)
 
+.PHONY: sim-backups
+sim-backups: N = 50
+sim-backups: $(DEV_READY) ## log shipping, retention and restores on a faulty object store (FIRST, N, SEED; ARGS=--trace)
+	$(BIN)/python -m tests.sim.backups $(if $(SEED),$(SEED),$(FIRST)..$$(($(FIRST) + $(N) - 1))) $(ARGS)
+
 .PHONY: sim-long
 sim-long: $(DEV_READY) ## whole members with all features, on all cores for MINUTES in all; resumes
 	$(BIN)/python -m tests.sim.member.long_run $(MINUTES) $(ARGS)

@@ -251,7 +251,7 @@ def _close(task: "asyncio.Task[Any]") -> None:
         try:
             task.get_coro().close()  # type: ignore[union-attr]
             break
-        except (RuntimeError, ValueError, BaseExceptionGroup):  # a TaskGroup wraps the GeneratorExit
+        except (Exception, BaseExceptionGroup):  # its store may be closed, and a TaskGroup wraps the GeneratorExit
             continue
 
 

@@ -1,7 +1,7 @@
 """One mutant: reads its file, applies it to a copy of the code, and searches a seed that finds it.
 
-`level` is the simulator that must find it: "raft" for Raft alone, which is the default, "member" for whole members, or
-"gossip". With "apply" or "isolation" it is that test of tests/properties.
+`level` is the simulator that must find it: "raft" for Raft alone, which is the default, "member" for whole members,
+"gossip" or "backups". With "apply" or "isolation" it is that test of tests/properties.
 """
 
 import os
@@ -26,6 +26,7 @@ FOLDERS = {  # what a result depends on, by level
     "raft": ["raft"],
     "member": ["raft", "kvstore", "tests/sim/member"],
     "gossip": ["raft/testing/sim", "kvstore/gossip", "tests/sim/gossip"],
+    "backups": ["raft", "kvstore", "tests/sim/member", "tests/sim/backups"],
     "apply": ["kvstore", "tests/properties/apply"],
     "isolation": ["kvstore", "tests/properties/isolation"],
 }

@@ -1,0 +1,307 @@
+"""The properties of backups. They are checked against the client's record of its writes and the store's files."""
+
+import math
+import re
+import shutil
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, final
+
+from kvstore.backup.archive import list_backups
+from kvstore.backup.bucket import Bucket
+from kvstore.backup.catalog import read_catalog
+from kvstore.backup.codec import BackupError, read_keys
+from kvstore.backup.verify import Verifier
+from kvstore.cli.restore import _from_store
+from kvstore.mvcc.store import MvccStore
+from kvstore.server.data.folders import StateFolders
+from kvstore.server.data.restore import RestoreError
+from kvstore.server.recovery.point_in_time import Target
+from kvstore.server.recovery.shipper import SHIP_SECONDS
+from kvstore.settings.config import ServerConfig
+from tests.sim.backups.cluster import RETENTION, URL, Cluster, Member, State
+from tests.sim.backups.store import Store
+from tests.sim.backups.threads import Threads
+from tests.sim.member.clocks import WALL
+from tests.sim.member.environment import Environment
+from tests.sim.member.loop import SECOND
+
+PROMISE: Final = 10.0  # seconds of writes that may be lost
+AUDIT: Final = 5.0  # seconds
+CLOCK_ERROR: Final = 0.1  # seconds between the cluster's time and the true one
+KEEP: Final = 3  # backup files
+LATEST: Final = Target()
+_LOG_FILE: Final = re.compile(r"log/(?P<timeline>[^/]+)/(?P<kind>base|parts)/(?P<last>\d+)-(?P<first>\d+)-")
+
+
+@dataclass
+class File:
+    cluster: Cluster
+    kind: str  # "base", "parts" or "job"
+    backup: str  # what it is a copy of: the attempts of one job count as one backup
+    stored: float
+    first: int = 0  # entry of a part
+    last: int = 0
+
+
+@final
+class Checker:
+    def __init__(self, env: Environment, threads: Threads, caller: Callable[[], Member]) -> None:
+        self.store = Store(env, threads, self._change)
+        self.clusters: list[Cluster] = []
+        self.key_file = env.path / "all-keys" if env.options.stream("encrypted").chance(0.6) else None
+        self.restores = 0
+        self.on_base: Callable[[], None] = lambda: None  # called when a base backup has been stored
+        self._env = env
+        self._threads = threads
+        self._caller = caller
+        self._rng = env.options.stream("checks")
+        self._files: dict[str, File] = {}
+        self._vanished: list[tuple[float, File]] = []
+        self._now = threads.monotonic
+
+    # The store's files
+
+    def _change(self, path: str, data: bytes | None) -> Callable[[], None]:
+        member = self._caller()
+        return partial(self._apply, member.cluster, member.job, self._now(), path, data)
+
+    def _apply(self, cluster: Cluster, job: str, requested: float, path: str, data: bytes | None) -> None:
+        env, old = self._env, self._files.pop(path, None)
+        env.note("delete" if data is None else "put", path, member=cluster.name)
+        if old and old.cluster is not cluster:
+            env.complain(f"{cluster.name} has deleted or replaced a file of {old.cluster.name}: {path}")
+        if data is None:
+            self.store.objects.pop(path, None)
+            if old:
+                self._check_deletion(old, path, requested)
+            return
+        if self.key_file and b'"encrypted":true' not in data:
+            env.complain(f"a file is not encrypted: {path}")
+        self.store.objects[path] = data
+        if (found := _LOG_FILE.match(path)) is None:
+            self._files[path] = File(cluster, "job", job, self._now(), last=int(re.search(rb'"index":(\d+)', data)[1]))
+        else:
+            self._files[path] = File(cluster, found["kind"], path, self._now(), int(found["first"]), int(found["last"]))
+            if cluster.timeline not in ("", found["timeline"]):
+                env.complain(f"{cluster.name} has left its timeline without a reason")
+            cluster.timeline = found["timeline"]
+            if found["kind"] == "base":
+                self.on_base()
+
+    def _check_deletion(self, file: File, path: str, requested: float) -> None:
+        """A file that has vanished lately still counts, since it may have been there when the cluster listed it."""
+        self._env.marks[f"pruned_{file.kind}"] += 1
+        files = [*self._files.values(), *[one for time, one in self._vanished if time > requested - 60]]
+        left = {one.backup for one in files if one.cluster is file.cluster and one.kind == file.kind}
+        if file.backup not in left and len(left) < {"job": KEEP, "base": 2, "parts": 0}[file.kind]:
+            self._env.complain(f"retention leaves too few backups: {len(left)} after deleting {path}")
+
+    def vanish(self) -> None:
+        """Delete one file, many or all, as a lifecycle rule or a person may."""
+        rng, paths = self._rng, list(self._files)
+        bases = [path for path in paths if self._files[path].kind == "base"]
+        some = rng.sample(paths, len(paths) // 4)
+        for path in rng.choice([paths[-1:], paths[-3:-2], some[:1], bases[-1:], bases, some, paths]):
+            self._env.note("vanishes", path)
+            self._env.injected["vanished"] += 1
+            del self.store.objects[path]
+            self._vanished.append((self._now(), file := self._files.pop(path)))
+            if file.kind != "job":
+                cluster = file.cluster
+                cluster.owed, cluster.whole, cluster.has_unnoticed_loss = 0, (math.inf, 0.0), True
+                cluster.vanished = self._now()
+
+    def _files_of(self, cluster: Cluster, *kinds: str) -> list[File]:
+        return [file for file in self._files.values() if file.cluster is cluster and file.kind in kinds]
+
+    def shipped(self, before: float = math.inf) -> set[bytes]:
+        """Return the acknowledged writes that were in some file before this time."""
+        found = set()
+        for cluster in self.clusters:
+            files = [file for file in self._files_of(cluster, "base", "parts", "job") if file.stored < before]
+            last = max([file.last for file in files], default=0)
+            found |= {write.key for write in cluster.writes if write.index <= last}
+        return found
+
+    # Promises
+
+    def note_promises(self, cluster: Cluster) -> None:
+        """Raise the number of writes that are owed."""
+        now = self._now()
+        troubled_until = max(cluster.troubled_until, self.store.troubled_until("list", "get"))
+        # A follower audits at its next check, and a listing takes some time.
+        has_audited = now - max(troubled_until, cluster.vanished) > AUDIT + SHIP_SECONDS + 1
+        cluster.has_unnoticed_loss &= not has_audited
+        if now - max(troubled_until, self.store.troubled_until("put"), cluster.vanished + AUDIT) >= PROMISE:
+            cluster.whole = (min(cluster.whole[0], now), now - PROMISE)
+            _owe(cluster, now - PROMISE, math.inf, f"it was acknowledged {PROMISE:.0f} s before, without faults")
+        for member in cluster.serving():
+            shipper, applied = member.server.shipper, member.server.store.current_revision
+            if re.match(r"\w+\(", shipper.last_failure):
+                self._env.complain(f"the shipper of {member.name} has raised {shipper.last_failure}")
+            if cluster.has_unnoticed_loss:
+                continue
+            lag, restorable = shipper.lag_seconds, (shipper.restorable_time - WALL) / SECOND
+            _owe(cluster, restorable - CLOCK_ERROR, math.inf, f"{member.name} reported {restorable:.1f} as restorable")
+            if shipper.restorable_time or not lag:  # otherwise it says that it knows of nothing to restore
+                _owe(cluster, now - lag - CLOCK_ERROR, applied, f"{member.name} reported a lag of {lag:.1f} s")
+        self._probe_gaps(cluster)
+
+    def _probe_gaps(self, cluster: Cluster) -> None:
+        """Restore at once if the names of the files suggest that a promised write or moment is missing."""
+        reached = {base.last for base in self._files_of(cluster, "base")}
+        for part in sorted(self._files_of(cluster, "parts"), key=lambda part: part.first):
+            for index in range(part.first, part.last + 1):
+                if index - 1 in reached:
+                    reached.add(index)
+        if cluster.owed and cluster.writes[cluster.owed - 1].index > max(reached, default=0):
+            self.probe(cluster)
+        for write in cluster.writes:
+            if write.index not in reached and cluster.keeps(moment := cluster.sent[write.key]):
+                self.probe(cluster, Target(revision=write.revision), moment)
+
+    # Restores
+
+    def restore(self, config: ServerConfig, source: str, target: Target, timeline: str = "") -> tuple[State, str]:
+        """Run `kvstore restore`, and return the result with the last note. Blocks. Raises RestoreError, BackupError."""
+        self.restores += 1
+        kind = "backup" if source.endswith(".db") else "shipped log"
+        _, notes = _from_store(config, source, kind, target, timeline, self.key_file, 0)
+        with closing(MvccStore.open(StateFolders(config.data_dir).find())) as store:
+            return State.of(store), notes[-1]
+
+    def _try(self, source: str, target: Target = LATEST, timeline: str = "") -> State | str:
+        """Restore from the files as they are at this moment. Returns the reason if that fails."""
+        config = Cluster(self._env, "probe", 1).members[0].config
+        try:
+            return self._threads.frozen(lambda: self.restore(config, source, target, timeline)[0])
+        except (RestoreError, BackupError) as error:
+            return str(error)
+        finally:
+            shutil.rmtree(config.data_dir, ignore_errors=True)
+
+    def choose_target(self, cluster: Cluster) -> tuple[Target, float]:
+        """Return a time or a revision with its moment. Most are in the retention period."""
+        rng, end = self._rng, min(cluster.lost, self._now())
+        moment = end - RETENTION * rng.choice([1, 1, 2]) * rng.random()
+        write = next((write for write in cluster.writes if cluster.sent[write.key] >= moment), None)
+        if write and rng.chance(0.4):
+            return Target(revision=write.revision), cluster.sent[write.key]
+        return Target(time=WALL + int(moment * SECOND)), moment
+
+    def probe(self, cluster: Cluster, target: Target = LATEST, moment: float = 0.0) -> None:
+        """Restore a cluster's timeline by its name."""
+        result = self._try(URL, target, cluster.timeline) if cluster.timeline else "nothing has been shipped"
+        self._env.note("probe", f"{target} {isinstance(result, State) and result.revision}", member=cluster.name)
+        if isinstance(result, State):
+            self._env.marks["latest" if target == LATEST else "past_time" if target.time else "revision"] += 1
+            self.check(result, target, cluster, cluster.owed)
+        elif target == LATEST and cluster.owed:
+            self._env.complain(f"{cluster.name} cannot be restored, although {cluster.owed_because}\n{result}")
+        elif target != LATEST and cluster.keeps(moment):
+            self._env.complain(f"a moment in the retention period of {cluster.name} is lost: {moment:.1f}\n{result}")
+
+    def probe_anything(self) -> None:
+        rng = self._rng
+        cluster = rng.choice([rng.choice(self.clusters), self.clusters[-1]])
+        target, moment = self.choose_target(cluster)
+        jobs = [path for path, file in self._files.items() if file.kind == "job"]
+        kind = rng.choice(["latest", "past", "past", "unnamed", "unnamed", "file"])
+        if kind == "latest":
+            self.probe(cluster)
+        elif kind == "past":
+            self.probe(cluster, target, moment)
+        elif kind == "unnamed" or not jobs:
+            self.probe_unnamed(rng.choice([LATEST, target]))
+        elif isinstance(result := self._try(f"{URL}/{(path := rng.choice(jobs))}"), State):
+            self._env.marks["backup_file"] += 1
+            self._check_prefix(result, self._files[path].cluster)
+        else:
+            self._env.complain(f"a backup file cannot be restored\n{result}")
+
+    def probe_unnamed(self, target: Target = LATEST) -> None:
+        """Restore without --timeline."""
+        result = self._try(URL, target)
+        self._env.note("probe", f"{target} {isinstance(result, State) and result.timeline}")
+        if isinstance(result, State):
+            self.check_unnamed(result, target, self._now())
+            return
+        self._env.marks["asked_for_timeline"] += "--timeline NAME" in result
+        for cluster in self.clusters if target == LATEST else ():
+            end = max([file.last for file in self._files_of(cluster, "base", "parts")], default=0)
+            others = [file for file in self._files.values() if file.cluster is not cluster or file.last > end]
+            if cluster.owed and all(cluster.is_restored and file.stored < cluster.created for file in others):
+                self._env.complain(f"a restore has failed, although only {cluster.name} has new writes\n{result}")
+
+    def source_of(self, state: State) -> Cluster | None:
+        return next((one for one in self.clusters if state.timeline and one.timeline == state.timeline), None)
+
+    def check_unnamed(self, state: State, target: Target, began: float) -> None:
+        """Check a restore that has chosen the timeline by itself."""
+        cluster = self.source_of(state)
+        if cluster is not None:
+            self.check(state, target, cluster, cluster.owed if began >= min(cluster.lost, self._now()) else 0)
+        behind = self.shipped(began if target.time is None else min(began, (target.time - WALL) / SECOND))
+        behind -= state.keys.keys() | state.given_up | (cluster.sent.keys() if cluster and target != LATEST else set())
+        self._env.marks["chose_among_timelines"] += sum([bool(one.timeline) for one in self.clusters]) > 1
+        if behind:
+            self._env.complain(f"a restore has left {len(behind)} shipped writes behind, such as {min(behind)}")
+
+    def check(self, state: State, target: Target, cluster: Cluster, owed: int) -> None:
+        """Check that a state has a prefix of the cluster's writes that ends where it should."""
+        self._check_prefix(state, cluster)
+        moment = math.inf if target.time is None else (target.time - WALL) / SECOND
+        if target.revision not in (None, state.revision):
+            self._env.complain(f"a restore to revision {target.revision} has reached {state.revision}")
+        if later := [
+            key for key in state.keys if cluster.sent.get(key, 0) > moment + CLOCK_ERROR and key in cluster.sent
+        ]:
+            self._env.complain(f"a restore to {moment:.1f} has later writes: {later}")
+        for write in cluster.writes[:owed] if target.revision is None else ():
+            if write.key not in state.keys and write.acknowledged < moment - CLOCK_ERROR:
+                self._env.complain(f"a restore lacks {write}, although {cluster.owed_because}")
+                break
+
+    def _check_prefix(self, state: State, cluster: Cluster) -> None:
+        origin = cluster.origin
+        state.given_up = set(origin.given_up)
+        own = {key: revision for key, revision in state.keys.items() if key in cluster.sent}
+        end = origin.revision + len(own)
+        if (
+            state.keys != origin.keys | own
+            or sorted(own.values()) != list(range(origin.revision + 1, end + 1))
+            or any(own.get(one.key) != (one.revision if one.revision <= end else None) for one in cluster.writes)
+        ):
+            self._env.complain(f"a restore is no prefix of the writes of {cluster.name}\n{state.keys}")
+
+    def check_end(self) -> None:
+        """Check the state after the faults and the writes have stopped."""
+        running = [cluster for cluster in self.clusters if cluster.lost == math.inf and cluster.origin]
+        for member in [member for cluster in running for member in cluster.serving()]:
+            if lag := member.server.shipper.lag_seconds:
+                self._env.complain(f"{member.name} still reports a lag of {lag:.1f} s")
+        for cluster in self.clusters:
+            self.probe(cluster)
+        self.probe_unnamed()
+        if problems := self._threads.frozen(partial(self._verify, {cluster.timeline for cluster in running})):
+            self._env.complain(f"the destination does not verify: {problems}")
+
+    def _verify(self, timelines: set[str]) -> list[str]:
+        verifier, bucket = Verifier(read_keys(self.key_file), is_deep=False, on_progress=lambda _: None), Bucket(URL)
+        for listed in list_backups(bucket):
+            verifier.backup_file(bucket, listed)
+        for summary in read_catalog(URL).timelines:
+            if summary.name in timelines:  # nobody repairs the timeline of a lost cluster
+                verifier.timeline(summary)
+        return verifier.findings.problems
+
+
+def _owe(cluster: Cluster, before: float, revision: float, reason: str) -> None:
+    """Owe the writes that were acknowledged before this time, up to this revision."""
+    for write in cluster.writes[cluster.owed :]:
+        if write.acknowledged >= before or write.revision > revision:
+            return
+        cluster.owed, cluster.owed_because = cluster.owed + 1, f"at {cluster.now:.1f} {reason}"

@@ -1,0 +1,100 @@
+"""Threads that take turns with a SimLoop, so that blocking code runs in virtual time and in a repeatable order."""
+
+import asyncio
+import threading
+from collections.abc import Callable
+from concurrent.futures import Executor, Future
+from queue import SimpleQueue
+from typing import Any, final
+
+from tests.sim.member.loop import SECOND, SimLoop
+
+
+class _Killed(BaseException):
+    """Unwinds a thread after the run."""
+
+
+@final
+class Threads:
+    """Either the loop runs or one thread does. This object also takes the place of the module `time`."""
+
+    def __init__(self, loop: SimLoop) -> None:
+        self.is_frozen = False  # no time passes for the running thread, and it meets no faults
+        self._loop = loop
+        self._yielded: SimpleQueue[float | None] = SimpleQueue()  # how long a thread sleeps, or None when it is done
+        self._unfinished: dict[threading.Thread, SimpleQueue[bool]] = {}  # each is told whether it may go on
+
+    async def run(self, work: Callable[[], Any]) -> Any:
+        """Replaces `in_daemon_thread`. The thread is paused and killed with the process that calls this."""
+        result, done = Future[Any](), asyncio.Event()
+
+        def body() -> None:
+            try:
+                self._wait()
+                result.set_result(work())
+            except BaseException as error:
+                result.set_exception(error)
+            self._yielded.put(None)
+
+        thread = threading.Thread(target=body, daemon=True)
+        self._unfinished[thread] = SimpleQueue()
+        thread.start()
+        self._loop.call_soon(self._resume, thread, done)
+        await done.wait()
+        return result.result()
+
+    def frozen(self, work: Callable[[], Any]) -> Any:
+        """Do work at this very moment. It needs a thread because a restore runs an event loop of its own."""
+        result = Future[Any]()
+        self.is_frozen = True
+        thread = threading.Thread(target=lambda: _settle(result, work))
+        thread.start()
+        thread.join()
+        self.is_frozen = False
+        return result.result()
+
+    def monotonic(self) -> float:
+        return self._loop.now / SECOND
+
+    def sleep(self, seconds: float) -> None:
+        if not self.is_frozen:
+            self._yielded.put(seconds)
+            self._wait()
+
+    def close(self) -> None:
+        self.is_frozen = True
+        for thread, turn in self._unfinished.items():
+            turn.put(False)
+            thread.join()
+
+    def _wait(self) -> None:
+        if not self._unfinished[threading.current_thread()].get():
+            raise _Killed
+
+    def _resume(self, thread: threading.Thread, done: asyncio.Event) -> None:
+        self._unfinished[thread].put(True)
+        if (seconds := self._yielded.get()) is None:
+            del self._unfinished[thread]
+            done.set()
+        else:
+            self._loop.call_later(seconds, self._resume, thread, done)
+
+
+@final
+class InlinePool(Executor):
+    """Replaces a ThreadPoolExecutor, whose threads would call the store in any order."""
+
+    def __init__(self, threads: int) -> None:
+        pass
+
+    def submit(self, work: Callable[..., Any], /, *arguments: Any) -> Future[Any]:
+        result = Future[Any]()
+        _settle(result, lambda: work(*arguments))
+        return result
+
+
+def _settle(result: Future[Any], work: Callable[[], Any]) -> None:
+    try:
+        result.set_result(work())
+    except Exception as error:
+        result.set_exception(error)

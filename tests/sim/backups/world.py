@@ -1,0 +1,395 @@
+"""One seed: clusters are founded, disturbed and lost, and at the end they must recover."""
+
+import asyncio
+import gc
+import logging
+import math
+import tempfile
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, final
+from unittest.mock import patch
+
+import structlog
+
+from kvstore.backup import bucket, timeline, verify
+from kvstore.backup.codec import BackupError
+from kvstore.errors import KvError
+from kvstore.mvcc.engine import Engine
+from kvstore.pb.peer_pb2 import MemberView
+from kvstore.server.data.restore import RestoreError
+from kvstore.server.maintenance.expiry import KeyExpiry
+from kvstore.server.members.failure_detector import FailureDetector
+from kvstore.server.members.leader_calls import MEMBERS
+from kvstore.server.queues.timers import TaskClock
+from kvstore.server.recovery import bootstrap, coverage, point_in_time, shipper, writer
+from kvstore.server.recovery.point_in_time import Target
+from kvstore.services.queues import backup_job
+from tests.sim.backups.checks import AUDIT, KEEP, LATEST, PROMISE, Checker
+from tests.sim.backups.cluster import URL, Cluster, Member
+from tests.sim.backups.store import CALLS, LATE_SECONDS
+from tests.sim.backups.threads import InlinePool, Threads
+from tests.sim.member.environment import Environment
+from tests.sim.member.options import draw
+
+SECONDS: Final = 240.0  # of virtual time with faults
+MARKS: Final = (
+    *("latest", "past_time", "revision", "backup_file", "asked_for_timeline", "chose_among_timelines"),
+    *("pruned_base", "pruned_parts", "pruned_job", "job_retried", "snapshot_installed", "restore_failed"),
+    *("restored_by_operator", "restored_unattended", "bootstrap_refused", "bootstrapped_again", "clone"),
+)
+_JOB_STEPS: Final = 11  # the calls of `in_daemon_thread` in one backup job
+_MEMORY: Final = Path("/dev/shm")
+
+
+@dataclass(frozen=True)
+class Outcome:
+    seed: int
+    seconds: float  # simulated
+    real_seconds: float
+    commits: int  # acknowledged writes
+    operations: int
+    restores: int
+    hash: int
+    injected: Counter[str]
+    marks: Counter[str]
+    violation: str
+
+    @property
+    def ok(self) -> bool:
+        return not self.violation
+
+
+@final
+class World(Environment):
+    def __init__(self, seed: int, path: Path, trace: list[str] | None) -> None:
+        network = {"message_faults": {}, "network_delay": 1000, "encoded": False, "piece_bytes": 1 << 20}
+        super().__init__(replace(draw(seed, SECONDS), **network), path, trace)
+        self.rng = self.options.stream("backups")
+        self.threads = Threads(self.loop)
+        self.checker = Checker(self, self.threads, self._caller)
+        self.operations = 0
+        self._size = self.rng.choice([1, 3])
+        self._keys: list[str] = []
+        self._waiting: dict[str, Any] = {}  # by member: the process that waits for its peers before it restores
+        self._steps_left: dict[Member, int] = {}  # before its backup job fails
+
+    def running(self) -> list[Cluster]:
+        return [cluster for cluster in self.checker.clusters if cluster.lost == math.inf]
+
+    async def main(self) -> None:
+        rng, checker = self.rng, self.checker
+        self._change_key()
+        self._start(self._new_cluster())
+        weights = {checker.store.begin_fault: 3, self._disturb_member: 4, checker.vanish: 1, self._change_key: 1}
+        # Each seed leaves out some faults, which would otherwise hide what the others do.
+        faults, mean_seconds = [one for one in weights.items() if rng.chance(0.7)], rng.choice([40, 80, 160])
+        works = [self._watch(), self._repeat(12, checker.probe_anything), self._replace_clusters()]
+        works += [self._repeat(mean_seconds / weight, fault) for fault, weight in faults]
+        if rng.chance(0.5):
+            checker.on_base = self._disturb_after_base
+        for work in works:
+            self.loop.root.spawn(work)
+        await self._wait_until(lambda: SECONDS)
+        self.calm = True
+        await self._wait_until(
+            lambda: max(SECONDS, checker.store.troubled_until(*CALLS)) + LATE_SECONDS + PROMISE + AUDIT
+        )
+        if not self.complaints:
+            checker.check_end()
+
+    async def _wait_until(self, time: Callable[[], float]) -> None:
+        while self.loop.time() < time() and not self.complaints and not self.loop.errors:
+            await asyncio.sleep(0.5)
+
+    async def _repeat(self, mean_seconds: float, operation: Callable[[], None]) -> None:
+        while True:
+            await asyncio.sleep(2 * mean_seconds * self.rng.random())
+            if self.calm:
+                return
+            self.operations += 1
+            operation()
+
+    async def _watch(self) -> None:
+        while True:
+            await asyncio.sleep(0.5)
+            for cluster in self.running():
+                if cluster.origin is None or len(cluster.serving()) <= self._size // 2:
+                    cluster.troubled_until = max(cluster.troubled_until, cluster.now)
+                self.checker.note_promises(cluster)
+
+    # Faults
+
+    def _disturb_after_base(self) -> None:
+        """At this moment the parts may be behind the base backup, which the next member to ship must notice."""
+        if not self.calm and self.rng.chance(0.25):
+            self.loop.call_later(0.1, self._disturb_member, context=self.loop.root.context)
+
+    def _disturb_member(self) -> None:
+        rng = self.rng
+        cluster = rng.choice(self.running() or self.checker.clusters)
+        if not (serving := cluster.serving()):
+            return
+        member, seconds = rng.choice([cluster.leader() or serving[0], rng.choice(serving)]), rng.log_uniform(0.5, 30)
+        kind = rng.choice(["kill", "stop", "pause", *(["partition", "transfer"] if self._size > 1 else [])])
+        self.note(kind, f"for {seconds:.1f} s", member=member.name)
+        self.injected[kind] += 1
+        if len(serving) < self._size or cluster.network.cuts.total() or cluster.has_unnoticed_loss:
+            cluster.troubled_until = max(cluster.troubled_until, cluster.now + seconds)
+        if kind == "kill":
+            member.restart(seconds)
+        elif kind == "stop":
+            member.process.spawn(member.stop(seconds))
+        elif kind == "pause":
+            member.process.pause()
+            self.loop.call_later(seconds, member.process.resume)
+        elif kind == "transfer":
+            member.process.spawn(member.server.hand_over())
+        else:
+            own = member.server.member_id
+            links = [link for peer in cluster.network.ends if peer != own for link in ((own, peer), (peer, own))]
+            cluster.network.cut(links)
+            self.loop.call_later(seconds, cluster.network.mend, links)
+
+    def _change_key(self) -> None:
+        """The members may lose the old keys. The operator keeps them all."""
+        if self.checker.key_file:
+            self.note("new key")
+            self.injected["new_key"] += bool(self._keys)
+            self._keys.insert(0, f"{len(self._keys):064x}")
+            self.checker.key_file.write_text("\n".join(self._keys))
+            (self.path / "keys").write_text("\n".join(self._keys[: self.rng.choice([1, 100, 100])]))
+
+    # Clusters
+
+    def _new_cluster(self, on_bootstrap: str = "warn") -> Cluster:
+        return Cluster(
+            self,
+            f"c{self.operations}",
+            self._size,
+            backup_on_bootstrap=on_bootstrap,
+            backup_key_file=self.checker.key_file and self.path / "keys",
+            snapshot_count=self.rng.choice([20, 10_000]),
+            snapshot_catchup_entries=5,
+            snapshot_catchup_bytes=0,
+        )
+
+    def _start(self, cluster: Cluster) -> None:
+        self.note("starts", cluster.members[0].config.backup_on_bootstrap, member=cluster.name)
+        self.checker.clusters.append(cluster)
+        for member in cluster.members:
+            self.loop.call_later(self.rng.random(), member.start)
+        cluster.client.spawn(self._use(cluster))
+
+    async def _use(self, cluster: Cluster) -> None:
+        while not cluster.serving():
+            await asyncio.sleep(0.01)
+        member = cluster.serving()[0]
+        cluster.origin = member.origin
+        if member.config.backup_on_bootstrap != "warn":
+            cluster.is_restored = bool(member.origin.timeline)
+            self.marks["restored_unattended"] += cluster.is_restored
+            self.checker.check_unnamed(member.origin, LATEST, cluster.created)
+        await asyncio.gather(cluster.write(), self._run_jobs(cluster))
+
+    async def _replace_clusters(self) -> None:
+        rng, mean_seconds = self.rng, self.rng.choice([40, 80, 200])
+        while True:
+            await asyncio.sleep(rng.log_uniform(1, 20))
+            if rng.chance(0.8) and any(cluster.origin for cluster in self.running()):
+                await asyncio.sleep(2 * mean_seconds * rng.random())
+            if self.loop.time() > SECONDS - PROMISE:
+                return
+            self.operations += 1
+            running = self.running()
+            is_clone = len(running) == 1 and running[0].origin is not None and rng.chance(0.25)
+            for cluster in [] if is_clone else rng.sample(running, rng.choice([1, len(running)])):
+                self.note("lost", member=cluster.name)
+                self.injected["cluster_lost"] += 1
+                cluster.lose()
+            await asyncio.sleep(rng.log_uniform(0.1, 10))
+            how = "operator" if is_clone else rng.choice(["operator", "operator", "restore", "warn", "warn", "refuse"])
+            while how == "operator" and not await self._restore():
+                self.operations += 1
+                how = rng.choice(["operator", "operator", "operator", "warn"])
+                await asyncio.sleep(2)
+            if how != "operator":
+                self.marks["bootstrapped_again"] += how == "warn"
+                self._start(self._new_cluster(how))
+            self.marks["clone"] += is_clone and how == "operator"
+
+    async def _restore(self) -> bool:
+        """Restore the first member while the store may fail, and the others as the first one's output says."""
+        rng, checker, new = self.rng, self.checker, self._new_cluster()
+        old = rng.choice([checker.clusters[-1], rng.choice(checker.clusters)])
+        target, name = rng.choice([LATEST, checker.choose_target(old)[0]]), rng.choice(["", old.timeline])
+        first, *others = new.members
+        self.note("restore", f"{target} {name}", member=new.name)
+        owed = old.owed
+        try:
+            state, note = await self.threads.run(partial(checker.restore, first.config, URL, target, name))
+            if name:
+                checker.check(state, target, old, min(owed, old.owed))
+            else:
+                checker.check_unnamed(state, target, new.created)
+            *_, source, flag, number = note.split()
+            same = Target(revision=int(number)) if flag == "--at" else Target(before_index=int(number))
+            for member in others:
+                other, _ = await self.threads.run(partial(checker.restore, member.config, source, same))
+                if (other.keys, other.revision) != (state.keys, state.revision):
+                    self.complain(f"two members of {new.name} were restored to different states")
+        except (RestoreError, BackupError) as error:
+            self.note("log", str(error))
+            self.marks["restore_failed"] += 1
+            return False
+        if name or others or target != LATEST:
+            state.given_up |= checker.shipped() - state.keys.keys()
+        for member in new.members:
+            member.origin = state
+        new.is_restored = True
+        self.marks["restored_by_operator"] += 1
+        self._start(new)
+        return True
+
+    # Backup jobs
+
+    async def _run_jobs(self, cluster: Cluster) -> None:
+        rng, jobs = cluster.rng, dict[Path, str]()  # the job that wrote each file in the members' folders
+        while not self.calm:
+            await asyncio.sleep(rng.log_uniform(4, 30))
+            self.operations += 1
+            job = f"job-{self.operations}"
+            for attempt in range(1, 5):
+                if not cluster.serving():
+                    break
+                member = rng.choice([cluster.serving()[0], rng.choice(cluster.serving())])
+                member.job, self._steps_left[member] = job, rng.below(2 * _JOB_STEPS)
+                self.marks["job_retried"] += attempt > 1
+                files = partial(member.config.backup_dir.glob, "kvstore-*.db")
+                before, process = {jobs[file] for file in files()}, member.process
+                task = process.spawn(self._run_job(member, attempt))
+                while process.alive and not task.done():
+                    await asyncio.wait([task], timeout=1)
+                after = {jobs.setdefault(file, job) for file in files()}
+                if len(after) < min(KEEP, len(before)):
+                    self.complain(f"retention leaves too few backups: {len(after)} in the folder of {member.name}")
+                if task.done() and task.result() and rng.chance(0.7):  # otherwise its completion is lost
+                    break
+                await asyncio.sleep(rng.log_uniform(0.5, 3))
+
+    async def _run_job(self, member: Member, attempt: int) -> bool:
+        self.note("job", f"{member.job}, attempt {attempt}", member=member.name)
+        with suppress(BackupError, KvError, OSError):
+            return member.server is not None and bool(
+                await backup_job.BackupJob(member.server, member.job, attempt).run(KEEP)
+            )
+        return False
+
+    async def _job_step(self, work: Callable[[], Any]) -> Any:
+        member = self._caller()
+        self._steps_left[member] -= 1
+        if self._steps_left[member] != -1:
+            return await self.threads.run(work)
+        self.injected["job_step"] += 1
+        if self.rng.chance(0.5):
+            await self.threads.run(work)
+        raise OSError("injected")
+
+    # What the real code calls
+
+    def _caller(self) -> Member:
+        members = [member for cluster in self.checker.clusters for member in cluster.members]
+        return next(member for member in members if member.name == self.loop.current.name)
+
+    @asynccontextmanager
+    async def _serve_identity(self, *_: object) -> AsyncIterator[None]:
+        self._waiting[self.loop.current.name] = self.loop.current
+        yield
+        del self._waiting[self.loop.current.name]
+
+    async def _look(self, urls: tuple[str, ...], _: object) -> dict[str, MemberView]:
+        seen = {}
+        for peer in self._caller().cluster.members:
+            if (url := peer.config.listen_peer_urls[0]) in urls and peer.process.alive and not peer.process.paused:
+                if peer.server is not None:
+                    seen[url] = MemberView.FromString(await peer.server.leader_calls.answer(MEMBERS, b""))
+                elif self._waiting.get(peer.name) is peer.process:
+                    seen[url] = MemberView(ticket="waiting")
+        return seen
+
+    def _log(self, _: object, level: str, event: dict[str, Any]) -> Any:
+        if level in ("error", "critical", "exception") and "EMPTY cluster" not in event["event"]:
+            self.complain(f"{self.loop.current.name} has logged an error: {event}")
+        self.note("log", " ".join(map(str, event.values())), member=self.loop.current.name)
+        raise structlog.DropEvent
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        """Replace time, threads and the object store, and shorten the intervals that are longer than a run."""
+        threads, flush = self.threads, Engine.flush
+
+        async def flush_and_merge(engine: Engine) -> None:
+            """The number of files decides how long a snapshot takes, so it must not depend on RocksDB's threads."""
+            await flush(engine)
+            while engine.merges_left:
+                time.sleep(0.001)
+
+        run, names = {"in_daemon_thread": threads.run}, self.options.stream("names")
+        replaced = {
+            bucket: {"time": threads, "ObjectDriver": lambda _: self.checker.store},
+            timeline.secrets: {"token_hex": lambda size: f"{names.below(256**size):0{2 * size}x}"},
+            shipper: run | {"PRUNE_SECONDS": 10.0, "READ_BACK_SECONDS": 20.0, "RENEW_RETRY_SECONDS_MAX": 4.0},
+            writer: run | {"RENEW_PARTS": self.rng.choice([1, 4, 10, 1000])},
+            coverage: run | {"AUDIT_SECONDS": AUDIT},
+            bootstrap: run | {"look": self._look, "serve_identity": self._serve_identity},
+            backup_job: {"in_daemon_thread": self._job_step},
+            point_in_time: {"ThreadPoolExecutor": InlinePool},
+            verify: {"ThreadPoolExecutor": InlinePool},
+            Engine: {"flush": flush_and_merge},
+            # These poll all the time and have no part in backups.
+            **{idle: {"run": lambda _: asyncio.sleep(0)} for idle in (FailureDetector, KeyExpiry, TaskClock)},
+            logging.getLogger("raft"): {"propagate": False, "handlers": [logging.NullHandler()]},
+        }
+        with ExitStack() as stack:
+            for owner, values in replaced.items():
+                stack.enter_context(patch.multiple(owner, **values))
+            structlog.configure(processors=[self._log], wrapper_class=structlog.BoundLogger)
+            stack.callback(structlog.reset_defaults)
+            yield
+
+
+def run(seed: int, trace: list[str] | None = None) -> Outcome:
+    began = time.perf_counter()
+    with tempfile.TemporaryDirectory(prefix="sim-", dir=_MEMORY if _MEMORY.is_dir() else None) as folder:
+        world = World(seed, Path(folder), trace)
+        loop, checker = world.loop, world.checker
+        gc.disable()  # a collection would close replaced stores at a moment that the seed does not decide
+        with world.installed():
+            try:
+                loop.run_until_complete(world.main())
+                errors = [f"{process.name} has raised {error.get('exception')!r}" for process, error in loop.errors]
+                return Outcome(
+                    seed,
+                    loop.time(),
+                    time.perf_counter() - began,
+                    sum([len(cluster.writes) for cluster in checker.clusters]),
+                    world.operations,
+                    checker.restores,
+                    world.hash,
+                    world.injected,
+                    world.marks,
+                    "\n".join([*world.complaints, *errors][:1]),
+                )
+            finally:
+                for cluster in world.running():
+                    cluster.lose()
+                world.threads.close()
+                with patch("sys.unraisablehook", lambda _: None):  # killed coroutines await in their `finally`
+                    loop.bury()
+                    gc.collect()
+                gc.enable()

@@ -1,0 +1,19 @@
+"""The model test of backups: a few seeds. `make sim-backups` runs more, and `make mutants ARGS=B-` tests the test."""
+
+import pytest
+
+from tests.sim.backups.world import run
+from tests.support.seed import seeds
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("seed", [first + at for first in seeds("BACKUPS_SEED") for at in range(2)])
+def test_seed_has_no_violation(seed: int) -> None:
+    outcome = run(seed)
+    assert outcome.ok, f"{outcome.violation}\nrepro: make sim-backups SEED={seed} ARGS=--trace"
+    assert outcome.marks["latest"], "nothing was restored, so the run shows nothing"
+
+
+def test_seed_replays_its_run() -> None:
+    assert run(4).hash == run(4).hash
