@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ c38a21cb6f6072d6
+# Written by `make manifests` from chart/ df009a97f550a638
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.
@@ -184,6 +184,8 @@ spec:
                 rm -rf "$data.removed"
                 mv "$data" "$data.removed"
               fi
+              # The cluster goes on without this pod, so it must not bootstrap another one with other pods that were removed.
+              [ ! -e "$data.removed" ] || unset KVSTORE_BOOTSTRAP_EXPECT
               touch "$started"
               exec kvstore serve
           env:
@@ -343,7 +345,7 @@ spec:
                   
                   
                   def continues(newer, older):
-                      """A cluster that restarted empty has the same ID, but counts from the start again and ships another timeline."""
+                      """A cluster that restarted empty has the same ID, but another timeline. Backups of version 0.2.0 name none."""
                       return (
                           newer["cluster_id"] == older["cluster_id"]
                           and all(newer[counter] >= older[counter] for counter in ("term", "index", "revision"))

@@ -176,6 +176,9 @@ def test_a_removed_member_waits_in_its_pod_and_joins_anew_in_the_next(tmp_path: 
     subprocess.run(command, env=environment, check=False)
     assert (data.exists(), (tmp_path / "data.removed/log").exists()) == (False, True)
 
+    fake(tmp_path, "kvstore", "echo ${KVSTORE_BOOTSTRAP_EXPECT:-it only joins}")
+    assert subprocess.check_output(command, env=environment | {"KVSTORE_BOOTSTRAP_EXPECT": "3"}) == b"it only joins\n"
+
 
 def backup_command() -> list[str]:
     found = container(manifests()["CronJob", "kvstore-backup"]["spec"]["jobTemplate"]["spec"])

@@ -167,15 +167,16 @@ def job_files(bucket: Bucket) -> list[Stored]:
     return sorted(found, key=lambda one: one.name.removeprefix(UNCOPIED))
 
 
-def read_header(bucket: Bucket, name: str) -> Header | None:
-    """Return None for a file that is corrupt, missing or archived. Raises BucketError."""
+def describe(bucket: Bucket, name: str) -> Listed:
+    """Read the header of a backup. A file that is corrupt, missing or archived has none. Raises BucketError."""
     try:
         with bucket.open(name) as file:
-            return Archive(file, bucket.url(name)).header
+            archive = Archive(file, bucket.url(name))
+            return Listed(name, 0, archive.header, archive.is_encrypted)
     except BackupError as error:
         if not is_fault_of_file(error):
             raise
-        return None
+        return Listed(name, 0, problem=str(error))
 
 
 def _listed(bucket: Bucket, name: str, size: int) -> Listed | None:

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
-from kvstore.backup.archive import Header, job_files, read_header
+from kvstore.backup.archive import Header, describe, job_files
 from kvstore.backup.bucket import Bucket, split_location
 from kvstore.backup.codec import BackupError
 from kvstore.backup.drivers import Forbidden, Transient
@@ -95,7 +95,10 @@ class File(NamedTuple):
     def is_covered_by(self, one: Summary) -> bool:
         header = self.header
         if not header.timeline and header.time_ns < started_at(one.name):
-            return True  # an earlier release wrote it, before the cluster began to ship
+            # An earlier release wrote it before the timeline began. A cluster that began empty has lower numbers.
+            if any(base.last >= header.index and base.revision >= header.revision for base in one.bases[:1]):
+                return True
+            return one.lineage.settles(self.source, self.end)
         is_own = header.timeline == one.name if header.timeline else header.cluster_id == cluster_of(one.name)
         return (is_own and header.index <= one.end.entry) or one.lineage.settles(self.source, self.end)
 
@@ -164,7 +167,7 @@ def _catalog(root: Bucket) -> Catalog:
     files = []
     for name, _ in job_files(root)[-_FILES_MAX:]:
         with _unless_transient():
-            files += [File(root.url(name), header)] if (header := read_header(root, name)) else []
+            files += [File(root.url(name), header)] if (header := describe(root, name).header) else []
     return Catalog(root.location, [summary for one in timelines if (summary := _summary(one))], files)
 
 

@@ -40,6 +40,14 @@ class KeyNeeded(BackupError):
     """The file is encrypted, and no key was given."""
 
 
+def missing_key(location: str) -> BackupError:
+    """The error of a member that would add plaintext to an encrypted destination."""
+    return BackupError(
+        f"{location} is encrypted, but this member has no --backup-key-file; "
+        "to stop encrypting, use another destination"
+    )
+
+
 def read_keys(path: Path | None) -> list[bytes]:
     """Read a key file, which has a key on each line: the first one encrypts, and all decrypt. Raises BackupError."""
     if path is None:

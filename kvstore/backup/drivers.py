@@ -198,6 +198,7 @@ class ObjectDriver:
         timeout = timedelta(seconds=2 ** math.ceil(math.log2(seconds)))
         key = (timeout, retries, is_download, self._sends_checksums)
         if key not in self._clients:
+            _check_environment()
             # Explicit client options replace those in the environment.
             allows_http = os.environ.get("AWS_ALLOW_HTTP", "").lower() in ("true", "1")
             options: ClientConfig = {"timeout": timeout, "connect_timeout": timeout, "allow_http": allows_http}
@@ -229,6 +230,20 @@ class ObjectDriver:
                 self._sends_checksums = True
                 raise Transient(text) from error
             raise _classified(error, text, details, permission) from error
+        except BaseException as error:
+            if type(error).__name__ != "PanicException":  # it cannot be imported, and would end a thread silently
+                raise
+            raise BucketError(f"{self._url}: cannot make a request; check the variables AWS_*") from error
+
+
+def _check_environment() -> None:
+    """The library panics at these mistakes. Raises ValueError."""
+    for name in ("AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"):
+        if name in os.environ and not re.fullmatch(r"https?://\S+", os.environ[name]):
+            raise ValueError(f"{name} must be a URL such as https://s3.example.com")
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION"):
+        if re.search(r"[\r\n]", os.environ.get(name, "")):
+            raise ValueError(f"{name} contains a line break")
 
 
 def _classified(error: Exception, text: str, details: str, permission: str) -> BucketError:  # noqa: PLR0911
@@ -244,7 +259,7 @@ def _classified(error: Exception, text: str, details: str, permission: str) -> B
     if status == 403 and not _BAD_CREDENTIALS.search(text):
         return Forbidden(f"{text}; the credentials need the permission {permission}")
     if re.search("Timeout|TimedOut|timed out", text + details) and status in (0, 400, 408):
-        return TimedOut(text)
+        return TimedOut(f"{text}; the store did not respond in time")
     if status >= 500 or status == 429 or (not status and "HTTP error" in text):
-        return Transient(text)
+        return Transient(text + "; the connection was refused" * ("ConnectionRefused" in details))
     return BucketError(text)

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.backup import disk
-from kvstore.backup.archive import UNCOPIED, Header, job_files, read_header
+from kvstore.backup.archive import UNCOPIED, Header, describe, job_files
 from kvstore.backup.bucket import Bucket
 from kvstore.backup.timeline import Base, Part, Timeline, started_at
 
@@ -44,7 +44,7 @@ def prune_files(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool =
         is_uncopied = name.startswith(UNCOPIED)
         if name.removeprefix(UNCOPIED) >= newest.file_name or (has_failed and not is_uncopied):
             continue
-        header = read_header(bucket, name)
+        header = describe(bucket, name).header
         if header is None or not _is_same_cluster(header, newest):
             continue
         is_repeated = bool(header.job) and header.job == later.job and header.attempt < later.attempt

@@ -61,7 +61,7 @@ class Verifier:
             self.findings.problems.append(f"{where} has no intact base backup, so nothing can be restored from it")
         elif found[-1].end.last < summary.newest.last:
             until, entry = shown_ns(found[-1].end.time), found[-1].end.last + 1
-            self.findings.problems.append(f"{where} lacks entry {entry}, so the writes after {until} are lost")
+            self.findings.problems.append(f"{where} cannot restore entry {entry}, nor the writes after {until}")
         return found
 
     def _intact_parts(self, summary: Summary) -> Iterator[Part]:

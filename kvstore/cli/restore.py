@@ -11,6 +11,7 @@ import typer
 from kvstore.backup import archive, bucket
 from kvstore.backup.catalog import read_catalog
 from kvstore.backup.codec import BackupError, read_keys
+from kvstore.backup.drivers import Transient
 from kvstore.backup.timeline import FOLDER, has_log
 from kvstore.cli.progress import Progress
 from kvstore.common.times import last_nanosecond, parse_point
@@ -180,6 +181,8 @@ def _kind_of(path: str) -> _Kind:
             if has_log(source):
                 return "shipped log"
             listing_error = BackupError(f"{path} has no shipped log, and is not a file")
+        except Transient:
+            raise
         except BackupError as error:  # credentials that may read a file need not be allowed to list
             listing_error = error
     try:

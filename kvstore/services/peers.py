@@ -97,6 +97,7 @@ class PeersService(PeersServicer):
 
     @while_allowed(lambda table, who, _: table.refuse_root(who))
     async def Backup(self, request: BackupRequest, context: Any) -> AsyncIterator[SnapshotResponse]:
+        await self._server.shipper.name_timeline()
         async with aclosing(until_stalled(self._server, self._server.backups.stream())) as parts:
             async for blob, remaining in parts:
                 yield SnapshotResponse(blob=blob, remaining_bytes=remaining)

@@ -52,7 +52,7 @@ function shippedLog() {
   const [shipping] = found.toSorted((a, b) => rank(a) - rank(b));
   if (!shipping) return nothing;
   const { restorable_time: time, lag_ms: lag, is_stale: isStale } = shipping;
-  const missing = lag ? `The writes of the last ${span(Number(lag) / 1000)} are missing.` : "No write is missing.";
+  const missing = lag ? `The writes of the last ${span(Math.ceil(lag / 1000))} are missing.` : "No write is missing.";
   const text = time ? `can be restored up to ${moment(milliseconds(time))}. ${missing}` : "cannot restore anything.";
   return isStale
     ? html`<p class="problem" role="alert">The shipped log is stale: it ${text} The members' logs give the cause.</p>`

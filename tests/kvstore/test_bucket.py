@@ -49,6 +49,13 @@ def test_wrong_settings_are_named(served: Path, monkeypatch: pytest.MonkeyPatch)
         Bucket("s3://backups").list()
 
 
+@pytest.mark.parametrize(("name", "value"), [("AWS_ENDPOINT", "127.0.0.1:1"), ("AWS_ACCESS_KEY_ID", "ann\n")])
+def test_a_malformed_variable_is_named(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch, name: str, value: str) -> None:
+    monkeypatch.setenv(name, value)
+    with pytest.raises(drivers.BucketError, match=name):
+        Bucket(URL).list()
+
+
 def read(folder: Bucket, name: str) -> bytes:
     with folder.open(name) as file:
         return file.read()

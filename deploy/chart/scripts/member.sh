@@ -12,5 +12,7 @@ if [ -e "$data/removed" ]; then
   rm -rf "$data.removed"
   mv "$data" "$data.removed"
 fi
+# The cluster goes on without this pod, so it must not bootstrap another one with other pods that were removed.
+[ ! -e "$data.removed" ] || unset KVSTORE_BOOTSTRAP_EXPECT
 touch "$started"
 exec kvstore serve

@@ -12,7 +12,7 @@ GROWTH = 1.5  # of the store until the next backup
 
 
 def continues(newer, older):
-    """A cluster that restarted empty has the same ID, but counts from the start again and ships another timeline."""
+    """A cluster that restarted empty has the same ID, but another timeline. Backups of version 0.2.0 name none."""
     return (
         newer["cluster_id"] == older["cluster_id"]
         and all(newer[counter] >= older[counter] for counter in ("term", "index", "revision"))

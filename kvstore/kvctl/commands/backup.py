@@ -11,7 +11,7 @@ from kvstore.backup import disk
 from kvstore.backup.archive import KIND, Archive, Header, Listed, is_backup, list_backups
 from kvstore.backup.bucket import Bucket, open_file
 from kvstore.backup.codec import Recoder, read_key, read_keys
-from kvstore.backup.drivers import BucketError
+from kvstore.backup.drivers import BucketError, Transient
 from kvstore.cli.progress import Progress
 from kvstore.client.errors import Unimplemented
 from kvstore.kvctl.changes import iso_time, say
@@ -152,6 +152,8 @@ def _is_folder(location: str) -> bool:
         return False
     try:
         is_backup(location)
+    except Transient:
+        raise
     except BucketError:  # if the store is at fault, the listing fails for the same reason
         return True
     return False

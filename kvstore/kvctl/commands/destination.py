@@ -1,5 +1,6 @@
 """The `kvctl backup` subcommands about a whole destination: its timelines, its verification, and how current it is."""
 
+import math
 from collections.abc import Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -48,7 +49,9 @@ def shipping_text(shipping: Shipping) -> str:
     if not shipping.restorable_time_ns:
         return "nothing can be restored" + ("" if shipping.is_stale else " yet")
     until = f"restorable up to {shown_ns(shipping.restorable_time_ns)}"
-    missing = f"the writes of the last {shipping.lag:.0f} s are missing" if shipping.lag else "no write is missing"
+    missing = (
+        f"the writes of the last {math.ceil(shipping.lag)} s are missing" if shipping.lag else "no write is missing"
+    )
     return f"{'STALE: ' * shipping.is_stale}{until}; {missing}"
 
 

@@ -5,7 +5,7 @@
     DATA/log/          the Raft log, term and vote (raft/storage)
     DATA/CURRENT       which state-INDEX/ is the store (kvstore/mvcc; folders.py)
     DATA/lost-entries  the member has lost acknowledged entries and must not start again (rollback.py)
-    DATA/restored/     a complete directory that was restored at a start, and is moved up (recovery/bootstrap.py)
+    DATA/restored/     a complete directory that was restored into this one, and is moved up (restore.py)
     DATA/forced        empty; the last start had --force-new-cluster (recovery/force.py)
     DATA/bootstrap-with-features
                        empty; this release bootstrapped or restored the directory, so the cluster's first entry may set
@@ -77,6 +77,7 @@ LOG_DIRECTORY: Final = "log"
 LOST_ENTRIES_FILE: Final = "lost-entries"
 FORCED_FILE: Final = "forced"
 RESTORED_DIRECTORY: Final = "restored"
+PART: Final = ".part"  # ends the name of a directory that a restore has not completed
 FEATURES_FILE: Final = "bootstrap-with-features"  # a file, because older releases reject unknown fields in member.json
 
 
@@ -139,15 +140,16 @@ async def open_member(
     path = config.data_dir
     lock = take_lock(path)
     try:
-        found = _adopt_restored(path) or read_identity(path)
+        found = adopt_restored(path) or read_identity(path)
         if config.discovery.domain:
             config = await discovered(config, has_data=found is not None and found.bootstrapped)
         joining, with_features = None, False
         if found is None or not found.bootstrapped:
+            _check_no_restore(path)
             config, joining, with_features = await _find_cluster(config, channel_factory, server_factory)
             if joining is None and before_bootstrap is not None:
                 await before_bootstrap(config, channel_factory, server_factory)
-                found = _adopt_restored(path) or found
+                found = adopt_restored(path) or found
         else:
             await _check_restart(config, found, channel_factory)
         members = first_members(config) if joining is None else joining.first
@@ -177,7 +179,7 @@ async def open_member(
         raise
 
 
-def _adopt_restored(path: Path) -> Identity | None:
+def adopt_restored(path: Path) -> Identity | None:
     """Move a restored directory's files into the data directory, which may be a mount point and so cannot be replaced.
 
     member.json moves last, so the next start goes on if this is interrupted.
@@ -192,6 +194,14 @@ def _adopt_restored(path: Path) -> Identity | None:
         sync_directory(path)
     restored.rmdir()
     return read_identity(path)
+
+
+def _check_no_restore(path: Path) -> None:
+    for part in (Path(f"{path}{PART}"), path / (RESTORED_DIRECTORY + PART)):
+        if part.exists():
+            raise BootstrapError(
+                f"a restore to {path} is running or was interrupted; let it finish, run it again, or delete {part}"
+            )
 
 
 async def _find_cluster(

@@ -27,8 +27,11 @@ from kvstore.server.data.directory import (
     FORMAT,
     LOCK_FILE,
     LOG_DIRECTORY,
+    PART,
+    RESTORED_DIRECTORY,
     BootstrapError,
     Identity,
+    adopt_restored,
     first_members,
     random_instance,
     take_lock,
@@ -42,8 +45,8 @@ from raft.errors import RaftError
 from raft.storage.segmented import SegmentedStorage
 from raft.types import Configuration
 
-PART: Final = ".part"
 ROOM_BYTES: Final = 64 << 20  # must stay free besides what is restored
+_LEFTOVERS: Final = frozenset({"lost+found", RESTORED_DIRECTORY + PART, LOCK_FILE})  # of an empty data directory
 
 
 class RestoreError(Exception):
@@ -76,7 +79,7 @@ def restore(
         try:
             if not skip_hash_check:
                 file.verify(path, told)
-            _check_room(config.data_dir, file.database_bytes(path))
+            _check_room(config.data_dir, part, file.database_bytes(path))
             members = first_members(config)
             loaded = _build_store(StateFolders(part).state(load.INDEX), members, path, bump, told)
         except BboltError as error:
@@ -92,7 +95,9 @@ def new_directory(place: Path) -> Iterator[Path]:
 
     Raises RestoreError, also in place of the block's errors about files.
     """
-    part = place.with_name(place.name + PART)
+    # An existing directory may be a mount point, a link or the working directory, so it is filled and not replaced.
+    whole = place / RESTORED_DIRECTORY if place.is_dir() else place
+    part = Path(f"{whole}{PART}")
     try:
         _check_place(place)
         lock = take_lock(part)
@@ -101,8 +106,9 @@ def new_directory(place: Path) -> Iterator[Path]:
             yield part
             (part / LOCK_FILE).unlink()
             sync_directory(part)
-            part.rename(place)
-            sync_directory(place.parent)
+            part.rename(whole)
+            sync_directory(whole.parent)
+            adopt_restored(place)
         except BaseException:
             shutil.rmtree(part, ignore_errors=True)
             raise
@@ -120,14 +126,16 @@ def work_bytes(path: Path, *, skip_hash_check: bool) -> int:
 
 
 def _check_place(place: Path) -> None:
-    if place.exists() and (not place.is_dir() or any(place.iterdir())):
+    if place.exists() and (not place.is_dir() or set(os.listdir(place)) - _LEFTOVERS):
         raise RestoreError(f"{place} already exists; give another --data-dir, or move it away")
+    if (place / LOCK_FILE).exists():
+        os.close(take_lock(place))  # a member that was refused leaves the file, and one that is starting holds it
     place.parent.mkdir(parents=True, exist_ok=True)
 
 
-def _check_room(place: Path, needed: int) -> None:
+def _check_room(place: Path, part: Path, needed: int) -> None:
     """The store takes about as much as the file: it holds small values twice, but RocksDB compresses."""
-    found = os.statvfs(place.parent)
+    found = os.statvfs(part)
     free = found.f_bavail * found.f_frsize
     if free < needed + ROOM_BYTES:
         raise RestoreError(

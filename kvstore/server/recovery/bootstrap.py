@@ -127,7 +127,11 @@ async def _wait_for_peers(config: ServerConfig, channel_factory: ChannelFactory)
         if (running := _running(seen, config)) or not missing:
             return running
         if missing != logged:
-            log.warning("waiting to restore, since an unreachable member may still have the data", members=missing)
+            log.warning(
+                "waiting to restore, since an unreachable member may still have the data",
+                members=missing,
+                what_to_do="start it with the same --initial-cluster or --bootstrap-expect, or use `kvstore restore`",
+            )
             logged = missing
         await asyncio.sleep(POLL_SECONDS)
 

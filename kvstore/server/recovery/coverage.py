@@ -17,6 +17,7 @@ class Coverage:
     def __init__(self, timeline: Timeline, now: Callable[[], float]) -> None:
         self.timeline = timeline
         self.listed_at: float | None = None  # when the last complete listing succeeded
+        self.audit_seconds = AUDIT_SECONDS  # from that listing to the next
         self._now = now
         self.base: Base | None = None  # the newest usable one
         self.parts: list[Part] = []  # after that base backup
@@ -41,10 +42,6 @@ class Coverage:
     @property
     def is_cheap_to_list(self) -> bool:
         return len(self.parts) < _PAGE_NAMES
-
-    @property
-    def audit_seconds(self) -> float:
-        return AUDIT_SECONDS * (1 + len(self.parts) // _PAGE_NAMES)
 
     def add(self, file: Base | Part) -> None:
         """Note a file that has been stored."""
@@ -73,6 +70,7 @@ class Coverage:
         listed: list[Base | Part] = [*bases[-1:], *sorted(parts, key=lambda part: part.first)]
         for file in listed + added:
             self._note(file)
+        self.audit_seconds = AUDIT_SECONDS * (1 + len(parts) // _PAGE_NAMES)
 
     def _note(self, file: Base | Part) -> None:
         self.last = max(self.last, file.last)

@@ -21,6 +21,7 @@ from typing import Final, final
 import structlog
 
 from kvstore.backup.bucket import Bucket
+from kvstore.backup.catalog import read_catalog
 from kvstore.backup.codec import BackupError
 from kvstore.backup.drivers import Forbidden
 from kvstore.backup.timeline import FOLDER, Timeline, new_name, started_at
@@ -50,6 +51,7 @@ CHECK_SECONDS: Final = 0.25
 PRUNE_SECONDS: Final = 3600.0
 READ_BACK_SECONDS: Final = 3600.0
 STOP_SECONDS: Final = 2.0  # how long a member that stops may take to ship its last entries
+NAME_SECONDS: Final = 3.0
 RETRY_SECONDS_MAX: Final = 4.0
 RENEW_RETRY_SECONDS_MAX: Final = 60.0  # each attempt flushes the store
 WARN_SECONDS: Final = 60.0
@@ -164,11 +166,22 @@ class LogShipper:
         if self._root is not None:
             self._supervisor.start(self._supervise(self._root))
             self._supervisor.start(self._check_permission(self._root))
+            if self._replica.config.backup_on_bootstrap == "restore":
+                self._supervisor.start(self._check_choice(self._root))
 
-    async def require_timeline(self) -> None:
-        """Give the cluster a timeline, also if it ships no log: the name marks its backup files. Raises KvError."""
-        if not self._replica.cluster.timeline():
-            await self._begin_timeline("")
+    async def name_timeline(self) -> None:
+        """Give the cluster a timeline before a backup, also if it ships no log: the name tells whose backup that is.
+
+        A backup must work without a quorum and must not prevent a rollback, so the cluster may stay without one.
+        """
+        replica = self._replica
+        if (
+            not replica.cluster.timeline()
+            and replica.leader_id
+            and replica.store.feature_level >= schema.LEVEL_DELIVERY
+        ):
+            with suppress(KvError, TimeoutError):
+                await asyncio.wait_for(self._begin_timeline(""), NAME_SECONDS)
 
     async def _supervise(self, root: Bucket) -> None:
         """Begin a new session whenever this member's role or the timeline changes."""
@@ -215,6 +228,18 @@ class LogShipper:
             except Forbidden as error:
                 log.warning("old backups cannot be pruned; a lifecycle rule can do that instead", reason=str(error))
 
+    async def _check_choice(self, root: Bucket) -> None:
+        """Say now if an unattended restore would have to ask, as it does after a restore from a backup file."""
+        while not self.restorable_time:  # noqa: ASYNC110
+            await asyncio.sleep(SHIP_SECONDS)
+        with suppress(BackupError):  # shipping reports the errors of the store
+            if problem := await in_daemon_thread(lambda: read_catalog(root.location).choice_needed()):
+                log.warning(
+                    "--backup-on-bootstrap=restore would fail",
+                    reason=problem,
+                    what_to_do="move the timelines and backups of other clusters away; see `kvctl backup timelines`",
+                )
+
     # One session
 
     async def _stand_by(self, coverage: Coverage | None, term: int) -> None:
@@ -245,7 +270,7 @@ class LogShipper:
 
     async def _ship(self, coverage: Coverage | None) -> None:
         if coverage is None:
-            await self._retry(self.require_timeline, RETRY_SECONDS_MAX)
+            await self._retry(lambda: self._begin_timeline(""), RETRY_SECONDS_MAX)
             return
         writer = TimelineWriter(self._replica, self._storage, self._backups, coverage, self._session)
         await self._retry(writer.resume, RETRY_SECONDS_MAX)

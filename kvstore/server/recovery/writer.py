@@ -8,7 +8,7 @@ from typing import Final, TypeVar, final
 import structlog
 
 from kvstore.backup import pruning
-from kvstore.backup.codec import BackupError, KeyNeeded
+from kvstore.backup.codec import BackupError, KeyNeeded, missing_key
 from kvstore.backup.drivers import Forbidden, is_fault_of_file
 from kvstore.backup.timeline import Base, Part, PartHeader, Timeline, body_of
 from kvstore.common.room import require_disk
@@ -117,10 +117,7 @@ class TimelineWriter:
         try:
             return await in_daemon_thread(read)
         except KeyNeeded as error:  # a new base backup would put the whole store there as plaintext
-            raise BackupError(
-                f"{self._bucket.location} is encrypted, but this member has no --backup-key-file; "
-                "to stop encrypting, use another destination"
-            ) from error
+            raise missing_key(self._bucket.location) from error
         except BackupError as error:
             if not is_fault_of_file(error):
                 raise

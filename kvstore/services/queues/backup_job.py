@@ -19,11 +19,12 @@ from typing import Any, Final, final
 import structlog
 
 from kvstore.backup import disk
-from kvstore.backup.archive import UNCOPIED, Header
+from kvstore.backup.archive import UNCOPIED, Header, describe, job_files
 from kvstore.backup.bucket import Bucket
-from kvstore.backup.codec import BackupError
+from kvstore.backup.codec import BackupError, missing_key
+from kvstore.backup.drivers import Forbidden
 from kvstore.backup.pruning import prune_files
-from kvstore.errors import KvError
+from kvstore.backup.timeline import Timeline
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
 from kvstore.server.server import KvServer
 
@@ -49,14 +50,15 @@ class BackupJob:
             raise ValueError(f"keep must be a number of backups, or 0 for all, not {keep!r}")
         config = self._server.config
         assert config.backup_dir is not None, "only members with a backup directory take this job"
-        with suppress(KvError):  # a backup that nothing prunes is better than none
-            await self._server.shipper.require_timeline()
+        await self._server.shipper.name_timeline()
         header, path = await self._write(config.backup_dir, try_restore)
         local, name = Bucket(config.backup_dir), header.file_name
         buckets = [local, *([Bucket(config.backup_url)] if config.backup_url else [])]
         made = {"file": local.url(name), "bytes": (await in_daemon_thread(path.stat)).st_size}
         for bucket in buckets[1:]:
             try:
+                if config.backup_key_file is None:
+                    await in_daemon_thread(partial(_refuse_if_encrypted, bucket, header.timeline))
                 await in_daemon_thread(partial(bucket.upload, name, path))
             except BackupError:
                 await _prune(local, header, keep, has_failed=True)
@@ -90,6 +92,17 @@ class BackupJob:
         finally:
             await in_daemon_thread(clear)
         return header, path
+
+
+def _refuse_if_encrypted(bucket: Bucket, timeline: str) -> None:
+    """Keep a member that lacks the key from adding plaintext to the encrypted backups of the others."""
+    with suppress(Forbidden):  # with write-only credentials, a member cannot tell
+        newest = [(bucket, name) for name, _ in job_files(bucket)[-1:]]
+        if timeline:
+            own = Timeline.of(bucket, timeline)
+            newest += [(own.bucket, base.name) for base in own.bases()[-1:]]
+        if any(describe(folder, name).is_encrypted for folder, name in newest):
+            raise missing_key(bucket.location)
 
 
 def _move(source: Path, target: Path) -> None:

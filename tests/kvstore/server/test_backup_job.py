@@ -76,6 +76,14 @@ async def test_a_failure_to_prune_is_a_warning(member: LiveMember, monkeypatch: 
     assert (await back_up(member, keep=1))["warning"] == "could not delete old backups: locked"
 
 
+async def test_a_member_without_the_key_adds_no_plaintext(member: LiveMember, tmp_path: Path) -> None:
+    await back_up(member)
+    member.server.config = replace(member.config, backup_key_file=None)
+    with pytest.raises(BackupError, match="this member has no --backup-key-file"):
+        await back_up(member)
+    assert len(names(tmp_path / "remote")) == 1
+
+
 async def test_the_trial_of_an_encrypted_backup_stays_in_the_data_directory(
     member: LiveMember, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

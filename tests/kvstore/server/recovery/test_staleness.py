@@ -164,4 +164,4 @@ def test_verify_reads_every_file_of_a_destination(tmp_path: Path) -> None:
         flip_byte(path, -20)
     files[-2].unlink()
     code, found = verify()
-    assert (code, "so the writes after" in found["problems"][0]) == (1, True)
+    assert (code, "nor the writes after" in found["problems"][0]) == (1, True)

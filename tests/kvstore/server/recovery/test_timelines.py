@@ -1,17 +1,21 @@
 """A destination with several timelines: which one a restore takes, and what a member without data does."""
 
+import asyncio
 import json
 import shutil
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
 from kvstore.backup.lineage import Lineage, Position
 from kvstore.client import SyncClient
 from kvstore.embedded import Member
 from kvstore.server.data import directory
 from kvstore.server.data.directory import BootstrapError
+from kvstore.server.recovery.shipper import LogShipper
 from tests.kvstore.server.recovery.support import files_of, kvctl, put_shipped, restore, running, timelines
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.usefixtures("quick")
 
@@ -100,6 +104,21 @@ def test_a_backup_file_that_is_newer_than_the_log_needs_a_choice(lost: Path, fol
     assert restore(tmp_path, folder).keys() == list("abcd")
 
 
+@pytest.mark.parametrize("is_named", [True, False], ids=["this release", "0.2"])
+def test_a_backup_file_of_a_lost_cluster_needs_a_choice(tmp_path: Path, monkeypatch, is_named: bool) -> None:
+    if not is_named:
+        monkeypatch.setattr(LogShipper, "name_timeline", lambda _: asyncio.sleep(0))
+    file = tmp_path / "backups/kvstore-2026-01-01T00-00-00Z-9.db"
+    file.parent.mkdir()
+    with Member() as member, SyncClient(member.address) as client:
+        for key in "abcdefgh":
+            client.put(key, "v")
+        code, said = kvctl("backup", "create", str(file), f"--endpoints={member.address}", "-w", "json")
+    assert (code, bool(json.loads(said.splitlines()[-1])["timeline"])) == (0, is_named)
+    ship(tmp_path / "empty", file.parent, "stray")
+    assert f"the backup {file} has writes" in restore(tmp_path, file.parent).refusal()
+
+
 def test_entries_of_a_later_term_are_not_settled() -> None:
     lineage = Lineage.decode(Lineage().branch("old", Position(105, 2), {}).encode())
     assert lineage.settles("old", Position(103, 2))
@@ -130,6 +149,26 @@ def test_a_member_restores_by_itself_after_each_loss(folder: Path, tmp_path: Pat
     ship(tmp_path / "empty", folder, "stray")
     with pytest.raises(BootstrapError, match=ASKS):
         ship(tmp_path / "f", folder, "f", backup_on_bootstrap="restore")
+
+
+@pytest.mark.parametrize("target", ["link", "."])
+def test_a_restore_fills_an_existing_directory(folder: Path, tmp_path: Path, monkeypatch, target: str) -> None:
+    (tmp_path / "disk/lost+found").mkdir(parents=True)
+    (tmp_path / "disk/restored.part/store").mkdir(parents=True)
+    (tmp_path / "link").symlink_to("disk")
+    with pytest.raises(BootstrapError, match="is running or was interrupted"), running(tmp_path / "disk"):
+        pass
+    monkeypatch.chdir(tmp_path / ("disk" if target == "." else ""))
+    done = restore(tmp_path, folder, f"--data-dir={target}")
+    assert done.code == 0, done.said
+    with running(tmp_path / "disk") as client:
+        assert client.get("", prefix=True).count == 3
+
+
+def test_a_member_says_early_that_it_could_not_restore_by_itself(folder: Path, tmp_path: Path) -> None:
+    ship(tmp_path / "empty", folder, "stray")
+    with capture_logs() as logs, running(tmp_path / "empty", backup_dir=str(folder), backup_on_bootstrap="restore"):
+        wait_for(lambda: any(ASKS in line.get("reason", "") for line in logs), "the warning")
 
 
 def test_a_restore_at_the_start_survives_a_crash(folder: Path, tmp_path: Path) -> None:
