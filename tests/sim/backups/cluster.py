@@ -94,7 +94,7 @@ class Cluster:
 
     async def write(self) -> None:
         while not self.env.calm:
-            await asyncio.sleep(self.rng.log_uniform(3, 20) if self.rng.chance(0.02) else self.rng.random())
+            await asyncio.sleep(self.rng.log_uniform(3, 20) if self.rng.chance(0.01) else self.rng.log_uniform(0.01, 2))
             if serving := self.serving():
                 key = f"{self.name}/{len(self.sent)}".encode()
                 self.sent[key] = self.now

@@ -331,10 +331,12 @@ class World(Environment):
     @contextmanager
     def installed(self) -> Iterator[None]:
         """Replace time, threads and the object store, and shorten the intervals that are longer than a run."""
-        threads, flush = self.threads, Engine.flush
+        threads, flush, delays = self.threads, Engine.flush, self.options.stream("flushes")
 
         async def flush_and_merge(engine: Engine) -> None:
             """The number of files decides how long a snapshot takes, so it must not depend on RocksDB's threads."""
+            if asyncio.get_running_loop() is self.loop:  # writes go on, so a base backup gets ahead of the parts
+                await asyncio.sleep(delays.random())
             await flush(engine)
             while engine.merges_left:
                 time.sleep(0.001)
