@@ -366,11 +366,21 @@ class World(Environment):
 
 
 def run(seed: int, trace: list[str] | None = None) -> Outcome:
+    gc.disable()  # a collection would close replaced stores at a moment that the seed does not decide
+    # Killed coroutines await in their `finally`, so they must be collected here and not on the next test's loop.
+    with patch("sys.unraisablehook", lambda _: None):
+        try:
+            return _run(seed, trace)
+        finally:
+            gc.collect()
+            gc.enable()
+
+
+def _run(seed: int, trace: list[str] | None) -> Outcome:
     began = time.perf_counter()
     with tempfile.TemporaryDirectory(prefix="sim-", dir=_MEMORY if _MEMORY.is_dir() else None) as folder:
         world = World(seed, Path(folder), trace)
         loop, checker = world.loop, world.checker
-        gc.disable()  # a collection would close replaced stores at a moment that the seed does not decide
         with world.installed():
             try:
                 loop.run_until_complete(world.main())
@@ -391,7 +401,4 @@ def run(seed: int, trace: list[str] | None = None) -> Outcome:
                 for cluster in world.running():
                     cluster.lose()
                 world.threads.close()
-                with patch("sys.unraisablehook", lambda _: None):  # killed coroutines await in their `finally`
-                    loop.bury()
-                    gc.collect()
-                gc.enable()
+                loop.bury()
