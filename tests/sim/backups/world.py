@@ -401,4 +401,6 @@ def _run(seed: int, trace: list[str] | None) -> Outcome:
                 for cluster in world.running():
                     cluster.lose()
                 world.threads.close()
+                asyncio.set_event_loop(loop)  # for the tasks that a `finally` starts
                 loop.bury()
+                asyncio.set_event_loop(None)
