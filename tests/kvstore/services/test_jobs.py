@@ -77,5 +77,5 @@ async def test_a_backup_that_cannot_be_restored_is_named(tmp_path: Path) -> None
     file = tmp_path / "backup.part"
     file.write_bytes(bytes(4096 + 32))
     with pytest.raises(RuntimeError, match=r"cannot be restored: kvstore: .*backup.part"):
-        await backup_job._try_restore(file)
+        await backup_job._try_restore(file, None, tmp_path)
     assert list(tmp_path.iterdir()) == [file]
