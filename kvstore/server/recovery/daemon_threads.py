@@ -1,4 +1,4 @@
-"""The threads that ship the log.
+"""The threads that wait for a backup folder or an object store.
 
 A store that hangs must neither occupy the threads that flush the state nor keep the process from exiting, so
 `ThreadPoolExecutor` will not do. The threads are reused, the most recent one first, because glibc keeps the freed

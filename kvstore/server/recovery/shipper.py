@@ -223,10 +223,7 @@ class LogShipper:
     async def _check_permission(self, root: Bucket) -> None:
         """Shipping tries the other permissions at once, but nothing is deleted for days."""
         with suppress(BackupError):  # shipping reports all other errors
-            try:
-                await in_daemon_thread(lambda: root.delete(f"{FOLDER}/permission-check"))
-            except Forbidden as error:
-                log.warning("old backups cannot be pruned; a lifecycle rule can do that instead", reason=str(error))
+            await _if_permitted(in_daemon_thread(lambda: root.delete(f"{FOLDER}/permission-check")))
 
     async def _check_choice(self, root: Bucket) -> None:
         """Say now if an unattended restore would have to ask, as it does after a restore from a backup file."""
@@ -315,8 +312,7 @@ class LogShipper:
         """A failure is not retried before the next time, since the credentials may not allow deleting."""
         if self._replica.now() >= self._prune_at:
             self._prune_at = self._replica.now() + PRUNE_SECONDS
-            with suppress(Forbidden):  # this was reported at the start
-                await writer.prune()
+            await _if_permitted(writer.prune())
 
     async def _repeat(self, work: Callable[[], Awaitable[None]], seconds: float, retry_seconds_max: float) -> None:
         while True:
@@ -348,3 +344,11 @@ class LogShipper:
                 log.warning("could not ship the log", reason=self.last_failure, lag_seconds=round(self.lag_seconds))
             return False
         return True
+
+
+async def _if_permitted(deleting: Awaitable[None]) -> None:
+    """A refusal to delete is a warning and not a failure, because write-only credentials are supported."""
+    try:
+        await deleting
+    except Forbidden as error:
+        log.warning("old backups cannot be pruned; a lifecycle rule can do that instead", reason=str(error))

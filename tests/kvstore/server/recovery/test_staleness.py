@@ -118,6 +118,19 @@ def test_write_only_credentials_ship_the_log(s3: FaultyS3, tmp_path: Path) -> No
     assert restore(tmp_path, URL).keys() == list("ab")
 
 
+def test_a_refusal_to_delete_is_reported_also_after_the_start(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(writer, "RENEW_PARTS", 1)
+    s3.fault = lambda request: request.verb == "DELETE" and request.key in s3.files and request.refuse(403, "Locked")
+    with Member(backup_url=URL, backup_log_retention="1ms") as member, SyncClient(member.address) as client:
+
+        def is_reported() -> bool:
+            client.put("k", "v")
+            return any("cannot be pruned" in line["event"] for line in logs)
+
+        with capture_logs() as logs:
+            wait_for(is_reported, "the warning")
+
+
 def test_status_fails_if_no_member_ships() -> None:
     with Member() as member:
         code, said = kvctl("backup", "status", f"--endpoints={member.address}")
