@@ -46,6 +46,7 @@ class KeySource:
     def __init__(self) -> None:
         self.is_supported = False
         self.cluster_id = 0
+        self.level = 0  # the feature level, as far as it is known
         self._log_time_offset = 0.0  # seconds by which the cluster's log time is ahead of the monotonic clock
         self._fresh_until = float("-inf")
         self._prefix = ""  # of the latest keys
@@ -57,7 +58,7 @@ class KeySource:
         return time.monotonic() < self._fresh_until
 
     def forget(self) -> None:
-        self._fresh_until = float("-inf")
+        self._fresh_until, self.level = float("-inf"), 0
 
     async def refresh(self, endpoint: Endpoint, timeout: float) -> None:
         """Query a connected member. Raises Unavailable or Overloaded if it cannot respond now."""
@@ -70,7 +71,7 @@ class KeySource:
             self.is_supported = False  # etcd, an older member, or a proxy that passes only etcd's API
         else:
             self.is_supported = features.retention_ms > 0
-            self.cluster_id = features.header.cluster_id
+            self.cluster_id, self.level = features.header.cluster_id, features.level
             self._log_time_offset = features.log_time_ms / 1000 - time.monotonic()
         self._fresh_until = time.monotonic() + REFRESH_SECONDS
 

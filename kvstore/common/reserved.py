@@ -19,3 +19,8 @@ QUALIFIED_ID: Final = "kvstore/id/"  # + a hash of the queue, a slash and the re
 # Request ids
 WORKER_LEASE: Final = "kvstore/worker"  # a worker asks for its lease, which is granted even while the store is full
 RECLAIM: Final = "kvstore/reclaim"  # a member deletes topic keys to free space
+
+
+def is_internal(key: bytes) -> bool:
+    """Whether writing the key publishes a message or moves an offset, so that tools which copy keys must skip it."""
+    return key.startswith((TOPIC_KEYS, SUBSCRIPTION_KEYS))

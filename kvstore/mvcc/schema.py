@@ -7,6 +7,8 @@ applied index that is ahead of the data.
 from struct import Struct
 from typing import Final
 
+from kvstore.common import levels
+
 # Store formats. Each one adds to the one before it. A store stays at the lowest format that can represent its contents,
 # so that older versions can still open it. The numbers are on disk and never change.
 FORMAT_INITIAL: Final = 1  # every row of `latest` holds its KeyValue
@@ -18,19 +20,16 @@ FORMAT_PREFIX_RETENTION: Final = 6  # retention by prefix, so the history of som
 FORMAT_FEATURE_LEVEL: Final = 7  # a replicated feature level
 FORMAT_DELIVERY: Final = 8  # the feature level LEVEL_DELIVERY
 FORMAT_WRITES: Final = 9  # the feature level LEVEL_WRITES
-FORMATS: Final = tuple(range(FORMAT_INITIAL, FORMAT_WRITES + 1))  # the formats that this version can open
+FORMAT_TRANSACTIONS: Final = 10  # the feature level LEVEL_TRANSACTIONS
+FORMATS: Final = tuple(range(FORMAT_INITIAL, FORMAT_TRANSACTIONS + 1))  # the formats that this version can open
 
-# Feature levels (kvstore/state/features.py). From LEVEL_GUARDED on, the work of an entry is limited, queues are
-# isolated from each other, and the cluster's time can be corrected.
-LEVEL_GUARDED: Final = 1
-# From LEVEL_DELIVERY on, an attempt counts only if its task is at fault, ordered subscriptions are registered, and
-# history can be erased.
-LEVEL_DELIVERY: Final = 2
-# From LEVEL_WRITES on, there are idempotency keys, TTLs on keys, increments, and quotas for prefixes and users.
-# The error texts of tasks count for the storage quota.
-LEVEL_WRITES: Final = 3
-LEVEL_NEWEST: Final = LEVEL_WRITES
-LEVEL_FORMATS: Final = (FORMAT_INITIAL, FORMAT_FEATURE_LEVEL, FORMAT_DELIVERY, FORMAT_WRITES)  # what each level needs
+# The format that each feature level needs.
+LEVEL_FORMATS: Final = (FORMAT_INITIAL, FORMAT_FEATURE_LEVEL, FORMAT_DELIVERY, FORMAT_WRITES, FORMAT_TRANSACTIONS)
+LEVEL_GUARDED: Final = levels.GUARDED
+LEVEL_DELIVERY: Final = levels.DELIVERY
+LEVEL_WRITES: Final = levels.WRITES
+LEVEL_TRANSACTIONS: Final = levels.TRANSACTIONS
+LEVEL_NEWEST: Final = LEVEL_TRANSACTIONS
 
 REVISION_MAX: Final = 2**63 - 1
 RESTORED_REVISION_MAX: Final = REVISION_MAX - 2**50  # leaves room for 35 years of a million writes a second

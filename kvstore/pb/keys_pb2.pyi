@@ -33,6 +33,7 @@ class KeysPutRequest(_message.Message):
     PREV_KV_FIELD_NUMBER: _builtins.int
     IGNORE_VALUE_FIELD_NUMBER: _builtins.int
     IGNORE_LEASE_FIELD_NUMBER: _builtins.int
+    KEEP_TTL_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     value: _builtins.bytes
@@ -40,8 +41,10 @@ class KeysPutRequest(_message.Message):
     prev_kv: _builtins.bool
     ignore_value: _builtins.bool
     ignore_lease: _builtins.bool
+    keep_ttl: _builtins.bool
+    """The key keeps its TTL, if it has one. Needs feature level 4, and excludes ttl_ms."""
     ttl_ms: _builtins.int
-    """required by Keys.Put; in a txn, 0 means no TTL"""
+    """Keys.Put requires this or keep_ttl. In a txn, 0 means no TTL."""
     def __init__(
         self,
         *,
@@ -51,11 +54,12 @@ class KeysPutRequest(_message.Message):
         prev_kv: _builtins.bool = ...,
         ignore_value: _builtins.bool = ...,
         ignore_lease: _builtins.bool = ...,
+        keep_ttl: _builtins.bool = ...,
         ttl_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ignore_lease", b"ignore_lease", "ignore_value", b"ignore_value", "key", b"key", "lease", b"lease", "prev_kv", b"prev_kv", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ignore_lease", b"ignore_lease", "ignore_value", b"ignore_value", "keep_ttl", b"keep_ttl", "key", b"key", "lease", b"lease", "prev_kv", b"prev_kv", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -44,12 +44,19 @@ Global___BackupRequest: _TypeAlias = BackupRequest  # noqa: Y015
 class FeaturesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    NEEDED_LEVEL_FIELD_NUMBER: _builtins.int
+    needed_level: _builtins.int
+    """The level that the caller's next request needs, because an older member would ignore one of its fields. The cluster
+    is raised to it if all members support it. An older member ignores this field too, so check the response's level.
+    """
     def __init__(
         self,
+        *,
+        needed_level: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["needed_level", b"needed_level"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

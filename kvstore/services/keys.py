@@ -56,7 +56,7 @@ def _check_key(request: FindTtlRequest) -> None:
 
 def _check_single(op: KeysOp) -> None:
     check_op(op, None)
-    if op.HasField("request_put"):
+    if op.HasField("request_put") and not op.request_put.keep_ttl:
         check_ttl(op.request_put.ttl_ms)  # so that a misspelt field in JSON does not make a key that stays for ever
 
 

@@ -35,7 +35,7 @@ from kvstore.server.maintenance.comparison import NOBODY
 from kvstore.server.members.features import VOTER_TARGET
 from kvstore.server.server import KvServer
 from kvstore.services.downloads import until_stalled
-from kvstore.services.permissions import check_root, identify, while_allowed
+from kvstore.services.permissions import check, check_root, identify, while_allowed
 
 
 class PeersService(PeersServicer):
@@ -75,6 +75,9 @@ class PeersService(PeersServicer):
     async def Features(self, request: FeaturesRequest, context: Any) -> FeaturesResponse:
         server = self._server
         await server.features.catch_up()
+        if server.store.feature_level < request.needed_level <= schema.LEVEL_NEWEST:
+            check(server.store.auth.refuse_user(identify(server, context)))
+            await server.features.require_level(f"feature level {request.needed_level}", request.needed_level)
         level = server.store.feature_level
         return FeaturesResponse(
             header=server.header_message(0),

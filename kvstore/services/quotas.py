@@ -3,6 +3,7 @@
 from typing import Any
 
 from kvstore.auth.table import AuthTable, Identity
+from kvstore.mvcc import schema
 from kvstore.pb.quota_pb2 import (
     ListQuotasRequest,
     ListQuotasResponse,
@@ -42,11 +43,11 @@ class QuotaService(QuotasServicer):
         )
 
     async def Set(self, request: SetQuotaRequest, context: Any) -> SetQuotaResponse:
-        await self._server.features.require_level("quotas")
+        await self._server.features.require_level("quotas", schema.LEVEL_WRITES)
         return SetQuotaResponse.FromString(await self._propose(QuotaCommand(set=request), context))
 
     async def Remove(self, request: RemoveQuotaRequest, context: Any) -> RemoveQuotaResponse:
-        await self._server.features.require_level("quotas")
+        await self._server.features.require_level("quotas", schema.LEVEL_WRITES)
         return RemoveQuotaResponse.FromString(await self._propose(QuotaCommand(remove=request), context))
 
     async def _propose(self, command: QuotaCommand, context: Any) -> bytes:

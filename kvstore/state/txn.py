@@ -29,7 +29,7 @@ from kvstore.mvcc.range import range_, range_point
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import Reader
 from kvstore.mvcc.transaction import WriteGroup
-from kvstore.mvcc.ttls import MILLISECOND
+from kvstore.mvcc.ttls import MILLISECOND, NEVER
 from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest, KeysTxnRequest
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
@@ -124,9 +124,15 @@ def _put(group: WriteGroup, request: AnyPut) -> bytes | None:
         before = KeyValue.FromString(prev)
         value = before.value if request.ignore_value else value
         lease = before.lease if request.ignore_lease else lease
+    deadline = NEVER
+    if isinstance(request, KeysPutRequest):
+        if request.ttl_ms:
+            deadline = group.entry_time + request.ttl_ms * MILLISECOND
+        elif request.keep_ttl and prev is not None and group.feature_level >= schema.LEVEL_TRANSACTIONS:
+            deadline = group.deadline_of(key, prev)
     group.put(key, value, lease, prev)
-    if isinstance(request, KeysPutRequest) and request.ttl_ms:
-        group.ttls.set(key, group.entry_time + request.ttl_ms * MILLISECOND, group.latest_revision)
+    if deadline != NEVER:
+        group.ttls.set(key, deadline, group.latest_revision)
     return prev
 
 

@@ -106,7 +106,7 @@ class SubscriptionService:
                 self._tasks.reply(call, pb.TaskSetSubscriptionResponse())
                 return
             if wanted.is_ordered or (not request.keep and self._is_unregistered(wanted.name)):
-                await server.features.require_level(_ORDERED)
+                await server.features.require_level(_ORDERED, schema.LEVEL_DELIVERY)
             else:
                 self._complete_for_older_members(request)
         command = TaskCommand(set_subscription=request)
@@ -192,7 +192,7 @@ class SubscriptionService:
         check_size("the name of a subscription", request.name, NAME_BYTES_MAX)
         await self._server.features.require(CONSUMER_GROUPS)
         if self._is_unregistered(request.name):
-            await self._server.features.require_level(_ORDERED)
+            await self._server.features.require_level(_ORDERED, schema.LEVEL_DELIVERY)
         # At the level, apply removes the unfinished messages, and the queue may soon have those of a new subscription.
         state = pb.FAILED if self._has_level else pb.UNKNOWN
         await self._propose(call, TaskCommand(delete_subscription=request))
@@ -215,7 +215,7 @@ class SubscriptionService:
         request.DiscardUnknownFields()
         request.key, request.error = request.key[: dispatch.KEY_BYTES_MAX], request.error[:ERROR_LENGTH_MAX]
         request.attempts = min(request.attempts, 2**31)
-        await self._server.features.require_level(_ORDERED)
+        await self._server.features.require_level(_ORDERED, schema.LEVEL_DELIVERY)
         await self._propose(call, TaskCommand(add_dead_letter=request))
         self._tasks.reply(call, pb.TaskAddDeadLetterResponse())
 

@@ -53,6 +53,7 @@ class Lifecycle:
         self.schedules = Schedules(rows)
         self.is_guarded = False  # whether the current entry is applied by the rules of LEVEL_GUARDED
         self.has_delivery = False  # likewise for LEVEL_DELIVERY
+        self.has_transactions = False  # likewise for LEVEL_TRANSACTIONS
         self.counts_errors = False  # from LEVEL_WRITES on, error texts count for the quota
         self.gone: list[Delivery] = []  # finished tasks with an ordering key; `match` releases their successors
         # The events of the current write group (TaskEvents).

@@ -91,6 +91,7 @@ class Tasks:
     def begin_entry(self, group: WriteGroup) -> None:
         self.lifecycle.is_guarded = group.feature_level >= schema.LEVEL_GUARDED
         self.lifecycle.has_delivery = group.feature_level >= schema.LEVEL_DELIVERY
+        self.lifecycle.has_transactions = group.feature_level >= schema.LEVEL_TRANSACTIONS
         self.lifecycle.counts_errors = group.feature_level >= schema.LEVEL_WRITES
         if self.lifecycle.is_guarded:
             self.ledger.limit(STARTS_MAX, RUNNING_MAX)
