@@ -9,7 +9,8 @@ import getpass
 import inspect
 import os
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 import typer
@@ -135,6 +136,16 @@ def subcommand(function: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     return run
 
 
+@contextmanager
+def ungrouped() -> Iterator[None]:
+    """Raise the first error of a task group in place of the group, so that it is reported like any other."""
+    try:
+        yield
+    except BaseExceptionGroup as group:
+        with ungrouped():
+            raise group.exceptions[0] from None
+
+
 def run_reporting(
     function: Callable[..., Awaitable[None]], name: str, given: dict[str, str], arguments: dict[str, Any]
 ) -> ExitCode:
@@ -144,7 +155,8 @@ def run_reporting(
         try:
             session = Session(resolve(given, os.environ), name)
             try:
-                await function(session, **arguments)
+                with ungrouped():
+                    await function(session, **arguments)
             except ClientError as error:
                 raise explain(error, await session.reason(error)) from None
         except SettingsError as error:

@@ -3,16 +3,17 @@
 import json
 import os
 import secrets
-import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Annotated, Final
+from typing import IO, TYPE_CHECKING, Annotated
 
 import typer
 
 from kvstore.cli.progress import Progress
-from kvstore.client.types import KeyValue, prefix_end
+from kvstore.client.types import KeyValue
+from kvstore.kvctl.copying import Warnings, pages, read_deadlines
 from kvstore.kvctl.failures import ExitCode, Failure, LeftOut
 from kvstore.kvctl.formats import base64_text, quote, write, write_json
 from kvstore.kvctl.printers import kv_json
@@ -23,9 +24,7 @@ if TYPE_CHECKING:
     from kvstore.client import Client
 
 
-PAGE_BYTES: Final = 4 * 1024 * 1024  # target size, estimated from the previous page
-PAGE_KEYS_MAX: Final = 1000
-PAGE_KEYS_FIRST: Final = 16
+Keys = AsyncIterator[tuple[KeyValue, float | None]]  # each with the time at which it expires
 
 
 async def export(
@@ -37,8 +36,8 @@ async def export(
     """Export the keys under a prefix to a directory (one file per key) or to a JSON Lines file.
 
     All values are read at the same revision. In a directory, a file's path is its key without the prefix. Keys that are
-    not a valid path inside the directory are skipped. They are listed on stderr, and the exit code is 5. TTLs
-    are not exported.
+    not a valid path inside the directory are skipped. They are listed on stderr, and the exit code is 5. Only a JSON
+    Lines file has room for TTLs.
 
     Examples:
 
@@ -47,15 +46,18 @@ async def export(
     kvctl export --prefix '' backup.jsonl
     """
     raw_prefix = os.fsencode(prefix)
-    left_out = LeftOut()
+    left_out, warn = LeftOut(), Warnings()
     async with session.client() as client:
         found = await client.get(raw_prefix, prefix=True, revision=rev, count_only=True)
         revision = rev or found.header.revision
-        if expiring := await client.find_ttl(raw_prefix):
-            print(f"warning: TTLs are not exported, so keys such as {quote(expiring)} will not expire", file=sys.stderr)
-        kvs = pages(client, raw_prefix, revision)
+        expiring, is_lines = await client.find_ttl(raw_prefix), destination.suffix == ".jsonl"
+        if expiring and not is_lines:
+            warn("TTLs are not exported to a directory; a .jsonl file can hold them", quote(expiring))
+        elif expiring and rev:
+            warn(f"keys are exported with the TTLs that they have now, not those of revision {rev}")
+        kvs = _keys(client, raw_prefix, revision, is_lines and bool(expiring or rev), warn)
         with Progress("export", found.count) as progress:
-            if destination.suffix == ".jsonl":
+            if is_lines:
                 count = await to_lines(destination, kvs, len(raw_prefix), progress)
             else:
                 count = await to_folder(destination, kvs, raw_prefix, left_out, progress)
@@ -69,38 +71,36 @@ async def export(
         )
 
 
-async def pages(client: "Client", prefix: bytes, revision: int) -> AsyncIterator[KeyValue]:
-    """Yield all keys under the prefix in order, reading them in pages of limited size."""
-    key, end, limit = prefix or b"\0", prefix_end(prefix), PAGE_KEYS_FIRST
-    while True:
-        page = await client.get(key, end, revision=revision, limit=limit)
-        for kv in page.kvs:
-            yield kv
-        if not page.more:
-            return
-        key = page.kvs[-1].key + b"\0"
-        mean = sum(len(kv.key) + len(kv.value) + 64 for kv in page.kvs) // len(page.kvs)
-        limit = max(1, min(PAGE_KEYS_MAX, PAGE_BYTES // mean))
+async def _keys(client: "Client", prefix: bytes, revision: int, with_ttls: bool, warn: Warnings) -> Keys:
+    async for page in pages(client, prefix, revision):
+        deadlines = await read_deadlines(client, [kv.key for kv in page]) if with_ttls else {}
+        for kv in page:
+            if with_ttls and kv.key not in deadlines:
+                warn(
+                    f"keys that expired or were deleted since revision {revision} have no TTL in the file",
+                    quote(kv.key),
+                )
+            yield kv, deadlines.get(kv.key)
 
 
-async def to_lines(file: Path, kvs: AsyncIterator[KeyValue], cut: int, progress: Progress) -> int:
+async def to_lines(file: Path, kvs: Keys, cut: int, progress: Progress) -> int:
     """Write the keys without their prefix, so that they can be imported under another prefix."""
     count = 0
     with replacing(str(file)) as out:
-        async for kv in kvs:
+        async for kv, deadline in kvs:
             record = {**(kv_json(kv) or {}), "key": base64_text(kv.key[cut:])}
+            if deadline:
+                record["expires_at"] = datetime.fromtimestamp(deadline, UTC).isoformat(timespec="milliseconds")
             out.write(json.dumps(record).encode() + b"\n")
             count += 1
             progress.advance()
     return count
 
 
-async def to_folder(
-    root: Path, kvs: AsyncIterator[KeyValue], prefix: bytes, left_out: LeftOut, progress: Progress
-) -> int:
+async def to_folder(root: Path, kvs: Keys, prefix: bytes, left_out: LeftOut, progress: Progress) -> int:
     inside = _make_root(root)
     count = 0
-    async for kv in kvs:
+    async for kv, _ in kvs:
         name = kv.key[len(prefix) :]
         reason = refusal(name)
         if not reason:

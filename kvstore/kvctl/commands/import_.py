@@ -17,7 +17,7 @@ from kvstore.kvctl.importing.journal import Journal, default_path
 from kvstore.kvctl.importing.loader import Import
 from kvstore.kvctl.importing.records import Format, Leased, Reading
 from kvstore.kvctl.importing.sources import Source
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.session import Session, ungrouped
 from kvstore.kvctl.settings import WriteOut
 from kvstore.settings.values import seconds
 
@@ -75,6 +75,8 @@ async def import_(
     A file is checked completely first. If a record is invalid, its line and the cause are printed, and nothing is
     written. In a directory or a JSON Lines file, invalid items are skipped instead, and the exit code is 5.
 
+    Keys from `kvctl export` keep their time of expiry. Messages and offsets are skipped, unless --prefix names them.
+
     After an interruption, run the same command again to resume. Other clients must not write under the prefix during
     the import, because a put that gets no response is retried.
 
@@ -112,7 +114,7 @@ async def import_(
 async def _put(run: Import, prefix: bytes, resume: bool, items: Iterator[Item], total: int, concurrency: int) -> None:
     try:
         await run.prepare(prefix, resume)
-        with Progress("import", total) as progress:
+        with Progress("import", total) as progress, ungrouped():
             await run.put_all(items, concurrency, progress)
     except errors.ClientError as error:
         failure = explain(error)

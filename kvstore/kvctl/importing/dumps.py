@@ -7,16 +7,20 @@ Consul only the value. An entry that was written by hand may use `key_utf8` and 
 import base64
 import json
 import re
+import time
 from collections.abc import Iterable
+from contextlib import suppress
+from datetime import datetime
 from typing import Final, TypeAlias
 
+from kvstore.client.durations import duration_ms
 from kvstore.kvctl.importing.records import Format, Leased, Problem, Reading, Record, Records
 from kvstore.kvctl.importing.trees import Mapping, Node, json_text, parse_json
 
 Fields: TypeAlias = dict[str, Node]
 
 _ETCD_FIELDS: Final = frozenset({"create_revision", "mod_revision"})
-_KNOWN_FIELDS: Final = _ETCD_FIELDS | {"key", "key_utf8", "version", "lease", "flags"}
+_KNOWN_FIELDS: Final = _ETCD_FIELDS | {"key", "key_utf8", "version", "lease", "flags", "expires_at"}
 _WORD: Final = re.compile(r"[a-z0-9/]+|[A-Z0-9/]+|[A-Z][a-z]+[0-9]*")
 
 
@@ -94,9 +98,19 @@ def _entry(entry: Node, place: str, reading: Reading) -> Records:
     if _is_set(fields, "flags"):
         reading.warn("Consul's flags are not stored", place)
     try:
-        yield Record(place, *decode_entry(entry, reading))
+        yield Record(place, *decode_entry(entry, reading), _deadline(fields))
     except ValueError as error:
         yield Problem(place, str(error))
+
+
+def _deadline(fields: Fields) -> float | None:
+    if not _is_set(fields, "expires_at"):
+        return None
+    with suppress(ValueError):
+        if (moment := datetime.fromisoformat(str(fields["expires_at"].value))).tzinfo:
+            duration_ms("ttl", max(moment.timestamp() - time.time(), 1))
+            return moment.timestamp()
+    raise ValueError('"expires_at" must be a time such as 2030-01-31T18:00:00Z, at most 100 years from now')
 
 
 def _is_set(fields: Fields, name: str) -> bool:

@@ -25,6 +25,7 @@ class Item:
     size: int  # bytes of the value
     stamp: int  # changes with the value: a file's modification time, or a record's hash
     load: Callable[[], bytes]  # the value; raises OSError
+    deadline: float | None = None  # when the key expires, in seconds since 1970
 
 
 def refusal(key: bytes, size: int, request_bytes_max: int) -> str:
@@ -70,7 +71,7 @@ class Staged:
         self._prefix = prefix
         self._request_bytes_max = request_bytes_max
         self._db = sqlite3.connect("")  # a private file that disappears with the process
-        self._db.execute("CREATE TABLE records (key BLOB UNIQUE, place TEXT, value BLOB)")
+        self._db.execute("CREATE TABLE records (key BLOB UNIQUE, place TEXT, value BLOB, deadline REAL)")
 
     def add(self, record: Record) -> Problem | None:
         """Stage a record. If its key already has another value, the earlier record is dropped and is the problem."""
@@ -78,7 +79,7 @@ class Staged:
         if cause := refusal(key, len(record.value), self._request_bytes_max):
             return Problem(record.place, cause)
         earlier = self._db.execute("SELECT place, value FROM records WHERE key = ?", (key,)).fetchone()
-        self._db.execute("REPLACE INTO records VALUES (?, ?, ?)", (key, record.place, record.value))
+        self._db.execute("REPLACE INTO records VALUES (?, ?, ?, ?)", (key, record.place, record.value, record.deadline))
         if earlier and earlier[1] != record.value:
             return Problem(earlier[0], f"the key {quote(key)} gets another value at {record.place}")
         return None
@@ -87,9 +88,9 @@ class Staged:
         return int(self._db.execute("SELECT count(*) FROM records").fetchone()[0])
 
     def __iter__(self) -> Iterator[Item]:
-        for key, place, value in self._db.execute("SELECT key, place, value FROM records ORDER BY rowid"):
-            stamp = xxhash.xxh3_64_intdigest(value, seed=xxhash.xxh3_64_intdigest(key))
-            yield Item(place, key, len(value), stamp, partial(bytes, value))
+        for key, place, value, deadline in self._db.execute("SELECT * FROM records ORDER BY rowid"):
+            stamp = xxhash.xxh3_64_intdigest(value, seed=xxhash.xxh3_64_intdigest(key, seed=max(int(deadline or 0), 0)))
+            yield Item(place, key, len(value), stamp, partial(bytes, value), deadline)
 
     def close(self) -> None:
         self._db.close()

@@ -2,13 +2,15 @@
 
 import asyncio
 import json
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from typing import IO, TYPE_CHECKING, Final, TypeVar
 
 from kvstore.cli.progress import Progress
 from kvstore.client import errors
-from kvstore.client.types import KeyValue, prefix_end
+from kvstore.client.types import KeyValue, PutResult, prefix_end
+from kvstore.kvctl.copying import TTLS_UNSUPPORTED, Warnings
 from kvstore.kvctl.failures import LeftOut
 from kvstore.kvctl.formats import base64_text, size
 from kvstore.kvctl.importing.items import Item
@@ -35,6 +37,7 @@ class Import:
     resumed: int = 0  # acknowledged items that an earlier run put
     done: dict[str, Entry] = field(default_factory=dict)  # journal entries of earlier runs
     revisions: dict[bytes, int] = field(default_factory=dict)  # current mod revisions in the cluster
+    warn: Warnings = field(default_factory=Warnings)
 
     def tally(self) -> str:
         resumed = f", {self.resumed} of them by an earlier run" if self.resumed else ""
@@ -67,12 +70,9 @@ class Import:
                 await self._import(item)
                 progress.advance()
 
-        try:
-            async with asyncio.TaskGroup() as group:
-                for _ in range(concurrency):
-                    group.create_task(worker())
-        except BaseExceptionGroup as failures:
-            raise failures.exceptions[0] from None
+        async with asyncio.TaskGroup() as group:
+            for _ in range(concurrency):
+                group.create_task(worker())
 
     async def _import(self, item: Item) -> None:
         done = self.done.get(item.name)
@@ -86,7 +86,7 @@ class Import:
             return
         try:
             value = item.load()
-            result = await self._with_retries(lambda: self.client.put(item.key, value))
+            result = await self._with_retries(lambda: self._put(item, value))
         except errors.RequestTooLarge:
             self.left_out.add(item.name, f"{item.size} bytes are over the server's request limit")
         except OSError as error:
@@ -95,6 +95,14 @@ class Import:
             revision = result.header.revision
             self.book.add(item.name, Entry(item.size, item.stamp, revision))
             self._acknowledge(item, revision)
+
+    async def _put(self, item: Item, value: bytes) -> PutResult:
+        if item.deadline is not None:
+            try:
+                return await self.client.put(item.key, value, ttl=max(item.deadline - time.time(), 0.001))
+            except errors.Unimplemented:
+                self.warn(TTLS_UNSUPPORTED, item.name)
+        return await self.client.put(item.key, value)
 
     async def _with_retries(self, call: Callable[[], Awaitable[R]]) -> R:
         """Retry `call` while the cluster is unavailable or overloaded, or the outcome is unknown.

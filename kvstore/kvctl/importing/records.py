@@ -1,10 +1,11 @@
 """What the readers of all formats share: their options, and the records and problems that they yield."""
 
-import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import TypeAlias
+
+from kvstore.kvctl.copying import Warnings
 
 
 class Format(StrEnum):
@@ -28,6 +29,7 @@ class Record:
     place: str  # such as "line 7"
     key: bytes  # without the prefix
     value: bytes
+    deadline: float | None = None  # when the key expires, in seconds since 1970
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,13 +59,7 @@ class Reading:
     base64: bool | None = None
     leased: Leased | None = None
     allow_empty: bool = False
-    warnings: set[str] = field(default_factory=set)
-
-    def warn(self, text: str, place: str = "") -> None:
-        """Print each warning once, with the first place to which it applies."""
-        if text not in self.warnings:
-            self.warnings.add(text)
-            print(f"warning: {text}" + (f" (first at {place})" if place else ""), file=sys.stderr)
+    warn: Warnings = field(default_factory=Warnings)
 
 
 def text_record(place: str, key: str, value: str | bytes) -> Record | Problem:

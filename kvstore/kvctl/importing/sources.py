@@ -2,13 +2,16 @@
 
 import sqlite3
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from kvstore.kvctl.copying import INTERNAL_SKIPPED, is_protected
 from kvstore.kvctl.failures import Failure, LeftOut
+from kvstore.kvctl.formats import quote
 from kvstore.kvctl.importing.items import Item, Staged, scan_folder
 from kvstore.kvctl.importing.readers import read
 from kvstore.kvctl.importing.records import Format, Problem, Reading, Unreadable
@@ -34,7 +37,7 @@ class Source:
             count = sum(1 for _ in scan_folder(self.path, self.prefix, self.request_bytes_max, found))
             if self.skip_invalid is False:
                 self._refuse_any(Problem(*pair) for pair in found.reasons.items())
-            yield scan_folder(self.path, self.prefix, self.request_bytes_max, self.left_out), count
+            yield self._wanted(scan_folder(self.path, self.prefix, self.request_bytes_max, self.left_out)), count
             return
         with closing(Staged(self.prefix, self.request_bytes_max)) as staged:
             try:
@@ -46,7 +49,23 @@ class Source:
             # An export of no keys is an empty file, but an empty pipe usually means that its writer failed.
             if not len(staged) and self.reading.format is not Format.JSONL and not self.reading.allow_empty:
                 raise self._refusal("there are no records; if that is expected, pass --allow-empty")
-            yield iter(staged), len(staged)
+            yield self._wanted(iter(staged)), len(staged)
+
+    def _wanted(self, items: Iterator[Item]) -> Iterator[Item]:
+        """Leave out the items that are valid but must not be written, and report their number at the end."""
+        skipped: dict[str, tuple[int, bytes]] = {}
+        for item in items:
+            if is_protected(item.key, self.prefix):
+                cause = INTERNAL_SKIPPED
+            elif item.deadline is not None and item.deadline <= time.time():
+                cause = "keys are skipped because they have expired"
+            else:
+                yield item
+                continue
+            count, first = skipped.get(cause, (0, item.key))
+            skipped[cause] = count + 1, first
+        for cause, (count, first) in skipped.items():
+            self.reading.warn(f"{cause} ({count}, such as {quote(first)})")
 
     def _stage(self, staged: Staged) -> Iterator[Problem]:
         """Stage the records, and yield the problems that are not to be skipped."""

@@ -138,7 +138,7 @@ def test_kvctl(address: str, tmp_path: Path) -> None:
     assert kvctl("put", "ctl/a", "5", "--ttl", "1h").ok() == b"OK\n"
     assert 3500 < float(kvctl("ttl", "ctl/a").ok()) <= 3600
     assert "'ctl/a' would be below" in kvctl("increment", "ctl/a", "--by", "-6", "--minimum", "0").error
-    assert "TTLs are not exported" in kvctl("export", "--prefix", "ctl/", str(tmp_path / "keys.jsonl")).error
+    assert "TTLs are not exported" in kvctl("export", "--prefix", "ctl/", str(tmp_path / "keys")).error
     done = kvctl("txn", stdin=b"\nincrement ctl/a --by -2\nexpire ctl/a --persist\nttl ctl/a\n")
     assert done.ok() == b"SUCCESS\n\n3\n\nOK\n\nno TTL\n"
     assert kvctl("expire", "ctl/none", "5s").code == 1

@@ -1,0 +1,77 @@
+"""What export, import and make-mirror share: reading keys and their TTLs, and leaving the store's own keys alone."""
+
+import sys
+import time
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+from kvstore.client import errors
+from kvstore.client.types import KeyValue, TtlResult, prefix_end
+from kvstore.common.reserved import is_internal
+from kvstore.errors import TOO_MANY_OPS
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+
+PAGE_BYTES: Final = 4 * 1024 * 1024  # target size, estimated from the previous page
+PAGE_KEYS_MAX: Final = 1000
+PAGE_KEYS_FIRST: Final = 16
+TXN_OPS: Final = 128  # the server's default --max-txn-ops
+
+INTERNAL_SKIPPED: Final = (
+    "messages and offsets are skipped, unless the prefix starts with kvstore/topics/ or kvstore/subscriptions/"
+)
+TTLS_UNSUPPORTED: Final = "the destination cannot store TTLs, so keys are written without them and will not expire"
+
+
+@dataclass(slots=True)
+class Warnings:
+    printed: set[str] = field(default_factory=set)
+
+    def __call__(self, text: str, place: str = "") -> None:
+        """Print each warning once, with the first place to which it applies."""
+        if text not in self.printed:
+            self.printed.add(text)
+            print(f"warning: {text}" + (f" (first at {place})" if place else ""), file=sys.stderr)
+
+
+def is_protected(key: bytes, *prefixes: bytes) -> bool:
+    """Return whether writing the key would publish a message or move an offset that none of the prefixes asks for."""
+    return is_internal(key) and not any(is_internal(prefix + b"/") for prefix in prefixes)
+
+
+async def pages(client: "Client", prefix: bytes, revision: int) -> AsyncIterator[Sequence[KeyValue]]:
+    """Yield all keys under the prefix in order, in pages of limited size."""
+    key, end, limit = prefix or b"\0", prefix_end(prefix), PAGE_KEYS_FIRST
+    while True:
+        page = await client.get(key, end, revision=revision, limit=limit)
+        yield page.kvs
+        if not page.more:
+            return
+        key = page.kvs[-1].key + b"\0"
+        mean = sum(len(kv.key) + len(kv.value) + 64 for kv in page.kvs) // len(page.kvs)
+        limit = max(1, min(PAGE_KEYS_MAX, PAGE_BYTES // mean))
+
+
+async def read_deadlines(client: "Client", keys: Sequence[bytes]) -> dict[bytes, float | None]:
+    """Return when each key expires by this machine's clock, or None if it has no TTL. Deleted keys are left out."""
+    from kvstore.client import txn
+
+    deadlines: dict[bytes, float | None] = {}
+    start, step = 0, TXN_OPS
+    while batch := keys[start : start + step]:
+        try:
+            result = await client.txn(then=[txn.ttl(key) for key in batch])
+        except errors.Unimplemented:  # etcd has no TTLs
+            return dict.fromkeys(keys)
+        except errors.InvalidRequest as error:
+            if step == 1 or not (isinstance(error, errors.RequestTooLarge) or error.message == TOO_MANY_OPS.message):
+                raise
+            step //= 2
+            continue
+        for key, found in zip(batch, result.responses, strict=True):
+            if isinstance(found, TtlResult) and found.exists:
+                deadlines[key] = found.ttl and time.time() + found.ttl
+        start += step
+    return deadlines

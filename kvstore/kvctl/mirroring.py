@@ -1,0 +1,190 @@
+"""Replicates keys and their TTLs to another cluster.
+
+Renewing a TTL makes no watch event, so the mirror polls the TTLs that it has copied. A copy always has enough time left
+to last until the next poll. It is normally removed by the source's delete, and by its own TTL once the mirror stops.
+"""
+
+import asyncio
+import sys
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from itertools import islice
+from typing import Final, TypeVar
+
+from kvstore.client import Client, errors, txn
+from kvstore.client.types import ExpireResult, TxnResult
+from kvstore.kvctl.copying import INTERNAL_SKIPPED, TTLS_UNSUPPORTED, Warnings, is_protected, pages, read_deadlines
+from kvstore.kvctl.failures import explain
+from kvstore.kvctl.formats import quote
+
+TXN_BYTES_MAX: Final = 512 * 1024
+RETRY_SECONDS: Final = 1.0
+REFRESH_SECONDS: Final = 5.0
+REFRESH_KEYS: Final = 5000  # polled in turn, besides those that are about to expire
+TTL_SECONDS_MIN: Final = 30.0
+DRIFT_SECONDS: Final = 1.0  # two readings of one deadline differ by the latency of the requests
+
+R = TypeVar("R")
+Change = tuple[int, bytes, bytes | None]  # revision, key in the source, and value or None for a delete
+
+
+class Mirror:
+    """Writes changes strictly in order, so retrying a write is idempotent."""
+
+    def __init__(
+        self, source: Client, target: Client, prefix: bytes, target_prefix: bytes, ops_max: int, ttls: bool = True
+    ) -> None:
+        self._source = source
+        self._target = target
+        self._prefix = prefix
+        self._target_prefix = target_prefix
+        self._ops_max = ops_max
+        self._ttls = ttls
+        self._deadlines: dict[bytes, float] = {}  # of the copied TTLs by source key, least recently polled first
+        self._revision = 0  # of the source, up to which changes have been copied
+        self._writing = asyncio.Lock()
+        self._warn = Warnings()
+        self.total = 0
+
+    async def copy(self) -> int:
+        """Copy all current keys, and return the revision at which they were read."""
+        revision = (await self._source.get(self._prefix, prefix=True, count_only=True)).header.revision
+        async for page in pages(self._source, self._prefix, revision):
+            await self._replicate([(revision, kv.key, kv.value) for kv in page])
+        return revision
+
+    async def resume(self) -> None:
+        """Take over the TTLs that an earlier run has copied."""
+        if not self._ttls:
+            return
+        if await self._source.find_ttl(self._prefix):
+            self._warn("--rev does not bring back copies that expired while no mirror ran, even if they were renewed")
+        try:
+            if await _retried("destination", lambda: self._target.find_ttl(self._target_prefix)):
+                async for page in pages(self._target, self._target_prefix, 0):
+                    for key, deadline in (await read_deadlines(self._target, [kv.key for kv in page])).items():
+                        if deadline:
+                            self._deadlines[self._prefix + key.removeprefix(self._target_prefix)] = deadline
+        except errors.PermissionDenied:
+            self._warn("the user cannot read the destination, so TTLs that an earlier run copied are not renewed")
+
+    async def follow(self, revision: int) -> None:
+        """Copy every change, starting at `revision`."""
+        self._revision = revision - 1
+        async with self._source.watch(self._prefix, prefix=True, start_revision=revision) as watch:
+            async for response in watch:
+                await self._replicate(
+                    [(e.kv.mod_revision, e.kv.key, None if e.type == "DELETE" else e.kv.value) for e in response.events]
+                )
+
+    async def _replicate(self, changes: list[Change]) -> None:
+        deadlines = await self._source_deadlines([key for _, key, value in changes if value is not None])
+        batches: list[tuple[int, dict[bytes, bytes | None]]] = []
+        batch: dict[bytes, bytes | None] = {}
+        last = room = 0
+        for revision, key, value in changes:
+            if is_protected(self._renamed(key), self._prefix, self._target_prefix):
+                self._warn(INTERNAL_SKIPPED, quote(key))
+                continue
+            size = len(self._renamed(key)) + len(value or b"")
+            if revision != last or key in batch or len(batch) >= self._ops_max or size > room:
+                batch, last, room = {}, revision, TXN_BYTES_MAX
+                batches.append((revision, batch))
+            batch[key] = value
+            room -= size
+        for revision, batch in batches:
+            async with self._writing:
+                await self._write(batch, deadlines)
+                self._revision = revision
+
+    async def _write(self, values: dict[bytes, bytes | None], deadlines: dict[bytes, float | None]) -> None:
+        def operation(key: bytes, value: bytes | None) -> txn.AnyRequest:
+            if value is None:
+                return txn.delete(self._renamed(key))
+            return txn.put(self._renamed(key), value, ttl=_ttl(deadlines.get(key)) if self._ttls else None)
+
+        async def send() -> TxnResult:
+            try:
+                return await self._target.txn(then=[operation(*pair) for pair in values.items()])
+            except errors.Unimplemented:
+                if not self._ttls:
+                    raise
+                self._warn(f"{TTLS_UNSUPPORTED} once the mirror stops")
+                self._ttls = False
+                return await send()
+
+        await _written(send)
+        self.total += len(values)
+        for key, value in values.items():
+            self._track(key, None if value is None else deadlines.get(key))
+
+    async def refresh(self) -> None:
+        """Copy the renewals of the TTLs that are about to expire, and of those that were polled longest ago."""
+        soon = time.time() + TTL_SECONDS_MIN
+        keys = [key for key, deadline in self._deadlines.items() if deadline < soon]
+        keys += islice((key for key, deadline in self._deadlines.items() if deadline >= soon), REFRESH_KEYS)
+        for start in range(0, len(keys), self._ops_max):
+            async with self._writing:
+                await self._renew([key for key in keys[start : start + self._ops_max] if key in self._deadlines], soon)
+
+    async def _renew(self, keys: list[bytes], soon: float) -> None:
+        deadlines = await self._source_deadlines(keys)
+        stale = {
+            key: deadline
+            for key, deadline in deadlines.items()
+            if deadline is None or deadline < soon or abs(deadline - self._deadlines[key]) > DRIFT_SECONDS
+        }
+        for key in keys:
+            self._track(key, stale.get(key, self._deadlines[key]) if key in deadlines else None)
+        if not stale:
+            return
+        result = await _written(
+            lambda: self._target.txn(then=[txn.expire(self._renamed(key), _ttl(stale[key])) for key in stale])
+        )
+        for key, renewed in zip(stale, result.responses, strict=True):
+            if isinstance(renewed, ExpireResult) and not renewed.exists:
+                await self._revive(key, deadlines)
+
+    async def _revive(self, key: bytes, deadlines: dict[bytes, float | None]) -> None:
+        """Copy a key again whose copy expired during an outage. A newer value is left to the watch, to keep order."""
+        for kv in (await _retried("source", lambda: self._source.get(key))).kvs:
+            if kv.mod_revision <= self._revision:
+                await self._write({key: kv.value}, deadlines)
+
+    def _track(self, key: bytes, deadline: float | None) -> None:
+        self._deadlines.pop(key, None)
+        if deadline and self._ttls:
+            self._deadlines[key] = deadline
+            self._warn("TTLs are copied, but not one that `expire` gives to a key that was copied without a TTL")
+
+    async def _source_deadlines(self, keys: Sequence[bytes]) -> dict[bytes, float | None]:
+        return await _retried("source", lambda: read_deadlines(self._source, keys)) if self._ttls else {}
+
+    def _renamed(self, key: bytes) -> bytes:
+        return self._target_prefix + key.removeprefix(self._prefix)
+
+
+def _ttl(deadline: float | None) -> float | None:
+    return deadline and max(deadline - time.time(), TTL_SECONDS_MIN)
+
+
+async def _written(call: Callable[[], Awaitable[TxnResult]]) -> TxnResult:
+    try:
+        return await _retried("destination", call)
+    except errors.ClientError as error:
+        raise explain(error, f"the destination refused a write: {error.message}") from None
+
+
+async def _retried(cluster: str, call: Callable[[], Awaitable[R]]) -> R:
+    """Retry a call until the cluster responds. The first failure is reported on stderr."""
+    reported = False
+    while True:
+        try:
+            return await call()
+        except (errors.Unavailable, errors.Overloaded) as error:
+            if isinstance(error, errors.NoSpace):
+                raise
+            if not reported:
+                print(f"the {cluster} cluster is unavailable, retrying: {error}", file=sys.stderr)
+                reported = True
+        await asyncio.sleep(RETRY_SECONDS)
