@@ -4,6 +4,8 @@
 import { fromBase64, toBase64 } from "./bytes.js";
 
 const NO_USER = "etcdserver: user name is empty";
+const TIMEOUT_MS = 30_000;
+const DEADLINE_EXCEEDED = 4;
 const UNAUTHENTICATED = 16;
 const INCONCLUSIVE = [1, 2, 4, 13, 14]; // cancelled, unknown, deadline exceeded, internal, unavailable
 
@@ -22,8 +24,13 @@ export function isOutcomeUnknown(error) {
 }
 
 /** Call a unary RPC and return its response. */
-export async function call(path, request = {}, signal = undefined) {
-  return (await post(path, request, signal)).json();
+export async function call(path, request = {}, signal = undefined, headers = {}) {
+  const timeout = AbortSignal.timeout(TIMEOUT_MS);
+  try {
+    return await (await post(path, request, signal ? AbortSignal.any([signal, timeout]) : timeout, headers)).json();
+  } catch (error) {
+    throw timeout.aborted ? new ApiError({ message: "This member did not respond.", code: DEADLINE_EXCEEDED }) : error;
+  }
 }
 
 /** Return the items in `field` of all pages of a list that is sorted by name. */
@@ -82,12 +89,17 @@ export async function range(key, end, { at = null, limit = 0, keysOnly = false, 
   return found;
 }
 
+/** Return the milliseconds until a key expires, or 0 if it has no TTL. */
+export async function timeToLive(key, signal = undefined) {
+  return Number((await call("keys/ttl", { key: toBase64(key) }, signal)).ttl_ms ?? 0);
+}
+
 export function keyValue(kv) {
   return { version: "0", lease: "0", ...kv, key: fromBase64(kv.key), value: fromBase64(kv.value) };
 }
 
-async function post(path, request, signal) {
-  const headers = { "content-type": "application/json" };
+async function post(path, request, signal, extraHeaders = {}) {
+  const headers = { "content-type": "application/json", ...extraHeaders };
   if (session.token) headers.authorization = session.token;
   const response = await fetch(`../v3/${path}`, { method: "POST", headers, body: JSON.stringify(request), signal });
   if (response.ok) return response;

@@ -3,7 +3,8 @@
 import { html, nothing, render } from "./lit-html.js";
 import { logIn, logOut, session } from "./api.js";
 import { recorded } from "./commands.js";
-import { attempt, drawWith, parsed, screen, update } from "./screen.js";
+import { moment } from "./format.js";
+import { attempt, drawWith, parsed, screen, staleness, update } from "./screen.js";
 import * as changes from "./changes.js";
 import * as keys from "./keys.js";
 import * as leases from "./leases.js";
@@ -33,7 +34,7 @@ async function go() {
   [name, query] = parsed(location.hash);
   if (name === "rates") name = "metrics"; // the view's former name, in bookmarks
   if (!Object.hasOwn(VIEWS, name)) name = NAMES[0];
-  Object.assign(screen, { problem: "", confirming: null });
+  Object.assign(screen, { poll: null, search: "", confirming: null });
   update();
   await attempt(() => VIEWS[name].open(query, signal));
 }
@@ -58,18 +59,37 @@ function frame() {
         <button class="quiet" @click=${nextScheme} title="Theme: system, light or dark" aria-label="Theme">◐</button>
       </div>
     </header>
-    <main>${session.mustLogIn ? logInForm() : [problem(), VIEWS[name].view()]}</main>
+    <main class=${staleness() && !session.mustLogIn ? "stale" : ""}>
+      ${session.mustLogIn ? logInForm() : [banners(), VIEWS[name].view()]}
+    </main>
     <footer>${commands()}</footer>
   `;
 }
 
-function problem() {
-  if (!screen.problem) return nothing;
+function banners() {
+  const [reason, at] = [staleness(), screen.poll?.at];
+  const dismissible = (text) => {
+    const dismiss = () => ((screen.problems = screen.problems.filter((one) => one !== text)), update());
+    return banner(text, html`<button @click=${dismiss}>Dismiss</button>`);
+  };
+  return html`<div class="banners">
+    ${reason ? banner(at ? `Out of date since ${moment(at)}. ${reason}` : reason) : nothing}
+    ${screen.problems.map(dismissible)}
+  </div>`;
+}
+
+function reload() {
+  screen.problems = [];
+  go();
+}
+
+function banner(text, button = nothing) {
   return html`<p class="problem banner" role="alert">
-    <span>${screen.problem}</span>
-    <button @click=${go}>Reload</button>
+    <span>${text}</span>
+    <button @click=${reload}>Reload</button>
+    ${button}
     ${
-      screen.problem.includes("permission denied")
+      text.includes("permission denied")
         ? html`<button @click=${() => ((session.mustLogIn = true), update())}>Log in as another user</button>`
         : nothing
     }
@@ -101,7 +121,7 @@ async function enter(event) {
   try {
     await logIn(user, password);
     loginError = "";
-    go();
+    reload();
   } catch (error) {
     loginError = error.message;
     update();
@@ -110,7 +130,7 @@ async function enter(event) {
 
 function leave() {
   logOut();
-  go();
+  reload();
 }
 
 function commands() {

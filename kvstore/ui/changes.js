@@ -1,21 +1,21 @@
 // The Changes view: every change between two points in time, or the diff between them. An open-ended list is live.
 
 import { html, nothing } from "./lit-html.js";
-import { keyValue, stream } from "./api.js";
+import { call, keyValue, stream } from "./api.js";
 import { escaped, wanted } from "./bytes.js";
 import { kvctl, record } from "./commands.js";
 import { preview } from "./content.js";
 import { Difference } from "./difference.js";
-import { count, id, milliseconds, relativeTime, shown } from "./format.js";
+import { count, id, interval, milliseconds, relativeTime, shown } from "./format.js";
 import { encodeRange, rangesOf, readChanges, readDifferences, spansInternal } from "./history.js";
 import { isInternal, topicOf } from "./reserved.js";
-import { address, attempt, every, update } from "./screen.js";
+import { address, attempt, every, staleness, update } from "./screen.js";
 import { Timeline } from "./timeline.js";
 import { badge, empty, keyLink, loading, showMore, table, tabs } from "./widgets.js";
 
 const PAGE = 100;
 const LIVE_ROWS_MAX = 500;
-const RETRY_MS = 1000;
+const POLL_MS = 2000;
 const COLUMNS = { Time: "fit", Revision: "fit number", User: "fit", Key: "key", Value: "mono wide", "": "actions" };
 
 export const title = "Changes";
@@ -93,7 +93,9 @@ async function nextDifferences(signal) {
   const request = { from_revision: opened.from ?? 1, to_revision: opened.to ?? 0, limit: PAGE };
   const { differences, more } = await readDifferences(ranges(), last ? `${last.key}\0` : "", request, signal);
   const decoded = (kv) => (kv ? keyValue(kv) : null);
-  list.rows.push(...differences.map(({ before, after }) => new Difference(decoded(before), decoded(after))));
+  list.rows.push(
+    ...differences.map((one) => new Difference(decoded(one.before), decoded(one.after), one.before_ttl_ms)),
+  );
   list.more = more;
 }
 
@@ -101,7 +103,7 @@ async function nextDifferences(signal) {
 function follow(newest, signal) {
   let next = BigInt(newest) + 1n;
   const hidesInternal = canHideInternal() && !opened.internal;
-  every(RETRY_MS, signal, async () => {
+  const read = async () => {
     const request = { ...encodeRange(ranges(true)[0]), from_revision: String(next) };
     for await (const { changes = [], revision } of stream("history/follow", request, signal)) {
       if (revision) next = BigInt(revision) + 1n;
@@ -115,12 +117,31 @@ function follow(newest, signal) {
       }
       update();
     }
+  };
+  let [following, failure] = [null, null];
+  every(POLL_MS, signal, async () => {
+    const error = failure;
+    failure = null;
+    following ??= read()
+      .catch((found) => (failure = found))
+      .finally(() => (following = null));
+    if (error) throw error;
+    await call("cluster/features", {}, signal); // a stream from a member that hangs looks like one without changes
   });
 }
 
-function changeOf({ event, time, user, member, request_id: request, sub = 0 }) {
+function changeOf({ event, time, user, member, request_id: request, sub = 0, ttl_changes: ttlChanges = [] }) {
   const at = Number(time ?? 0) && milliseconds(time); // 0 if the time is unknown
-  return { isDelete: event.type === "DELETE", kv: keyValue(event.kv), at, user, member, request, sub };
+  const removal = event.expired ? ["expired", "warn"] : event.type === "DELETE" ? ["deleted", "bad"] : null;
+  return { removal, kv: keyValue(event.kv), ttl: event.ttl_ms, ttlChanges, at, user, member, request, sub };
+}
+
+function ttlNotes({ ttl, ttlChanges }) {
+  const note = (text) => html`<div class="note">TTL ${text}</div>`;
+  const later = ({ ttl_ms: set, user, time = 0 }) =>
+    html`${set ? `set to ${interval(Number(set))}` : "removed"} ${user ? html`by <bdi>${user}</bdi>` : nothing}
+    ${relativeTime(milliseconds(time))}`;
+  return [...(ttl ? [interval(Number(ttl))] : []), ...ttlChanges.map(later)].map(note);
 }
 
 export function view() {
@@ -142,7 +163,7 @@ export function view() {
           .value=${escaped(opened.key ?? opened.in)}
         />
       </form>
-      ${canHideInternal() ? internalSwitch() : nothing} ${list.isLive ? liveButton() : nothing}
+      ${canHideInternal() ? internalSwitch() : nothing} ${list.isLive && !staleness() ? liveButton() : nothing}
     </div>
     ${rows()} ${ending()}
   `;
@@ -176,17 +197,17 @@ function rows() {
 }
 
 function cells(change) {
-  const { isDelete, kv, at, user, member, request } = change;
+  const { removal, kv, at, user, member, request } = change;
   const { key, mod_revision: revision } = kv;
   const origin = `via member ${id(member ?? 0)}${request ? `, request ${request}` : ""}`;
   const diff = address("changes", { key, from: BigInt(revision) - 1n, to: revision, show: "diff" });
-  change.preview ??= isDelete ? badge("deleted", "bad") : kv.erased ? badge("erased", "bad") : preview(key, kv.value);
+  change.preview ??= removal ? badge(...removal) : kv.erased ? badge("erased", "bad") : preview(key, kv.value);
   return [
     at ? relativeTime(at) : "unknown",
     count(revision),
     html`<bdi title=${origin}>${user || "–"}</bdi>`,
     keyLink(key, revision),
-    change.preview,
+    [change.preview, ttlNotes(change)],
     html`<a href=${diff}>Diff</a>`,
   ];
 }

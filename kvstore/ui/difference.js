@@ -2,7 +2,7 @@
 
 import { html, nothing } from "./lit-html.js";
 import { diff } from "./diff.js";
-import { count } from "./format.js";
+import { count, interval } from "./format.js";
 import { isInternal } from "./reserved.js";
 import { attempt, reveal } from "./screen.js";
 import { badge, confirmButton, keyLink } from "./widgets.js";
@@ -11,8 +11,12 @@ import { compareAndSwap } from "./writes.js";
 let lastRefused = null; // the Difference whose conflict is scrolled into view
 
 export class Difference {
-  /** before, after: the key at the two revisions, or null where it did not exist. */
-  constructor(before, after) {
+  /**
+   * before, after: the key at the two revisions, or null where it did not exist.
+   * ttl: the milliseconds of the old value's TTL, "0" if it had none, or undefined if history has not recorded it.
+   */
+  constructor(before, after, ttl) {
+    this.ttl = ttl && Number(ttl);
     this.key = (before ?? after).key;
     this.before = before;
     this.after = after;
@@ -38,22 +42,28 @@ export class Difference {
   }
 
   restoreButton() {
-    const { key, before, base } = this;
+    const { key, before } = this;
     if (isInternal(key)) return nothing; // a write would publish a message again, or move a consumer's offset
     if (this.isRestored) return html`<span role="status">${badge(before ? "Restored" : "Removed", "good")}</span>`;
     if (before?.erased) return badge("old value erased", "bad");
-    const losesLease = before && !base && before.lease !== "0";
     const [label, confirmation] = before
-      ? ["Restore old value", losesLease ? "Restore without a lease" : "Confirm restore"]
+      ? ["Restore old value", `Confirm restore${this.consequences()}`]
       : ["Undo creation", "Delete this key"];
     return confirmButton(this, label, confirmation, () => attempt(() => this.restore()));
+  }
+
+  consequences() {
+    const { base, before, ttl } = this;
+    const unknown = base ? "keeping the current TTL, if any" : "without the TTL that it may have had";
+    const expiry = ttl === undefined ? unknown : ttl ? `with a TTL of ${interval(ttl)}` : "without a TTL";
+    return ` ${expiry}${!base && before.lease !== "0" ? " and without its lease" : ""}`;
   }
 
   async restore() {
     const { key } = this;
     const value = this.before?.value ?? null;
-    const { succeeded, current } = await compareAndSwap(key, this.base, value);
-    this.isRestored = succeeded || (current?.value ?? null) === value;
+    const { succeeded, current } = await compareAndSwap(key, this.base, { value, ttl: this.ttl });
+    this.isRestored = succeeded || (!this.ttl && (current?.value ?? null) === value);
     this.conflict = null;
     if (this.isRestored) return;
     this.base = current;

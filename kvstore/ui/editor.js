@@ -2,19 +2,24 @@
 
 import { html, nothing } from "./lit-html.js";
 import { isOutcomeUnknown } from "./api.js";
-import { escaped, fromArray, text, unescaped, utf8 } from "./bytes.js";
+import { escaped, fromArray, text, unescaped, utf8, wanted } from "./bytes.js";
 import { diff } from "./diff.js";
-import { count, id, idOf, keyName } from "./format.js";
+import { count, id, idOf, keyName, relativeTime } from "./format.js";
 import { formatJson } from "./json.js";
+import { sideEffect } from "./reserved.js";
 import { messageOf, reveal, update } from "./screen.js";
 import { compareAndSwap } from "./writes.js";
 
 const LONG_BYTES = 131_072; // browsers take seconds to show a longer value in a text field
 
 export class Editor {
-  /** kv: the current state of the key, or null for a new key, whose name is prefilled with `folder`. */
-  constructor(kv, folder = "") {
+  /**
+   * kv: the current state of the key, or null for a new key, whose name is prefilled with `folder`.
+   * expiry: the time at which the key's TTL ends, or 0.
+   */
+  constructor(kv, { folder = "", expiry = 0 }) {
     this.problem = "";
+    this.expiry = expiry;
     this.load(kv);
     this.isEscaped ||= text(folder) === null;
     this.key = this.toField(folder);
@@ -28,6 +33,8 @@ export class Editor {
     this.isLong = value.length > LONG_BYTES;
     this.isEscaped = !this.isLong && text(value) === null;
     this.value = this.isLong ? "" : this.toField(value);
+    this.ttl = "";
+    this.removesTtl = false;
     this.lease = this.leaseBefore = kv && kv.lease !== "0" ? id(kv.lease) : "";
   }
 
@@ -41,11 +48,12 @@ export class Editor {
 
   view(done, cancel) {
     const { kv, problem, conflict } = this;
+    const warning = sideEffect(kv?.key ?? wanted(this.key));
     return html`<form
       class="editor"
       @submit=${(event) => (event.preventDefault(), this.save(done))}
       @keydown=${(event) => {
-        if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) this.save(done);
+        if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) event.currentTarget.requestSubmit();
       }}
     >
       <h2>${kv ? html`<span class="mono">${keyName(kv.key)}</span>` : "New key"}</h2>
@@ -65,7 +73,9 @@ export class Editor {
           Lease ID <small>optional</small>
           <input name="lease" spellcheck="false" .value=${this.lease} @input=${this.onInput} />
         </label>
+        ${this.ttlFields()}
       </div>
+      ${warning ? html`<label class="check warning"><input type="checkbox" required /> ${warning} Save anyway.</label>` : nothing}
       <div class="outcome">
         ${problem ? html`<p class="problem" role="alert">${problem}</p>` : this.conflictNotice()}
         <div class="buttons">
@@ -104,11 +114,38 @@ export class Editor {
       </div>`;
   }
 
+  ttlFields() {
+    const { expiry, kv, removesTtl } = this;
+    const toggle = () => ((this.removesTtl = !removesTtl), update());
+    return html`<div>
+      <label>
+        TTL in seconds <small>${expiry ? ["expires ", relativeTime(expiry)] : "optional"}</small>
+        <input
+          name="ttl"
+          inputmode="decimal"
+          placeholder=${kv && !removesTtl ? "unchanged" : ""}
+          ?disabled=${removesTtl}
+          .value=${this.ttl}
+          @input=${this.onInput}
+        />
+      </label>
+      ${
+        expiry
+          ? html`<label class="check">
+              <input type="checkbox" name="persist" .checked=${removesTtl} @change=${toggle} /> Remove the TTL
+            </label>`
+          : nothing
+      }
+    </div>`;
+  }
+
   conflictNotice() {
     if (!this.conflict) return nothing;
     const { current, diff: changes } = this.conflict;
     if (!current) {
-      return html`<p class="problem" role="alert"><b>Not saved.</b> The key was deleted while you were editing.</p>`;
+      return html`<p class="problem" role="alert">
+        <b>Not saved.</b> The key was deleted or expired while you were editing.
+      </p>`;
     }
     return html`<div class="problem" role="alert">
       <b>Not saved.</b> ${this.kv ? "The key was modified while you were editing" : "The key already exists"} (revision
@@ -162,21 +199,34 @@ export class Editor {
     try {
       const key = this.kv?.key ?? this.fromField(this.key);
       if (!key) throw new Error("Enter a key.");
-      if (this.isLong && this.file === null) throw new Error("Choose a file.");
-      const succeeded = await this.write(key, this.file ?? this.fromField(this.value));
+      const ttl = this.newTtl();
+      if (this.isLong && this.file === null && ttl === undefined) throw new Error("Choose a file.");
+      const value = this.file ?? (this.isLong ? this.kv.value : this.fromField(this.value));
+      const succeeded = await this.write(key, value, ttl);
       this.problem = "";
       if (succeeded) return done(key);
     } catch (error) {
-      const verdict = isOutcomeUnknown(error) ? "The save was not confirmed." : "Not saved.";
+      const verdict = isOutcomeUnknown(error) ? "The save was not confirmed. It is safe to repeat." : "Not saved.";
       this.problem = html`<b>${verdict}</b> ${messageOf(error)}`;
     }
     return reveal(".outcome");
   }
 
-  async write(key, value) {
+  /** Return the TTL in milliseconds, 0 to remove it, or undefined to keep it. */
+  newTtl() {
+    if (this.removesTtl) return 0;
+    if (!this.ttl.trim()) return undefined;
+    const ttl = Math.round(Number(this.ttl) * 1000);
+    if (!(ttl > 0 && Number.isSafeInteger(ttl))) throw new Error("A TTL is a number of seconds, at least 0.001.");
+    return ttl;
+  }
+
+  async write(key, value, ttl) {
     const base = this.conflict ? this.conflict.current : this.kv; // the state that the user has seen last
     const lease = base && this.lease === this.leaseBefore ? undefined : idOf(this.lease);
-    const { succeeded, current } = await compareAndSwap(key, base, value, lease);
+    if (!base && this.expiry && ttl === undefined) throw new Error("The key had a TTL. Enter a new TTL, or remove it.");
+    const isOnlyTtl = ttl !== undefined && lease === undefined && value === base.value;
+    const { succeeded, current } = await compareAndSwap(key, base, isOnlyTtl ? { ttl } : { value, lease, ttl });
     if (!succeeded)
       this.conflict = { current, diff: current && current.value !== value && diff(key, current.value, value) };
     return succeeded;

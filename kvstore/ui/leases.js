@@ -6,7 +6,7 @@ import { fromBase64 } from "./bytes.js";
 import { kvctl, record } from "./commands.js";
 import { count, id, idOf, plural, span } from "./format.js";
 import { address, every } from "./screen.js";
-import { confirmButton, empty, keyLink, loading, showMore, table } from "./widgets.js";
+import { confirmButton, empty, keyLink, loading, matches, searchField, showMore, table } from "./widgets.js";
 import { perform } from "./writes.js";
 
 const PAGE = 25; // each lease needs its own request
@@ -26,7 +26,7 @@ export async function open(query, signal) {
 
 async function read(signal) {
   const { leases = [] } = state.only ? { leases: [{ ID: idOf(state.only) }] } : await call("lease/leases", {}, signal);
-  const ids = leases.map(({ ID }) => ID);
+  const ids = leases.map(({ ID }) => ID).filter((ID) => matches(id(ID)));
   const found = await Promise.all(
     ids.slice(0, state.limit).map((ID) => call("lease/timetolive", { ID, keys: true }, signal)),
   );
@@ -40,6 +40,7 @@ export function view() {
   return html`
     <div class="bar">
       <h1>${only ? `Lease ${only}` : plural(ids.length, "lease")}</h1>
+      ${only ? nothing : searchField("Search by lease ID", read)}
       ${only ? html`<a class="button" href=${address("leases")}>All leases</a>` : grantForm()}
     </div>
     ${

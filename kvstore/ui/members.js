@@ -4,10 +4,11 @@ import { html, nothing } from "./lit-html.js";
 import { call } from "./api.js";
 import { kvctl, record } from "./commands.js";
 import { count, id, milliseconds, moment, plural, size, span } from "./format.js";
-import { every } from "./screen.js";
+import { every, staleness } from "./screen.js";
 import { badge, loading, table } from "./widgets.js";
 
 const POLL_MS = 2000;
+const STATUS_TIMEOUT_MS = 4000;
 const COLUMNS = { Member: "name", ID: "mono fit", Role: "", Lag: "", Connectivity: "", Version: "", "Client URLs": "" };
 
 export const title = "Members";
@@ -16,12 +17,13 @@ let peers = [];
 let status = null; // of the member that serves the web UI
 
 export async function open(_, signal) {
+  peers = [];
   record(kvctl(["peers", "--watch"]));
   await every(POLL_MS, signal, async () => {
     // The status is optional: it needs a healthy member and a permission that not every user has.
     const [found, own] = await Promise.all([
       call("cluster/peers", {}, signal),
-      call("maintenance/status", {}, signal).catch(() => null),
+      call("maintenance/status", {}, AbortSignal.timeout(STATUS_TIMEOUT_MS)).catch(() => null),
     ]);
     peers = (found.peers ?? []).toSorted((a, b) => (a.member.name ?? "").localeCompare(b.member.name ?? ""));
     status = own;
@@ -29,11 +31,15 @@ export async function open(_, signal) {
 }
 
 export function view() {
+  if (staleness()) {
+    return html`<h1>The cluster's health is unknown</h1>
+      ${peers.length ? table(COLUMNS, peers.map(unknownCells)) : nothing}`;
+  }
   if (!peers.length) return loading();
   return html`
     <h1>${summary()}</h1>
-    ${status?.errors?.map((error) => html`<p class="problem" role="alert">${error}</p>`)}
-    ${shippedLog()} ${status ? statistics() : nothing} ${table(COLUMNS, peers.map(cells))}
+    ${status?.errors?.map((error) => html`<p class="problem" role="alert">${error}</p>`)} ${shippedLog()}
+    ${status ? statistics() : nothing} ${table(COLUMNS, peers.map(cells))}
   `;
 }
 
@@ -86,6 +92,11 @@ function cells(peer) {
     standing?.version ?? "–",
     (member.clientURLs ?? []).map(uiLink),
   ];
+}
+
+/** The links remain, because another member may respond. */
+function unknownCells({ member }) {
+  return [nameOf(member), id(member.ID), badge("unknown"), "–", "–", "–", (member.clientURLs ?? []).map(uiLink)];
 }
 
 function lostPeer({ member, since_ms: since = "0" }) {

@@ -42,6 +42,7 @@ const points = PLOTS.map(() => []);
 
 export async function open(_, signal) {
   record(`curl -s ${location.origin}/metrics`);
+  if (last) points.forEach((values) => values.push(null)); // or the last value would be shown as the current one
   last = null; // do not compute a rate across the time in which the view was closed
   await every(POLL_MS, signal, async () => {
     const response = await fetch("../metrics", { signal });
@@ -55,7 +56,7 @@ export async function open(_, signal) {
 function add(step) {
   PLOTS.forEach(({ of }, at) => {
     points[at].push(of(step));
-    if (points[at].length > POINTS) points[at].shift();
+    while (points[at].length > POINTS) points[at].shift();
   });
 }
 

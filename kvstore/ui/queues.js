@@ -2,13 +2,19 @@
 
 import { html } from "./lit-html.js";
 import { call } from "./api.js";
-import { utf8 } from "./bytes.js";
-import { kvctl } from "./commands.js";
-import { count } from "./format.js";
-import { perform } from "./writes.js";
+import { escaped, fromBase64, utf8 } from "./bytes.js";
+import { kvctl, quoted, record } from "./commands.js";
+import { count, plural } from "./format.js";
+import { groupOf } from "./reserved.js";
+import { attempt, messageOf, update } from "./screen.js";
+import { confirmButton, matches } from "./widgets.js";
+import { featureLevel, perform, write } from "./writes.js";
 
 const SCAN = 1000; // tasks in each further request, if the first one did not fill the list
 const TASKS_PER_REQUEST = 5; // a list of n tasks may take n / 5 requests, which bounds the cost of a poll
+const NOT_FOUND = 5;
+
+const retrying = new Map(); // the number of dead letters retried so far, for each queue with a retry in progress
 
 /** Return {tasks, more}: up to `limit` tasks that match the request and `isWanted`. */
 export async function listTasks(request, limit, signal, isWanted = () => true) {
@@ -21,12 +27,47 @@ export async function listTasks(request, limit, signal, isWanted = () => true) {
   return { tasks: tasks.slice(0, limit), more: Boolean(page.more) || tasks.length > limit };
 }
 
+/** The payload of a consumer group's task is the key of its message. */
+export function matchesTask({ task: { id, name, queue = "default", payload }, error }) {
+  return matches(id, name, error, groupOf(queue) === null ? queue : escaped(fromBase64(payload)));
+}
+
 /** Return the revision of a consumer group's message, and its index in that revision. Both are in the task ID. */
 export const offsetOf = (task) => task.id.slice(task.id.lastIndexOf("/") + 1).split(".");
 
 /** A count that links to what it counts. Zero is dimmed. */
 export function countLink(number, href, tone = "") {
   return html`<a class=${Number(number) ? tone : "zero"} href=${href}>${count(number)}</a>`;
+}
+
+export function retryAllButton(queue, reload) {
+  if (retrying.has(queue)) return html`<button disabled>Retried ${count(retrying.get(queue))} …</button>`;
+  const retry = () => attempt(() => retryAll(queue).then(() => reload()));
+  return confirmButton(`retry ${queue}`, "Retry all", "Retry all dead letters", retry);
+}
+
+/** The IDs are read first, so that a task which fails again meanwhile is not retried twice. */
+async function retryAll(queue) {
+  retrying.set(queue, 0);
+  try {
+    const [level, ids] = [await featureLevel(), []];
+    for (let page = { more: true }; page.more;) {
+      page = await call("tasks/list", { queue, state: "FAILED", after: page.after, limit: SCAN });
+      ids.push(...(page.tasks ?? []).map(({ task }) => task.id));
+    }
+    for (const id of ids) {
+      await write("tasks/retry", { id }, level).catch((error) => {
+        if (error.code !== NOT_FOUND) throw error; // a dead letter may expire meanwhile
+      });
+      retrying.set(queue, retrying.get(queue) + 1);
+      update();
+    }
+    record(kvctl(["task", "retry", "--all", "--queue", quoted(utf8(queue))]));
+  } catch (error) {
+    throw new Error(`Stopped after retrying ${plural(retrying.get(queue), "dead letter")}. ${messageOf(error)}`);
+  } finally {
+    retrying.delete(queue);
+  }
 }
 
 export function pauseButton(name, paused, reload) {

@@ -6,7 +6,7 @@ import { escaped, fromBase64, toBase64, unescaped, utf8 } from "./bytes.js";
 import { kvctl, quoted, record } from "./commands.js";
 import { count, keyName, shownText, size } from "./format.js";
 import { address, attempt, every } from "./screen.js";
-import { badge, confirmButton, empty, loading, table } from "./widgets.js";
+import { badge, confirmButton, empty, loading, matches, searchField, table } from "./widgets.js";
 import { perform } from "./writes.js";
 
 const POLL_MS = 3000;
@@ -31,9 +31,13 @@ async function read(signal) {
 
 export function view() {
   if (quotas === null) return loading();
-  const { prefixes = [], users = [] } = quotas;
+  const prefixes = (quotas.prefixes ?? []).filter(({ prefix }) => matches(escaped(fromBase64(prefix))));
+  const users = (quotas.users ?? []).filter(({ user }) => matches(user));
   return html`
-    <h1>Quotas</h1>
+    <div class="bar">
+      <h1>Quotas</h1>
+      ${searchField("Search by prefix or user")}
+    </div>
     <div class="bar">
       <h2>Prefixes</h2>
       <form class="inline quota" @submit=${setPrefix}>

@@ -6,6 +6,12 @@ export const GROUP_QUEUE = "kvstore/subscription/"; // + the name of a consumer 
 
 export const isInternal = (key) => key.startsWith(INTERNAL_KEYS);
 
+/** Return a warning if a write to this key does more than store a value, or else "". */
+export function sideEffect(key) {
+  if (topicOf(key) !== null) return "This key belongs to a topic. Saving it publishes a message to all subscribers.";
+  return isInternal(key) ? "The store uses this key. Changing it can make subscribers skip or repeat messages." : "";
+}
+
 /** Return the consumer group that owns a queue, or null for an ordinary task queue. */
 export const groupOf = (queue) => (queue.startsWith(GROUP_QUEUE) ? queue.slice(GROUP_QUEUE.length) : null);
 

@@ -6,7 +6,7 @@ import { utf8 } from "./bytes.js";
 import { kvctl, record } from "./commands.js";
 import { count, interval, relativeTime, shownText } from "./format.js";
 import { address, every } from "./screen.js";
-import { badge, confirmButton, empty, loading, table } from "./widgets.js";
+import { badge, confirmButton, empty, loading, matches, searchField, table } from "./widgets.js";
 import { perform } from "./writes.js";
 
 const POLL_MS = 3000;
@@ -26,6 +26,7 @@ export const title = "Schedules";
 let schedules = null;
 
 export async function open(_, signal) {
+  schedules = null;
   record(kvctl(["task", "schedule", "-w", "table"]));
   await every(POLL_MS, signal, () => read(signal));
 }
@@ -36,10 +37,14 @@ async function read(signal) {
 
 export function view() {
   if (schedules === null) return loading();
-  return html`<h1>Schedules</h1>
+  const listed = schedules.filter(({ name, task }) => matches(name, task?.name, task?.queue));
+  return html`<div class="bar">
+      <h1>Schedules</h1>
+      ${searchField("Search by name, task or queue")}
+    </div>
     ${
-      schedules.length
-        ? table(COLUMNS, schedules.map(cells))
+      listed.length
+        ? table(COLUMNS, listed.map(cells))
         : empty(html`No schedules. Create a recurring task with <code>kvctl task schedule</code>.`)
     }`;
 }

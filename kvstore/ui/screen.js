@@ -1,8 +1,12 @@
 // What all views share: redrawing, error display, polling, and the URLs of views.
 
+const PROBLEMS_MAX = 5;
+const STALE_MS = 10_000;
+
 export const screen = {
-  problem: "", // the error that is shown above the view
-  isUserAction: false, // the error came from a user's action, so a successful poll must not clear it
+  problems: [], // the errors that are shown above the view until the user dismisses them
+  poll: null, // {since, at, error} while the view polls: when it began, when it last succeeded, and its last error
+  search: "", // the text in the view's search field
   confirming: null, // the ID of the button that awaits confirmation
 };
 
@@ -40,13 +44,12 @@ export function messageOf(error) {
 }
 
 /** Run `work` and return its result. If it fails, show the error and return undefined. */
-export async function attempt(work, isUserAction = true) {
+export async function attempt(work) {
   try {
-    const result = await work();
-    if (isUserAction || !screen.isUserAction) screen.problem = "";
-    return result;
+    return await work();
   } catch (error) {
-    if (error.name !== "AbortError") Object.assign(screen, { problem: messageOf(error), isUserAction });
+    if (error.name === "AbortError") return undefined;
+    screen.problems = [...new Set([...screen.problems, messageOf(error)])].slice(-PROBLEMS_MAX);
     return undefined;
   } finally {
     update();
@@ -55,10 +58,28 @@ export async function attempt(work, isUserAction = true) {
 
 /** Run `work` repeatedly until the signal aborts. Polling is suspended while the tab is hidden. */
 export async function every(milliseconds, signal, work) {
+  if (signal.aborted) return;
+  const poll = (screen.poll = { since: Date.now(), at: null, error: "" });
+  const timer = setInterval(update, milliseconds); // a request that hangs causes no redraw
   while (!signal.aborted) {
-    if (!document.hidden) await attempt(work, false);
+    if (document.hidden) await new Promise((done) => addEventListener("visibilitychange", done, { once: true }));
+    try {
+      await work();
+      Object.assign(poll, { at: Date.now(), error: "" });
+    } catch (error) {
+      if (error.name !== "AbortError") poll.error = messageOf(error);
+    }
+    update();
     await new Promise((done) => setTimeout(done, milliseconds));
   }
+  clearInterval(timer);
+}
+
+/** Return why the view's data is not current, or "" if it is. */
+export function staleness() {
+  if (!screen.poll) return "";
+  const { since, at, error } = screen.poll;
+  return error || (Date.now() - (at ?? since) > STALE_MS ? "This member has not responded yet." : "");
 }
 
 /** Return the URL of a view. The parameters are byte strings. */

@@ -6,10 +6,10 @@ import { beginning, fromBase64, fromUtf8, utf8 } from "./bytes.js";
 import { kvctl, quoted, record } from "./commands.js";
 import { block } from "./content.js";
 import { count, keyName, lastLine, relativeTime, shown, shownText } from "./format.js";
-import { countLink, listTasks, pauseButton } from "./queues.js";
+import { countLink, listTasks, matchesTask, pauseButton, retryAllButton } from "./queues.js";
 import { groupOf } from "./reserved.js";
 import { address, every } from "./screen.js";
-import { badge, empty, loading, showMore, table, tabs } from "./widgets.js";
+import { badge, empty, loading, matches, searchField, showMore, table, tabs } from "./widgets.js";
 import { perform } from "./writes.js";
 
 const POLL_MS = 2000;
@@ -44,7 +44,7 @@ let limit = PAGE;
 
 export async function open(query, signal) {
   for (const name of ["queue", "state", "id"]) opened[name] = query[name] ?? "";
-  Object.assign(found, { tasks: null, more: false, one: null });
+  Object.assign(found, { queues: null, tasks: [], more: false, one: null });
   limit = PAGE;
   recordCommand();
   await every(POLL_MS, signal, () => read(signal));
@@ -68,7 +68,12 @@ async function read(signal) {
   const request = { queue: fromUtf8(opened.queue), state: opened.state || 0 };
   const [{ queues = [] }, page] = await Promise.all([
     call("tasks/queues", {}, signal),
-    listTasks(request, limit, signal, ({ task }) => opened.queue || groupOf(queueOf(task)) === null),
+    listTasks(
+      request,
+      limit,
+      signal,
+      (one) => (opened.queue || groupOf(queueOf(one.task)) === null) && matchesTask(one),
+    ),
   ]);
   Object.assign(found, page, { queues: queues.filter(({ name }) => groupOf(name) === null) });
 }
@@ -85,13 +90,20 @@ export function view() {
   if (opened.id) return found.one ? details(found.one) : loading();
   if (found.queues === null) return loading();
   const group = groupOf(opened.queue);
-  if (group !== null) return taskList(html`Messages of consumer group <bdi>${shown(group)}</bdi>`);
+  const search = searchField("Search by name, ID or error", read);
+  if (group !== null) return taskList(html`Messages of consumer group <bdi>${shown(group)}</bdi>`, search);
+  const queues = found.queues.filter(
+    ({ name }) => matches(name) || found.tasks.some(({ task }) => task.queue === name),
+  );
   return html`
-    <h1>Queues</h1>
+    <div class="bar">
+      <h1>Queues</h1>
+      ${search}
+    </div>
     ${
       found.queues.length
         ? [
-            table(QUEUE_COLUMNS, found.queues.map(queueCells)),
+            queues.length ? table(QUEUE_COLUMNS, queues.map(queueCells)) : nothing,
             taskList(opened.queue ? html`Tasks in <bdi>${shown(opened.queue)}</bdi>` : "Tasks"),
           ]
         : empty(html`No task queues. Submitting a task creates its queue: <code>kvctl task submit</code>.`)
@@ -112,11 +124,11 @@ function queueCells({ name, paused, waiting = 0, delayed = 0, running = 0, dead 
     link(running, "RUNNING"),
     link(dead, "FAILED", "bad"),
     count(workers),
-    pauseButton(name, paused, read),
+    html`${Number(dead) ? retryAllButton(name, read) : nothing} ${pauseButton(name, paused, read)}`,
   ];
 }
 
-function taskList(heading) {
+function taskList(heading, search = nothing) {
   const { queue, state } = opened;
   const { tasks, more } = found;
   const columns = groupOf(queue) === null ? TASK_COLUMNS : MESSAGE_COLUMNS;
@@ -124,10 +136,10 @@ function taskList(heading) {
   return html`
     <div class="bar section">
       <h1>${heading}</h1>
-      ${tabs("State", ["", ...Object.keys(STATES)].map(filter))}
+      ${search} ${tabs("State", ["", ...Object.keys(STATES)].map(filter))}
     </div>
-    ${tasks === null ? loading() : tasks.length ? table(columns, tasks.map(taskCells)) : nothing}
-    ${more ? showMore(() => ((limit += PAGE), read())) : tasks?.length === 0 ? empty("No matching tasks.") : nothing}
+    ${tasks.length ? table(columns, tasks.map(taskCells)) : nothing}
+    ${more ? showMore(() => ((limit += PAGE), read())) : tasks.length === 0 ? empty("No matching tasks.") : nothing}
   `;
 }
 

@@ -2,21 +2,22 @@
 
 import { html, nothing } from "./lit-html.js";
 import { callPages, keyValue } from "./api.js";
-import { fromBase64, fromUtf8, prefixEnd, utf8 } from "./bytes.js";
+import { escaped, fromBase64, fromUtf8, prefixEnd, utf8 } from "./bytes.js";
 import { kvctl, record } from "./commands.js";
 import { block, decode, headerList } from "./content.js";
 import { count, keyName, lastLine, plural, shown, shownText } from "./format.js";
 import { readChanges } from "./history.js";
-import { countLink, listTasks, offsetOf, pauseButton } from "./queues.js";
+import { countLink, listTasks, matchesTask, offsetOf, pauseButton, retryAllButton } from "./queues.js";
 import { GROUP_QUEUE, TOPIC_KEYS, topicOf } from "./reserved.js";
 import { address, every, update } from "./screen.js";
 import { countFolders, readLevel } from "./tree.js";
-import { badge, confirmButton, empty, loading, showMore, table } from "./widgets.js";
+import { badge, confirmButton, empty, loading, matches, searchField, showMore, table } from "./widgets.js";
 import { perform } from "./writes.js";
 
 const POLL_MS = 3000;
 const PAGE = 25; // each dead letter needs its own history request
 const TOPICS_PAGE = 500; // each poll counts the keys of all listed topics
+const TOPICS_PER_REQUEST = 10; // bounds the requests of a search that finds little
 const COUNTED_MAX = 10_000; // the member stops counting unread messages here
 const TOPIC_COLUMNS = { Topic: "name wide", "Message keys": "number" };
 const SUBSCRIPTION_COLUMNS = {
@@ -39,7 +40,7 @@ let topicLimit = TOPICS_PAGE;
 
 export async function open(query, signal) {
   opened.name = query.name ?? "";
-  Object.assign(found, { deadLetters: null, more: false });
+  Object.assign(found, { topics: null, subscriptions: null, deadLetters: null, more: false });
   limit = PAGE;
   const { name } = opened;
   record(name ? kvctl(["subscription", "dead-letters"], name) : kvctl(["subscription", "list", "-w", "table"]));
@@ -49,9 +50,10 @@ export async function open(query, signal) {
 async function read(signal) {
   const topics = [];
   let from = TOPIC_KEYS;
-  while (from !== null && topics.length < topicLimit) {
+  for (let pages = 0; from !== null && topics.length < topicLimit && pages < topicLimit / TOPICS_PER_REQUEST; pages++) {
     from = await readLevel({ folder: TOPIC_KEYS, from, at: null, signal }, (row) => {
-      if (topicOf(row.path) !== null) topics.push(row);
+      const topic = topicOf(row.path);
+      if (topic !== null && matches(escaped(topic))) topics.push(row);
     });
   }
   await countFolders(topics, null, signal);
@@ -62,7 +64,7 @@ async function read(signal) {
 
 async function readDeadLetters(signal) {
   const request = { queue: GROUP_QUEUE + fromUtf8(opened.name), state: "FAILED" };
-  const { tasks, more } = await listTasks(request, limit, signal);
+  const { tasks, more } = await listTasks(request, limit, signal, matchesTask);
   const deadLetters = await Promise.all(tasks.map((task) => withMessage(task, signal)));
   Object.assign(found, { deadLetters, more });
 }
@@ -82,7 +84,10 @@ export function view() {
   const { topics, moreTopics, subscriptions } = found;
   if (topics === null) return loading();
   return html`
-    <h1>Topics</h1>
+    <div class="bar">
+      <h1>Topics</h1>
+      ${searchField("Search topics and subscriptions", read)}
+    </div>
     ${
       topics.length
         ? table(TOPIC_COLUMNS, topics.map(topicCells))
@@ -90,7 +95,7 @@ export function view() {
     }
     ${moreTopics ? showMore(() => ((topicLimit += TOPICS_PAGE), read())) : nothing}
     <h1 class="section">Subscriptions</h1>
-    ${subscriptions ? subscriptionTable(subscriptions) : loading()}
+    ${subscriptions ? subscriptionTable(subscriptions.filter(({ name, pattern }) => matches(name, pattern))) : loading()}
   `;
 }
 
@@ -138,6 +143,8 @@ function deadLetters() {
   return html`
     <div class="bar">
       <h1>Dead letters of subscription <bdi>${shown(opened.name)}</bdi></h1>
+      ${searchField("Search by key or error", readDeadLetters)}
+      ${found.deadLetters.length ? retryAllButton(GROUP_QUEUE + fromUtf8(opened.name), readDeadLetters) : nothing}
       <a class="button" href=${address("topics")}>Back</a>
     </div>
     ${found.deadLetters.length || found.more ? found.deadLetters.map(deadLetter) : empty("No dead letters.")}

@@ -1,14 +1,15 @@
 // The panel for one key: its value, its metadata, and the buttons to edit, delete and download it.
 
 import { html, nothing } from "./lit-html.js";
-import { call, range } from "./api.js";
+import { call, range, timeToLive } from "./api.js";
 import { array, beginning, escaped, text } from "./bytes.js";
 import { kvctl, record } from "./commands.js";
 import { decode, headerList } from "./content.js";
 import { Editor } from "./editor.js";
-import { count, id, keyName, milliseconds, relativeTime, shown, size, span } from "./format.js";
+import { count, id, keyName, milliseconds, moment, relativeTime, shown, size, span } from "./format.js";
 import { readChanges } from "./history.js";
 import { formatJson } from "./json.js";
+import { isInternal } from "./reserved.js";
 import { address, attempt, keyAddress, update } from "./screen.js";
 import { confirmButton, loading } from "./widgets.js";
 import { compareAndSwap } from "./writes.js";
@@ -22,6 +23,7 @@ const state = {
   isLoaded: false,
   change: null, // the change that wrote the value
   lease: null,
+  expiry: 0, // the time at which the key's TTL ends
   isWhole: false,
   isRaw: false,
 };
@@ -41,9 +43,10 @@ export async function open(key, at, signal) {
 
 async function load(at = null, signal = undefined) {
   const { key } = state;
-  const [kv = null] = (await range(key, "", { at, signal })).kvs;
+  const [{ kvs }, ttl] = await Promise.all([range(key, "", { at, signal }), at || !key ? 0 : timeToLive(key, signal)]);
+  const [kv = null] = kvs;
   if (key !== state.key) return;
-  display({ kv, isLoaded: true, isWhole: false, change: null, lease: null });
+  display({ kv, isLoaded: true, isWhole: false, change: null, lease: null, expiry: ttl && Date.now() + ttl });
   if (!kv) return;
   [state.change, state.lease] = await Promise.all([lastChange(kv, signal), at ? null : leaseOf(kv, signal)]);
   update();
@@ -57,7 +60,7 @@ function display(changes) {
 
 /** Open the editor for a new key. */
 export function create(folder) {
-  editor = new Editor(null, folder);
+  editor = new Editor(null, { folder });
   update();
 }
 
@@ -104,7 +107,7 @@ function missing(isPast) {
 }
 
 function facts(kv) {
-  const { change, lease } = state;
+  const { change, expiry, lease } = state;
   const ttl = Number(lease?.TTL ?? 0);
   return html`<dl class="facts">
     <dt>Modified</dt>
@@ -118,6 +121,12 @@ function facts(kv) {
     <dt>Size</dt>
     <dd>${size(kv.value.length)}</dd>
     ${
+      expiry
+        ? html`<dt>TTL</dt>
+            <dd>expires ${relativeTime(expiry)} <small>${moment(expiry)}</small></dd>`
+        : nothing
+    }
+    ${
       kv.lease === "0"
         ? nothing
         : html`<dt>Lease</dt>
@@ -130,13 +139,14 @@ function facts(kv) {
 }
 
 function buttons(kv, isPast, changed) {
-  const edit = () => ((editor = new Editor(kv)), update());
+  const edit = () => ((editor = new Editor(kv, { expiry: state.expiry })), update());
+  const confirmation = isInternal(kv.key) ? "Delete, although subscribers may depend on it" : "Delete this key";
   return html`<div class="buttons">
     ${
       isPast
         ? nothing
         : html`<button class="primary" @click=${edit}>Edit</button>
-            ${confirmButton(kv, "Delete", "Delete this key", () => attempt(() => remove(kv, changed)))}`
+            ${confirmButton(kv, "Delete", confirmation, () => attempt(() => remove(kv, changed)))}`
     }
     <a class="button" href=${address("changes", { key: kv.key })}>History</a>
     <button @click=${() => download(kv)}>Download</button>
@@ -187,7 +197,7 @@ function download({ key, value }) {
 }
 
 async function remove(kv, changed) {
-  const { succeeded } = await compareAndSwap(kv.key, kv, null);
+  const { succeeded } = await compareAndSwap(kv.key, kv, { value: null });
   await load();
   if (!succeeded) throw new Error("Not deleted. The key has changed since it was loaded; its current state is shown.");
   changed();

@@ -4,11 +4,36 @@ import { html, nothing } from "./lit-html.js";
 import { keyName } from "./format.js";
 import { attempt, keyAddress, screen, update } from "./screen.js";
 
+const DEBOUNCE_MS = 200;
+
+let searchTimer = 0;
+
 export const loading = () => html`<p class="note">Loading …</p>`;
 
-export const empty = (content) => html`<p class="empty">${content}</p>`;
+export const empty = (content) => html`<p class="empty">${screen.search ? "Nothing matches the search." : content}</p>`;
 
 export const showMore = (load) => html`<p><button @click=${() => attempt(load)}>Show more</button></p>`;
+
+/** True if one of the texts contains what the user has typed into the search field. */
+export const matches = (...texts) =>
+  texts.some((text = "") => text.toLowerCase().includes(screen.search.toLowerCase()));
+
+/** reload: reads the view's data again, if the view holds only a part of its list. */
+export function searchField(label, reload = () => {}) {
+  const onInput = ({ target }) => {
+    screen.search = target.value;
+    update();
+    clearTimeout(searchTimer);
+    searchTimer = setTimeout(() => attempt(reload), DEBOUNCE_MS);
+  };
+  return html`<input
+    type="search"
+    placeholder=${label}
+    aria-label=${label}
+    .value=${screen.search}
+    @input=${onInput}
+  />`;
+}
 
 /** tone: "good", "bad", "warn", "active", or "" for neutral. */
 export const badge = (label, tone = "") => html`<span class="state ${tone}">${label}</span>`;

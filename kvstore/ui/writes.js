@@ -1,47 +1,82 @@
-// Writes. The footer shows the kvctl command of a write only after the write has succeeded.
+// All writes of the web UI. The footer shows the kvctl command of a write only after the write has succeeded.
 
-import { call, keyValue } from "./api.js";
+import { call, isOutcomeUnknown, keyValue, timeToLive } from "./api.js";
 import { toBase64 } from "./bytes.js";
 import { kvctlPut, kvctlTxn, record } from "./commands.js";
 import { id } from "./format.js";
 import { attempt } from "./screen.js";
 
-/** Send a request and then reload the view's data. A failure is shown to the user. */
+// Feature levels, as in kvstore/common/levels.py
+const WRITES = 3; // TTLs and idempotency keys
+const TRANSACTIONS = 4; // keep_ttl
+
+let unconfirmed = null; // {text, key}: the last write and its idempotency key, until the member has responded
+
+/** The web UI adapts to the level, because raising it would prevent the rollback of an upgrade. */
+export const featureLevel = async () => (await call("cluster/features")).level ?? 0;
+
+/** Send a write. If the user repeats one whose response was lost, it has the same idempotency key and is applied once. */
+export async function write(path, request, level) {
+  if (level < WRITES) return call(path, request);
+  const text = JSON.stringify([path, request]);
+  if (unconfirmed?.text !== text) unconfirmed = { text, key: crypto.getRandomValues(new Uint32Array(4)).join("-") };
+  try {
+    const response = await call(path, request, undefined, { "idempotency-key": unconfirmed.key });
+    unconfirmed = null;
+    return response;
+  } catch (error) {
+    if (!isOutcomeUnknown(error)) unconfirmed = null;
+    throw error;
+  }
+}
+
+/** Send a write and then reload the view's data. A failure is shown to the user. */
 export function perform(path, request, command, reload) {
   return attempt(async () => {
-    await call(path, request);
+    await write(path, request, await featureLevel());
     record(command);
     await reload();
   });
 }
 
 /**
- * Write a key, or delete it if `value` is null, unless the key has changed since `base` was read.
+ * Change a key in one transaction, unless it has changed since `base` was read.
  * base: the key as the user last saw it, or null if it did not exist.
- * lease: a lease ID, "0" for no lease, or undefined to keep the key's lease.
+ * change: {value, lease, ttl}, of which the key keeps what is undefined. A null value deletes the key, the lease "0"
+ *   detaches it from its lease, and a TTL of 0 milliseconds makes it permanent.
  * Returns {succeeded, current}. After a conflict, `current` is the key as it is now, or null if it does not exist.
  */
-export async function compareAndSwap(key, base, value, lease = undefined) {
+export async function compareAndSwap(key, base, { value, lease = base ? undefined : "0", ttl = base ? undefined : 0 }) {
+  const level = await featureLevel();
+  if (level < TRANSACTIONS && value !== null) ttl ??= await timeToLive(key);
   const name = toBase64(key);
   const compare = base ? { target: "MOD", mod_revision: base.mod_revision } : { target: "VERSION", version: "0" };
-  const condition = base ? ["mod", base.mod_revision] : ["version", 0];
-  const [operation, command] =
-    value === null
-      ? [{ request_delete_range: { key: name } }, kvctlTxn(condition, key, "del", key)]
-      : put(condition, key, value, base ? lease : (lease ?? "0"));
-  const { succeeded = false, responses } = await call("kv/txn", {
+  const [operation, command] = operationOf(base ? ["mod", base.mod_revision] : ["version", 0], key, value, lease, ttl);
+  const request = {
     compare: [{ result: "EQUAL", key: name, ...compare }],
     success: [operation],
     failure: [{ request_range: { key: name } }],
-  });
+  };
+  const { succeeded = false, responses } = await write(level >= WRITES || ttl ? "keys/txn" : "kv/txn", request, level);
   if (succeeded) record(command);
   const [current] = responses[0].response_range?.kvs ?? [];
   return { succeeded, current: current ? keyValue(current) : null };
 }
 
-function put(condition, key, value, lease) {
-  const keepsLease = lease === undefined;
-  const request = { key: toBase64(key), value: toBase64(value), ...(keepsLease ? { ignore_lease: true } : { lease }) };
-  const options = keepsLease ? ["--ignore-lease"] : lease === "0" ? [] : [`--lease=${id(lease)}`];
+/** Return an operation of a transaction, and the equivalent command. */
+function operationOf(condition, key, value, lease, ttl) {
+  const request = { key: toBase64(key), ttl_ms: ttl || undefined };
+  const seconds = `${ttl / 1000}s`;
+  if (value === null) return [{ request_delete_range: request }, kvctlTxn(condition, key, "del", key)];
+  if (value === undefined) {
+    const words = ttl ? ["expire", key, seconds] : ["expire --persist", key];
+    return [{ request_expire: { ...request, persist: !ttl } }, kvctlTxn(condition, key, ...words)];
+  }
+  Object.assign(request, { value: toBase64(value), lease, ignore_lease: lease === undefined });
+  if (ttl === undefined) request.keep_ttl = true;
+  const options = [
+    ...(ttl === undefined ? ["--keep-ttl"] : ttl ? [`--ttl=${seconds}`] : []),
+    ...(lease === undefined ? ["--ignore-lease"] : lease === "0" ? [] : [`--lease=${id(lease)}`]),
+  ];
   return [{ request_put: request }, kvctlPut(condition, key, value, options)];
 }

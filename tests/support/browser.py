@@ -125,6 +125,18 @@ class Browser:
         self.ask("Input.dispatchKeyEvent", type="keyDown", key=key, windowsVirtualKeyCode=code, **text)
         self.ask("Input.dispatchKeyEvent", type="keyUp", key=key, windowsVirtualKeyCode=code)
 
+    def lose_response(self, path: str) -> None:
+        """Make the page's next request whose URL ends with `path` fail after the server has responded to it."""
+        self.run(f"""{{
+            const send = fetch;
+            window.fetch = async (url, options) => {{
+                const response = await send(url, options);
+                if (!url.endsWith({json.dumps(path)})) return response;
+                window.fetch = send;
+                throw new TypeError("the response was lost");
+            }};
+        }}""")
+
     def look(self, *, width: int = 1200, height: int = 800, dark: bool = False) -> None:
         phone = width < 600
         self.ask(

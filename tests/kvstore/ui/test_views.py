@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import subprocess
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -340,7 +341,7 @@ def test_topics_and_dead_letters(browser: Browser, client: SyncClient, run: Run)
     assert browser.text(".value") == "a <b>cat</b>"
     assert texts(browser, ".headers :is(dt, dd)") == ["from", "shop"]
     assert "no such address" in run(command(browser))
-    browser.click("button", "Retry")
+    browser.click(".panel button", "Retry")
     browser.wait_text("No dead letters")
     browser.click("a.button", "Back")
     browser.wait("document.querySelector('td[data-label=Waiting]').innerText === '2'")
@@ -365,7 +366,7 @@ def test_a_refused_save_is_visible_and_not_in_the_footer(browser: Browser, clien
     assert "put" not in all_commands(browser)
     browser.click("button", "Overwrite")
     browser.wait_text("mine", ".value")
-    assert 'put --ignore-lease "refused" "mine"' in command(browser)
+    assert 'put --keep-ttl --ignore-lease "refused" "mine"' in command(browser)
 
 
 def test_quotas(browser: Browser, client: SyncClient) -> None:
@@ -391,6 +392,11 @@ def test_a_refused_action_is_not_in_the_footer(browser: Browser) -> None:
     browser.click("button", "Grant lease")
     browser.wait_text("too large lease TTL", ".problem")
     assert "grant" not in all_commands(browser)
+    browser.click("header a", "Keys")
+    browser.wait_text("config/", ".rows")
+    assert "too large lease TTL" in browser.text(".problem")
+    browser.click("button", "Dismiss")
+    browser.wait("!document.querySelector('.problem')")
     browser.complaints.clear()  # Chromium logs each error response
 
 
@@ -568,6 +574,135 @@ def test_ordered_subscriptions_and_many_topics_are_listed(browser: Browser, clie
         browser.wait_text(f":{os.getpid()}", "main")
         rows = browser.run("[...document.querySelectorAll('tbody tr')].map(one => one.innerText)")
     assert [row.split()[:4] for row in rows if "sums" in row] == [["sums", "ordered", "t11?", "10"]]
+
+
+def edit(browser: Browser, **fields: str) -> None:
+    browser.click("button", "Edit")
+    for name, text in fields.items():
+        browser.fill(f"[name={name}]", text)
+    browser.click("button", "Save")
+    browser.wait("!document.querySelector('.editor')")
+
+
+def report_level(browser: Browser, level: int) -> None:
+    """Make the page believe in a feature level, and collect its transactions in `sent`."""
+    browser.run(f"""{{
+        const send = fetch;
+        window.sent = "";
+        window.fetch = async (url, options) => {{
+            if (url.endsWith("/txn")) sent += url + JSON.stringify(options);
+            return url.endsWith("/features") ? Response.json({{level: {level}}}) : send(url, options);
+        }};
+    }}""")
+
+
+@pytest.mark.parametrize("level", [3, 4])
+def test_an_edit_and_a_restore_keep_the_ttl(browser: Browser, client: SyncClient, level: int) -> None:
+    first = client.put("login", "old", ttl=9000).header.revision
+    report_level(browser, level)
+    go(browser, "#/keys?key=login")
+    browser.wait_text("expires in 2 h", ".facts")
+    edit(browser, value="new")
+    go(browser, f"#/changes?key=login&from={first}&show=diff")
+    browser.click("button", "Restore old value")
+    browser.click("button", "Confirm restore")
+    browser.wait_text("Restored", "[role=status]")
+    assert 8000 < (client.ttl("login") or 0) <= 9000
+    assert ("keep_ttl" in browser.run("sent")) == (level == 4)
+
+
+def test_an_edit_sends_nothing_that_raises_the_feature_level(browser: Browser) -> None:
+    report_level(browser, 2)
+    go(browser, "#/keys?key=config/color")
+    edit(browser, value="plain")
+    assert [word for word in ("request_put", "keys/txn", "idempotency") if word in browser.run("sent")] == [
+        "request_put"
+    ]
+
+
+def test_a_ttl_is_set_and_removed_without_a_put(browser: Browser, client: SyncClient, run: Run) -> None:
+    client.put("expiring", "v")
+    go(browser, "#/keys?key=expiring")
+    edit(browser, ttl="9000.5")
+    browser.wait_text("expires in 2 h", ".facts")
+    setting = command(browser)
+    browser.click("button", "Edit")
+    browser.fill("[name=ttl]", "soon")
+    browser.click("button", "Save")
+    browser.wait_text("A TTL is a number", ".problem")
+    browser.click("[name=persist]")
+    browser.click("button", "Save")
+    browser.wait("!document.querySelector('.editor')")
+    assert (client.ttl("expiring"), client.get("expiring").kvs[0].version) == (None, 1)
+    run(setting)
+    assert client.ttl("expiring")
+
+
+def test_a_key_that_expires_during_an_edit_does_not_become_permanent(browser: Browser, client: SyncClient) -> None:
+    client.put("brief", "v", ttl=9000)
+    go(browser, "#/keys?key=brief")
+    browser.click("button", "Edit")
+    client.delete("brief")
+    browser.click("button", "Save")
+    browser.click("button", "Overwrite")
+    browser.wait_text("The key had a TTL", ".problem")
+
+
+def test_a_repeated_write_is_applied_once(browser: Browser, client: SyncClient) -> None:
+    browser.click("header a", "Leases")
+    browser.fill("[name=ttl]", "600")
+    before = set(client.leases().ids)
+    browser.lose_response("lease/grant")
+    browser.click("button", "Grant lease")
+    browser.click("button", "Dismiss")
+    browser.click("button", "Grant lease")
+    browser.wait_text("lease grant", "footer")
+    [lease] = set(client.leases().ids) - before
+    client.lease_revoke(lease)
+
+
+def test_saving_a_message_needs_a_confirmation(browser: Browser, client: SyncClient) -> None:
+    client.publish("guarded", "body", key="k")
+    go(browser, "#/keys?key=kvstore/topics/guarded/k")
+    browser.click("button", "Edit")
+    browser.wait_text("publishes a message", ".editor")
+    assert not browser.run("document.querySelector('.editor').checkValidity()")
+
+
+def test_lists_are_searched_beyond_their_first_page(browser: Browser, client: SyncClient, member: Member) -> None:
+    post(member, "tasks/submit", tasks=[{"id": f"s{number:02}", "name": f"Job{number}"} for number in range(70)])
+    client.txn(then=[txn.message(name, "") for name in ("hay", "Needle")])
+    for view, heading, name in (("Tasks", "Task", "Job69"), ("Topics", "Topic", "Needle")):
+        browser.click("header a", view)
+        browser.wait(f"!!document.querySelector('[data-label={heading}]')")
+        browser.fill("[type=search]", name.lower())
+        browser.wait(f"document.querySelectorAll('[data-label={heading}]').length === 1")
+        assert column(browser, heading) == [name]
+
+
+def test_all_dead_letters_are_retried(browser: Browser, client: SyncClient, member: Member) -> None:
+    client.txn(then=[txn.message("doomed", "", key=str(number)) for number in range(30)])  # more than one page
+    with client.consume("doomed", topic="doomed") as messages:
+        for _, message in zip(range(30), messages, strict=False):
+            messages.failed(message, "no", final=True)
+    go(browser, "#/topics?name=doomed")
+    browser.click("button", "Retry all")
+    browser.click("button", "Retry all dead letters")
+    browser.wait_text("No dead letters")
+    assert len(post(member, "tasks/list", queue="kvstore/subscription/doomed", state="WAITING")["tasks"]) == 30
+
+
+def test_a_hung_member_is_not_shown_as_healthy(browser: Browser, member: Member) -> None:
+    os.kill(member.pid, signal.SIGSTOP)
+    try:
+        browser.run("{ const now = Date.now; Date.now = () => now() + 10_000 }")
+        browser.wait_text("Out of date since", ".banner")
+        assert column(browser, "Role") == ["unknown"]
+        assert "reachable" not in browser.text("main")
+    finally:
+        os.kill(member.pid, signal.SIGCONT)
+    browser.wait_text("m1 is the leader")
+    assert not browser.text(".banner")
 
 
 def test_metrics(browser: Browser) -> None:

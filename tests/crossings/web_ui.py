@@ -1,0 +1,76 @@
+"""Writes keys through the web UI, by clicking and typing in Chromium."""
+
+from contextlib import ExitStack
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Self
+from urllib.parse import quote
+
+from tests.support.browser import LOAD_SECONDS, Browser
+from tests.support.waiting import wait_for
+
+
+class WebUi:
+    """A browser tab in which the user, if there is one, is logged in. An error on the page raises `RuntimeError`."""
+
+    def __init__(self, endpoint: str, user: str = "", password: str = "") -> None:
+        self._url = endpoint if "://" in endpoint else f"http://{endpoint}"
+        self._user = user
+        self._password = password
+
+    def __enter__(self) -> Self:
+        with ExitStack() as stack:
+            profile = stack.enter_context(TemporaryDirectory(ignore_cleanup_errors=True))
+            self.browser = browser = stack.enter_context(Browser(Path(profile)))
+            browser.open(f"{self._url}/ui/#/keys")
+            browser.wait("!!document.querySelector('main')")
+            if self._user:
+                browser.fill("[name=user]", self._user)
+                browser.fill("[name=password]", self._password)
+                self._submit(".login")
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
+
+    def put(self, key: str, value: str, ttl: float | None = None) -> None:
+        """Create or edit a key. An edit keeps the key's TTL if `ttl` is None, and removes it if `ttl` is 0."""
+        self._fill_editor(key, value)
+        if ttl:
+            self.browser.fill("[name=ttl]", str(ttl))
+        elif ttl == 0:
+            self.browser.click("[name=persist]")
+        self._submit(".editor")
+
+    def put_losing_response(self, key: str, value: str) -> None:
+        """Save, lose the response after the member has applied the write, and save again."""
+        self._fill_editor(key, value)
+        self.browser.lose_response("keys/txn")
+        self.browser.click(".editor .primary")
+        self.browser.wait_text("not confirmed", ".editor .problem")
+        self._submit(".editor")
+
+    def _fill_editor(self, key: str, value: str) -> None:
+        browser = self.browser
+        # Leaving the key closes the editor of a refused save. The empty folder keeps other keys' permissions out of it.
+        browser.run(f"location.hash = '#/keys?in={quote(key)}/'")
+        browser.wait("!document.querySelector('[aria-label=Value]')")
+        browser.run(f"location.hash += '&key={quote(key)}'")
+        browser.wait("!!document.querySelector('[aria-label=Value]')")
+        browser.run("document.querySelector('.banner button')?.click(), new Promise(requestAnimationFrame)")  # Reload
+        browser.wait("!!document.querySelector('.facts, .banner') || document.body.innerText.includes('not exist')")
+        if browser.text(".facts"):
+            browser.click("button", "Edit")
+        else:  # also if the user may not read the key, so that the write itself is refused
+            browser.click("button", "New key")
+            browser.fill("[name=key]", key)
+        browser.fill("[name=value]", value)
+
+    def _submit(self, form: str) -> None:
+        browser, problem = self.browser, f"{form} .problem"
+        before = browser.text(problem)
+        browser.click(f"{form} .primary")
+        wait_for(lambda: not browser.text(form) or browser.text(problem) != before, "a response", LOAD_SECONDS)
+        if shown := browser.text(problem):
+            raise RuntimeError(shown)
