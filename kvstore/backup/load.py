@@ -112,6 +112,8 @@ class _Loading:
         # This record tells the history that the authors and times of these revisions are unknown.
         record = EntryRecord(index=INDEX, term=TERM)
         self._batch.put(rows.record_row(revision), record.SerializeToString(deterministic=True))
+        if self._format >= rows.FORMAT_TRANSACTIONS:  # otherwise the entry that raises the level writes this row
+            self._batch.put(rows.TTLS_UNRECORDED, rows.pack_u64(revision))
         self._store.commit(self._batch, StateRow(INDEX, TERM, revision, compact))
         return Loaded(revision, compact, keys, len(self._leases))
 

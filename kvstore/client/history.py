@@ -12,7 +12,7 @@ import asyncio
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar, final
 
@@ -47,6 +47,8 @@ class Difference:
 
     before: KeyValue | None
     after: KeyValue | None
+    before_ttl: float | None = field(default=None, repr=False, compare=False)  # seconds; 0: no TTL; None: unknown
+    after_ttl: float | None = field(default=None, repr=False, compare=False)  # the same at the second point
 
     @property
     def key(self) -> bytes:
@@ -494,4 +496,6 @@ def _differences(message: pb.DiffResponse) -> Iterable[Difference]:
         yield Difference(
             KeyValue.of(one.before) if one.HasField("before") else None,
             KeyValue.of(one.after) if one.HasField("after") else None,
+            one.before_ttl_ms / 1000 if one.HasField("before_ttl_ms") else None,
+            one.after_ttl_ms / 1000 if one.HasField("after_ttl_ms") else None,
         )

@@ -1,18 +1,19 @@
 """Keys, watches and leases: the base class of Client, on which locks and elections are built."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar, Unpack
 
 from kvstore import rpc
 from kvstore.client import txn as ops
-from kvstore.client.calls import Calls, with_header
+from kvstore.client.calls import Calls, Stream, with_header
 from kvstore.client.credentials import Credentials
 from kvstore.client.direct_gets import DirectGets
 from kvstore.client.durations import Duration
 from kvstore.client.endpoints import EndpointPool
-from kvstore.client.errors import NotFound, Unavailable, Unimplemented
+from kvstore.client.errors import ClientError, Compacted, NotFound, Unavailable, Unimplemented
 from kvstore.client.lease import KeepAlive, LeaseHub, keep_alive_once
 from kvstore.client.txn import DeleteOptions, GetOptions, PutOptions
 from kvstore.client.types import (
@@ -35,7 +36,7 @@ from kvstore.client.types import (
 )
 from kvstore.client.watch import Watch, WatchHub, WatchOptions, watch_request
 from kvstore.errors import LEASE_NOT_FOUND
-from kvstore.pb import keys_pb2, rpc_pb2
+from kvstore.pb import history_pb2, keys_pb2, rpc_pb2
 
 TIMEOUT_SECONDS: Final = 5.0
 DIAL_TIMEOUT_SECONDS: Final = 2.0
@@ -326,19 +327,21 @@ class KvClient:
         key, range_end, prefix, from_key, revision, limit, keys_only, serializable: as for `get`.
         timeout: the seconds to wait for each part of the response.
 
-        If the connection breaks, the stream resumes on another member. Older servers raise `Unimplemented`.
+        If the connection breaks, the stream resumes on another member, with kvstore even if its revision has been
+        compacted meanwhile. Older servers raise `Unimplemented`.
         """
         timeout = timeout or self._calls.timeout
         if not revision:
             revision = (await self.get(key or b"\0", keys_only=True, serializable=serializable)).header.revision
         request = ops.get(key, range_end, prefix=prefix, from_key=from_key, revision=revision, limit=limit)
         request.keys_only, request.serializable = keys_only, serializable
+        is_resumed = False
         while True:
             last = b""
-            stream = await self._calls.open(lambda e: e.kv.RangeStream, request, timeout)
+            stream, kvs_of = await self._open_range(request, timeout, is_resumed=is_resumed)
             try:
                 async for message in stream.messages(timeout):
-                    for kv in map(KeyValue.of, message.range_response.kvs):
+                    for kv in map(KeyValue.of, kvs_of(message)):
                         last = kv.key
                         if limit:
                             request.limit -= 1
@@ -349,7 +352,22 @@ class KvClient:
                     return
                 if not last:
                     raise
-                request.key = last + b"\0"
+                if not request.range_end:
+                    return
+                request.key, is_resumed = last + b"\0", True
+
+    async def _open_range(
+        self, request: rpc_pb2.RangeRequest, timeout: float, *, is_resumed: bool
+    ) -> tuple[Stream, Callable[[Any], Any]]:
+        """Return a stream of the range, and a function that finds the keys in one of its messages."""
+        try:
+            return await self._calls.open(lambda e: e.kv.RangeStream, request, timeout), lambda m: m.range_response.kvs
+        except Compacted:
+            if is_resumed:
+                past = history_pb2.StateAtRequest(**{field.name: value for field, value in request.ListFields()})
+                with suppress(ClientError):  # etcd has no history, and ours may be pruned
+                    return await self._calls.open(lambda e: e.history.StateAt, past, timeout), lambda m: m.kvs
+            raise
 
     # ---- leases ----
 

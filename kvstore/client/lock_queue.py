@@ -67,7 +67,7 @@ class Claim:
             found = await self._session.retry(partial(self._client.get, self._prefix, **youngest_older))
             if not found.kvs:
                 return
-            await wait_deleted(self._client, found.kvs[0].key, found.header.revision)
+            await self._session.retry(partial(wait_deleted, self._client, found.kvs[0].key, found.header.revision))
 
     async def put(self, value: Bytes) -> bool:
         """Change the value. Returns False if the key is no longer the one that was created."""
@@ -137,12 +137,15 @@ async def wait_deleted(client: KvClient, key: bytes, revision: int) -> None:
 
 async def observe(client: KvClient, name: Bytes) -> AsyncIterator[GetResult]:
     """Yield the current holder, and then every new value and every new holder. Compacted values are skipped."""
+    last = None
     while True:
         found = await first(client, name)
         options: Any = {"start_revision": found.header.revision + 1}
         if found.kvs:
             key = found.kvs[0].key
-            yield found
+            if found.kvs[0] != last:  # a compaction alone changes nothing
+                last = found.kvs[0]
+                yield found
         else:
             key, options = _prefix_of(name), options | {"prefix": True, "only": "PUT"}
         async with client.watch(key, **options) as watch:
@@ -151,6 +154,7 @@ async def observe(client: KvClient, name: Bytes) -> AsyncIterator[GetResult]:
                     for event in response.events:
                         if not found.kvs or event.type == "DELETE":
                             break  # look up the new holder
+                        last = event.kv
                         yield GetResult(response.header, (event.kv,), False, 1)
                     else:
                         continue

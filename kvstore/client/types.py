@@ -214,6 +214,9 @@ class Event:
     type: Literal["PUT", "DELETE"]
     kv: KeyValue  # for a DELETE, only `key` and `mod_revision` are set
     prev_kv: KeyValue | None
+    expired: bool = field(default=False, repr=False)  # a DELETE because the key's TTL ran out
+    ttl: float | None = field(default=None, repr=False)  # the seconds that a PUT had to live, or the TTL that ran out
+    ttl_user: str = field(default="", repr=False)  # who set that TTL
 
     @classmethod
     def of(cls, message: kv_pb2.Event) -> Event:
@@ -221,6 +224,9 @@ class Event:
             "DELETE" if message.type else "PUT",
             KeyValue.of(message.kv),
             KeyValue.of(message.prev_kv) if message.HasField("prev_kv") else None,
+            message.expired,
+            message.ttl_ms / 1000 or None,
+            message.ttl_user,
         )
 
 
@@ -238,6 +244,19 @@ class WatchResponse:
 
 
 @dataclass(frozen=True, slots=True)
+class TtlChange:
+    """A call of `Client.expire`, which makes no revision of its own."""
+
+    ttl: float | None  # in seconds, or None if the TTL was removed
+    user: str
+    time_ns: int  # Unix time of the log entry
+
+    @classmethod
+    def of(cls, message: history_pb2.TtlChange) -> TtlChange:
+        return cls(message.ttl_ms / 1000 or None, message.user, message.time)
+
+
+@dataclass(frozen=True, slots=True)
 class Change:
     """An event from the history, with its time and author."""
 
@@ -249,6 +268,7 @@ class Change:
     user: str
     request_id: str
     sub: int = 0  # the position among the changes of the same revision
+    ttl_changes: tuple[TtlChange, ...] = field(default=(), repr=False, compare=False)  # those since this PUT
 
     @property
     def revision(self) -> int:
@@ -266,6 +286,7 @@ class Change:
             message.user,
             message.request_id,
             message.sub,
+            tuple(map(TtlChange.of, message.ttl_changes[:])),
         )
 
 

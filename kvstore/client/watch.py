@@ -5,8 +5,11 @@ WatchHub owns the stream. When it breaks, the hub connects to the next endpoint 
 matched to requests by order, because the id in a rejected creation is meaningless.
 
 A slow consumer must neither use unbounded memory nor block the other watches. When its buffer is full, its watch is
-cancelled on the server, and it is recreated once half of the buffer has been read. If the next revision has been
+cancelled on the server, and it is recreated once half of the buffer has been read. If one of its events has been
 compacted by then, the consumer gets Compacted.
+
+Every watch requests progress notifications, which advance `next_revision` while its keys are quiet. It does not send
+progress requests, because older versions of etcd respond to them ahead of events that are still to come (etcd#15220).
 
 The "hasleader" metadata makes a member without a leader close the stream, since it receives no new events.
 """
@@ -144,6 +147,8 @@ class Watch:
         request = rpc_pb2.WatchCreateRequest()
         request.CopyFrom(self._request)
         request.start_revision = self.next_revision
+        request.ttls = request.progress_notify = request.compaction_progress = True
+        request.resumed = self._created.is_set()
         return rpc_pb2.WatchRequest(create_request=request)
 
     def created(self, header: rpc_pb2.ResponseHeader) -> None:

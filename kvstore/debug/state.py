@@ -26,6 +26,7 @@ KINDS: Final = {  # by the first byte of a row
     schema.LEASE: "leases",
     schema.LEASED: "keys of leases",
     schema.TTL: "TTLs of keys",
+    schema.TTL_RECORD: "TTLs (history)",
     schema.DEADLINE: "deadlines of keys",
     schema.RECEIPT: "idempotency keys",
     schema.QUOTA: "quotas",

@@ -78,11 +78,12 @@ async def print_changes(session: Session, changes: AsyncIterator[Change]) -> tup
         last, count = change, count + 1
         has_erased = has_erased or change.event.kv.erased
         if session.write_out is WriteOut.TABLE:
-            rows.append(columns(change))
+            rows.append((*columns(change), ttl_text(change)))
         else:
             print_change(session, change)
     if session.write_out is WriteOut.TABLE:
-        write_table(TITLES, rows)
+        width = len(TITLES) + any(row[-1] for row in rows)
+        write_table((*TITLES, "TTL")[:width], [row[:width] for row in rows])
     if has_erased:
         say("Some of these values were erased; `kvctl history erasures` shows by whom and when")
     return last, count
@@ -95,6 +96,8 @@ def print_change(session: Session, change: Change) -> None:
         write_fields(change)
     else:
         write("\t".join(columns(change)))
+        if text := ttl_text(change):  # on stderr, because scripts rely on the columns
+            say(f"\t{text}")
     flush()
 
 
@@ -123,6 +126,20 @@ def columns(change: Change) -> tuple[str, ...]:
     )
 
 
+def ttl_text(change: Change) -> str:
+    """Describe whether a change is an expiry, and who set or changed its TTL. Empty if no TTL concerns it."""
+    event = change.event
+    parts = ["expired"] if event.expired else []
+    if event.ttl:
+        parts.append(_ttl_setting(event.ttl, event.ttl_user))
+    parts += [f"{_ttl_setting(one.ttl, one.user)} at {iso_time(one.time_ns)}" for one in change.ttl_changes]
+    return "; ".join(parts)
+
+
+def _ttl_setting(ttl: float | None, user: str) -> str:
+    return (f"TTL {ttl:.13g}s" if ttl else "TTL removed") + (f" by {text_of(user.encode())}" if user else "")
+
+
 def iso_time(time_ns: int) -> str:
     """Format a timestamp in UTC, with microsecond precision. A time of 0 is unknown."""
     if not time_ns:
@@ -140,4 +157,5 @@ def write_fields(change: Change) -> None:
     write(f'"User" : {quote(change.user.encode())}')
     write(f'"RequestID" : {quote(change.request_id.encode())}')
     printers.kv_fields(change.event.kv)
+    printers.ttl_fields(change.event)
     write()

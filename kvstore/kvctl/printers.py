@@ -4,6 +4,7 @@ The JSON uses the field names and order of etcd's Go structs, and omits empty fi
 """
 
 import json
+import sys
 from typing import Any
 
 from kvstore.client.types import (
@@ -180,7 +181,21 @@ def kvs_table(result: GetResult) -> None:
 
 
 def event_json(event: Event) -> dict[str, Any]:
-    return present(type=event.type == "DELETE" and 1, kv=kv_json(event.kv), prev_kv=kv_json(event.prev_kv))
+    return present(
+        type=event.type == "DELETE" and 1,
+        kv=kv_json(event.kv),
+        prev_kv=kv_json(event.prev_kv),
+        expired=event.expired,
+        ttl=event.ttl,
+        ttl_user=event.ttl_user,
+    )
+
+
+def ttl_fields(event: Event) -> None:
+    if event.expired or event.ttl:
+        write(f'"Expired" : {_bool(event.expired)}')
+        write(f'"TTL" : {event.ttl or 0}')
+        write(f'"TTLUser" : {quote(event.ttl_user.encode())}')
 
 
 def watch_json(response: WatchResponse) -> None:
@@ -202,6 +217,7 @@ def watch_fields(response: WatchResponse) -> None:
         if event.prev_kv is not None:
             kv_fields(event.prev_kv, "Prev")
         kv_fields(event.kv)
+        ttl_fields(event)
 
 
 def watch_simple(response: WatchResponse) -> None:
@@ -212,6 +228,9 @@ def watch_simple(response: WatchResponse) -> None:
         if event.prev_kv is not None:
             kv_simple(event.prev_kv)
         kv_simple(event.kv)
+        if event.expired:  # stdout stays as etcdctl prints it
+            sys.stdout.flush()
+            print(f"{quote(event.kv.key)} has expired", file=sys.stderr)
 
 
 def change_json(change: Change) -> dict[str, Any]:
@@ -222,6 +241,7 @@ def change_json(change: Change) -> dict[str, Any]:
         "term": change.term,
         "member_id": change.member_id,
         **present(user=change.user, request_id=change.request_id),
+        **present(ttl_changes=[present(ttl=c.ttl, user=c.user, time_ns=c.time_ns) for c in change.ttl_changes]),
     }
 
 

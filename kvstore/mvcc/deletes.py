@@ -179,6 +179,7 @@ class _UnseenRows:
             self._size += _DELETION_BYTES * len(some) + 2 * sum(map(len, some))
             if self._size >= FILE_BYTES:
                 await self.write()
+            await self._group.spill_if_large(self._budget)  # the records of keys that had expired
             await self._budget.pause_if_spent()
 
     async def write(self) -> None:

@@ -48,6 +48,8 @@ LEASED: Final = b"k"  # + id + key: the key may be bound to the lease; its KeyVa
 
 DEADLINE: Final = b"t"  # + log time + key: the order in which keys expire (ttls.py)
 TTL: Final = b"x"  # + key: its deadline, and the mod revision that the deadline is for
+TTL_RECORD: Final = b"y"  # + revision + key: what the history knows about the TTL of that change
+TTLS_UNRECORDED: Final = TTL_RECORD  # the last revision whose TTLs the history does not know; missing: it knows all
 
 RECEIPT: Final = b"i"  # + a row of receipts.py: the outcomes of writes with an idempotency key
 TASK: Final = b"q"  # + a row of kvstore/state/queues/
@@ -170,6 +172,10 @@ def version_user_key(prefix: bytes) -> bytes:
 
 def event_row(revision: int, sub: int) -> bytes:
     return _EVENT_ROW.pack(b"e", revision, sub)
+
+
+def ttl_record_row(revision: int, key: bytes = b"") -> bytes:
+    return TTL_RECORD + pack_u64(revision) + key
 
 
 def event_rows(revision: int, first_sub: int, count: int) -> list[bytes]:

@@ -233,6 +233,10 @@ class EngineReader(Reader):
     def get_ttl(self, key: bytes) -> bytes | None:
         return self._engine.get(schema.TTL + key)
 
+    def has_ttl_records(self) -> bool:
+        """Whether there may be rows `y`. If not, nobody needs to look for them."""
+        return True
+
     @abstractmethod
     def deadlines_from(self) -> bytes:
         """A row before which there is no row `t`."""
@@ -483,6 +487,9 @@ class MvccStore(EngineReader):
 
     def deadlines_from(self) -> bytes:
         return self.deadlines.floor
+
+    def has_ttl_records(self) -> bool:
+        return self.deadlines.has_records
 
     def view(self) -> ReadView:
         return ReadView(self, self.engine, self.options)

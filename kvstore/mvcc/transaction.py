@@ -34,7 +34,7 @@ from kvstore.mvcc.quotas import QuotaChanges
 from kvstore.mvcc.scans import LARGE, Scan, large_kv
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore, Reader, StateRow, Totals, history_state
-from kvstore.mvcc.ttls import TtlChanges, deadline_in
+from kvstore.mvcc.ttls import MILLISECOND, TtlChanges, TtlRecords, deadline_in
 from kvstore.pb.kv_pb2 import KeyValue
 from raft.varint import varint
 
@@ -75,9 +75,11 @@ class WriteGroup(Reader):
         self._live = store.live  # the sizes of live.py: as of the last compaction, and the two that grow
         self._live_keys = store.live.keys
         self._written = store.live.written
-        self._permanent_bytes = 0
+        self._permanent_bytes = self.spills = 0
         self.leases = LeaseOverlay(store)
         self.ttls = TtlChanges(store.engine, store.deadlines)
+        self.ttl_records = TtlRecords(store.engine, store.deadlines)
+        self.user = ""  # of the current request
         self._expired_until = 0
         self.auth = AuthChanges(store.auth)
         self.quotas = QuotaChanges(store.quotas) if store.quotas.prefixes else None  # None: writes need no counting
@@ -94,11 +96,9 @@ class WriteGroup(Reader):
         # Of the request that is under way: its changes, how many, and whether it has a big delete.
         self._changes: list[AppliedEvent] = []
         self._before: dict[bytes, bytes | None] = {}  # the KeyValues of the changed keys as of the revision before
-        self._sub = 0
-        self._stored = False
+        self._sub, self._stored = 0, False
         self._mod = varint(self.current_revision + 1)
         self.revision_varint = b""  # the encoded revision of the last request that changed something
-        self.spills = 0
         self.deletes = self.txns = self._puts = 0  # for Totals
 
     # -- reading -------------------------------------------------------------------------------------
@@ -298,8 +298,27 @@ class WriteGroup(Reader):
         self._mod = varint(revision + 1)
         return revision
 
+    def set_ttl(self, key: bytes, deadline: int, kept: bool) -> None:
+        """Give a deadline to a key that was just put. `kept` says that the key had this deadline before the put."""
+        if self.feature_level >= schema.LEVEL_TRANSACTIONS:
+            old = self.ttls.get(key) if kept else None
+            user = self.user if old is None else self.ttl_records.current(key, old)[1]
+            ttl_ms = max((deadline - self.entry_time) // MILLISECOND, 1)
+            self.ttl_records.add_put(key, self.latest_revision, ttl_ms, user)
+        self.ttls.set(key, deadline, self.latest_revision)
+
+    def _record_expiries(self, keys: list[bytes], kvs: list[bytes]) -> None:
+        """Record which of the keys that are being deleted had expired, whichever request deletes them."""
+        if not keys or self.feature_level < schema.LEVEL_TRANSACTIONS:
+            return
+        for key, kv, ttl in zip(keys, kvs, self.ttls.get_many(keys), strict=True):
+            if ttl is not None and deadline_in(ttl, kv) <= self._expired_until:
+                self._rows.put(schema.ttl_record_row(self.current_revision + 1, key), self.ttl_records.expiry(key, ttl))
+
     def delete(self, key: bytes, prev: bytes) -> None:
         """Delete one live key, whose encoded KeyValue is `prev`."""
+        if self._expired_until:
+            self._record_expiries([key], [prev])
         event = delete_event(key, self._mod)
         revision, sub = self.current_revision + 1, self._sub
         self._rows.put(schema.version_key(key, revision, sub), schema.TOMBSTONE)
@@ -333,7 +352,9 @@ class WriteGroup(Reader):
                 self._add_event(key, events[at], True, kvs[at])
 
     def count_deletions(self, keys: list[bytes], kvs: list[bytes]) -> int:
-        """Add deletions to the request and to the sizes, but write no rows. Returns the sub of the first one."""
+        """Add deletions to the request and to the sizes, but write no events. Returns the sub of the first one."""
+        if self._expired_until:
+            self._record_expiries(keys, kvs)
         self._live_keys -= sum(map(len, kvs)) + KEY_BYTES * len(kvs)
         if self.quotas is not None:
             for key, kv in zip(keys, kvs, strict=True):
@@ -555,7 +576,7 @@ class WriteGroup(Reader):
             self.write_receipts(batch)
         self.ttls.write(batch)
         auth_rows = [(schema.AUTH + row, value) for row, value in self.auth.rows.items()]
-        for row, value in (*self._cluster.items(), *auth_rows, *self.tasks.items()):
+        for row, value in (*self._cluster.items(), *auth_rows, *self.tasks.items(), *self.ttl_records.rows.items()):
             if value is None:
                 batch.delete(row)
             else:
@@ -570,7 +591,7 @@ class WriteGroup(Reader):
         self._count(self.store.totals)
         self._put_latest(batch)
         self._put_other_rows(batch)
-        self._written += self._permanent_bytes + self.ttls.added_bytes
+        self._written += self._permanent_bytes + self.ttls.added_bytes + self.ttl_records.added_bytes
         self._live_keys += self.ttls.added_bytes - self.ttls.removed_bytes
         for change in self.leases.changes:
             self._written += LEASE_BYTES * change.granted

@@ -2,9 +2,13 @@
 
     x KEY          -> deadline, mod revision
     t DEADLINE KEY -> ""
+    y REVISION KEY -> TtlRecord
 
 A TTL counts only while its key has that mod revision. So every put or delete cancels it without touching these rows.
-The two rows are always written and removed together, and a key has at most one pair.
+The rows `x` and `t` are always written and removed together, and a key has at most one pair.
+
+A row `y` belongs to the history of one change, and is pruned with it. Apply reads only those of live keys, which no
+member has pruned.
 """
 
 from typing import Final, final
@@ -13,11 +17,13 @@ from rocksdict import WriteBatch
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.engine import Engine
+from kvstore.pb.history_pb2 import TtlChange, TtlRecord
 from kvstore.pb.kv_pb2 import KeyValue
 
 MILLISECOND: Final = 1_000_000
 NEVER: Final = 1 << 63  # later than every deadline
 LOOK_AHEAD_NS: Final = 1_000_000_000
+CHANGES_MAX: Final = 8  # in one record: the first change and the latest ones
 _ROWS_BYTES: Final = 64
 _KEY_AT: Final = 9
 
@@ -63,6 +69,7 @@ class Deadlines:
         self._engine = engine
         first = engine.scan(schema.DEADLINE, schema.after(schema.DEADLINE)).keys(1)
         self.is_used = bool(first)  # if not, the store has no TTL
+        self.has_records = bool(engine.scan(schema.ttl_record_row(0), schema.after(schema.TTL_RECORD)).keys(1))
         self.floor = first[0] if first else deadline_row(NEVER)  # no row `t` is before this one
         self._earliest = split_deadline(self.floor)[0]
         self._is_exact = True  # `floor` is a stored row, or there is none
@@ -169,3 +176,53 @@ class TtlChanges:
     def committed(self) -> None:
         self._stored.changed(self._deadlines)
         self._stored.created += self._created
+
+
+@final
+class TtlRecords:
+    """The rows `y` as a write group sees and changes them."""
+
+    def __init__(self, engine: Engine, stored: Deadlines) -> None:
+        self._engine = engine
+        self._stored = stored
+        self.rows: dict[bytes, bytes] = {}
+        self.added_bytes = 0
+
+    def _get(self, row: bytes) -> TtlRecord:
+        return TtlRecord.FromString(self.rows.get(row) or self._engine.get(row) or b"")
+
+    def _encode(self, record: TtlRecord) -> bytes:
+        self._stored.has_records = True
+        return record.SerializeToString()
+
+    def current(self, key: bytes, ttl: bytes) -> tuple[int, str]:
+        """Return the milliseconds and the user that a live key's TTL was last set with. `ttl` is its row `x`."""
+        return _last_set(self._get(schema.ttl_record_row(schema.unpack_pair(ttl)[1], key)))
+
+    def add_put(self, key: bytes, revision: int, ttl_ms: int, user: str) -> None:
+        row = schema.ttl_record_row(revision, key)
+        self.rows[row] = self._encode(TtlRecord(ttl_ms=ttl_ms, user=user))
+        self.added_bytes += len(row) + len(self.rows[row])
+
+    def add_change(self, key: bytes, revision: int, change: TtlChange) -> None:
+        """Add to the record of a live key, whose mod revision is `revision`. A mere renewal adds nothing."""
+        row = schema.ttl_record_row(revision, key)
+        record = self._get(row)
+        if change.ttl_ms and _last_set(record) == (change.ttl_ms, change.user):
+            return
+        if len(record.changes) == CHANGES_MAX:
+            del record.changes[1]
+        else:
+            self.added_bytes += change.ByteSize() + (0 if record.ByteSize() else len(row))
+        record.changes.append(change)
+        self.rows[row] = self._encode(record)
+
+    def expiry(self, key: bytes, ttl: bytes) -> bytes:
+        """Return the record for the deletion of a key that has expired."""
+        ttl_ms, user = self.current(key, ttl)
+        return self._encode(TtlRecord(expired=True, ttl_ms=ttl_ms, user=user))
+
+
+def _last_set(record: TtlRecord) -> tuple[int, str]:
+    last: TtlChange | TtlRecord = record.changes[-1] if record.changes else record
+    return last.ttl_ms, last.user

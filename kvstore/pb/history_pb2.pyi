@@ -170,6 +170,7 @@ class Change(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     SUB_FIELD_NUMBER: _builtins.int
+    TTL_CHANGES_FIELD_NUMBER: _builtins.int
     time: _builtins.int
     """nanoseconds since 1970, of the entry"""
     index: _builtins.int
@@ -183,6 +184,10 @@ class Change(_message.Message):
     """the place in its revision"""
     @_builtins.property
     def event(self) -> _kv_pb2.Event: ...
+    @_builtins.property
+    def ttl_changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___TtlChange]:
+        """of a put: how its TTL was changed afterwards, oldest first"""
+
     def __init__(
         self,
         *,
@@ -194,14 +199,78 @@ class Change(_message.Message):
         user: _builtins.str = ...,
         request_id: _builtins.str = ...,
         sub: _builtins.int = ...,
+        ttl_changes: _abc.Iterable[Global___TtlChange] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "index", b"index", "member", b"member", "request_id", b"request_id", "sub", b"sub", "term", b"term", "time", b"time", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "index", b"index", "member", b"member", "request_id", b"request_id", "sub", b"sub", "term", b"term", "time", b"time", "ttl_changes", b"ttl_changes", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Change: _TypeAlias = Change  # noqa: Y015
+
+@_typing.final
+class TtlChange(_message.Message):
+    """A call of Keys.Expire. A renewal by the same user with the same TTL is not recorded."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    TIME_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    ttl_ms: _builtins.int
+    """0: the TTL was removed"""
+    user: _builtins.str
+    time: _builtins.int
+    revision: _builtins.int
+    """the store's newest revision at that time"""
+    def __init__(
+        self,
+        *,
+        ttl_ms: _builtins.int = ...,
+        user: _builtins.str = ...,
+        time: _builtins.int = ...,
+        revision: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "time", b"time", "ttl_ms", b"ttl_ms", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TtlChange: _TypeAlias = TtlChange  # noqa: Y015
+
+@_typing.final
+class TtlRecord(_message.Message):
+    """What the store keeps about the TTL of one change (kvstore/mvcc/ttls.py). The first three fields are as in Event."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EXPIRED_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
+    expired: _builtins.bool
+    ttl_ms: _builtins.int
+    user: _builtins.str
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___TtlChange]: ...
+    def __init__(
+        self,
+        *,
+        expired: _builtins.bool = ...,
+        ttl_ms: _builtins.int = ...,
+        user: _builtins.str = ...,
+        changes: _abc.Iterable[Global___TtlChange] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "expired", b"expired", "ttl_ms", b"ttl_ms", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TtlRecord: _TypeAlias = TtlRecord  # noqa: Y015
 
 @_typing.final
 class StateAtRequest(_message.Message):
@@ -367,6 +436,11 @@ class Difference(_message.Message):
 
     BEFORE_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
+    BEFORE_TTL_MS_FIELD_NUMBER: _builtins.int
+    AFTER_TTL_MS_FIELD_NUMBER: _builtins.int
+    before_ttl_ms: _builtins.int
+    """the TTL that was last set by that point; 0: none; missing: unknown"""
+    after_ttl_ms: _builtins.int
     @_builtins.property
     def before(self) -> _kv_pb2.KeyValue:
         """missing: there was no such key"""
@@ -378,12 +452,21 @@ class Difference(_message.Message):
         *,
         before: _kv_pb2.KeyValue | None = ...,
         after: _kv_pb2.KeyValue | None = ...,
+        before_ttl_ms: _builtins.int | None = ...,
+        after_ttl_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before", b"before"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_after_ttl_ms", b"_after_ttl_ms", "_before_ttl_ms", b"_before_ttl_ms", "after", b"after", "after_ttl_ms", b"after_ttl_ms", "before", b"before", "before_ttl_ms", b"before_ttl_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before", b"before"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_after_ttl_ms", b"_after_ttl_ms", "_before_ttl_ms", b"_before_ttl_ms", "after", b"after", "after_ttl_ms", b"after_ttl_ms", "before", b"before", "before_ttl_ms", b"before_ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__after_ttl_ms: _TypeAlias = _typing.Literal["after_ttl_ms"]  # noqa: Y015
+    _WhichOneofArgType__after_ttl_ms: _TypeAlias = _typing.Literal["_after_ttl_ms", b"_after_ttl_ms"]  # noqa: Y015
+    _WhichOneofReturnType__before_ttl_ms: _TypeAlias = _typing.Literal["before_ttl_ms"]  # noqa: Y015
+    _WhichOneofArgType__before_ttl_ms: _TypeAlias = _typing.Literal["_before_ttl_ms", b"_before_ttl_ms"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__after_ttl_ms) -> _WhichOneofReturnType__after_ttl_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__before_ttl_ms) -> _WhichOneofReturnType__before_ttl_ms | None: ...
 
 Global___Difference: _TypeAlias = Difference  # noqa: Y015
 

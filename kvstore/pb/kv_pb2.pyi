@@ -79,7 +79,18 @@ class Event(_message.Message):
     TYPE_FIELD_NUMBER: _builtins.int
     KV_FIELD_NUMBER: _builtins.int
     PREV_KV_FIELD_NUMBER: _builtins.int
+    EXPIRED_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    TTL_USER_FIELD_NUMBER: _builtins.int
     type: Global___Event.EventType.ValueType
+    expired: _builtins.bool
+    """Only in kvstore: in its history, and in a watch that was created with `ttls`.
+    the key was deleted because its TTL had run out
+    """
+    ttl_ms: _builtins.int
+    """the TTL that a put set or what was left of one that it kept, or the TTL that ran out"""
+    ttl_user: _builtins.str
+    """who set that TTL"""
     @_builtins.property
     def kv(self) -> Global___KeyValue:
         """a deletion carries only key and mod_revision"""
@@ -94,10 +105,13 @@ class Event(_message.Message):
         type: Global___Event.EventType.ValueType = ...,
         kv: Global___KeyValue | None = ...,
         prev_kv: Global___KeyValue | None = ...,
+        expired: _builtins.bool = ...,
+        ttl_ms: _builtins.int = ...,
+        ttl_user: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["kv", b"kv", "prev_kv", b"prev_kv"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kv", b"kv", "prev_kv", b"prev_kv", "type", b"type"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expired", b"expired", "kv", b"kv", "prev_kv", b"prev_kv", "ttl_ms", b"ttl_ms", "ttl_user", b"ttl_user", "type", b"type"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -637,6 +637,9 @@ class WatchCreateRequest(_message.Message):
     PREV_KV_FIELD_NUMBER: _builtins.int
     WATCH_ID_FIELD_NUMBER: _builtins.int
     FRAGMENT_FIELD_NUMBER: _builtins.int
+    TTLS_FIELD_NUMBER: _builtins.int
+    COMPACTION_PROGRESS_FIELD_NUMBER: _builtins.int
+    RESUMED_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     range_end: _builtins.bytes
     start_revision: _builtins.int
@@ -647,6 +650,14 @@ class WatchCreateRequest(_message.Message):
     """0: the server picks one"""
     fragment: _builtins.bool
     """large revisions may be split over responses"""
+    ttls: _builtins.bool
+    """Only in kvstore. etcd ignores these fields, and its clients never send them.
+    events have the fields about TTLs
+    """
+    compaction_progress: _builtins.bool
+    """send a progress notification after each compaction"""
+    resumed: _builtins.bool
+    """start_revision may be compacted, as long as no event of this watch is"""
     @_builtins.property
     def filters(self) -> _containers.RepeatedScalarFieldContainer[Global___WatchCreateRequest.FilterType.ValueType]: ...
     def __init__(
@@ -660,10 +671,13 @@ class WatchCreateRequest(_message.Message):
         prev_kv: _builtins.bool = ...,
         watch_id: _builtins.int = ...,
         fragment: _builtins.bool = ...,
+        ttls: _builtins.bool = ...,
+        compaction_progress: _builtins.bool = ...,
+        resumed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["filters", b"filters", "fragment", b"fragment", "key", b"key", "prev_kv", b"prev_kv", "progress_notify", b"progress_notify", "range_end", b"range_end", "start_revision", b"start_revision", "watch_id", b"watch_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compaction_progress", b"compaction_progress", "filters", b"filters", "fragment", b"fragment", "key", b"key", "prev_kv", b"prev_kv", "progress_notify", b"progress_notify", "range_end", b"range_end", "resumed", b"resumed", "start_revision", b"start_revision", "ttls", b"ttls", "watch_id", b"watch_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -273,6 +273,7 @@ class Applier:
                     results.append((sequence, errors.TIMEOUT))
                 continue
             seen = identity
+            group.user = request.user
             revision = group.current_revision
             has_key = bool(request.claim) and group.feature_level >= schema.LEVEL_WRITES
             result = self._try_fast(group, request, ours, has_key) if fast_path_ok else None

@@ -79,5 +79,5 @@ def increment(group: WriteGroup, request: IncrementRequest) -> bytes:
         lease, deadline = KeyValue.FromString(prev).lease, group.deadline_of(key, prev)
     group.put(key, b"%d" % number, lease, prev)
     if deadline != NEVER:
-        group.ttls.set(key, deadline, group.latest_revision)
+        group.set_ttl(key, deadline, kept=prev is not None)
     return b"\x10" + varint(number & _UNSIGNED)

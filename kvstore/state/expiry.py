@@ -2,9 +2,11 @@
 
 from typing import Final
 
+from kvstore.mvcc import schema
 from kvstore.mvcc.store import Reader
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.mvcc.ttls import MILLISECOND, NEVER, deadline_in, deadline_keys, ttl_rows
+from kvstore.pb.history_pb2 import TtlChange
 from kvstore.pb.keys_pb2 import ExpireRequest, KeysExpiry
 from kvstore.pb.kv_pb2 import KeyValue
 from raft.varint import varint
@@ -23,10 +25,14 @@ def expire(group: WriteGroup, request: ExpireRequest) -> bytes:
     kv = group.get_unexpired(key)
     if kv is None:
         return b""
+    revision, ttl_ms = KeyValue.FromString(kv).mod_revision, 0 if request.persist else request.ttl_ms
+    if group.feature_level >= schema.LEVEL_TRANSACTIONS and (ttl_ms or group.deadline_of(key, kv) != NEVER):
+        change = TtlChange(ttl_ms=ttl_ms, user=group.user, time=group.entry_time, revision=group.latest_revision)
+        group.ttl_records.add_change(key, revision, change)
     if request.persist:
         group.ttls.remove(key, group.ttls.get(key))
     else:
-        group.ttls.set(key, group.entry_time + request.ttl_ms * MILLISECOND, KeyValue.FromString(kv).mod_revision)
+        group.ttls.set(key, group.entry_time + request.ttl_ms * MILLISECOND, revision)
     return _EXISTS
 
 

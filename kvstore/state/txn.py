@@ -132,7 +132,7 @@ def _put(group: WriteGroup, request: AnyPut) -> bytes | None:
             deadline = group.deadline_of(key, prev)
     group.put(key, value, lease, prev)
     if deadline != NEVER:
-        group.ttls.set(key, deadline, group.latest_revision)
+        group.set_ttl(key, deadline, kept=isinstance(request, KeysPutRequest) and not request.ttl_ms)
     return prev
 
 

@@ -4,6 +4,7 @@ import os
 import re
 import sys
 from base64 import b64encode
+from collections import Counter
 from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -13,6 +14,7 @@ import typer
 from kvstore.client import errors
 from kvstore.client.types import Change, KeyValue
 from kvstore.common.durations import parse_duration
+from kvstore.common.reserved import STREAM_KEYS, is_internal
 from kvstore.common.sizes import parse_bytes
 from kvstore.kvctl.arguments import Prefix
 from kvstore.kvctl.changes import (
@@ -32,7 +34,7 @@ from kvstore.kvctl.changes import (
     when,
 )
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import flush, quote, write, write_json, write_table
+from kvstore.kvctl.formats import flush, present, quote, write, write_json, write_table
 from kvstore.kvctl.formats import size as shown_size
 from kvstore.kvctl.printers import kv_fields, kv_json
 from kvstore.kvctl.session import Session
@@ -197,14 +199,19 @@ async def history_diff(
             say(f"--- {revision_text(found.from_revision, found.from_time_ns)}")
             say(f"+++ {revision_text(found.to_revision, found.to_time_ns)}")
         async for one in found:
-            if session.write_out is WriteOut.JSON:
-                write_json({"before": kv_json(one.before), "after": kv_json(one.after)})
-            else:
-                for line in difference_lines(one):
-                    write(line)
-            flush()
+            _print_difference(session, one)
     if found.items.more:
         say("There are more differences: raise --limit")
+
+
+def _print_difference(session: Session, one: "Difference") -> None:
+    if session.write_out is WriteOut.JSON:
+        ttls = present(before_ttl=one.before_ttl, after_ttl=one.after_ttl)
+        write_json({"before": kv_json(one.before), "after": kv_json(one.after), **ttls})
+    else:
+        for line in difference_lines(one):
+            write(line)
+    flush()
 
 
 async def history_follow(
@@ -251,7 +258,8 @@ async def history_restore(
 
     The command prints the differences and prompts for confirmation. Lines that begin with - show the current value, and
     lines with + the restored value. Nothing is written if a key is written in the meantime. Keys that have a lease, or
-    had one at that point, are skipped because a running program owns them.
+    had one at that point, are skipped because a running program owns them. So are the keys of topics,
+    subscriptions and stream versions. A key gets the TTL that it had, which starts again.
 
     Examples:
 
@@ -264,19 +272,18 @@ async def history_restore(
         raise usage("history restore prompts for confirmation; add --yes when stdin is not a terminal")
     raw = os.fsencode(prefix)
     async with session.client() as client:
-        found, wanted, leased = await _differences(client, raw, point("from_", at, is_state=True))
-        if leased:
-            say(f"Keys skipped because they have or had a lease: {leased}")
+        found, wanted, skipped = await _differences(client, raw, point("from_", at, is_state=True))
+        for reason, count in skipped.items():
+            say(f"Keys skipped because they {reason}: {count}")
         then = revision_text(found.from_revision, found.from_time_ns)
         for one in wanted:
-            if session.write_out is WriteOut.JSON:
-                write_json({"before": kv_json(one.before), "after": kv_json(one.after)})
-            else:
-                for line in difference_lines(one):
-                    write(line)
-        flush()
+            _print_difference(session, one)
+            if one.after_ttl:
+                say(f"  with a TTL of {one.after_ttl:.13g}s, which starts again")
+        if unknown := [one for one in wanted if one.after and one.after_ttl is None]:
+            say(f"Keys that get no TTL, because the history does not know whether they had one: {len(unknown)}")
         if not wanted:
-            say(f"Nothing to restore: the keys are as they were at {then}")
+            say(f"Nothing to restore: the {'other ' * bool(skipped)}keys are as they were at {then}")
             return
         await _write(client, raw, found.to_revision, wanted, dry_run=True)
         if not yes:
@@ -291,22 +298,30 @@ async def history_restore(
 
 async def _differences(
     client: "Client", prefix: bytes, from_: dict[str, Any]
-) -> "tuple[Differences, list[Difference], int]":
-    """Return the diff, the changes that revert it, and the number of keys skipped because of a lease."""
+) -> "tuple[Differences, list[Difference], Counter[str]]":
+    """Return the diff, the changes that revert it, and the number of keys skipped for each reason."""
     from kvstore.client.history import Difference
 
-    found = await client.diff(prefix, prefix=True, limit=KEYS_MAX, **from_)
-    changes = [Difference(one.after, one.before) async for one in found]
-    if found.items.more:
-        raise _too_large(f"more than {KEYS_MAX} keys")
-    wanted = [one for one in changes if not any(kv is not None and kv.lease for kv in (one.before, one.after))]
+    found = await client.diff(prefix, prefix=True, **from_)
+    wanted: list[Difference] = []
+    skipped: Counter[str] = Counter()
+    async for one in found:
+        # With an earlier version, a stream would give the numbers of its deleted events to new ones.
+        if is_internal(one.key) or one.key.startswith(STREAM_KEYS):
+            skipped["hold messages, offsets or stream versions"] += 1
+        elif any(kv is not None and kv.lease for kv in (one.before, one.after)):
+            skipped["have or had a lease"] += 1
+        elif len(wanted) == KEYS_MAX:
+            raise _too_large(f"more than {KEYS_MAX} keys")
+        else:
+            wanted.append(Difference(one.after, one.before, one.after_ttl, one.before_ttl))
     for one in wanted:
         if one.after is not None and one.after.erased:
             raise Failure(
                 f"the value that {quote(one.key)} had at that point has been erased, and nothing was restored: "
                 "choose another point, or a prefix without this key"
             )
-    return found, wanted, len(changes) - len(wanted)
+    return found, wanted, skipped
 
 
 async def _write(
@@ -320,7 +335,10 @@ async def _write(
     from kvstore.client import txn
 
     unchanged = txn.mod_revision(prefix, prefix=True).less(0 if dry_run else revision + 1)
-    operations = [txn.put(one.key, one.after.value) if one.after else txn.delete(one.key) for one in changes]
+    operations = [
+        txn.put(one.key, one.after.value, ttl=one.after_ttl or None) if one.after else txn.delete(one.key)
+        for one in changes
+    ]
     try:
         result = await client.txn(when=[unchanged], then=operations)
     except errors.RequestTooLarge:

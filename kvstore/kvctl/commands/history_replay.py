@@ -128,6 +128,14 @@ class Replica:
         self._database.executemany("REPLACE INTO keys VALUES (?, ?, ?, ?, ?, ?)", filter(None, now.values()))
         self._database.execute("COMMIT")
 
+    async def add_ttls(self, client: "Client", revision: int) -> None:
+        """Add the table `ttls`, with the keys that had a TTL at `revision`. NULL means that this is unknown."""
+        self._database.executescript("CREATE TABLE ttls (key BLOB PRIMARY KEY, seconds REAL) WITHOUT ROWID; BEGIN")
+        async for one in await client.diff(from_revision=1, to_revision=revision):
+            if one.after_ttl != 0:
+                self._database.execute("INSERT INTO ttls VALUES (?, ?)", (one.key, one.after_ttl))
+        self._database.execute("COMMIT")
+
     def rows(self) -> Iterator[Row]:
         return self._database.execute("SELECT * FROM keys ORDER BY key")
 
@@ -154,6 +162,8 @@ async def history_replay(
 ) -> None:
     """Rebuild all keys from their changes alone, into the table `keys` of a new SQLite file.
 
+    The table `ttls` has their TTLs in seconds. Nothing is written to the cluster.
+
     Examples:
 
     kvctl history replay friday.sqlite --at "friday 18:00"
@@ -165,6 +175,7 @@ async def history_replay(
         past = await client.state_at(**point("", at), keys_only=True, limit=1)
         with new_replica(file) as replica:
             await replica.rebuild(client, past.revision)
+            await replica.add_ttls(client, past.revision)
             digest = replica.digest()
     if session.write_out is WriteOut.JSON:
         result = {"revision": past.revision, "changes": replica.changes, "keys": digest.count, "sha256": str(digest)}

@@ -9,6 +9,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import is_delete
 from kvstore.mvcc.history.log import StoredEvent, events_of
 from kvstore.mvcc.history.records import Records
+from kvstore.mvcc.history.ttl_records import dated_changes, event_fields, record_of
 from kvstore.mvcc.meter import metered
 from kvstore.mvcc.store import EngineReader
 from kvstore.pb.history_pb2 import Change, Place, ReadHistoryRequest
@@ -61,8 +62,13 @@ def _behind(place: Place, first: bytes, end: bytes, *, backwards: bool) -> tuple
 
 
 def change_of(records: Records, stored: StoredEvent) -> Change:
-    change = about(records, *schema.split_event(stored[0]))
-    change.event.ParseFromString(stored[1])
+    revision, sub = schema.split_event(stored[0])
+    change, ttl = about(records, revision, sub), record_of(records.reader, revision, stored[1])
+    change.event.ParseFromString(stored[1] + event_fields(ttl))
+    if ttl is not None:
+        change.ttl_changes.extend(dated_changes(records.reader, ttl))
+        if ttl.expired:  # the request that happened to remove the key did not cause its deletion
+            change.user, change.request_id = ttl.user, ""
     return change
 
 

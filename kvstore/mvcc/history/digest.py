@@ -11,6 +11,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.history.erasing import comparable_view
 from kvstore.mvcc.history.records import check_known
+from kvstore.mvcc.history.ttl_records import event_fields, record_of
 from kvstore.mvcc.store import MvccStore
 
 _CHUNK: Final = 256
@@ -23,13 +24,17 @@ async def digest(store: MvccStore, first: int, last: int) -> bytes:
         check_known(store, first)
         budget = view.background_budget()
         whole = schema.event_from(view.horizon.highest())  # retained events and all records sort after this row
-        for row_from in (schema.event_from, schema.record_row):
-            scan = view.scan(row_from(first), row_from(last + 1))
+        # Pruning by prefix also deletes the records of entries whose changes are all pruned.
+        recorded = max(first, view.horizon.highest()) if store.feature_level >= schema.LEVEL_TRANSACTIONS else first
+        for row_from, begin in ((schema.event_from, first), (schema.record_row, min(recorded, last + 1))):
+            scan = view.scan(row_from(begin), row_from(last + 1))
             while rows := scan.rows(_CHUNK):
                 for row, value in rows:
                     if row < whole and schema.split_event(row)[0] < view.horizon.at(event_key(value)):
                         continue  # pruned, though this member has not deleted it yet
                     found.update(b"%b%d " % (row, len(value)))
                     found.update(value)
+                    if row.startswith(schema.EVENT):
+                        found.update(event_fields(record_of(view, schema.split_event(row)[0], value)))
                 await budget.pause_if_spent()
     return found.digest()

@@ -54,6 +54,7 @@ class Compactor:
         self._store = store
         self.running = False
         self.removed = 0  # changes, since the process started
+        self._kept = b""  # the key and revision of the last put that stays
         self.reload()
         store.on_swap.append(self.reload)
 
@@ -172,6 +173,7 @@ class Compactor:
                     if deletion:
                         self._delete_change(batch, deletion, target)
                     prefix, deletion = row[:-12], row if mark == schema.TOMBSTONE else b""
+                    self._kept = b"" if deletion else row[:-4]
                 elif mark == schema.TOMBSTONE and not deletion:
                     deletion = row
                 else:
@@ -186,10 +188,12 @@ class Compactor:
 
     def _delete_change(self, batch: WriteBatch, version: bytes, target: int) -> None:
         """Remove one change, unless it was made by `target` itself."""
-        _, revision, sub = schema.split_version(version)
+        prefix, revision, sub = schema.split_version(version)
         if revision < target:
             batch.delete(version)
             batch.delete(schema.event_row(revision, sub))
+            if self._store.has_ttl_records() and version[:-4] != self._kept:  # one txn may delete and put a key
+                batch.delete(schema.ttl_record_row(revision, schema.version_user_key(prefix)))
             self.removed += 1
 
     async def _save_progress(self, engine: Engine, batch: WriteBatch, done: Horizon, budget: Budget) -> None:

@@ -25,7 +25,7 @@ _NO_ORIGIN: Final = Origin()
 @final
 class Records:
     def __init__(self, reader: EngineReader) -> None:
-        self._reader = reader
+        self.reader = reader
         self._corrections = read_corrections(reader)
         self._first = 0  # the revisions that `_record` covers
         self._last = -1
@@ -35,7 +35,7 @@ class Records:
     def of(self, revision: int) -> tuple[EntryRecord, Origin]:
         """Return the record and the origin of an existing revision."""
         if not self._first <= revision <= self._last:
-            rows = self._reader.scan(schema.record_row(revision), b"s").rows(1)
+            rows = self.reader.scan(schema.record_row(revision), b"s").rows(1)
             assert rows, f"no record for revision {revision}"
             self._last = schema.unpack_u64(rows[0][0][1:])
             self._record = EntryRecord.FromString(rows[0][1])
@@ -66,6 +66,16 @@ def first_known(reader: EngineReader) -> int:
     if not rows or EntryRecord.FromString(rows[0][1]).origins:
         return max(reader.first_revision, 1)
     return schema.unpack_u64(rows[0][0][1:])
+
+
+def is_complete_after(reader: EngineReader, revision: int, keys: tuple[bytes, bytes | None]) -> bool:
+    """Whether the history has every change of the keys [low, high) that a client at `revision` has not seen.
+
+    That is not so if a restore has skipped the revision, since the client may then have seen changes that were lost.
+    """
+    if revision + 1 < reader.horizon.highest(*keys):
+        return False
+    return any(origin.member for origin in Records(reader).of(revision)[0].origins)
 
 
 def revision_at(store: MvccStore, time: int) -> int:

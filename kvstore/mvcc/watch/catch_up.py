@@ -78,7 +78,7 @@ class RecentEvents:
             mine = [e for e in item.events if contains(low, high, e.key)]
             if item.revision <= self._store.compact_revision:  # then the previous values are compacted
                 mine = [AppliedEvent(e.key, e.event, e.is_delete, None) for e in mine]
-            events = wire.encode_events(mine, watcher.variant)
+            events = wire.encode_events(self._store, item.revision, mine, watcher.variant)
             if events:
                 if size >= self._limits.catch_up_bytes:
                     return found, found[-1][0]
@@ -138,7 +138,7 @@ class StoredEvents:
                     if chunk[0].prev is not None:
                         meter.keep([chunk[0].prev])
                         prev_bytes += len(chunk[0].prev)
-                events += wire.encode_events(chunk, watcher.variant)
+                events += wire.encode_events(self._store, item.revision, chunk, watcher.variant)
                 await budget.pause_if_spent()
             if prev_bytes >= self._limits.catch_up_bytes:
                 break

@@ -11,6 +11,8 @@ from typing import Final
 
 from kvstore.mvcc.encoding import field
 from kvstore.mvcc.events import AppliedEvent, RevisionEvents
+from kvstore.mvcc.history.ttl_records import event_fields, record_of
+from kvstore.mvcc.store import MvccStore
 from raft.varint import varint
 
 # Bits of a variant: options by which the responses to two watchers of the same range differ.
@@ -18,6 +20,7 @@ NO_PUT: Final = 1
 NO_DELETE: Final = 2
 PREV_KV: Final = 4
 FRAGMENT: Final = 8
+TTLS: Final = 16
 
 CREATED: Final = b"\x18\x01"
 CANCELED: Final = b"\x20\x01"
@@ -45,8 +48,13 @@ def cancel_reason_field(reason: str) -> bytes:
     return field(b"\x32", reason.encode())
 
 
-def encode_events(events: list[AppliedEvent], variant: int) -> list[bytes]:
+def encode_events(store: MvccStore, revision: int, events: list[AppliedEvent], variant: int) -> list[bytes]:
     """The events that the variant asks for, each as an encoded field."""
+    if variant & TTLS and store.has_ttl_records():
+        events = [
+            AppliedEvent(e.key, e.event + event_fields(record_of(store, revision, e.event)), e.is_delete, e.prev)
+            for e in events
+        ]
     skipped_puts, skipped_deletes = variant & NO_PUT, variant & NO_DELETE
     return [
         _with_prev(event.event, event.prev)
@@ -63,8 +71,8 @@ def _with_prev(event: bytes, prev: bytes) -> bytes:
     return b"".join((b"\x5a", varint(len(event) + 1 + len(prev_size) + len(prev)), event, b"\x1a", prev_size, prev))
 
 
-def encode_revisions(revisions: list[RevisionEvents], variant: int) -> list[Encoded]:
-    return [(item.revision, encode_events(item.events, variant)) for item in revisions]
+def encode_revisions(store: MvccStore, revisions: list[RevisionEvents], variant: int) -> list[Encoded]:
+    return [(item.revision, encode_events(store, item.revision, item.events, variant)) for item in revisions]
 
 
 def event_responses(revisions: list[Encoded], variant: int, bytes_max: int, header: Header) -> list[bytes]:

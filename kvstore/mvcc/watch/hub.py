@@ -31,11 +31,12 @@ from kvstore.common.key_ranges import range_bounds
 from kvstore.common.memory_budget import SMALL_BYTES
 from kvstore.errors import COMPACTED, RESPONSE_MEMORY_FULL, KvError
 from kvstore.mvcc.events import RevisionEvents
+from kvstore.mvcc.history.records import is_complete_after
 from kvstore.mvcc.meter import Meter
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.watch import encoding as wire
 from kvstore.mvcc.watch.catch_up import RecentEvents, StoredEvents
-from kvstore.mvcc.watch.encoding import FRAGMENT, NO_DELETE, NO_PUT, PREV_KV
+from kvstore.mvcc.watch.encoding import FRAGMENT, NO_DELETE, NO_PUT, PREV_KV, TTLS
 from kvstore.mvcc.watch.index import Group, WatchIndex
 from kvstore.mvcc.watch.limits import WatchLimits
 from kvstore.pb.rpc_pb2 import WatchCreateRequest
@@ -69,6 +70,7 @@ class Watcher:
     """One watch of one stream. It is synced and in the index, or it has to catch up."""
 
     __slots__ = (
+        "compaction_progress",
         "had_events",
         "id_field",
         "key",
@@ -92,6 +94,7 @@ class Watcher:
         next_revision: int,
         variant: int,
         progress_notify: bool,
+        compaction_progress: bool,
     ) -> None:
         self.stream = stream
         self.watch_id = watch_id
@@ -101,6 +104,7 @@ class Watcher:
         self.next_revision = next_revision  # the watcher has all earlier events, or did not request them
         self.variant = variant
         self.progress_notify = progress_notify
+        self.compaction_progress = compaction_progress  # such a watcher also passes compactions that hide no event
         self.synced = False
         self.removed = False  # cancelled, or its stream is closed
         self.had_events = False  # since the last periodic progress
@@ -136,6 +140,7 @@ class WatchHub:
         self._unflushed_bytes = 0  # of large responses that streams have not passed to their sinks, which count them
         self.starved: dict[WatchStream, int] = {}  # streams that wait for memory, and how many bytes they need
         self._next_progress = 0.0  # the earliest of all streams
+        self._reported_compaction = store.compact_revision
         store.on_swap.append(self.reload)
 
     @property
@@ -209,11 +214,12 @@ class WatchHub:
         for watcher in list(group.watchers):
             if watcher.next_revision > first:
                 rest = [item for item in batch if item.revision >= watcher.next_revision]
-                responses, count = self._responses(wire.encode_revisions(rest, watcher.variant), watcher.variant)
+                encoded = wire.encode_revisions(self.store, rest, watcher.variant)
+                responses, count = self._responses(encoded, watcher.variant)
             elif watcher.variant in shared:
                 responses, count = shared[watcher.variant]
             else:
-                encoded = wire.encode_revisions(batch, watcher.variant)
+                encoded = wire.encode_revisions(self.store, batch, watcher.variant)
                 responses, count = shared[watcher.variant] = self._responses(encoded, watcher.variant)
             if not responses:
                 continue  # its filters exclude all of these events
@@ -315,7 +321,8 @@ class WatchHub:
     async def _catch_up(self, watcher: Watcher) -> None:
         # Compacted events could be read, but as at etcd the client gets an error instead. Otherwise one that lists keys
         # and then watches could see events that are older than its list.
-        if watcher.next_revision < self.store.compact_revision:
+        compacted = self.store.compact_revision
+        if watcher.next_revision < compacted and not self._may_pass_compaction(watcher):
             watcher.stream.cancel_compacted(watcher)
             return
         meter = Meter(self.store.responses)
@@ -334,17 +341,30 @@ class WatchHub:
             return
         finally:
             meter.release()
-        if watcher.removed:
+        if not watcher.removed:
+            self._deliver(watcher, found, high, compacted)
+
+    def _deliver(self, watcher: Watcher, found: list[wire.Encoded], high: int, compacted: int) -> None:
+        """Send a slice that ends with revision `high`. `compacted` was the compact revision when it was read."""
+        if watcher.next_revision < compacted and any(events for revision, events in found if revision < compacted):
+            watcher.stream.cancel_compacted(watcher)
             return
         if found:
             responses, count = self._responses(found, watcher.variant)
             self.sent_events += count
             watcher.stream.queue(watcher, responses)
             watcher.stream.flush()
+        elif watcher.next_revision < compacted:  # the history that was searched may be pruned before the next resume
+            watcher.stream.queue(watcher, [self.header(high)])
+            watcher.stream.flush()
         watcher.next_revision = high + 1
         if high == self.revision:
             self._leave_unsynced(watcher)
             self._make_synced(watcher)
+
+    def _may_pass_compaction(self, watcher: Watcher) -> bool:
+        """Whether the history can show that the compacted revisions have no events for the watcher."""
+        return watcher.compaction_progress and is_complete_after(self.store, watcher.next_revision - 1, watcher.bounds)
 
     def _postpone(self, watcher: Watcher, error: KvError, reserved: int) -> None:
         """Let the watcher wait for memory. If its next revision could never fit, cancel it."""
@@ -365,6 +385,10 @@ class WatchHub:
                 del self.starved[stream]
         if self._unsynced:
             self.wake()
+        if self._reported_compaction != self.store.compact_revision:
+            self._reported_compaction = self.store.compact_revision
+            for stream in list(self.streams):
+                stream.notify_compaction()
         if now < self._next_progress:
             return
         for stream in list(self.streams):
@@ -433,7 +457,7 @@ class WatchStream:
         self._sink.send([header + watcher.id_field + wire.CREATED])
         self.watchers[watcher.watch_id] = watcher
         self.hub.admit(watcher)
-        if watcher.next_revision < self.hub.store.compact_revision:
+        if watcher.next_revision < self.hub.store.compact_revision and not request.resumed:
             self.cancel_compacted(watcher)
 
     def _reason_to_refuse(self, request: WatchCreateRequest, forbidden: str) -> str | None:
@@ -460,6 +484,7 @@ class WatchStream:
             watch_id = self._next_id
             self._next_id += 1
         variant = PREV_KV if request.prev_kv else 0
+        variant |= TTLS if request.ttls else 0
         variant |= FRAGMENT if request.fragment else 0
         variant |= NO_PUT if WatchCreateRequest.NOPUT in request.filters else 0
         variant |= NO_DELETE if WatchCreateRequest.NODELETE in request.filters else 0
@@ -472,6 +497,7 @@ class WatchStream:
             next_revision=request.start_revision or self.hub.store.current_revision + 1,
             variant=variant,
             progress_notify=request.progress_notify,
+            compaction_progress=request.compaction_progress or request.resumed,
         )
 
     def cancel(self, watch_id: int, reason: str = "") -> None:
@@ -507,6 +533,14 @@ class WatchStream:
             watcher.had_events = False
         if messages:
             self._sink.send(messages)
+
+    def notify_compaction(self) -> None:
+        """Report progress to the watchers that asked for it, so that they can resume after the history is pruned."""
+        header = self.hub.header(self.hub.revision)
+        for watcher in self.watchers.values():
+            if watcher.compaction_progress and watcher.synced and not watcher.is_ahead and not self.is_over_budget:
+                self.queue(watcher, [header])
+        self.flush()
 
     def close(self) -> None:
         """To be called when the client is gone."""

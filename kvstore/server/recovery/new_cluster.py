@@ -126,6 +126,7 @@ def drop_unfinished(store: MvccStore) -> None:
     batch = store.engine.batch()
     for row, _ in store.cluster_rows(schema.record_row(after), schema.after(schema.RECORD)):
         batch.delete(row)
+    batch.delete_range(schema.ttl_record_row(after), schema.after(schema.TTL_RECORD))
     store.write(batch)
 
 

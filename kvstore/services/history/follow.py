@@ -76,7 +76,11 @@ async def _watched(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> A
     mailbox = Mailbox(hub.store.responses)
     stream = hub.open_stream(mailbox)
     try:
-        stream.create(WatchCreateRequest(key=key, range_end=range_end, start_revision=first, progress_notify=True))
+        stream.create(
+            WatchCreateRequest(
+                key=key, range_end=range_end, start_revision=first, progress_notify=True, compaction_progress=True
+            )
+        )
         while True:
             message = WatchResponse.FromString(await mailbox.take())
             if not mailbox.queued_bytes:

@@ -21,6 +21,7 @@ from kvstore.mvcc.history.erasing import preview, read_erasure
 from kvstore.mvcc.history.records import check_known, first_known, revision_at, revision_since, time_of
 from kvstore.mvcc.history.retention import history_bytes
 from kvstore.mvcc.history.state import differences, state_at
+from kvstore.mvcc.history.ttl_records import ttl_at
 from kvstore.mvcc.meter import metered
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.watch import EMPTY_RANGE
@@ -95,12 +96,22 @@ class HistoryService(HistoryServicer):
             from_time=time_of(store, old),
             to_time=time_of(store, new),
         )
+
+        def difference(before: bytes | None, after: bytes | None) -> pb.Difference:
+            first, second = (None if kv is None else KeyValue.FromString(kv) for kv in (before, after))
+            return pb.Difference(
+                before=first,
+                after=second,
+                before_ttl_ms=None if first is None else ttl_at(store, first, old, request.from_time),
+                after_ttl_ms=None if second is None else ttl_at(store, second, new, request.to_time),
+            )
+
         found = differences(store, *range_bounds(request.key, request.range_end), min(old, new), max(old, new))
         yield answer()
         async with aclosing(limited(found, request.limit)) as pages:
             async for pairs, more in pages:
                 sides = pairs if old <= new else [(after, before) for before, after in pairs]
-                yield answer(differences=starmap(_difference, sides), more=more)
+                yield answer(differences=starmap(difference, sides), more=more)
 
     @while_allowed(may_read_range)
     async def Follow(self, request: pb.FollowRequest, context: Any) -> AsyncIterator[pb.FollowResponse]:
@@ -221,13 +232,6 @@ def _point(store: MvccStore, request: pb.StateAtRequest | pb.DiffRequest, revisi
     found = revision_at(store, time) if time else revision or store.current_revision
     check_known(store, found, range_bounds(request.key, request.range_end))
     return found
-
-
-def _difference(before: bytes | None, after: bytes | None) -> pb.Difference:
-    return pb.Difference(
-        before=None if before is None else KeyValue.FromString(before),
-        after=None if after is None else KeyValue.FromString(after),
-    )
 
 
 async def limited(lists: AsyncGenerator[list[T], None], limit: int) -> AsyncGenerator[tuple[list[T], bool], None]:

@@ -4,8 +4,9 @@ from typing import final
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import field, is_erased
-from kvstore.mvcc.history.changes import about
+from kvstore.mvcc.history.changes import about, change_of
 from kvstore.mvcc.history.records import Records
+from kvstore.mvcc.history.ttl_records import record_of
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.state.queues.losses import is_suspect
@@ -48,6 +49,10 @@ class AttemptEncoder:
         event = self._store.get(schema.event_row(revision, sub))
         if event is None or is_erased(event):
             return b""
+        if record_of(self._store, revision, event) is not None:
+            return field(
+                b"\x22", change_of(Records(self._store), (schema.event_row(*offset), event)).SerializeToString()
+            )
         records = self._records = self._records or Records(self._store)
         record, origin = records.of(revision)
         key = (record.index, record.time, origin.member, origin.user, origin.request_id, sub)

@@ -163,8 +163,8 @@ def state_hash(store: MvccStore) -> str:
                 continue
             if key[:1] == schema.LEASED and not _binds(store, key):
                 continue
-            if key[:1] in (schema.EVENT, schema.RECORD):
-                revision = schema.unpack_u64(key[1:9])
+            if key[:1] in (schema.EVENT, schema.RECORD, schema.TTL_RECORD):
+                revision = int.from_bytes(key[1:9])
                 if revision > store.current_revision or revision < store.first_revision:
                     continue
             if key[:1] == schema.VERSION:

@@ -28,7 +28,7 @@ from tests.kvstore.state.ttl_model import MILLISECOND, TtlModel
 SECOND = 1000 * MILLISECOND
 KEYS = [b"a", b"a\0", b"b", b"c", b"d"]
 VALUES = [b"1", b"-7", b"0", b"", b"x", b"01", b"+1", b"1\n", b"-0", b"%d" % (2**63 - 1), b"%d" % 2**63]
-SETUP = [FeatureLevel(level=schema.LEVEL_WRITES), pb.LeaseGrantRequest(ID=1, TTL=60)]
+SETUP = [FeatureLevel(level=schema.LEVEL_NEWEST), pb.LeaseGrantRequest(ID=1, TTL=60)]
 EVERYTHING = txn.get("", prefix=True)
 
 

@@ -1,0 +1,60 @@
+"""A watch that resumes passes a compaction if, and only if, the history shows that it has missed nothing."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.mvcc.watch import WatchLimits
+from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.command_pb2 import HistoryCommand
+from kvstore.server.recovery.new_cluster import _bump_revision
+from tests.kvstore.mvcc.watching import Watched
+
+
+@pytest.fixture
+async def watched(tmp_path: Path) -> AsyncIterator[Watched]:
+    """The key `quiet` is put in revisions 2 and 9, and the store is compacted at 8."""
+    made = Watched(tmp_path, WatchLimits(catch_up_revisions=2))
+    await made.put((b"quiet", b"1"), *[(b"busy", b"v")] * 6, (b"quiet", b"2"))
+    await made.compact(8)
+    yield made
+    made.close()
+
+
+async def outcome(watched: Watched, start: int, **options) -> list[int] | str:
+    client = watched.client()
+    client.stream.create(pb.WatchCreateRequest(key=b"quiet", start_revision=start, **options))
+    await watched.sync()
+    responses = client.take()
+    return "compacted" if responses[-1].compact_revision else [e.kv.mod_revision for r in responses for e in r.events]
+
+
+async def test_only_a_resumed_watch_without_compacted_events_goes_on(watched: Watched) -> None:
+    assert await outcome(watched, 3, resumed=True) == [9]
+    assert await outcome(watched, 2, resumed=True, filters=[pb.WatchCreateRequest.NOPUT]) == []
+    assert await outcome(watched, 2, resumed=True) == "compacted"
+    assert await outcome(watched, 3, compaction_progress=True) == "compacted"
+
+
+async def test_a_watch_does_not_pass_pruned_revisions(watched: Watched) -> None:
+    await watched.apply(HistoryCommand(forget=5))
+    assert [await outcome(watched, start, resumed=True) for start in (4, 5)] == ["compacted", [9]]
+
+
+async def test_a_watch_does_not_pass_revisions_that_a_restore_has_lost(watched: Watched) -> None:
+    group = WriteGroup(watched.store)
+    _bump_revision(group, 100, 9, 1)
+    group.commit(9, 1)
+    watched.new_hub()
+    assert await outcome(watched, 20, resumed=True) == "compacted"
+
+
+async def test_progress_follows_a_compaction_only_on_request(watched: Watched) -> None:
+    ours, etcds = watched.client(), watched.client()
+    ours.create(b"quiet", compaction_progress=True)
+    etcds.create(b"quiet", progress_notify=True)
+    watched.hub.tick(1)
+    watched.hub.tick(2)
+    assert ([one.header.revision for one in ours.take()], etcds.take()) == ([9], [])
