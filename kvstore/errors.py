@@ -169,6 +169,8 @@ UPLOAD_DROPPED: Final = KvError(
 # How the messages about a write that is too costly begin. Clients tell the outcome by them.
 NOT_APPLIED: Final = "kvstore: the request was not applied: "
 APPLIED: Final = "kvstore: the request was applied at revision "
+STALE_ATTEMPT: Final = "kvstore: this attempt is over: "
+CANNOT_USE: Final = "kvstore: cannot use "
 DELETE_TOO_LARGE: Final = "kvstore: a delete may remove at most "
 
 

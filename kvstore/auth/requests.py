@@ -10,15 +10,14 @@ A put with a lease also needs WRITE for every key already attached to that lease
 checked by kvstore/state/auth.py.
 """
 
-from collections.abc import Iterator
-
 from kvstore.auth.table import AuthTable, Identity
+from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn
 from kvstore.errors import KvError
-from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest, KeysTxnRequest
-from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
+from kvstore.pb.keys_pb2 import KeysOp
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 
 
-def refuse_put(table: AuthTable, who: Identity, request: PutRequest | KeysPutRequest) -> KvError | None:
+def refuse_put(table: AuthTable, who: Identity, request: AnyPut) -> KvError | None:
     refused = table.refuse_write(who, request.key)
     if refused is None and request.prev_kv:
         refused = table.refuse_read(who, request.key)
@@ -32,7 +31,7 @@ def refuse_delete_range(table: AuthTable, who: Identity, request: DeleteRangeReq
     return refused
 
 
-def refuse_txn(table: AuthTable, who: Identity, request: TxnRequest | KeysTxnRequest) -> KvError | None:
+def refuse_txn(table: AuthTable, who: Identity, request: AnyTxn) -> KvError | None:
     refused = table.refuse_stale(who)  # even if the txn touches no key
     for compare in request.compare:
         refused = refused or table.refuse_read(who, compare.key, compare.range_end)
@@ -42,7 +41,7 @@ def refuse_txn(table: AuthTable, who: Identity, request: TxnRequest | KeysTxnReq
     return refused
 
 
-def refuse_op(table: AuthTable, who: Identity, op: RequestOp | KeysOp) -> KvError | None:
+def refuse_op(table: AuthTable, who: Identity, op: AnyOp) -> KvError | None:
     kind = op.WhichOneof("request")
     if kind == "request_range":
         return table.refuse_read(who, op.request_range.key, op.request_range.range_end)
@@ -62,13 +61,3 @@ def _refuse_keys_op(table: AuthTable, who: Identity, op: KeysOp) -> KvError | No
     if op.HasField("request_expire"):
         return table.refuse_write(who, op.request_expire.key)
     return table.refuse_read(who, op.request_time_to_live.key)
-
-
-def leases_of(request: TxnRequest | KeysTxnRequest) -> Iterator[int]:
-    """The leases that the puts of a txn attach keys to, at all levels and in both branches."""
-    for branch in (request.success, request.failure):
-        for op in branch:
-            if op.HasField("request_put") and op.request_put.lease:
-                yield op.request_put.lease
-            elif op.HasField("request_txn"):
-                yield from leases_of(op.request_txn)

@@ -12,9 +12,15 @@ import grpc.aio
 
 from kvstore.client.attempts import Begun, Call, Headers, Method, Q, R, SmallRead, Write, trace_headers
 from kvstore.client.endpoints import EOF, Endpoint, EndpointPool, to_client_error
-from kvstore.client.errors import CLIENT_CLOSED, DeadlineExceeded, PreconditionFailed, Unavailable, Unimplemented
+from kvstore.client.errors import (
+    CLIENT_CLOSED,
+    DeadlineExceeded,
+    Unavailable,
+    Unimplemented,
+    UpgradeRequired,
+)
 from kvstore.client.hedge import slow_seconds
-from kvstore.client.idempotency import KeySource, check_key, takes_key
+from kvstore.client.idempotency import KeySource, Limits, check_key, takes_key
 from kvstore.client.keyed_write import KeyedWrite
 from kvstore.pb.peer_pb2 import FeaturesRequest
 
@@ -42,18 +48,23 @@ class Calls:
     def is_closed(self) -> bool:
         return self._pool.is_closed
 
+    @property
+    def limits(self) -> Limits:
+        """They are known from the client's first write on."""
+        return self._keys.limits
+
     async def require_level(self, level: int, feature: str, timeout: float | None) -> None:
-        """Call this before sending a field that an older member would ignore. Raises `Unimplemented` if one might."""
+        """Call it before sending a field that an older member would ignore. Raises `UpgradeRequired` if one might."""
         if self._keys.level >= level:
             return
         reason = "see `kvctl feature-level`"
         try:
             request = FeaturesRequest(needed_level=level)
             self._keys.level = (await self.read_small(lambda e: e.peers.Features, request, timeout)).level
-        except (PreconditionFailed, Unimplemented) as error:
+        except (UpgradeRequired, Unimplemented) as error:
             reason = error.message
         if self._keys.level < level:
-            raise Unimplemented(
+            raise UpgradeRequired(
                 f"cannot use {feature}: all members must run kvstore at feature level {level} ({reason})"
             )
 

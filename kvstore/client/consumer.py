@@ -18,6 +18,7 @@ from typing import Final, Self, final
 import structlog
 
 from kvstore.client import txn
+from kvstore.client.commits import split_tasks
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import (
     ClientError,
@@ -25,9 +26,9 @@ from kvstore.client.errors import (
     NotFound,
     Overloaded,
     PermissionDenied,
-    PreconditionFailed,
     ResponseDropped,
     RevisionError,
+    StaleAttempt,
     Unavailable,
 )
 from kvstore.client.failures import error_text, failure_of
@@ -152,7 +153,7 @@ class Consumer:
     async def done(
         self,
         message: Message,
-        operations: Sequence[txn.Request] = (),
+        operations: Sequence[txn.Operation] = (),
         compares: Sequence[Compare] = (),
         tasks: Sequence[Task] = (),
     ) -> bool:
@@ -161,14 +162,16 @@ class Consumer:
         compares: additional conditions for the transaction.
 
         Returns False and commits nothing if a condition is false, or if the message was reassigned because this
-        consumer was too slow or unreachable. Use `has` to tell the two cases apart.
+        consumer was too slow or unreachable. Use `has` to tell the two cases apart. A refused operation raises as in
+        `Client.txn`, and the message stays with this consumer.
         """
-        request = txn.txn(compares, operations) if operations or compares else None
+        writes, tasks = split_tasks(operations, tasks)
+        request = txn.txn(compares, writes) if writes or compares else None
         while True:
             try:
                 outcome = await self._tasks.complete(message.task, message.token, txn=request, tasks=tasks)
                 break
-            except PreconditionFailed:
+            except StaleAttempt:
                 self._inbox.forget(message.token)
                 return False
             except Unavailable:  # the outcome is unknown, and retrying is idempotent

@@ -2,12 +2,14 @@
 
     ClientError
       +- InvalidRequest
-      |    +- RequestTooLarge, KeyNotFound
+      |    +- RequestTooLarge, TooManyOperations, DuplicateKey, KeyNotFound, IdempotencyKeyReused, AuthenticationFailed
       +- RevisionError
       |    +- Compacted, FutureRevision, MessagesPruned
       +- PreconditionFailed
-      |    +- OutOfBounds, NotANumber
-      +- NotFound, PermissionDenied, Unauthenticated, Unimplemented
+      |    +- OutOfBounds, NotANumber, StaleAttempt, DeleteTooLarge, IdempotencyKeyExpired, UpgradeRequired
+      +- NotFound
+      |    +- LeaseNotFound
+      +- PermissionDenied, Unauthenticated, Unimplemented
       +- Overloaded
       |    +- NoSpace, RateLimited
       +- Unavailable
@@ -22,6 +24,7 @@ import re
 from typing import Final
 
 from kvstore import errors as table
+from kvstore.common.idempotency import KEY_OUT_OF_TIME, KEY_REUSED
 from kvstore.errors import Code, KvError
 
 CLIENT_CLOSED: Final = "the client was closed"
@@ -52,7 +55,23 @@ class InvalidRequest(ClientError):
 
 
 class RequestTooLarge(InvalidRequest):
-    """The request exceeds the server's `--max-request-bytes` (1.5 MiB by default)."""
+    """The request exceeds the server's `--max-request-bytes` (1.5 MiB by default), or a `Change` is full."""
+
+
+class TooManyOperations(InvalidRequest):
+    """The transaction exceeds the server's `--max-txn-ops` (128 by default)."""
+
+
+class DuplicateKey(InvalidRequest):
+    """The transaction writes a key twice, or publishes two messages with the same topic and key."""
+
+
+class IdempotencyKeyReused(InvalidRequest):
+    """The idempotency key was used for a different request. Nothing was changed."""
+
+
+class AuthenticationFailed(InvalidRequest):
+    """The user does not exist, or the password is wrong."""
 
 
 class KeyNotFound(InvalidRequest):
@@ -103,6 +122,10 @@ class NotFound(ClientError):
     code = Code.NOT_FOUND
 
 
+class LeaseNotFound(NotFound):
+    """The lease has expired, was revoked, or never existed."""
+
+
 class PreconditionFailed(ClientError):
     """The cluster's current state does not allow the request. Nothing was changed."""
 
@@ -115,6 +138,22 @@ class OutOfBounds(PreconditionFailed):
 
 class NotANumber(PreconditionFailed):
     """The value of the key to increment is not a decimal integer of 64 bits."""
+
+
+class StaleAttempt(PreconditionFailed):
+    """The fencing token is not current: the task or message has finished, or was reassigned."""
+
+
+class DeleteTooLarge(PreconditionFailed):
+    """The delete exceeds the server's `--max-delete-keys`."""
+
+
+class IdempotencyKeyExpired(PreconditionFailed):
+    """The repeat came too late to be recognised. It was not applied, but an earlier attempt may have been."""
+
+
+class UpgradeRequired(PreconditionFailed):
+    """The request needs a feature that one of the members is too old for."""
 
 
 class PermissionDenied(ClientError):
@@ -219,6 +258,12 @@ _BY_ERROR: Final[dict[KvError, type[ClientError]]] = {
     table.COMPACTED: Compacted,
     table.FUTURE_REVISION: FutureRevision,
     table.REQUEST_TOO_LARGE: RequestTooLarge,
+    table.TOO_MANY_OPS: TooManyOperations,
+    table.DUPLICATE_KEY: DuplicateKey,
+    table.AUTH_FAILED: AuthenticationFailed,
+    table.LEASE_NOT_FOUND: LeaseNotFound,
+    KEY_REUSED: IdempotencyKeyReused,
+    KEY_OUT_OF_TIME: IdempotencyKeyExpired,
     table.KEY_NOT_FOUND: KeyNotFound,
     table.NO_SPACE: NoSpace,
     table.TOO_MANY_REQUESTS: Overloaded,
@@ -228,6 +273,9 @@ _BY_ERROR: Final[dict[KvError, type[ClientError]]] = {
 _BY_PREFIX: Final[dict[str, type[ClientError]]] = {
     table.OUT_OF_BOUNDS: OutOfBounds,
     table.NOT_A_NUMBER: NotANumber,
+    table.STALE_ATTEMPT: StaleAttempt,
+    table.DELETE_TOO_LARGE: DeleteTooLarge,
+    table.CANNOT_USE: UpgradeRequired,
     table.RATE_LIMITED: RateLimited,
     table.QUOTA_EXCEEDED: QuotaExceeded,
 }

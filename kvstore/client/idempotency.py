@@ -8,7 +8,7 @@ import functools
 import os
 import sys
 import time
-from typing import Any, Final, final
+from typing import Any, Final, NamedTuple, final
 
 import grpc.aio
 
@@ -23,6 +23,16 @@ RANDOM_DIGITS: Final = 20  # of four bits each; they must differ only among one 
 # cost a member a tenth of a put.
 _DIGITS: Final = b"!()?+|#>$[]~^}<{" * 16
 _SUFFIXES: Final = _DIGITS[:16].decode()
+
+
+class Limits(NamedTuple):
+    """A member's limits on a transaction. A limit is 0 if it is unknown."""
+
+    txn_ops: int
+    request_bytes: int
+
+
+NO_LIMITS: Final = Limits(0, 0)
 
 
 class _Forks:
@@ -47,6 +57,7 @@ class KeySource:
         self.is_supported = False
         self.cluster_id = 0
         self.level = 0  # the feature level, as far as it is known
+        self.limits = NO_LIMITS
         self._log_time_offset = 0.0  # seconds by which the cluster's log time is ahead of the monotonic clock
         self._fresh_until = float("-inf")
         self._prefix = ""  # of the latest keys
@@ -72,6 +83,7 @@ class KeySource:
         else:
             self.is_supported = features.retention_ms > 0
             self.cluster_id, self.level = features.header.cluster_id, features.level
+            self.limits = Limits(features.max_txn_ops, features.max_request_bytes)
             self._log_time_offset = features.log_time_ms / 1000 - time.monotonic()
         self._fresh_until = time.monotonic() + REFRESH_SECONDS
 

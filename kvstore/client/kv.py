@@ -4,16 +4,17 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar, Unpack
+from typing import Any, Final, Self, Unpack
 
 from kvstore import rpc
 from kvstore.client import txn as ops
 from kvstore.client.calls import Calls, Stream, with_header
+from kvstore.client.commits import commit, of_keys_service
 from kvstore.client.credentials import Credentials
 from kvstore.client.direct_gets import DirectGets
 from kvstore.client.durations import Duration
 from kvstore.client.endpoints import EndpointPool
-from kvstore.client.errors import ClientError, Compacted, NotFound, Unavailable, Unimplemented
+from kvstore.client.errors import ClientError, Compacted, LeaseNotFound, Unavailable, Unimplemented
 from kvstore.client.lease import KeepAlive, LeaseHub, keep_alive_once
 from kvstore.client.txn import DeleteOptions, GetOptions, PutOptions
 from kvstore.client.types import (
@@ -35,25 +36,13 @@ from kvstore.client.types import (
     to_bytes,
 )
 from kvstore.client.watch import Watch, WatchHub, WatchOptions, watch_request
+from kvstore.common import levels
 from kvstore.errors import LEASE_NOT_FOUND
 from kvstore.pb import history_pb2, keys_pb2, rpc_pb2
 
 TIMEOUT_SECONDS: Final = 5.0
 DIAL_TIMEOUT_SECONDS: Final = 2.0
 STALENESS_SECONDS_MAX: Final = 1e9
-
-T = TypeVar("T")
-
-
-async def _of_keys_service(call: Awaitable[T]) -> T:
-    """Await a call that etcd and earlier versions do not have, and say so if that is why it fails."""
-    try:
-        return await call
-    except Unimplemented as error:
-        raise Unimplemented(
-            f"TTLs on keys and increments need a newer kvstore on all members; etcd has neither ({error.message})",
-            outcome_unknown=error.outcome_unknown,
-        ) from None
 
 
 class KvClient:
@@ -149,6 +138,7 @@ class KvClient:
         value: Bytes = b"",
         *,
         ttl: Duration | None = None,
+        keep_ttl: bool = False,
         idempotency_key: str | None = None,
         timeout: float | None = None,
         **options: Unpack[PutOptions],
@@ -157,6 +147,7 @@ class KvClient:
 
         key, value: bytes, or a `str`, which is encoded as UTF-8.
         ttl: delete the key after this many seconds, or this `timedelta`. A put without it removes the key's TTL.
+        keep_ttl: keep the key's TTL, if it has one.
         lease: the id of a lease whose expiry deletes the key. Raises `NotFound` if there is no such lease.
         prev_kv: return the key's previous state in `prev_kv`.
         ignore_value, ignore_lease: keep the current value or lease. Raises `KeyNotFound` if the key does not exist.
@@ -164,10 +155,12 @@ class KvClient:
 
         After an error with `outcome_unknown`, the key may have been written.
         """
-        if ttl is not None:
-            expiring = ops.put(key, value, ttl=ttl, **options)
+        if ttl is not None or keep_ttl:
+            expiring: Any = ops.put(key, value, ttl=ttl, keep_ttl=keep_ttl, **options)
+            if keep_ttl:
+                await self._calls.require_level(levels.TRANSACTIONS, "keep_ttl", timeout)
             call = self._calls.mutate(lambda e: e.keys.Put, expiring, timeout, idempotency_key)
-            return PutResult.of(await _of_keys_service(call))
+            return PutResult.of(await of_keys_service(call))
         request = ops.put(key, value, **options)
         return PutResult.of(await self._calls.mutate(lambda e: e.kv.Put, request, timeout, idempotency_key))
 
@@ -213,15 +206,19 @@ class KvClient:
         Raises `OutOfBounds` if the number would overflow 64 bits, and `NotANumber` if the key has any other value.
         """
         request = ops.increment(key, by, minimum=minimum, maximum=maximum, ttl=ttl)
-        call = self._calls.mutate(lambda e: e.keys.Increment, request, timeout, idempotency_key)
-        return (await _of_keys_service(call)).value
+        return (await self._increment(request, idempotency_key, timeout)).value
+
+    def _increment(
+        self, request: keys_pb2.IncrementRequest, key: str | None, timeout: float | None = None
+    ) -> Awaitable[keys_pb2.IncrementResponse]:
+        return of_keys_service(self._calls.mutate(lambda e: e.keys.Increment, request, timeout, key))
 
     async def ttl(self, key: Bytes, *, timeout: float | None = None) -> float | None:
         """Return the seconds until a key expires, or None if it has no TTL or does not exist.
 
         key: the key. Its lease, if it has one, is not considered.
         """
-        response = await _of_keys_service(self._calls.read_small(lambda e: e.keys.TimeToLive, ops.ttl(key), timeout))
+        response = await of_keys_service(self._calls.read_small(lambda e: e.keys.TimeToLive, ops.ttl(key), timeout))
         return TtlResult.of(response).ttl
 
     async def find_ttl(self, prefix: Bytes, *, timeout: float | None = None) -> bytes | None:
@@ -247,12 +244,12 @@ class KvClient:
         """
         request = ops.expire(key, ttl)
         call = self._calls.mutate(lambda e: e.keys.Expire, request, timeout, idempotency_key)
-        return (await _of_keys_service(call)).exists
+        return (await of_keys_service(call)).exists
 
     async def txn(
         self,
         when: Sequence[rpc_pb2.Compare] = (),
-        then: Sequence[ops.AnyRequest] = (),
+        then: Sequence[ops.Operation] = (),
         otherwise: Sequence[ops.AnyRequest] = (),
         *,
         idempotency_key: str | None = None,
@@ -266,15 +263,10 @@ class KvClient:
         idempotency_key: your own name for this write. A repeat within five minutes only returns the first result.
 
         The result's `succeeded` is True if `then` ran, and `responses` holds the result of each operation. Raises
-        `InvalidRequest` if a key is written twice. After an error with `outcome_unknown`, the transaction may have been
+        `DuplicateKey` if a key is written twice. After an error with `outcome_unknown`, the transaction may have been
         applied.
         """
-        request = ops.txn(when, then, otherwise)
-        write = partial(self._calls.mutate, key=idempotency_key)
-        call: Callable[..., Any] = self._calls.read if ops.reads_only(request) else write
-        if isinstance(request, keys_pb2.KeysTxnRequest):
-            return TxnResult.of(await _of_keys_service(call(lambda e: e.keys.Txn, request, timeout)))
-        return TxnResult.of(await call(lambda e: e.kv.Txn, request, timeout))
+        return await commit(self._calls, when, then, otherwise, idempotency_key, timeout)
 
     async def compact(self, revision: int, *, physical: bool = False, timeout: float | None = None) -> CompactResult:
         """Compact old revisions. `get` and `watch` can no longer read them; `history` can, until they are pruned.
@@ -416,7 +408,7 @@ class KvClient:
         # Renewal is idempotent, so it is retried like a read.
         kept = LeaseKept.of(await self._calls.read(keep_alive_once, request, timeout))
         if not kept.ttl:
-            raise NotFound(LEASE_NOT_FOUND.message)
+            raise LeaseNotFound(LEASE_NOT_FOUND.message)
         return kept
 
     def lease_keep_alive(self, lease: int, *, timeout: float | None = None) -> KeepAlive:

@@ -218,7 +218,7 @@ class Subscriber:
             self._stop_timer()
 
     async def done(
-        self, change: Change, operations: Sequence[txn.Request], compares: Sequence[Compare], tasks: Sequence[Task]
+        self, change: Change, operations: Sequence[txn.AnyRequest], compares: Sequence[Compare], tasks: Sequence[Task]
     ) -> bool:
         if change is self._handling:
             self._stop_timer()

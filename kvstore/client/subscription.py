@@ -19,6 +19,7 @@ from typing import Final, Self, Unpack, final
 
 from kvstore.client import txn
 from kvstore.client.calls import Calls
+from kvstore.client.commits import split_tasks
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import MessagesPruned, NotFound, SessionExpired, Unavailable, Unimplemented
 from kvstore.client.failures import error_text, failure_of
@@ -261,7 +262,7 @@ class Subscription:
     async def done(
         self,
         change: Change | Message,
-        operations: Sequence[txn.Request] = (),
+        operations: Sequence[txn.Operation] = (),
         compares: Sequence[Compare] = (),
         tasks: Sequence[Task] = (),
     ) -> bool:
@@ -276,7 +277,8 @@ class Subscription:
         Repeating the call for the latest change does nothing. For an earlier change, passing operations or tasks raises
         `ValueError`.
         """
-        return await self._subscriber.done(self._subscriber.own(change), operations, compares, tasks)
+        writes, tasks = split_tasks(operations, tasks)
+        return await self._subscriber.done(self._subscriber.own(change), writes, compares, tasks)
 
     async def ack(self, change: Change | Message) -> None:
         """Advance the offset past a change without waiting for the cluster. Commits are batched.

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final, final
 
 from kvstore.client import txn
-from kvstore.client.errors import ClientError, PreconditionFailed
+from kvstore.client.errors import ClientError, PreconditionFailed, StaleAttempt
 from kvstore.client.subscription_turn import Turn
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.types import Change
@@ -63,11 +63,13 @@ class Redelivery:
         self.is_held = self.change is not None
         return self.change
 
-    async def done(self, operations: Sequence[txn.Request], compares: Sequence[Compare], tasks: Sequence[Task]) -> bool:
+    async def done(
+        self, operations: Sequence[txn.AnyRequest], compares: Sequence[Compare], tasks: Sequence[Task]
+    ) -> bool:
         id_, token, request = self._attempt.task.id, self._attempt.token, txn.txn(compares, operations)
         try:
             outcome = await self._turn.session.retry(lambda: self._tasks.complete(id_, token, txn=request, tasks=tasks))
-        except PreconditionFailed:
+        except StaleAttempt:
             self.is_held = False
             return False
         self.is_held = not outcome.completed

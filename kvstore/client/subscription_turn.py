@@ -206,7 +206,7 @@ class Turn:
     async def advance(
         self,
         offset: Offset,
-        operations: Sequence[txn.Request] = (),
+        operations: Sequence[txn.AnyRequest] = (),
         compares: Sequence[Compare] = (),
         tasks: Sequence[Task] = (),
     ) -> bool:
@@ -227,7 +227,7 @@ class Turn:
         return True
 
     async def _commit(
-        self, offset: Offset, operations: Sequence[txn.Request], compares: Sequence[Compare], tasks: Sequence[Task]
+        self, offset: Offset, operations: Sequence[txn.AnyRequest], compares: Sequence[Compare], tasks: Sequence[Task]
     ) -> bool:
         """Store the offset, or find that an earlier request did. Returns whether the offset has moved."""
         before, key, value = self.offset, self._key, encode_offset(offset)
@@ -236,8 +236,8 @@ class Turn:
         when = [self.is_held, unchanged, *compares]
         then = [txn.put(key, value), *operations]
         if tasks:
-            made = await self._tasks.submit(tasks, txn.txn(when, then))
-            if made.repeated:  # either this request was applied, or only its tasks existed already
+            made = await self._tasks.submit(tasks, txn.txn(when, then), skip_duplicates=True)
+            if made.repeated:  # below feature level 4: this request was applied, or only its tasks existed already
                 await self._reload()
                 return self.offset != before or await self._commit(offset, operations, compares, ())
             succeeded = made.txn is not None and made.txn.succeeded

@@ -14,11 +14,12 @@ PART_BYTES: Final = 512 << 10  # well below the default limit on a request
 
 async def submit_in_parts(
     send: Callable[[TaskSubmitRequest], Awaitable[TaskSubmitResponse]], tasks: Sequence[Task], part_tasks: int
-) -> str:
-    """Submit a group whose final task comes first, and return that task's id."""
+) -> tuple[str, bool]:
+    """Submit a group whose final task comes first. Returns that task's id, and whether the group existed already."""
     first, *others = _parts(tasks, part_tasks)
     if not others:
-        return (await send(TaskSubmitRequest(tasks=first))).ids[0]
+        response = await send(TaskSubmitRequest(tasks=first))
+        return response.ids[0], bool(response.duplicates)
     place = GroupPart(group=secrets.token_hex(16))
     response = await send(TaskSubmitRequest(tasks=first, part=place))
     place.offset = len(first)
@@ -30,12 +31,12 @@ async def submit_in_parts(
             task.then = final_id
         response = await send(request)
         place.offset += len(part)
-    final_id = final_id or response.group
+    final_id, duplicate = final_id or response.group, bool(response.duplicates)
     # The group is committed. The cluster would move the rest into the queues by itself, only more slowly.
     with suppress(ClientError):
         while response.pending:
             response = await send(TaskSubmitRequest(part=place))
-    return final_id
+    return final_id, duplicate
 
 
 def _parts(tasks: Sequence[Task], part_tasks: int) -> list[list[Task]]:

@@ -4,8 +4,6 @@ Every call is idempotent and is retried until its deadline: the cluster deduplic
 token.
 """
 
-import os
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -13,16 +11,19 @@ from functools import partial
 from typing import Any, Final, final
 
 from kvstore.client.calls import Calls
+from kvstore.client.commits import txn_field, txn_result
 from kvstore.client.completions import CompletionBatcher
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.endpoints import EndpointPool
 from kvstore.client.errors import PreconditionFailed, Unimplemented
 from kvstore.client.task_groups import PART_TASKS, submit_in_parts
-from kvstore.client.txn import for_tasks
+from kvstore.client.task_ids import is_generated, new_id
 from kvstore.client.types import TxnResult
 from kvstore.client.work import WorkStream
+from kvstore.common import levels
+from kvstore.common.transactions import AnyTxn
 from kvstore.pb import tasks_pb2 as pb
-from kvstore.pb.rpc_pb2 import TxnRequest
+from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.tasks_pb2 import Task, TaskState
 
 __all__ = [
@@ -46,6 +47,7 @@ class Submitted:
     ids: tuple[str, ...]  # empty if the transaction's comparisons failed
     repeated: bool  # the request was a duplicate
     txn: TxnResult | None
+    duplicates: tuple[str, ...] = ()  # the requested ids of the tasks whose id or unique key was taken
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,17 +203,8 @@ class SubscriptionInfo:
 _COMPLETED: Final = Completed(True, None)
 
 
-def new_id() -> str:
-    """Return a new task id. Ids start with the time, so that tasks that are queued together are adjacent on disk."""
-    return f"{time.time_ns() >> 8:014x}{os.urandom(9).hex()}"
-
-
 def state_name(state: "TaskState.ValueType") -> str:
     return TaskState.Name(state).lower()
-
-
-def _txn(message: Any) -> TxnResult | None:
-    return TxnResult.of(message.txn) if message.HasField("txn") else None
 
 
 @final
@@ -219,6 +212,7 @@ class TaskCalls:
     """The low-level calls for tasks, queues, schedules and consumer groups, available as `client.tasks`."""
 
     def __init__(self, calls: Calls, pool: EndpointPool) -> None:
+        self._calls = calls
         self._read = calls.read
         self._write = calls.repeat
         self._write_without_key = calls.repeat_without_key
@@ -226,20 +220,41 @@ class TaskCalls:
         self._completions = CompletionBatcher(calls)
 
     async def submit(
-        self, tasks: Sequence[Task], txn: TxnRequest | None = None, *, timeout: float | None = None
+        self,
+        tasks: Sequence[Task],
+        txn: AnyTxn | None = None,
+        *,
+        skip_duplicates: bool = False,
+        timeout: float | None = None,
     ) -> Submitted:
         """Submit up to 1,000 tasks, atomically with `txn` if one is given. Tasks without an id are given one.
 
         Tasks whose ids are known are skipped. If all are known, the request counts as a retry and `txn` does not run.
+        Nor does it run if a unique key is taken.
+
+        skip_duplicates: run `txn` in these cases too, if the cluster has feature level 4. Its comparisons must then
+            make it safe to repeat.
         """
         write = self._write_without_key if txn is None else self._write
         for task in tasks:
             if not task.id:
                 task.id = new_id()
-            if task.unique_key or task.keep_ms:  # the cluster may never store its id, or forget it before a repeat
+            # Otherwise the cluster may not know the id at a repeat, or a repeat would look like a duplicate.
+            if task.unique_key or task.keep_ms or not is_generated(task.id):
                 write = self._write
-        response = await write(lambda e: e.tasks.Submit, pb.TaskSubmitRequest(tasks=tasks, txn=for_tasks(txn)), timeout)
-        return Submitted(tuple(response.ids[:]), response.repeated, None if txn is None else _txn(response))
+        request = pb.TaskSubmitRequest(tasks=tasks, skip_duplicates=skip_duplicates, **await self._field(txn, timeout))
+        response = await write(lambda e: e.tasks.Submit, request, timeout)
+        ids = tuple(response.ids[:])
+        # Below feature level 4, the response does not list the duplicates.
+        duplicates = [tasks[at].id for at in response.duplicates] or [
+            task.id for task, id_ in zip(tasks, ids, strict=False) if response.repeated or not id_.endswith(task.id)
+        ]
+        return Submitted(ids, response.repeated, None if txn is None else txn_result(response), tuple(duplicates))
+
+    async def _field(self, txn: AnyTxn | None, timeout: float | None) -> dict[str, Any]:
+        if isinstance(txn, KeysTxnRequest):
+            await self._calls.require_level(levels.TRANSACTIONS, "TTLs and increments together with tasks", timeout)
+        return txn_field(txn)
 
     async def submit_group(
         self, tasks: Sequence[Task], last: Task, *, part_tasks: int = PART_TASKS, timeout: float | None = None
@@ -248,6 +263,11 @@ class TaskCalls:
 
         part_tasks: the maximum number of tasks in one request. `timeout` applies to each request.
         """
+        return (await self._submit_group(tasks, last, part_tasks, timeout))[0]
+
+    async def _submit_group(
+        self, tasks: Sequence[Task], last: Task, part_tasks: int, timeout: float | None
+    ) -> tuple[str, bool]:
         if any(task.unique_key for task in (last, *tasks)):
             raise InvalidOption("a task of a group cannot have a unique key: if it were skipped, the group would hang")
         last.id, last.waits_for = last.id or new_id(), len(tasks)
@@ -263,23 +283,28 @@ class TaskCalls:
         id_: str,
         token: int,
         result: bytes = b"",
-        txn: TxnRequest | None = None,
+        txn: AnyTxn | None = None,
         tasks: Sequence[Task] = (),
         *,
         timeout: float | None = None,
     ) -> Completed:
         """Complete an attempt, atomically with its writes (`txn`) and follow-up `tasks`.
 
-        Raises `PreconditionFailed` if `token` is no longer the task's current fencing token.
+        Raises `StaleAttempt` if `token` is no longer the task's current fencing token.
         """
         if txn is None and not tasks:
             await self._completions.complete(pb.TaskCompleteRequest(id=id_, token=token, result=result), timeout)
             return _COMPLETED  # only a comparison could have prevented it
         for task in tasks:
             task.id = task.id or new_id()
-        request = pb.TaskCompleteRequest(id=id_, token=token, result=result, txn=for_tasks(txn), tasks=tasks)
-        response = await self._completions.complete(request, timeout)
-        return Completed(response.completed, _txn(response))
+        request = pb.TaskCompleteRequest(
+            id=id_, token=token, result=result, tasks=tasks, **await self._field(txn, timeout)
+        )
+        if txn is not None and txn.failure:  # that branch leaves the attempt open, so the token would not stop a repeat
+            response = await self._write(lambda e: e.tasks.Complete, request, timeout)
+        else:
+            response = await self._completions.complete(request, timeout)
+        return Completed(response.completed, txn_result(response))
 
     async def complete_many(self, attempts: Sequence[tuple[str, int]]) -> None:
         """Complete up to 1,000 attempts without writes, given as (id, token). Stale attempts are skipped."""

@@ -21,10 +21,12 @@ from typing import Final, Literal, TypeAlias, TypedDict, Unpack, overload
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.types import Bytes, key_range, to_bytes
 from kvstore.common import topics
+from kvstore.common.transactions import AnyTxn, all_ops
 from kvstore.pb import keys_pb2, rpc_pb2
+from kvstore.pb.tasks_pb2 import Task
 
 Request: TypeAlias = rpc_pb2.RangeRequest | rpc_pb2.PutRequest | rpc_pb2.DeleteRangeRequest | rpc_pb2.TxnRequest
-# With the operations on TTLs and counters, which etcd and the transactions of tasks do not have.
+# With the operations on TTLs and counters, which etcd does not have.
 AnyRequest: TypeAlias = (
     Request
     | keys_pb2.KeysPutRequest
@@ -33,6 +35,7 @@ AnyRequest: TypeAlias = (
     | keys_pb2.TimeToLiveRequest
     | keys_pb2.KeysTxnRequest
 )
+Operation: TypeAlias = AnyRequest | Task  # what the `then` of an outermost transaction may hold
 SortBy: TypeAlias = Literal["key", "version", "create", "mod", "value"]
 Order: TypeAlias = Literal["none", "ascend", "descend"]
 
@@ -109,7 +112,12 @@ def put(key: Bytes, value: Bytes = b"", *, ttl: None = None, **options: Unpack[P
 def put(key: Bytes, value: Bytes = b"", *, ttl: Duration, **options: Unpack[PutOptions]) -> keys_pb2.KeysPutRequest: ...
 @overload
 def put(
-    key: Bytes, value: Bytes = b"", *, ttl: Duration | None, **options: Unpack[PutOptions]
+    key: Bytes,
+    value: Bytes = b"",
+    *,
+    ttl: Duration | None = None,
+    keep_ttl: bool = False,
+    **options: Unpack[PutOptions],
 ) -> rpc_pb2.PutRequest | keys_pb2.KeysPutRequest: ...
 def put(
     key: Bytes,
@@ -120,9 +128,12 @@ def put(
     ignore_value: bool = False,
     ignore_lease: bool = False,
     ttl: Duration | None = None,
+    keep_ttl: bool = False,
 ) -> rpc_pb2.PutRequest | keys_pb2.KeysPutRequest:
     """Build an operation that writes a key. The arguments are those of `Client.put`."""
-    request = (rpc_pb2.PutRequest if ttl is None else keys_pb2.KeysPutRequest)(
+    if keep_ttl and ttl is not None:
+        raise InvalidOption("give either ttl or keep_ttl")
+    request = (rpc_pb2.PutRequest if ttl is None and not keep_ttl else keys_pb2.KeysPutRequest)(
         key=to_bytes(key),
         value=to_bytes(value),
         lease=lease,
@@ -131,7 +142,7 @@ def put(
         ignore_lease=ignore_lease,
     )
     if isinstance(request, keys_pb2.KeysPutRequest):
-        request.ttl_ms = _ttl_ms(ttl)
+        request.ttl_ms, request.keep_ttl = _ttl_ms(ttl), keep_ttl
     return request
 
 
@@ -185,6 +196,13 @@ def message(
     return rpc_pb2.PutRequest(key=topics.topic_key(topic, _message_part("key", key)), value=body)
 
 
+def submit(task: Task) -> Task:
+    """Build an operation that submits a task, such as `send_invoice.task(7)`, unless its id or unique key is taken."""
+    if not isinstance(task, Task):
+        raise InvalidOption(f"expected a task, such as send_invoice.task(7), not {task!r:.200}")
+    return task
+
+
 def _message_part(what: str, data: object) -> bytes:
     if isinstance(data, bytes):
         return data
@@ -229,8 +247,10 @@ def txn(
     return request
 
 
-def _set_operation(op: rpc_pb2.RequestOp | keys_pb2.KeysOp, operation: AnyRequest) -> None:
+def _set_operation(op: rpc_pb2.RequestOp | keys_pb2.KeysOp, operation: Operation) -> None:
     if type(operation) not in _FIELDS:
+        if isinstance(operation, Task):
+            raise InvalidOption("a task can be submitted only in the `then` of the outermost transaction")
         raise InvalidOption(f"a {type(operation).__name__} is not an operation of a transaction")
     field = getattr(op, _FIELDS[type(operation)])
     field.SetInParent()
@@ -240,21 +260,14 @@ def _set_operation(op: rpc_pb2.RequestOp | keys_pb2.KeysOp, operation: AnyReques
         field.MergeFromString(operation.SerializeToString())
 
 
-def for_tasks(request: rpc_pb2.TxnRequest | keys_pb2.KeysTxnRequest | None) -> rpc_pb2.TxnRequest | None:
-    """Return a transaction that is to be committed with tasks. Raises `InvalidOption` if that is not possible."""
-    if isinstance(request, keys_pb2.KeysTxnRequest):
-        raise InvalidOption("a transaction that submits or completes tasks cannot have TTLs or increments")
+def for_tasks(request: AnyTxn | None) -> AnyTxn | None:
+    """Return the transaction unchanged. Every transaction can be committed with tasks, so this is no longer needed."""
     return request
 
 
-def reads_only(request: rpc_pb2.TxnRequest | keys_pb2.KeysTxnRequest) -> bool:
+def reads_only(request: AnyTxn) -> bool:
     """Return whether a transaction is read-only in all its branches, including nested ones."""
-    return all(
-        op.WhichOneof("request") in ("request_range", "request_time_to_live")
-        or (op.HasField("request_txn") and reads_only(op.request_txn))
-        for branch in (request.success, request.failure)
-        for op in branch
-    )
+    return all(op.WhichOneof("request") in ("request_range", "request_time_to_live") for op in all_ops(request))
 
 
 _FIELDS: Final[dict[type, str]] = {

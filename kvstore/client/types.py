@@ -170,6 +170,15 @@ class TtlResult:
 
 
 @dataclass(frozen=True, slots=True)
+class SubmitResult:
+    """The result of `txn.submit`."""
+
+    header: Header
+    id: str  # of the new task, or of the one that it duplicates
+    duplicate: bool  # no task was created, because its id or unique key was taken
+
+
+@dataclass(frozen=True, slots=True)
 class TxnResult:
     """The result of `Client.txn`."""
 
@@ -182,7 +191,9 @@ class TxnResult:
         return cls(Header.of(message.header), message.succeeded, tuple(_op_result(op) for op in message.responses))
 
 
-OpResult: TypeAlias = GetResult | PutResult | DeleteResult | TxnResult | IncrementResult | ExpireResult | TtlResult
+OpResult: TypeAlias = (
+    GetResult | PutResult | DeleteResult | TxnResult | IncrementResult | ExpireResult | TtlResult | SubmitResult
+)
 
 _OP_RESULTS: Final[dict[str, Callable[[Any], OpResult]]] = {
     "response_range": GetResult.of,

@@ -1,6 +1,7 @@
 """Converts between JSON and protobuf messages as etcd's gateway does, in proto3's JSON form.
 
-- Fields are named as in the .proto file. Unknown fields are ignored, and fields with a default value are omitted.
+- Fields are named as in the .proto file. Fields with a default value are omitted.
+- Unknown fields are ignored, except those of our own transactions in a message that cannot honour them.
 - 64-bit numbers are written as strings, and read as strings or numbers.
 - Bytes are base64. When read, both alphabets, line breaks and missing padding are accepted.
 - An enum is read as its name or its number.
@@ -25,6 +26,15 @@ from kvstore.pb.kv_pb2 import KeyValue
 IN_PLACE_BYTES: Final = 16 * 1024  # a document of this size takes about a millisecond
 _SPACE: Final = re.compile(r"[ \t\n\r]*")
 _STANDARD: Final = str.maketrans("-_", "+/", "\r\n")  # many tools break base64 into lines, and it has two alphabets
+# By the name of a field in lower case and without underscores, which covers both of its spellings.
+_ELSEWHERE: Final = {
+    **dict.fromkeys(
+        ("ttlms", "keepttl", "requestincrement", "requestexpire", "requesttimetolive"),
+        "TTLs and increments belong to the routes under /v3/keys/, or to the keys_txn of a request under /v3/tasks/",
+    ),
+    **dict.fromkeys(("tasks", "keystxn"), "/v3/tasks/submit commits tasks together with a transaction"),
+    "idempotencykey": "send it as the header Idempotency-Key",
+}
 
 M = TypeVar("M", bound=Message)
 
@@ -96,6 +106,8 @@ def _known(kind: Any, value: dict[str, Any]) -> dict[str, Any]:
     fields = _fields(kind)
     for name, content in value.items():
         found = fields.get(name)
+        if found is None and content and (advice := _ELSEWHERE.get(name.replace("_", "").lower())):
+            raise MappingError(f"json: {kind.name} cannot have {name[:40]}; {advice}")
         if found is None or content is None:
             continue
         if found.is_repeated and isinstance(content, list):

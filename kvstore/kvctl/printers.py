@@ -75,13 +75,15 @@ _FIELDS: dict[type[OpResult], str] = {
 }
 
 
-def _key_fields(result: IncrementResult | ExpireResult | TtlResult) -> dict[str, Any]:
+def _key_fields(result: OpResult) -> dict[str, Any]:
+    assert isinstance(result, IncrementResult | ExpireResult | TtlResult), "kvctl's txns submit no tasks"
     if isinstance(result, IncrementResult):
         return {"value": result.value}
     return {"exists": result.exists} | ({"ttl": result.ttl} if isinstance(result, TtlResult) else {})
 
 
-def _key_line(result: IncrementResult | ExpireResult | TtlResult) -> str:
+def _key_line(result: OpResult) -> str:
+    assert isinstance(result, IncrementResult | ExpireResult | TtlResult)
     if isinstance(result, IncrementResult):
         return str(result.value)
     if not result.exists:

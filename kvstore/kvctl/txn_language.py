@@ -93,6 +93,7 @@ def operation(line: str) -> txn.AnyRequest:
             os.fsencode(options.key),
             os.fsencode(options.value),
             ttl=parse_ttl(options.ttl, "put: --ttl"),
+            keep_ttl=options.keep_ttl,
             lease=int(options.lease, 16),
             prev_kv=options.prev_kv,
             ignore_value=options.ignore_value,
@@ -139,7 +140,7 @@ def _put_parser() -> _Parser:
     parser.add_argument("value", nargs="?", default="")
     parser.add_argument("--lease", default="0")
     parser.add_argument("--ttl")
-    for flag in ("--prev-kv", "--ignore-value", "--ignore-lease"):
+    for flag in ("--prev-kv", "--ignore-value", "--ignore-lease", "--keep-ttl"):
         parser.add_argument(flag, action="store_true")
     return parser
 

@@ -85,12 +85,17 @@ class FeaturesResponse(_message.Message):
     LEVEL_FIELD_NUMBER: _builtins.int
     LOG_TIME_MS_FIELD_NUMBER: _builtins.int
     RETENTION_MS_FIELD_NUMBER: _builtins.int
+    MAX_TXN_OPS_FIELD_NUMBER: _builtins.int
+    MAX_REQUEST_BYTES_FIELD_NUMBER: _builtins.int
     level: _builtins.int
     """the cluster's feature level"""
     log_time_ms: _builtins.int
     """for timed idempotency keys"""
     retention_ms: _builtins.int
     """how long an idempotency key is remembered at least; 0: some member may ignore keys"""
+    max_txn_ops: _builtins.int
+    """This member's settings of these names. Older members send 0."""
+    max_request_bytes: _builtins.int
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     def __init__(
@@ -100,10 +105,12 @@ class FeaturesResponse(_message.Message):
         level: _builtins.int = ...,
         log_time_ms: _builtins.int = ...,
         retention_ms: _builtins.int = ...,
+        max_txn_ops: _builtins.int = ...,
+        max_request_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "level", b"level", "log_time_ms", b"log_time_ms", "retention_ms", b"retention_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "level", b"level", "log_time_ms", b"log_time_ms", "max_request_bytes", b"max_request_bytes", "max_txn_ops", b"max_txn_ops", "retention_ms", b"retention_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -10,6 +10,7 @@ from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from kvstore.pb import history_pb2 as _history_pb2
+from kvstore.pb import keys_pb2 as _keys_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -155,6 +156,12 @@ class TaskSubmitRequest(_message.Message):
     TASKS_FIELD_NUMBER: _builtins.int
     TXN_FIELD_NUMBER: _builtins.int
     PART_FIELD_NUMBER: _builtins.int
+    SKIP_DUPLICATES_FIELD_NUMBER: _builtins.int
+    KEYS_TXN_FIELD_NUMBER: _builtins.int
+    skip_duplicates: _builtins.bool
+    """Commit the transaction even if tasks are duplicates, as a completion does. Only an idempotency key or a compare
+    then makes the request safe to repeat. It is ignored below feature level 4.
+    """
     @_builtins.property
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Task]: ...
     @_builtins.property
@@ -165,16 +172,22 @@ class TaskSubmitRequest(_message.Message):
     def part(self) -> Global___GroupPart:
         """the tasks are a part of a group that is too large for one request"""
 
+    @_builtins.property
+    def keys_txn(self) -> _keys_pb2.KeysTxnRequest:
+        """Instead of `txn`, with every kind of operation. Older members ignore it, so first ask Peers.Features for level 4."""
+
     def __init__(
         self,
         *,
         tasks: _abc.Iterable[Global___Task] | None = ...,
         txn: _rpc_pb2.TxnRequest | None = ...,
         part: Global___GroupPart | None = ...,
+        skip_duplicates: _builtins.bool = ...,
+        keys_txn: _keys_pb2.KeysTxnRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["part", b"part", "txn", b"txn"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["keys_txn", b"keys_txn", "part", b"part", "txn", b"txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["part", b"part", "tasks", b"tasks", "txn", b"txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys_txn", b"keys_txn", "part", b"part", "skip_duplicates", b"skip_duplicates", "tasks", b"tasks", "txn", b"txn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -219,6 +232,8 @@ class TaskSubmitResponse(_message.Message):
     TXN_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     PENDING_FIELD_NUMBER: _builtins.int
+    DUPLICATES_FIELD_NUMBER: _builtins.int
+    KEYS_TXN_FIELD_NUMBER: _builtins.int
     repeated: _builtins.bool
     """it had been done before, and was not done again"""
     group: _builtins.str
@@ -233,6 +248,14 @@ class TaskSubmitResponse(_message.Message):
 
     @_builtins.property
     def txn(self) -> _rpc_pb2.TxnResponse: ...
+    @_builtins.property
+    def duplicates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The positions of the tasks whose id, unique key or group already existed. Set from feature level 4 on."""
+
+    @_builtins.property
+    def keys_txn(self) -> _keys_pb2.KeysTxnResponse:
+        """Set instead of `txn` if the request has `keys_txn`."""
+
     def __init__(
         self,
         *,
@@ -242,10 +265,12 @@ class TaskSubmitResponse(_message.Message):
         txn: _rpc_pb2.TxnResponse | None = ...,
         group: _builtins.str = ...,
         pending: _builtins.int = ...,
+        duplicates: _abc.Iterable[_builtins.int] | None = ...,
+        keys_txn: _keys_pb2.KeysTxnResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "txn", b"txn"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "keys_txn", b"keys_txn", "txn", b"txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "header", b"header", "ids", b"ids", "pending", b"pending", "repeated", b"repeated", "txn", b"txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["duplicates", b"duplicates", "group", b"group", "header", b"header", "ids", b"ids", "keys_txn", b"keys_txn", "pending", b"pending", "repeated", b"repeated", "txn", b"txn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -443,6 +468,7 @@ class TaskCompleteRequest(_message.Message):
     RESULT_FIELD_NUMBER: _builtins.int
     TXN_FIELD_NUMBER: _builtins.int
     TASKS_FIELD_NUMBER: _builtins.int
+    KEYS_TXN_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     token: _builtins.int
     result: _builtins.bytes
@@ -454,6 +480,10 @@ class TaskCompleteRequest(_message.Message):
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Task]:
         """that follow from it"""
 
+    @_builtins.property
+    def keys_txn(self) -> _keys_pb2.KeysTxnRequest:
+        """Instead of `txn`, as in TaskSubmitRequest."""
+
     def __init__(
         self,
         *,
@@ -462,10 +492,11 @@ class TaskCompleteRequest(_message.Message):
         result: _builtins.bytes = ...,
         txn: _rpc_pb2.TxnRequest | None = ...,
         tasks: _abc.Iterable[Global___Task] | None = ...,
+        keys_txn: _keys_pb2.KeysTxnRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["txn", b"txn"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["keys_txn", b"keys_txn", "txn", b"txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "result", b"result", "tasks", b"tasks", "token", b"token", "txn", b"txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "keys_txn", b"keys_txn", "result", b"result", "tasks", b"tasks", "token", b"token", "txn", b"txn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -479,6 +510,7 @@ class TaskCompleteResponse(_message.Message):
     COMPLETED_FIELD_NUMBER: _builtins.int
     REPEATED_FIELD_NUMBER: _builtins.int
     TXN_FIELD_NUMBER: _builtins.int
+    KEYS_TXN_FIELD_NUMBER: _builtins.int
     completed: _builtins.bool
     repeated: _builtins.bool
     """it had been done before, and was not done again"""
@@ -486,6 +518,10 @@ class TaskCompleteResponse(_message.Message):
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
     def txn(self) -> _rpc_pb2.TxnResponse: ...
+    @_builtins.property
+    def keys_txn(self) -> _keys_pb2.KeysTxnResponse:
+        """Set instead of `txn` if the request has `keys_txn`."""
+
     def __init__(
         self,
         *,
@@ -493,10 +529,11 @@ class TaskCompleteResponse(_message.Message):
         completed: _builtins.bool = ...,
         repeated: _builtins.bool = ...,
         txn: _rpc_pb2.TxnResponse | None = ...,
+        keys_txn: _keys_pb2.KeysTxnResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "txn", b"txn"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "keys_txn", b"keys_txn", "txn", b"txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed", b"completed", "header", b"header", "repeated", b"repeated", "txn", b"txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed", b"completed", "header", b"header", "keys_txn", b"keys_txn", "repeated", b"repeated", "txn", b"txn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

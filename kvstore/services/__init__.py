@@ -30,6 +30,7 @@ from kvstore.services.queues.tasks import TaskService
 from kvstore.services.quotas import QuotaService
 from kvstore.services.range_stream import RangeStreamService
 from kvstore.services.watch import WatchService
+from kvstore.services.writes import Writes
 
 
 @final
@@ -46,7 +47,9 @@ class Services:
         dispatchers: Dispatchers,
         jobs: MemberJobs,
         waiters: Waiters,
+        writes: Writes,
     ) -> None:
+        self._writes = writes
         self._waiters = waiters
         self._kv = kv
         self._keys = keys
@@ -73,6 +76,7 @@ class Services:
         await self._tasks.stop()
         await self._keys.stop()
         await self._kv.stop()
+        await self._writes.stop()
 
 
 def register(rpc: RpcServer, server: KvServer) -> Services:
@@ -82,16 +86,17 @@ def register(rpc: RpcServer, server: KvServer) -> Services:
     rpc.declares = METHODS.__contains__
     rpc.guard = server.auth
     server.user_quotas.guard(rpc)
-    kv = KvService(server)
+    writes = Writes(server)
+    kv = KvService(server, writes)
     kv.register(rpc)
-    keys = KeysService(server, kv.propose)
+    keys = KeysService(server, writes)
     keys.register(rpc)
     RangeStreamService(server).register(rpc)
     watch = WatchService(server)
     watch.register(rpc)
     lease = LeaseService(server)
     lease.register(rpc)
-    tasks = TaskService(server)
+    tasks = TaskService(server, writes)
     tasks.register(rpc)
     subscriptions = SubscriptionService(server, tasks)
     subscriptions.register(rpc)
@@ -112,7 +117,7 @@ def register(rpc: RpcServer, server: KvServer) -> Services:
         from kvstore.services import reflection
 
         reflection.register(rpc)
-    return Services(kv, keys, watch, lease, tasks, subscriptions.dispatchers, MemberJobs(server), waiters)
+    return Services(kv, keys, watch, lease, tasks, subscriptions.dispatchers, MemberJobs(server), waiters, writes)
 
 
 # What every member answers: questions about itself.

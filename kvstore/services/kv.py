@@ -3,7 +3,7 @@
 Each request is validated, but goes to the log as the bytes that the client sent. A response is the member's header
 followed by a body that apply or the store has already encoded.
 
-    Put, DeleteRange, Txn, Compact -> server.propose(all of the list)     -> header + body of the result
+    Put, DeleteRange, Txn, Compact -> writes.py, all of the list          -> header + body of the result
     Range, Txn of ranges only      -> one read barrier for the whole list -> header + body from the store
         serializable               -> at once, from what this member has
         with max-staleness         -> the same, if what it has is known to be no older; else as the others
@@ -22,31 +22,27 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from kvstore.auth.requests import refuse_txn
-from kvstore.auth.table import NOBODY, AuthTable, Identity
+from kvstore.auth.table import AuthTable, Identity
 from kvstore.common.histogram import RANGES, REQUESTS, Histogram
 from kvstore.common.memory_budget import SMALL_BYTES, STALE_SECONDS
 from kvstore.errors import MALFORMED, NOT_SUPPORTED_FOR_LEARNER, RESPONSE_MEMORY_FULL, Code, KvError
 from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import field, point_response, range_response
+from kvstore.mvcc.encoding import point_response, range_response
 from kvstore.mvcc.meter import Meter
 from kvstore.mvcc.range import range_, range_small, response_parts
 from kvstore.mvcc.store import READ_AHEAD, MvccStore
-from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
+from kvstore.pb.rpc_pb2 import CompactionRequest, RangeRequest, TxnRequest
 from kvstore.rpc.server.base import UNEXPECTED, Call
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.background import Background
 from kvstore.server.requests.claims import claim_of
-from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
-from kvstore.services.delete_limit import DeleteLimit, deletes_in
 from kvstore.services.permissions import check, is_only_learner
-from kvstore.services.txn_screen import TxnScreen
-from kvstore.state.applier import Result
-from kvstore.state.checks import check_compaction, check_delete_range, check_put, check_range, check_txn
+from kvstore.services.writes import Writes, request_id_of
+from kvstore.state.checks import check_compaction, check_range
 from kvstore.state.command import Op
 from kvstore.state.plain_puts import is_guarded_put, is_plain_put
-from kvstore.state.quota import put_cost, txn_cost
-from kvstore.state.txn import is_read_only, read_txn
+from kvstore.state.txn import read_txn
 
 log = structlog.get_logger(__name__)
 
@@ -56,11 +52,6 @@ TURN_BYTES_MAX: Final = 4 << 20  # of large responses to one list of reads; the 
 MEMORY_WAIT_SECONDS: Final = 2 * STALE_SECONDS  # long enough for the backlogs of stalled clients to be dropped
 MEMORY_POLL_SECONDS: Final = 0.1
 COMPACTION_POLL_SECONDS: Final = 0.02
-REQUEST_ID: Final = "request-id"  # metadata with which a client can name a change; the history keeps it
-REQUEST_ID_LENGTH_MAX: Final = 128
-REQUEST_ID_TOO_LONG: Final = KvError(
-    Code.INVALID_ARGUMENT, f"etcdserver: request-id must be text of at most {REQUEST_ID_LENGTH_MAX} characters"
-)
 
 # Metadata of a read: how many milliseconds old its answer may be. Whoever does not know it answers with the newest.
 MAX_STALENESS: Final = "max-staleness-ms"
@@ -87,15 +78,6 @@ def is_serializable(request: Query) -> bool:
     return all(op.request_range.serializable for branch in (request.success, request.failure) for op in branch)
 
 
-def _costly_put(request: PutRequest) -> list[TxnRequest]:
-    return [TxnRequest(success=[RequestOp(request_put=request)])] if request.ignore_value else []
-
-
-def _costly_delete(request: DeleteRangeRequest) -> list[TxnRequest]:
-    is_wide = request.prev_kv and request.range_end
-    return [TxnRequest(success=[RequestOp(request_delete_range=request)])] if is_wide else []
-
-
 def refuse_read(table: AuthTable, who: Identity, request: Read) -> KvError | None:
     if isinstance(request, bytes):
         return table.refuse_read(who, request)
@@ -105,15 +87,13 @@ def refuse_read(table: AuthTable, who: Identity, request: Read) -> KvError | Non
 
 
 class KvService:
-    def __init__(self, server: KvServer) -> None:
+    def __init__(self, server: KvServer, writes: Writes) -> None:
         self._server = server
-        self._headers = server.headers
-        self._delete_limit = DeleteLimit(server)
+        self._writes = writes
         self._long_reads = asyncio.Semaphore(LONG_READS_MAX)
         self._paced_reads = asyncio.Lock()
         self._waiting_reads = asyncio.Lock()
         self._background = Background()
-        self._screen = TxnScreen(server, self._background)
 
     def register(self, rpc: RpcServer) -> None:
         rpc.add_calls("/etcdserverpb.KV/Range", self.range)
@@ -126,17 +106,12 @@ class KvService:
 
     def put(self, calls: list[Call]) -> None:
         if not self._server.quota.tight and all(is_plain_put(call.request) for call in calls):
-            self.propose(Op.PUT, calls)
-            return
-        puts = parsed(calls, PutRequest.FromString, check_put)
-        if self._server.quota.tight:
-            puts = self._server.quota.admit(puts, put_cost)
-        self._propose_screened(Op.PUT, puts, _costly_put)
+            self._writes.propose(Op.PUT, calls)
+        else:
+            self._writes.write(Op.PUT, calls)
 
     def delete_range(self, calls: list[Call]) -> None:
-        deletes = parsed(calls, DeleteRangeRequest.FromString, check_delete_range)
-        deletes = self._delete_limit.admit(deletes, lambda one: iter([one]))
-        self._propose_screened(Op.DELETE_RANGE, deletes, _costly_delete)
+        self._writes.write(Op.DELETE_RANGE, calls)
 
     def compact(self, calls: list[Call]) -> None:
         logical: list[Call] = []
@@ -145,7 +120,7 @@ class KvService:
                 self._background.start(self._compact_physically(call))
             else:
                 logical.append(call)
-        self.propose(Op.COMPACTION, logical)
+        self._writes.propose(Op.COMPACTION, logical)
 
     async def _compact_physically(self, call: Call) -> None:
         """Compact, and answer once what history has forgotten is removed from this member."""
@@ -166,65 +141,14 @@ class KvService:
     def txn(self, calls: list[Call]) -> None:
         max_ops = self._server.config.max_txn_ops
         if max_ops > 0 and not self._server.quota.tight and all(is_guarded_put(call.request) for call in calls):
-            self.propose(Op.TXN, calls)
+            self._writes.propose(Op.TXN, calls)
             return
-        costly: set[int] = set()
-
-        def check(request: TxnRequest) -> None:
-            if check_txn(request, max_ops):
-                costly.add(id(request))
-
-        writes: list[tuple[Call, TxnRequest]] = []
         local: list[tuple[Call, Read]] = []
         newest: list[tuple[Call, Read]] = []
-        for call, request in parsed(calls, TxnRequest.FromString, check):
-            if is_read_only(request):
-                (local if is_serializable(request) else newest).append((call, request))
-            else:
-                writes.append((call, request))
-        if self._server.quota.tight:
-            writes = self._server.quota.admit(writes, txn_cost)
-        writes = self._delete_limit.admit(writes, deletes_in)
-        if costly:
-            self._propose_screened(Op.TXN, writes, lambda request: [request] if id(request) in costly else [])
-        else:
-            self.propose(Op.TXN, [call for call, _ in writes])
+        for call, request in self._writes.write(Op.TXN, calls):
+            (local if is_serializable(request) else newest).append((call, request))
         if local or newest:
             self._read(local, newest)
-
-    def _propose_screened(
-        self, op: Op, calls: list[tuple[Call, Message]], costly: Callable[[Message], list[TxnRequest]]
-    ) -> None:
-        def propose(admitted: list[tuple[Call, Message]]) -> None:
-            self.propose(op, [call for call, _ in admitted])
-
-        propose(self._screen.admit(calls, costly, propose))
-
-    def propose(self, op: Op, calls: list[Call], tag: bytes = b"") -> None:
-        """Propose valid calls, and answer each with its result. With a `tag`, a request becomes that field of `op`."""
-        proposals, method = [], bytes([op]) + tag
-        auth = self._server.auth if self._server.store.auth.enabled else None
-        user, revision, done = NOBODY.user, NOBODY.revision, self._done
-        for call in calls:
-            try:
-                request_id = request_id_of(call)
-                claim = claim_of(call, method, call.request)
-                if auth is not None:
-                    who = auth.identify(call)
-                    user, revision = who.user, who.revision
-            except KvError as error:
-                call.fail(error)
-                continue
-            raw = field(tag, call.request) if tag else call.request
-            proposals.append(Proposal(op, raw, partial(done, call), user, revision, request_id, None, claim))
-        if proposals:
-            self._server.propose(proposals)
-
-    def _done(self, call: Call, result: Result) -> None:
-        if isinstance(result, KvError):
-            call.fail(result)
-        else:
-            call.reply(self._headers.encode(result.revision) + result.body)
 
     # Reads
 
@@ -482,14 +406,6 @@ def _measure_together(answered: int, reads: int, began: float, since: float) -> 
         now = Histogram.now()
         RANGES[True].observe((now - since) / reads, answered)
         REQUESTS["RANGE", True].observe(now - began, answered)
-
-
-def request_id_of(call: Call) -> str:
-    """The name that the client has given to the change, or "". Raises KvError."""
-    request_id = call.text(REQUEST_ID)
-    if len(request_id) > REQUEST_ID_LENGTH_MAX:
-        raise REQUEST_ID_TOO_LONG.fresh()
-    return request_id
 
 
 def parsed(

@@ -34,10 +34,11 @@ from kvstore.server.background import Background
 from kvstore.server.requests.claims import claim_of
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
-from kvstore.services.kv import REQUEST_ID, parsed
+from kvstore.services.kv import parsed
 from kvstore.services.leader_streams import LeaderStreams
 from kvstore.services.permissions import check, check_leases
 from kvstore.services.watch import MALFORMED_MESSAGE
+from kvstore.services.writes import REQUEST_ID
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
 from kvstore.state.quota import LEASE_BYTES

@@ -84,6 +84,8 @@ class PeersService(PeersServicer):
             level=level,
             log_time_ms=server.log_time() // 1_000_000,
             retention_ms=RETENTION_MS if level >= schema.LEVEL_WRITES else 0,
+            max_txn_ops=server.config.max_txn_ops,
+            max_request_bytes=server.config.max_request_bytes,
         )
 
     async def RaiseFeatureLevel(self, request: RaiseFeatureLevelRequest, context: Any) -> FeaturesResponse:

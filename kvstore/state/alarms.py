@@ -12,12 +12,13 @@ from typing import Final, Protocol
 
 from kvstore import errors
 from kvstore.common.reserved import WORKER_LEASE
+from kvstore.common.transactions import AnyTxn
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.pb.rpc_pb2 import AlarmMember, AlarmRequest, AlarmResponse, AlarmType
-from kvstore.state.quota import op_cost, task_cost, txn_cost
+from kvstore.state.quota import task_cost, txn_cost
 from kvstore.state.txn import AppliedResult
 
 Raised = frozenset[int]  # the types of all active alarms
@@ -96,17 +97,12 @@ def apply_alarm(group: WriteGroup, request: AlarmRequest) -> AppliedResult:
     return AppliedResult(group.current_revision, AlarmResponse(alarms=answer).SerializeToString())
 
 
-def refusal(alarms: Raised, request: Request) -> KvError | None:
+def refusal(alarms: Raised, request: Request, txn: AnyTxn | None) -> KvError | None:
     """Why a request is refused, or None. It depends only on the request and the alarms, never on a member's quota."""
     op = request.WhichOneof("op")
     if AlarmType.CORRUPT in alarms and op in _WRITES:
         return errors.CORRUPT
     if op == "lease_grant" and request.request_id == WORKER_LEASE:  # members propose this from LEVEL_DELIVERY on
         return None
-    if AlarmType.NOSPACE in alarms and (op in ("put", "lease_grant") or (op == "txn" and txn_cost(request.txn) > 0)):
-        return errors.NO_SPACE
-    if AlarmType.NOSPACE in alarms and op == "keys" and op_cost(request.keys) > 0:
-        return errors.NO_SPACE
-    if AlarmType.NOSPACE in alarms and op == "task" and task_cost(request.task) > 0:
-        return errors.NO_SPACE
-    return None
+    needs_space = op == "lease_grant" or (task_cost(request.task) if op == "task" else txn_cost(txn)) > 0
+    return errors.NO_SPACE if needs_space and AlarmType.NOSPACE in alarms else None

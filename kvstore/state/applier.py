@@ -22,6 +22,7 @@ from kvstore import errors
 from kvstore.auth.changes import TokenChange
 from kvstore.auth.table import Identity
 from kvstore.common.failpoints import fail_async
+from kvstore.common.transactions import all_ops
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.deletes import revoke
@@ -30,12 +31,12 @@ from kvstore.mvcc.leases import LeaseChange
 from kvstore.mvcc.quotas import QuotaChanges
 from kvstore.mvcc.store import READ_AHEAD, MvccStore
 from kvstore.mvcc.transaction import WriteGroup
-from kvstore.pb.command_pb2 import Request
+from kvstore.pb.command_pb2 import Request, RequestBatch
 from kvstore.state import alarms, auth, cluster
+from kvstore.state.checks import single_key
 from kvstore.state.command import UnknownRequest, parse_batch
 from kvstore.state.leases import leases_to_revoke
-from kvstore.state.named_keys import named_keys
-from kvstore.state.operations import NO_RESULT, Result, apply_operation, try_fast_path
+from kvstore.state.operations import NO_RESULT, Result, apply_operation, try_fast_path, txn_in
 from kvstore.state.origins import encode_author, encode_origin, encode_plain_origin, encode_record
 from kvstore.state.plain_puts import Run, runs_of, time_of
 from kvstore.state.queues import attempts
@@ -52,6 +53,7 @@ COMMAND: Final = 0  # the kind of entry that carries a RequestBatch
 CONFIGURATION: Final = 2  # the kind of entry that carries a Raft configuration, with a MemberChange as its context
 GROUP_BYTES: Final = 256 << 10  # a group ends after the entry that brings it to this size; writing it takes 2 to 3 ms
 
+_WARMED_KEYS_MAX: Final = 4096  # looking at so many takes about 10 ms
 _NO_MEMBER: Final = -1  # no member has this id
 
 _PAUSE_MASK: Final = 15  # on the fast path, check the time slice only every 16 requests
@@ -248,7 +250,7 @@ class Applier:
         return results
 
     async def _apply_batch(self, group: WriteGroup, entry: LogEntry) -> list[tuple[int, Result]]:
-        batch = parse_batch(entry.data)
+        batch = _as_of_level(parse_batch(entry.data), group.feature_level)
         self._begin_entry(group, batch.time)
         self.tasks.begin_entry(group)
         results: list[tuple[int, Result]] = []
@@ -299,7 +301,7 @@ class Applier:
 
     async def _prefetch(self, group: WriteGroup, requests: list[Request]) -> None:
         if self._store.engine.cold.is_active():
-            await self._store.engine.cold.warm_for_apply(named_keys(requests))
+            await self._store.engine.cold.warm_for_apply(_named_keys(requests))
         if len(requests) > 1:
             _read_ahead(group, requests)
 
@@ -323,16 +325,10 @@ class Applier:
         earlier = receipts.recall(claim, user)
         if earlier is not None:
             return (await self._refuse_repeat(group, request) if group.auth.table.enabled else None) or earlier
-        reads = reads_of(request)
+        reads = reads_of(txn_in(request))
         is_small = not reads or await are_small(group, reads, receipts.response_bytes_max(claim))
         group.begin_keyed_request(is_metered=not is_small)
-        revision = group.current_revision
-        is_free = is_small and not (self._alarms or group.auth.table.enabled)
-        result = try_fast_path(group, self.tasks, request, True) if is_free and not request.HasField("task") else None
-        if result is None:
-            result = await self._apply_request(group, request, term, position, ours or is_small, origins)
-        elif group.current_revision > revision:
-            origins.append(encode_origin(group.revision_varint, position, encode_author(request.member), request))
+        result = await self._apply_request(group, request, term, position, ours or is_small, origins)
         group.is_metered = True
         if isinstance(result, AppliedResult) and is_small:
             body = result.body or _password_hash(request)
@@ -345,7 +341,7 @@ class Applier:
 
     async def _refuse_repeat(self, group: WriteGroup, request: Request) -> KvError | None:
         """A remembered response may hold values, so its user must still be allowed to make the request."""
-        refused = await auth.refuse(group, request, request.WhichOneof("op"), self.tasks.ledger)
+        refused = await auth.refuse(group, request, txn_in(request), self.tasks.ledger)
         if refused is None and request.HasField("task"):
             who = Identity(request.user, request.auth_revision)
             return refuse_guarded(group.auth.table, request.task, who, self.tasks.lifecycle.rows, self.tasks.ledger)
@@ -355,25 +351,23 @@ class Applier:
         self, group: WriteGroup, request: Request, term: int, position: int, answer: bool, origins: list[bytes]
     ) -> Result:
         """The general path: apply any request with all checks, and close its revision."""
+        txn, revision = txn_in(request), group.current_revision
         if group.auth.table.enabled:
-            denied = await auth.refuse(group, request, request.WhichOneof("op"), self.tasks.ledger)
+            denied = await auth.refuse(group, request, txn, self.tasks.ledger)
             if denied is not None:
                 return denied
-        author = encode_author(request.member)
-        refused = alarms.refusal(self._alarms, request) if self._alarms else None
+        refused = alarms.refusal(self._alarms, request, txn) if self._alarms else None
         if refused is not None and not (refused == errors.NO_SPACE and self._repeats_completion(group, request)):
             return refused
         if request.HasField("lease_revoke"):
             return await self._revoke(group, request, term, position, origins)
-        if request.WhichOneof("op") in ("task", "ack", "time"):
-            try:
-                result: Result = await self.tasks.apply(group, request, answer)
-            except KvError as error:
-                result = error.with_traceback(None)
-        else:
-            result = await apply_operation(group, request, term, answer)
-        if group.end_request():
-            origins.append(encode_origin(group.revision_varint, position, author, request))
+        result = None if request.HasField("task") else try_fast_path(group, self.tasks, request, answer)
+        if result is None:
+            result = await apply_operation(group, self.tasks, request, txn, term, answer)
+            revision = group.current_revision
+            group.end_request()
+        if group.current_revision > revision:
+            origins.append(encode_origin(group.revision_varint, position, encode_author(request.member), request))
         if request.HasField("alarm"):
             self._alarms = alarms.raised(group)
         elif request.HasField("feature_level"):
@@ -408,6 +402,27 @@ def _read_ahead(group: WriteGroup, requests: list[Request]) -> None:
     elif requests[0].HasField("txn"):
         compared = [one.txn.compare for one in requests]
         group.read_ahead([compares[0].key for compares in compared if compares])
+
+
+def _named_keys(requests: list[Request]) -> list[bytes]:
+    """Return the keys that these requests may read or change, and the first key of each range."""
+    keys: list[bytes] = []
+    for txn in map(txn_in, requests):
+        if txn is not None and len(keys) < _WARMED_KEYS_MAX:
+            keys += [compare.key for compare in txn.compare]
+            for op in all_ops(txn):
+                key = op.request_put.key or op.request_range.key or op.request_delete_range.key
+                keys.append(key or single_key(op))
+    return [key for key in keys if key][:_WARMED_KEYS_MAX]
+
+
+def _as_of_level(batch: RequestBatch, level: int) -> RequestBatch:
+    """An older member proposes `keys_txn` without knowing that field, and applies the request without it."""
+    for request in batch.requests[:] if level < schema.LEVEL_TRANSACTIONS else []:
+        for command in (request.task.submit, request.task.complete) if request.HasField("task") else ():
+            if command.HasField("keys_txn"):
+                command.ClearField("keys_txn")
+    return batch
 
 
 def _password_hash(request: Request) -> bytes:

@@ -6,20 +6,19 @@ but on an older state: only here is it certain that no user, role or permission 
 `_RULES` says what each type of request requires. A type that is missing there is refused.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Final
 
 from kvstore import errors
 from kvstore.auth import manage, requests
 from kvstore.auth.changes import AuthChanges, TokenChange
 from kvstore.auth.table import AuthTable, Identity
+from kvstore.common.transactions import AnyTxn, all_ops
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.leases import lease_of
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
-from kvstore.pb.keys_pb2 import KeysTxnRequest
-from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.state.queues.assignment import Ledger
 from kvstore.state.queues.permissions import refuse_worker
 from kvstore.state.txn import AppliedResult
@@ -60,25 +59,12 @@ def _lease_revoke(table: AuthTable, who: Identity, request: Request) -> KvError 
     return None if request.lease_revoke.term else table.refuse_user(who)
 
 
-def _task(table: AuthTable, who: Identity, request: Request) -> KvError | None:
-    """Check the command's txn. Permissions on queues are checked by state/queues/permissions.py."""
-    wanted = _txn_of_task(request)
-    return None if wanted is None else requests.refuse_txn(table, who, wanted)
-
-
-def _txn_of_task(request: Request) -> TxnRequest | None:
-    command = request.task
-    for one in (command.submit, command.complete):
-        if one.HasField("txn"):
-            return one.txn
-    return None
+def _txn(_: AuthTable, __: Identity, ___: Request) -> None:
+    """`refuse` checks the txn of every request. Permissions on queues are checked by state/queues/permissions.py."""
 
 
 _RULES: Final[dict[str, Rule]] = {
-    "put": lambda table, who, request: requests.refuse_put(table, who, request.put),
-    "delete_range": lambda table, who, request: requests.refuse_delete_range(table, who, request.delete_range),
-    "txn": lambda table, who, request: requests.refuse_txn(table, who, request.txn),
-    "keys": lambda table, who, request: requests.refuse_op(table, who, request.keys),
+    **dict.fromkeys(("put", "delete_range", "txn", "keys", "task"), _txn),
     "keys_expiry": _members,
     "compaction": _root,
     "lease_grant": _user,
@@ -101,7 +87,6 @@ _RULES: Final[dict[str, Rule]] = {
     "auth_role_delete": _root,
     "auth_role_grant_permission": _root,
     "auth_role_revoke_permission": _root,
-    "task": _task,
     "ack": _user,  # state/queues/attempts.py checks the queues
     "history": _history,
     "time": _time,
@@ -110,19 +95,23 @@ _RULES: Final[dict[str, Rule]] = {
 }
 
 
-async def refuse(group: WriteGroup, request: Request, op: str | None, ledger: Ledger) -> KvError | None:
+async def refuse(group: WriteGroup, request: Request, txn: AnyTxn | None, ledger: Ledger) -> KvError | None:
     """Why the request may not be carried out, or None. Call it only while authentication is on. Works in slices."""
     table, who = group.auth.table, Identity(request.user, request.auth_revision)
+    op = request.WhichOneof("op")
     if op is None:
         return None  # a request type of a newer version; apply then stops this member
     rule = _RULES.get(op)
     if rule is None:
         return errors.PERMISSION_DENIED
-    refused = rule(table, who, request)
+    refused = rule(table, who, request) or (None if txn is None else requests.refuse_txn(table, who, txn))
     if refused is not None or table.is_root(who.user):
         return refused
     is_guarded = group.feature_level >= schema.LEVEL_GUARDED
-    leases = list(_leases(request, op))
+    # The user must be able to write all keys of the leases that the request attaches keys to, or revokes.
+    leases = list(dict.fromkeys([one.request_put.lease for one in all_ops(txn) if one.request_put.lease]))
+    if op == "lease_revoke" and not request.lease_revoke.term:
+        leases += request.lease_revoke.ids
     if is_guarded and request.task.HasField("work"):
         leases.append(request.task.work.worker)  # the user will own the lease, so it must not hold others' keys
     for lease in leases:
@@ -132,21 +121,6 @@ async def refuse(group: WriteGroup, request: Request, op: str | None, ledger: Le
         if refused is not None:
             return refused
     return None
-
-
-def _leases(request: Request, op: str | None) -> Iterator[int]:
-    """Yield the leases that the request revokes or attaches keys to. The user must be able to write all their keys."""
-    if op == "put" and request.put.lease:
-        yield request.put.lease
-    elif op == "txn":
-        yield from dict.fromkeys(requests.leases_of(request.txn))
-    elif op == "keys":
-        yield from dict.fromkeys(requests.leases_of(KeysTxnRequest(success=[request.keys])))
-    elif op == "task":
-        wanted = _txn_of_task(request)
-        yield from dict.fromkeys(requests.leases_of(wanted) if wanted is not None else ())
-    elif op == "lease_revoke" and not request.lease_revoke.term:
-        yield from request.lease_revoke.ids
 
 
 async def _refuse_lease(group: WriteGroup, table: AuthTable, who: Identity, lease: int) -> KvError | None:

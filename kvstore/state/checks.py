@@ -9,26 +9,19 @@ and apply must not depend on settings.
 
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 from kvstore import errors
 from kvstore.common.duration_limit import DURATION_MS_MAX
+from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn
 from kvstore.common.urls import peer_url_problem, url_problem
 from kvstore.errors import Code, KvError
-from kvstore.pb.keys_pb2 import IncrementRequest, KeysOp, KeysPutRequest, KeysTxnRequest
+from kvstore.pb.keys_pb2 import IncrementRequest, KeysOp, KeysPutRequest
 from kvstore.pb.rpc_pb2 import (
     CompactionRequest,
     DeleteRangeRequest,
-    PutRequest,
     RangeRequest,
-    RequestOp,
-    TxnRequest,
 )
-
-# The messages of the Keys service have all fields of etcd's, under the same names.
-AnyPut: TypeAlias = PutRequest | KeysPutRequest
-AnyOp: TypeAlias = RequestOp | KeysOp
-AnyTxn: TypeAlias = TxnRequest | KeysTxnRequest
 
 LEASE_TTL_MAX: Final = 9_000_000_000  # seconds; etcd's
 ALL_OPS_MAX: Final = 20_000  # in one request, unless --max-txn-ops allows more in a txn without nesting
@@ -171,8 +164,10 @@ def check_ttl(ttl_ms: int) -> None:
         raise BAD_TTL.fresh()
 
 
-def single_key(op: KeysOp) -> bytes:
+def single_key(op: AnyOp) -> bytes:
     """Return the key of an operation that etcd does not have, or b"" for any other."""
+    if not isinstance(op, KeysOp):
+        return b""
     return op.request_increment.key or op.request_expire.key or op.request_time_to_live.key
 
 

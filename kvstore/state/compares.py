@@ -3,12 +3,12 @@
 from typing import Final
 
 from kvstore.common.key_ranges import range_bounds
+from kvstore.common.transactions import AnyTxn
 from kvstore.mvcc.meter import Allowance
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import Reader
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import Compare
-from kvstore.state.checks import AnyTxn
 
 _CHUNK: Final = 256
 _ZERO: Final = KeyValue()

@@ -5,14 +5,13 @@ from collections.abc import Iterable
 from typing import Final
 
 from kvstore import errors
+from kvstore.common.transactions import AnyOp
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.store import Reader
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.mvcc.ttls import MILLISECOND, NEVER
 from kvstore.pb.keys_pb2 import IncrementRequest, KeysOp
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.state import prefix_quotas
-from kvstore.state.checks import AnyOp
 from raft.varint import varint
 
 _SIGN_BIT: Final = 1 << 63
@@ -57,15 +56,6 @@ def new_values(reader: Reader, ops: Iterable[AnyOp]) -> dict[bytes, bytes]:
             is_deleted = deleted_from is not None and key >= deleted_from
             values[key] = b"%d" % _next_number(op.request_increment, None if is_deleted else reader.get_unexpired(key))
     return values
-
-
-def apply_increment(group: WriteGroup, request: IncrementRequest) -> bytes:
-    """Apply an increment that is a request by itself. Raises KvError if it is refused, and then nothing is changed."""
-    if group.quotas is not None or group.expired_until():
-        number = _next_number(request, group.get_unexpired(request.key))
-        prefix_quotas.check_put(group, request.key, len(str(number)))
-        group.delete_expired([request.key])
-    return increment(group, request)
 
 
 def increment(group: WriteGroup, request: IncrementRequest) -> bytes:

@@ -4,40 +4,41 @@ from collections.abc import Callable
 from typing import Final, TypeAlias
 
 from kvstore import errors
+from kvstore.common.transactions import AnyTxn, txn_of
 from kvstore.errors import KvError
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
-from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.state import alarms, auth, cluster, features, history_retention, versions
-from kvstore.state.checks import check_delete_range, check_put, check_txn
 from kvstore.state.command import UnknownRequest
-from kvstore.state.keys import apply_expiry, apply_single_key, try_single_key
+from kvstore.state.expiry import delete_expired
 from kvstore.state.leases import apply_checkpoint, apply_grant
 from kvstore.state.queues.fast_path import try_task
 from kvstore.state.queues.tasks import Tasks
 from kvstore.state.quota_commands import apply_quota
-from kvstore.state.txn import AppliedResult, delete_range, is_plain, put, refuse_put, try_compare_and_set, txn
+from kvstore.state.txn import AppliedResult, is_plain, single, try_compare_and_set, try_single_key, txn
 
 Result: TypeAlias = AppliedResult | KvError
 
 NO_RESULT: Final = AppliedResult(0, b"")  # stands in for the result of a request that another member responds to
 
 
-async def apply_operation(group: WriteGroup, request: Request, term: int, answer: bool) -> Result:  # noqa: PLR0911
+def txn_in(request: Request) -> AnyTxn | None:
+    op = request.WhichOneof("op")
+    return None if op is None else txn_of(getattr(request, op))
+
+
+async def apply_operation(
+    group: WriteGroup, tasks: Tasks, request: Request, wanted: AnyTxn | None, term: int, answer: bool
+) -> Result:
+    """The general path. wanted: what `txn_in` returns for the request."""
     op = request.WhichOneof("op")
     try:
-        if op == "put":
-            return _apply_put_with_options(group, request.put, answer)
-        if op == "txn" or request.keys.HasField("request_txn"):
-            wanted = request.txn if op == "txn" else request.keys.request_txn
-            check_txn(wanted, None)
+        if op in ("task", "ack", "time"):
+            return await tasks.apply(group, request, answer)
+        if wanted is not None and (op == "txn" or request.keys.HasField("request_txn")):
             return (await txn(group, wanted, answer)).result
-        if op == "keys":
-            return apply_single_key(group, request.keys, answer)
-        if op == "delete_range":
-            check_delete_range(request.delete_range)
-            body = await delete_range(group, request.delete_range, answer)
-            return AppliedResult(group.latest_revision, body)
+        if wanted is not None:
+            return await single(group, wanted.success[0], answer)
         if op == "quota":
             return await apply_quota(group, request.quota)
         if op in _SHORT_OPS:
@@ -63,18 +64,14 @@ def try_fast_path(group: WriteGroup, tasks: Tasks, request: Request, answer: boo
     try:
         if request.HasField("txn"):
             return try_compare_and_set(group, request.txn, answer)
-        return try_single_key(group, request.keys, answer) if request.HasField("keys") else None
+        return try_single_key(group, request.keys) if request.HasField("keys") else None
     except KvError as error:
         return error.with_traceback(None)
 
 
-def _apply_put_with_options(group: WriteGroup, request: PutRequest, answer: bool) -> Result:
-    check_put(request)
-    refused = refuse_put(group, request)
-    if refused is not None:
-        return refused
-    body = put(group, request, answer)
-    return AppliedResult(group.latest_revision, body)
+def _apply_expiry(group: WriteGroup, request: Request, _term: int) -> Result:
+    delete_expired(group, request.keys_expiry)
+    return AppliedResult(group.latest_revision, b"")
 
 
 def _apply_compaction(group: WriteGroup, revision: int) -> Result:
@@ -90,7 +87,7 @@ def _apply_compaction(group: WriteGroup, revision: int) -> Result:
 # Requests that take one short step. The last argument is the entry's term.
 _SHORT_OPS: Final[dict[str, Callable[[WriteGroup, Request, int], Result]]] = {
     "compaction": lambda group, request, _: _apply_compaction(group, request.compaction.revision),
-    "keys_expiry": lambda group, request, _: apply_expiry(group, request.keys_expiry),
+    "keys_expiry": _apply_expiry,
     "lease_grant": lambda group, request, _: apply_grant(group, request),
     "lease_checkpoint": lambda group, request, term: apply_checkpoint(group, request.lease_checkpoint, term),
     "alarm": lambda group, request, _: alarms.apply_alarm(group, request.alarm),

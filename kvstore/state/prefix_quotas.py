@@ -9,13 +9,13 @@ from typing import Final, final
 
 from kvstore import errors
 from kvstore.common.key_ranges import range_bounds
+from kvstore.common.transactions import AnyOp
 from kvstore.mvcc import schema
 from kvstore.mvcc.meter import Allowance
 from kvstore.mvcc.overlay import add_interval, covers
 from kvstore.mvcc.quotas import QuotaChanges, stored_bytes
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.keys_pb2 import KeysOp
-from kvstore.state.checks import AnyOp
 
 _CHUNK: Final = 256
 
@@ -42,16 +42,6 @@ class _Growth:
 def prefix_bounds(prefix: bytes) -> tuple[bytes, bytes | None]:
     """Return the interval [low, high) of the keys that begin with `prefix`."""
     return prefix, schema.after(prefix) if prefix.rstrip(b"\xff") else None
-
-
-def check_put(group: WriteGroup, key: bytes, value_bytes: int) -> None:
-    """Check a request that only puts one key. Raises KvError."""
-    quotas = group.quotas
-    if quotas is not None:
-        growths: dict[bytes, _Growth] = {}
-        _add_put(group, quotas, growths, key, value_bytes)
-        for prefix, growth in growths.items():
-            _check(quotas, prefix, growth)
 
 
 async def check_txn(

@@ -2,34 +2,33 @@
 
 from typing import Final
 
-from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest, KeysTxnRequest
-from kvstore.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
+from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn, txn_of
+from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.tasks_pb2 import TaskCommand
 
 PUT_OVERHEAD: Final = 256  # bytes
 LEASE_BYTES: Final = 64
 
 
-def put_cost(request: PutRequest | KeysPutRequest) -> int:
+def put_cost(request: AnyPut) -> int:
     return PUT_OVERHEAD + len(request.key) + len(request.value)
 
 
 def task_cost(request: TaskCommand) -> int:
     """Return the cost of new tasks and of the command's txn. Completing a task frees space, so that costs nothing."""
-    wanted = request.submit
-    tasks = sum([PUT_OVERHEAD + task.ByteSize() for task in wanted.tasks])
-    return tasks + request.add_dead_letter.ByteSize() + max(txn_cost(wanted.txn), txn_cost(request.complete.txn))
+    tasks = sum([PUT_OVERHEAD + task.ByteSize() for task in request.submit.tasks])
+    return tasks + request.add_dead_letter.ByteSize() + txn_cost(txn_of(request))
 
 
-def txn_cost(request: TxnRequest | KeysTxnRequest) -> int:
+def txn_cost(request: AnyTxn | None) -> int:
     """The cost of the more expensive branch, whichever is taken: it must depend on nothing but the request.
 
     etcd ignores nested txns, so they can go on filling a store that is full.
     """
-    return max(sum(map(op_cost, request.success)), sum(map(op_cost, request.failure)))
+    return 0 if request is None else max(sum(map(op_cost, request.success)), sum(map(op_cost, request.failure)))
 
 
-def op_cost(op: RequestOp | KeysOp) -> int:
+def op_cost(op: AnyOp) -> int:
     """Setting a TTL costs nothing, since it is a way to free space."""
     if isinstance(op, KeysOp) and op.HasField("request_increment"):
         return PUT_OVERHEAD + len(op.request_increment.key)

@@ -10,14 +10,12 @@ from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
 from kvstore.common.key_ranges import range_bounds
+from kvstore.common.transactions import AnyTxn, all_ops
 from kvstore.mvcc.entry_cost import SHARE_KEYS
 from kvstore.mvcc.store import Reader
-from kvstore.pb.command_pb2 import Request
 
 _CHUNK_MAX: Final = 64
 _NUMBER_BYTES: Final = 20  # the longest value that an increment writes
-
-Operation = tuple[str, Any]  # the name of a field of RequestOp, and its message
 
 
 class Read(NamedTuple):
@@ -29,12 +27,14 @@ class Read(NamedTuple):
     written: list[int]  # the sizes of the keys among them that the request itself may write before they are read
 
 
-def reads_of(request: Request) -> list[Read]:
-    """Return the request's reads. The list may end early once it covers more than SHARE_KEYS keys."""
+def reads_of(txn: AnyTxn | None) -> list[Read]:
+    """Return the txn's reads. The list may end early once it covers more than SHARE_KEYS keys."""
     reads: list[Read] = []
     writes: list[tuple[bytes, int]] = []  # keys and sizes, sorted
     keys = 0
-    for kind, one in _operations(request):
+    for op in all_ops(txn):
+        kind = op.WhichOneof("request")
+        one: Any = kind and getattr(op, kind)
         if kind == "request_range" or (kind == "request_delete_range" and one.prev_kv):
             written = _sizes_within(writes, one.key, one.range_end)
             reads.append(Read(one.key, one.range_end, kind == "request_range" and one.revision > 0, written))
@@ -54,31 +54,6 @@ def _sizes_within(writes: list[tuple[bytes, int]], key: bytes, range_end: bytes)
     low, high = range_bounds(key, range_end)
     end = len(writes) if high is None else bisect_left(writes, (high, 0))
     return [size for _, size in writes[bisect_left(writes, (low, 0)) : end]]
-
-
-def _operations(request: Request) -> list[Operation]:
-    op = request.WhichOneof("op")
-    if op in ("put", "delete_range"):
-        return [(f"request_{op}", getattr(request, op))]
-    if op == "txn":
-        return _flattened([*request.txn.success, *request.txn.failure])
-    if op == "keys":
-        return _flattened([request.keys])
-    if op == "task":
-        txn = request.task.submit.txn if request.task.HasField("submit") else request.task.complete.txn
-        return _flattened([*txn.success, *txn.failure])
-    return []
-
-
-def _flattened(ops: list[Any]) -> list[Operation]:
-    found = []
-    for op in ops:
-        kind = op.WhichOneof("request")
-        if kind == "request_txn":
-            found += _flattened([*op.request_txn.success, *op.request_txn.failure])
-        elif kind is not None:
-            found.append((kind, getattr(op, kind)))
-    return found
 
 
 async def are_small(reader: Reader, reads: list[Read], bytes_max: int) -> bool:

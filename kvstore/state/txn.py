@@ -1,4 +1,4 @@
-"""Executes Put, DeleteRange and Txn: changes the state and encodes the response body.
+"""The evaluator of all transactions (common/transactions.py). It changes the state and encodes the response body.
 
 A response body is the encoded response without its header, which the service puts before it. The headers of nested
 responses hold only the revision, and that of a nested TxnResponse is empty (etcd apply.go, newTxnResp).
@@ -17,6 +17,7 @@ from typing import Final, NamedTuple, final
 
 from kvstore import errors
 from kvstore.common.key_ranges import range_bounds
+from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.deletes import delete_keys
@@ -30,11 +31,11 @@ from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import Reader
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.mvcc.ttls import MILLISECOND, NEVER
-from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest, KeysTxnRequest
+from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, TxnRequest
 from kvstore.state import prefix_quotas
-from kvstore.state.checks import AnyOp, AnyPut, AnyTxn, check_op, single_key, written_key
+from kvstore.state.checks import check_op, check_txn, single_key, written_key
 from kvstore.state.compares import choose_path, compares, holds_for_none
 from kvstore.state.counters import increment, new_values
 from kvstore.state.expiry import expire, time_to_live
@@ -76,7 +77,7 @@ class AppliedResult:
 # -- put ---------------------------------------------------------------------------------------------
 
 
-def is_plain(request: PutRequest) -> bool:
+def is_plain(request: AnyPut) -> bool:
     """Whether a put has no options. Nearly all requests are such puts, so they have a fast path."""
     return not (request.lease or request.prev_kv or request.ignore_value or request.ignore_lease) and bool(request.key)
 
@@ -96,22 +97,6 @@ def _charge_put(reader: Reader, request: AnyPut, cost: EntryCost) -> None:
         cost.copies.charge(0, len(reader.get_latest(request.key) or b""))
     elif request.ignore_lease:
         cost.compares.charge(0, len(reader.get_latest(request.key) or b""))
-
-
-def put(group: WriteGroup, request: AnyPut, answer: bool) -> bytes:
-    """Put, and return the response body. `check_put` and `refuse_put` must have passed the request. Raises KvError."""
-    if group.quotas is not None and not request.ignore_value:
-        prefix_quotas.check_put(group, request.key, len(request.value))
-    if not (request.prev_kv or request.ignore_value or request.ignore_lease):
-        group.delete_expired([request.key])
-        _put(group, request)
-        return b""
-    cost = group.begin_metered_request()
-    if group.feature_level >= schema.LEVEL_GUARDED:
-        _charge_put(group, request, cost)
-    group.delete_expired([request.key])
-    run = _Run(group, group.meter(cost.ranges) if answer and request.prev_kv else None)
-    return run.checked(run.put(group, request))
 
 
 def _put(group: WriteGroup, request: AnyPut) -> bytes | None:
@@ -134,16 +119,6 @@ def _put(group: WriteGroup, request: AnyPut) -> bytes | None:
     if deadline != NEVER:
         group.set_ttl(key, deadline, kept=isinstance(request, KeysPutRequest) and not request.ttl_ms)
     return prev
-
-
-# -- delete ------------------------------------------------------------------------------------------
-
-
-async def delete_range(group: WriteGroup, request: DeleteRangeRequest, answer: bool) -> bytes:
-    """Delete, and return the response body. Raises KvError if the keys are deleted but the response is too large."""
-    run = _Run(group, group.meter(None) if answer and request.prev_kv else None)
-    body = run.checked(await run.delete(group, request))
-    return body if answer else b""
 
 
 def _repeated(tag: bytes, kvs: list[bytes], front: bytes = b"") -> bytes:
@@ -174,14 +149,14 @@ def _on_path(request: AnyTxn, path: Iterator[bool]) -> Iterator[AnyOp]:
             yield op
 
 
-def refuse_txn(reader: Reader, request: AnyTxn, path: list[bool]) -> KvError | None:
-    """The first error on the chosen path, found before anything is changed (etcd checkTxn).
+def _check_path(reader: Reader, ops: list[AnyOp]) -> None:
+    """Raise the first error on the chosen path, found before anything is changed (etcd checkTxn).
 
     The check for duplicate keys allows a put after a delete with an open end (checks.py). With ignore_value or
     ignore_lease such a put refers to a key that is gone by then. etcd does not check that, and crashes.
     """
     deleted_from: bytes | None = None
-    for op in _on_path(request, iter(path)):
+    for op in ops:
         refused = None
         if op.HasField("request_put"):
             wants = op.request_put
@@ -195,8 +170,7 @@ def refuse_txn(reader: Reader, request: AnyTxn, path: list[bool]) -> KvError | N
         elif op.HasField("request_range"):
             refused = _refuse_revision(reader, op.request_range.revision)
         if refused is not None:
-            return refused
-    return None
+            raise refused.fresh()
 
 
 def _refuse_revision(reader: Reader, revision: int) -> KvError | None:
@@ -225,26 +199,51 @@ async def _plan(reader: Reader, request: AnyTxn, cost: EntryCost | None) -> list
         for op in _on_path(request, iter(path)):
             if op.HasField("request_put"):
                 _charge_put(reader, op.request_put, cost)
-            elif isinstance(op, KeysOp) and (key := single_key(op)):
+            elif key := single_key(op):
                 cost.compares.charge(0, len(reader.get_latest(key) or b""))
             await budget.pause_if_spent()
     return path
 
 
+async def _check_writes(group: WriteGroup, ops: list[AnyOp], cost: EntryCost) -> None:
+    """Raise KvError if the state does not allow one of the operations that will run."""
+    _check_path(group, ops)
+    counters = new_values(group, ops) if ops and isinstance(ops[0], KeysOp) else {}
+    if group.quotas is not None:
+        await prefix_quotas.check_txn(group, ops, counters, cost.compares)
+
+
+def _delete_expired(group: WriteGroup, ops: list[AnyOp]) -> None:
+    if group.expired_until():
+        group.delete_expired([key for op in ops if (key := written_key(op))])
+
+
+async def single(group: WriteGroup, op: AnyOp, answer: bool) -> AppliedResult | KvError:
+    """Like `txn`, for an operation that is a request by itself, and so has that operation's response."""
+    check_op(op, None)
+    cost = group.begin_metered_request()
+    await _check_writes(group, [op], cost)
+    if group.feature_level >= schema.LEVEL_GUARDED:
+        _charge_put(group, op.request_put, cost)
+    _delete_expired(group, [op])
+    has_values = answer and (op.request_put.prev_kv or op.request_delete_range.prev_kv)
+    run = _Run(group, group.meter(None) if has_values else None)
+    _, body = await run.operation(group, op)
+    if run.error is not None:
+        return errors.applied_without_response(group.latest_revision, run.error)
+    return AppliedResult(group.latest_revision, body if answer else b"")
+
+
 async def txn(group: WriteGroup, request: AnyTxn, answer: bool) -> TxnOutcome:
-    """Carry out a txn that `check_txn` has passed. Raises KvError if it is refused, and then nothing is changed."""
+    """Carry out a txn. Raises KvError if it is refused, and then nothing is changed."""
+    check_txn(request, None)
     cost = group.begin_metered_request()
     path = await _plan(group, request, cost if group.feature_level >= schema.LEVEL_GUARDED else None)
-    refused = refuse_txn(group, request, path)
-    if refused is not None:
-        raise refused.fresh()
-    counters = new_values(group, _on_path(request, iter(path))) if isinstance(request, KeysTxnRequest) else {}
-    if group.quotas is not None:
-        await prefix_quotas.check_txn(group, _on_path(request, iter(path)), counters, cost.compares)
+    ops = list(_on_path(request, iter(path)))
+    await _check_writes(group, ops, cost)
     group.txns += 1
     group.txn_succeeded = path[0]
-    if group.expired_until():
-        group.delete_expired([key for op in _on_path(request, iter(path)) if (key := written_key(op))])
+    _delete_expired(group, ops)
     run = _Run(group, group.meter(cost.ranges) if answer else None)
     parts = await run.txn(group, request, iter(path))
     if run.error is not None:
@@ -311,6 +310,25 @@ def try_compare_and_set(group: WriteGroup, request: TxnRequest, answer: bool) ->
     return AppliedResult(revision, body + _put_response(revision) if answer else body)
 
 
+def try_single_key(group: WriteGroup, op: KeysOp) -> AppliedResult | None:
+    """The fast path for an increment, or a put with only a TTL. If it returns None or raises, nothing is changed."""
+    key, is_put = written_key(op), op.HasField("request_put")
+    if (
+        not key
+        or (is_put and not is_plain(op.request_put))
+        or (group.quotas is not None and group.quotas.covering(key))
+    ):
+        return None
+    if group.expired_until() and group.get_unexpired(key) != group.get_latest(key):
+        return None
+    check_op(op, None)
+    body = b"" if is_put else increment(group, op.request_increment)
+    if is_put:
+        _put(group, op.request_put)
+    group.end_request()
+    return AppliedResult(group.current_revision, body)
+
+
 def try_guarded_put(
     group: WriteGroup, key: bytes, value: bytes, mod_revision: int, answer: bool
 ) -> AppliedResult | None:
@@ -332,9 +350,7 @@ async def read_txn(reader: Reader, request: AnyTxn, meter: Meter) -> AppliedResu
     """Carry out a read-only txn on a view. Raises KvError."""
     assert is_read_only(request)
     path = await _plan(reader, request, None)
-    refused = refuse_txn(reader, request, path)
-    if refused is not None:
-        raise refused.fresh()
+    _check_path(reader, list(_on_path(request, iter(path))))
     run = _Run(reader, meter)
     parts = await run.txn(None, request, iter(path))
     if run.error is not None:
@@ -364,11 +380,6 @@ class _Run:
             except KvError as error:
                 self._give_up(self._meter, error)
                 kept.clear()
-
-    def checked(self, body: bytes) -> bytes:
-        if self.error is not None:
-            raise errors.applied_without_response(self._reader.latest_revision, self.error)
-        return body
 
     def put(self, group: WriteGroup, request: AnyPut) -> bytes:
         prev = _put(group, request)
@@ -425,6 +436,22 @@ class _Run:
             return b""
         return range_response(b"", result.kvs, result.count, result.more)
 
+    async def operation(self, group: WriteGroup | None, op: AnyOp) -> tuple[bytes, bytes]:
+        """Carry out an operation other than a nested txn. Returns its tag in a ResponseOp, and its response body."""
+        kind = op.WhichOneof("request")
+        if kind == "request_range":
+            return _RESPONSE_RANGE, await self._range(group, op.request_range)
+        if isinstance(op, KeysOp) and kind == "request_time_to_live":
+            return _RESPONSE_TIME_TO_LIVE, time_to_live(self._reader, op.request_time_to_live.key)
+        assert group is not None, "a txn that writes runs in a group"
+        if kind == "request_put":
+            return _RESPONSE_PUT, self.put(group, op.request_put)
+        if isinstance(op, KeysOp) and kind == "request_increment":
+            return _RESPONSE_INCREMENT, increment(group, op.request_increment)
+        if isinstance(op, KeysOp) and kind == "request_expire":
+            return _RESPONSE_EXPIRE, expire(group, op.request_expire)
+        return _RESPONSE_DELETE, await self.delete(group, op.request_delete_range)
+
     async def txn(
         self, group: WriteGroup | None, request: AnyTxn, path: Iterator[bool], budget: Budget | None = None
     ) -> list[bytes]:
@@ -435,20 +462,9 @@ class _Run:
         for op in request.success if succeeded else request.failure:
             if op.HasField("request_txn"):
                 tag, body = _RESPONSE_TXN, await self.txn(group, op.request_txn, path, budget)
-            elif op.HasField("request_range"):
-                tag, body = _RESPONSE_RANGE, [await self._range(group, op.request_range)]
-            elif isinstance(op, KeysOp) and op.HasField("request_time_to_live"):
-                tag, body = _RESPONSE_TIME_TO_LIVE, [time_to_live(self._reader, op.request_time_to_live.key)]
             else:
-                assert group is not None, "a txn that writes runs in a group"
-                if op.HasField("request_put"):
-                    tag, body = _RESPONSE_PUT, [self.put(group, op.request_put)]
-                elif isinstance(op, KeysOp) and op.HasField("request_increment"):
-                    tag, body = _RESPONSE_INCREMENT, [increment(group, op.request_increment)]
-                elif isinstance(op, KeysOp) and op.HasField("request_expire"):
-                    tag, body = _RESPONSE_EXPIRE, [expire(group, op.request_expire)]
-                else:
-                    tag, body = _RESPONSE_DELETE, [await self.delete(group, op.request_delete_range)]
+                tag, response = await self.operation(group, op)
+                body = [response]
             if self._meter is None:
                 parts.clear()
             else:

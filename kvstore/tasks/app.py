@@ -12,8 +12,9 @@ from kvstore import rpc
 from kvstore.client.client import Client
 from kvstore.client.durations import Duration, InvalidOption
 from kvstore.client.task_groups import PART_TASKS
+from kvstore.client.task_ids import is_generated
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.tasks.change import Change
+from kvstore.tasks.change import Transaction
 from kvstore.tasks.connections import Connections
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 from kvstore.tasks.function import BY_KEYWORD, TaskFunction, given, given_function
@@ -175,7 +176,10 @@ class App:
         """Submit a task that calls the function with these arguments. The task is durable when this returns."""
         function = given_function(function, kwargs)
         task = function.task(*args, **kwargs)
-        return self._handle((await self.client.tasks.submit([task])).ids[0], task, function)
+        submitted = await self.client.tasks.submit([task])
+        handle = self._handle(submitted.ids[0], task, function)
+        handle.duplicate = bool(submitted.duplicates) and not (submitted.repeated and is_generated(task.id))
+        return handle
 
     async def submit_group(
         self,
@@ -196,8 +200,10 @@ class App:
         tasks, function = given("tasks", tasks, kwargs), given_function(function, kwargs)
         last = function.task(*args, **kwargs)
         members = enroll(tasks, last)
-        id_ = await self.client.tasks.submit_group(members, last, part_tasks=GROUP_TASKS)
-        return self._handle(id_, last, function)
+        id_, duplicate = await self.client.tasks._submit_group(members, last, GROUP_TASKS, None)
+        handle = self._handle(id_, last, function)
+        handle.duplicate = duplicate
+        return handle
 
     def _handle(self, id_: str, task: Task, function: TaskFunction[..., R]) -> Handle[R]:
         # A unique key may have led to the task of another function.
@@ -226,28 +232,19 @@ class App:
         return function.decode_result(data) if function else json.loads(data or b"null")
 
     @asynccontextmanager
-    async def transaction(self) -> AsyncIterator["Transaction"]:
+    async def transaction(self) -> AsyncIterator[Transaction]:
         """Collect writes and tasks, and commit them atomically at the end of the block.
 
             async with app.transaction() as change:
                 change.put("orders/7", order)
                 change.submit(send_invoice, 7)
 
-        If the block raises an exception, nothing is committed.
+        If the block raises an exception, nothing is committed. The same holds if all its tasks exist already,
+        or if it has writes and a task's unique key is taken. Check `succeeded` and `duplicates` after the block.
         """
-        change = Transaction()
+        change = Transaction(self, self.client._calls.limits)
         yield change
-        if change.tasks:
-            submitted = await self.client.tasks.submit(change.tasks, change.request())
-            change.succeeded = submitted.txn is None or submitted.txn.succeeded
-        else:
-            change.succeeded = (await self.client.txn(change.compares, change.operations)).succeeded
-
-
-class Transaction(Change):
-    """The `Change` that `App.transaction` yields."""
-
-    succeeded = False  # set after the block: whether the `when` conditions held and the transaction committed
+        await change._commit(self.client)
 
 
 class TaskDecorator(Protocol):

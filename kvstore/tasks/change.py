@@ -1,22 +1,28 @@
 """Writes and tasks that are committed atomically, and the attempt of the running task."""
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any, Final, ParamSpec, Unpack
+from typing import Any, Final, ParamSpec, TypeVar, Unpack
 
-from kvstore.client import txn
+from kvstore.client import txn as ops
 from kvstore.client.blocking import loop_thread
 from kvstore.client.client import Client
-from kvstore.client.errors import ClientError
-from kvstore.client.types import Bytes, GetResult, to_bytes
-from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, TxnRequest
+from kvstore.client.durations import Duration, InvalidOption
+from kvstore.client.errors import ClientError, NotANumber, RequestTooLarge
+from kvstore.client.idempotency import NO_LIMITS, Limits
+from kvstore.client.task_ids import is_generated
+from kvstore.client.types import Bytes, TxnResult, to_bytes
+from kvstore.common.transactions import TASKS_MAX, AnyPut, AnyTxn
+from kvstore.pb.keys_pb2 import IncrementRequest, KeysPutRequest
+from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.connections import Connected, is_outage
 from kvstore.tasks.function import BY_KEYWORD, TaskFunction, given_function
 
 P = ParamSpec("P")
+T = TypeVar("T")
 
 PROGRESS_LENGTH_MAX: Final = 128  # the cluster stores no more
 OUTAGE_SECONDS: Final = 1.0  # a read that takes longer has met an outage
@@ -24,54 +30,222 @@ RETRY_SECONDS: Final = 0.5
 
 
 class Change:
-    """Collects writes and tasks, which are committed atomically when the transaction or the task completes."""
+    """Collects writes and tasks, which are committed atomically when the transaction or the task completes.
 
-    def __init__(self) -> None:
+    It has each operation of `kvstore.client.txn` under the same name. A call that would take the transaction past one
+    of the cluster's limits raises `RequestTooLarge`, and adds nothing.
+    """
+
+    def __init__(self, app: Connected | None = None, limits: Limits = NO_LIMITS) -> None:
         self.compares: list[Compare] = []
-        self.operations: list[txn.Request] = []
+        self.operations: list[ops.AnyRequest] = []
         self.tasks: list[Task] = []
-        self._keys_written: set[bytes] = set()
+        self._app = app
+        self._limits = limits
+        self._bytes = 0
+        self._writes: dict[bytes, ops.AnyRequest] = {}  # by key, since a transaction may write each key only once
+        self._reads: dict[bytes, tuple[bytes | None, int]] = {}  # by key: its value and its mod revision
 
     def when(self, *compares: Compare) -> None:
         """Commit only if these comparisons, built with `kvstore.client.txn`, are true at commit time."""
+        self._grow(sum(one.ByteSize() for one in compares), compares=len(compares))
         self.compares += compares
 
-    def put(self, key: Bytes, value: Bytes = b"", **options: Unpack[txn.PutOptions]) -> None:
+    def put(
+        self,
+        key: Bytes,
+        value: Bytes = b"",
+        *,
+        ttl: Duration | None = None,
+        keep_ttl: bool = False,
+        **options: Unpack[ops.PutOptions],
+    ) -> None:
         """Add a write, which replaces an earlier write of the same key. The arguments are those of `Client.put`."""
-        self._add(txn.put(key, value, **options))
+        put = ops.put(key, value, ttl=ttl, keep_ttl=keep_ttl, **options)
+        earlier = self._writes.get(put.key)
+        keeps_stored_ttl = isinstance(earlier, KeysPutRequest) and earlier.keep_ttl
+        if put.ignore_value or put.ignore_lease or (keep_ttl and not keeps_stored_ttl):
+            self._check_unwritten(put.key)
+        self._add(put, put.key)
 
-    def delete(self, key: Bytes, range_end: Bytes | None = None, **options: Unpack[txn.DeleteOptions]) -> None:
+    def delete(self, key: Bytes, range_end: Bytes | None = None, **options: Unpack[ops.DeleteOptions]) -> None:
         """Add a deletion. The arguments are those of `Client.delete`."""
-        self._add(txn.delete(key, range_end, **options))
+        delete = ops.delete(key, range_end, **options)
+        self._add(delete, b"" if delete.range_end else delete.key)
 
-    def _add(self, operation: PutRequest | DeleteRangeRequest) -> None:
-        """A transaction may write each key only once."""
-        key = _replaced_key(operation)
-        if key in self._keys_written:
-            self.operations[:] = [one for one in self.operations if _replaced_key(one) != key]
-        elif key:
-            self._keys_written.add(key)
-        self.operations.append(operation)
+    def increment(
+        self,
+        key: Bytes,
+        by: int = 1,
+        *,
+        minimum: int | None = None,
+        maximum: int | None = None,
+        ttl: Duration | None = None,
+    ) -> None:
+        """Add to a counter. The arguments are those of `Client.increment`.
+
+        Increments of one key with the same options are added up, and the bounds apply to their sum.
+        """
+        earlier = self._writes.get(to_bytes(key))
+        increment = ops.increment(key, by, minimum=minimum, maximum=maximum, ttl=ttl)
+        if isinstance(earlier, IncrementRequest) and earlier == ops.increment(
+            key, earlier.by, minimum=minimum, maximum=maximum, ttl=ttl
+        ):
+            earlier.by += increment.by
+        else:
+            self._check_unwritten(increment.key)
+            self._add(increment, increment.key)
+
+    def expire(self, key: Bytes, ttl: Duration | None) -> None:
+        """Set, renew or remove a key's TTL. The arguments are those of `Client.expire`."""
+        self._add(ops.expire(key, ttl))
+
+    def message(self, topic: str, value: Bytes, *, key: Bytes = b"", headers: Mapping[str, str] | None = None) -> None:
+        """Publish a message with the commit. Each message to one topic needs a `key` of its own."""
+        put = ops.message(topic, value, key=key, headers=headers)
+        if put.key in self._writes:
+            raise InvalidOption(f"a transaction can publish only one message to {topic!r} with the key {key!r:.200}")
+        self._add(put, put.key)
+
+    def txn(
+        self,
+        when: Sequence[Compare] = (),
+        then: Sequence[ops.AnyRequest] = (),
+        otherwise: Sequence[ops.AnyRequest] = (),
+    ) -> None:
+        """Add a nested transaction, whose comparisons only choose its branch. `get` does not see its writes."""
+        self._add(ops.txn(when, then, otherwise))
 
     def submit(self, function: TaskFunction[P, object] = BY_KEYWORD, /, *args: P.args, **kwargs: P.kwargs) -> str:
-        """Add a task, which is submitted with the commit. Returns its id."""
-        function = given_function(function, kwargs)
-        task = function.task(*args, **kwargs)
+        """Add a task, and return the id that it will have unless another task has its unique key by the commit."""
+        task = given_function(function, kwargs).task(*args, **kwargs)
+        for earlier in self.tasks if task.unique_key else ():
+            if (earlier.queue or "default", earlier.unique_key) == (task.queue or "default", task.unique_key):
+                return earlier.id
+        if not is_generated(task.id) and any(earlier.id == task.id for earlier in self.tasks):
+            raise InvalidOption(f"the transaction already has a task with the id {task.id}")
+        if len(self.tasks) >= TASKS_MAX:
+            raise RequestTooLarge(f"a transaction can submit at most {TASKS_MAX} tasks; `submit_group` takes more")
+        self._grow(task.ByteSize())
         self.tasks.append(task)
         return task.id
 
-    def request(self) -> TxnRequest | None:
-        """Return the transaction, or None if there are no comparisons or writes."""
-        if not (self.compares or self.operations):
-            return None
-        return txn.txn(self.compares, self.operations)
+    def _check_unwritten(self, key: bytes) -> None:
+        if key in self._writes:
+            raise InvalidOption(f"this operation needs the stored state of {key!r:.200}, which the transaction writes")
+
+    def _add(self, operation: ops.AnyRequest, written: bytes = b"") -> None:
+        earlier = self._writes.get(written)
+        self._grow(operation.ByteSize() - (earlier.ByteSize() if earlier else 0), operations=earlier is None)
+        if earlier is not None:
+            self.operations[:] = [one for one in self.operations if one is not earlier]
+        if written:
+            self._writes[written] = operation
+        self.operations.append(operation)
+
+    def _grow(self, size: int, *, operations: int = 0, compares: int = 0) -> None:
+        count = max(len(self.operations) + operations, len(self.compares) + len(self._reads) + compares)
+        if 0 < self._limits.txn_ops < count:
+            raise RequestTooLarge(
+                f"a transaction can have {self._limits.txn_ops} operations, and as many conditions and checked reads "
+                "(--max-txn-ops)"
+            )
+        if 0 < self._limits.request_bytes < self._bytes + size:
+            raise RequestTooLarge(f"a transaction can have {self._limits.request_bytes} bytes (--max-request-bytes)")
+        self._bytes += size
+
+    def get(self, key: Bytes, *, check: bool = True) -> bytes | None:
+        """Return the value of a key, or None if it does not exist. It sees the writes that were added before.
+
+        In a task, it waits while the cluster is unreachable.
+
+        check: commit the writes and tasks only if the key has not changed since. Otherwise a task runs again, without
+            using up a retry.
+        """
+        return _blocking("get", self.aget(key, check=check))
+
+    async def aget(self, key: Bytes, *, check: bool = True) -> bytes | None:
+        """Like `get`, for coroutines."""
+        wanted = to_bytes(key)
+        if written := self._written(wanted):
+            return written[0]
+        if check and wanted in self._reads:
+            return self._incremented(wanted, self._reads[wanted][0])
+        if check and (self.operations or self.tasks):
+            self._grow(len(wanted), compares=1)
+        found = await self._read(lambda client: client.get(wanted))
+        read = (found.value, found.kvs[0].mod_revision if found.kvs else 0)
+        return self._incremented(wanted, (self._reads.setdefault(wanted, read) if check else read)[0])
+
+    def ttl(self, key: Bytes) -> float | None:
+        """Return the seconds until the stored key expires, as `Client.ttl` does. This is no condition of the commit."""
+        return _blocking("ttl", self.attl(key))
+
+    async def attl(self, key: Bytes) -> float | None:
+        """Like `ttl`, for coroutines."""
+        return await self._read(lambda client: client.ttl(key))
+
+    async def _read(self, call: Callable[[Client], Awaitable[T]]) -> T:
+        if self._app is None:
+            raise RuntimeError("this attempt has no app to read keys with; in a test, use InlineAttempt")
+        return await call(self._app.client)
+
+    def _written(self, key: bytes) -> list[bytes | None]:
+        """Return the value that the transaction has given the key, as a list that is empty if there is none."""
+        for one in reversed(self.operations):
+            if isinstance(one, AnyPut) and one.key == key and not one.ignore_value:
+                return [one.value]
+            if isinstance(one, DeleteRangeRequest) and (
+                one.key == key or (one.key < key and (key < one.range_end or one.range_end == b"\0"))
+            ):
+                return [None]
+        return []
+
+    def _incremented(self, key: bytes, stored: bytes | None) -> bytes | None:
+        increment = self._writes.get(key)
+        try:
+            return b"%d" % (int(stored or 0) + increment.by) if isinstance(increment, IncrementRequest) else stored
+        except ValueError:
+            raise NotANumber(f"the value of {key!r:.200} is not a decimal integer") from None
+
+    def _conditions(self) -> list[Compare]:
+        """Reads are conditions only for writes and tasks."""
+        reads = self._reads.items() if self.operations or self.tasks else ()
+        return [*self.compares, *[ops.mod_revision(key).equals(revision) for key, (_, revision) in reads]]
+
+    def request(self) -> AnyTxn | None:
+        """Return the transaction, or None if there are no conditions or writes."""
+        conditions = self._conditions()
+        return ops.txn(conditions, self.operations) if conditions or self.operations else None
 
 
-def _replaced_key(operation: txn.Request) -> bytes:
-    """Return the single key whose state the operation replaces entirely, or b"" if there is none."""
-    if isinstance(operation, PutRequest):
-        return b"" if operation.ignore_value or operation.ignore_lease else operation.key
-    return operation.key if isinstance(operation, DeleteRangeRequest) and not operation.range_end else b""
+def _blocking(name: str, read: Coroutine[Any, Any, T]) -> T:
+    with suppress(RuntimeError):
+        asyncio.get_running_loop()
+        read.close()
+        raise TypeError(f"{name} would block the event loop; in a coroutine, use `await current().a{name}(key)`")
+    return loop_thread().run(read)
+
+
+class Transaction(Change):
+    """The `Change` that `App.transaction` yields. Its attributes are set after the block."""
+
+    succeeded = False  # the conditions held, and the transaction committed
+    ids: tuple[str, ...] = ()  # for each task, its id or that of the task it duplicates; empty if a condition failed
+    duplicates: tuple[str, ...] = ()  # the ids from `submit` of the tasks whose id or unique key was taken
+    result: TxnResult | None = None  # its `responses` have the result of each of `operations`, such as a new count
+
+    async def _commit(self, client: Client) -> None:
+        if not self.tasks:
+            self.result = await client.txn(self._conditions(), self.operations)
+            self.succeeded = self.result.succeeded
+            return
+        submitted = await client.tasks.submit(self.tasks, self.request())
+        self.ids, self.result = submitted.ids, submitted.txn
+        # Only an earlier attempt of this call can have created a task under a generated id.
+        if not (submitted.repeated and any(is_generated(task.id) for task in self.tasks)):
+            self.duplicates = submitted.duplicates
+        self.succeeded = len(self.duplicates) < len(self.tasks) if self.result is None else self.result.succeeded
 
 
 class Attempt(Change):
@@ -88,79 +262,33 @@ class Attempt(Change):
         app: Connected | None = None,
         on_outage: Callable[[], None] = lambda: None,
     ) -> None:
-        super().__init__()
+        super().__init__(app)
         self.results = results  # in the final task of a group, the results of the other tasks
         self.id = id_  # the task's id, which is the same in every attempt
         self.number = number  # the attempt's number, starting at 1
         self.token = token  # the fencing token: higher than that of any earlier attempt of any task
         self.is_cancelled = False  # the attempt was stopped; threads cannot be interrupted and should poll this
         self._report_progress = tell
-        self._app = app
         self._on_outage = on_outage
-        self._reads: dict[bytes, tuple[bytes | None, int]] = {}  # by key: its value and its mod revision
 
     def progress(self, text: object) -> None:
         """Report progress such as "3/10" or "40%", which `kvctl task` shows. Any other value is converted to text."""
         shown = text.decode(errors="replace") if isinstance(text, bytes) else str(text)
         self._report_progress(shown[:PROGRESS_LENGTH_MAX].encode(errors="replace").decode())
 
-    def get(self, key: Bytes, *, check: bool = True) -> bytes | None:
-        """Return the value of a key, or None if it does not exist. The attempt sees its own writes.
-
-        It waits while the cluster is unreachable.
-
-        check: commit the attempt's writes and tasks only if the key has not changed since. Otherwise the task runs
-            again, without using up a retry.
-        """
-        with suppress(RuntimeError):
-            asyncio.get_running_loop()
-            raise TypeError("get would block the event loop; in a coroutine, use `await current().aget(key)`")
-        return loop_thread().run(self.aget(key, check=check))
-
-    async def aget(self, key: Bytes, *, check: bool = True) -> bytes | None:
-        """Like `get`, for coroutines."""
-        wanted = to_bytes(key)
-        if written := self._written(wanted):
-            return written[0]
-        if check and wanted in self._reads:
-            return self._reads[wanted][0]
-        if self._app is None:
-            raise RuntimeError("this attempt has no app to read keys with; in a test, use InlineAttempt")
-        found = await self._read(self._app.client, wanted)
-        read = (found.value, found.kvs[0].mod_revision if found.kvs else 0)
-        return (self._reads.setdefault(wanted, read) if check else read)[0]
-
-    async def _read(self, client: Client, key: bytes) -> GetResult:
-        """Read a key, and wait out an outage, which must not use up the attempt."""
+    async def _read(self, call: Callable[[Client], Awaitable[T]]) -> T:
+        """Wait out an outage, which must not use up the attempt."""
         timer = asyncio.get_running_loop().call_later(OUTAGE_SECONDS, self._on_outage)
         try:
             while True:
                 try:
-                    return await client.get(key)
+                    return await super()._read(call)
                 except ClientError as error:
                     if self.is_cancelled or not is_outage(error):
                         raise
                 await asyncio.sleep(RETRY_SECONDS)
         finally:
             timer.cancel()
-
-    def _written(self, key: bytes) -> list[bytes | None]:
-        """Return the value that the attempt has given the key, as a list that is empty if there is none."""
-        for one in reversed(self.operations):
-            if isinstance(one, PutRequest) and one.key == key and not one.ignore_value:
-                return [one.value]
-            if isinstance(one, DeleteRangeRequest) and (
-                one.key == key or (one.key < key and (key < one.range_end or one.range_end == b"\0"))
-            ):
-                return [None]
-        return []
-
-    def request(self) -> TxnRequest | None:
-        """Return the transaction, or None if there is none. Reads are conditions only for writes and tasks."""
-        if not (self._reads and (self.operations or self.tasks)):
-            return super().request()
-        unchanged = [txn.mod_revision(key).equals(revision) for key, (_, revision) in self._reads.items()]
-        return txn.txn([*self.compares, *unchanged], self.operations)
 
 
 running: ContextVar[Attempt] = ContextVar("kvstore task")

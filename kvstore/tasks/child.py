@@ -13,6 +13,7 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import Any, Final, final
 
+from kvstore.common.transactions import txn_of
 from kvstore.pb.tasks_pb2 import TaskCompleteRequest
 from kvstore.tasks import guard
 from kvstore.tasks.app import App
@@ -70,7 +71,9 @@ class Child:
     async def run(self, call: Call, on_outage: Callable[[], None]) -> Outcome:
         attempt = call.attempt
         try:
-            await self._send(Run(attempt.id, attempt.number, attempt.token, call.payload, call.results))
+            await self._send(
+                Run(attempt.id, attempt.number, attempt.token, call.payload, call.results, attempt._limits)
+            )
             while not isinstance(message := await self._receive(), Finished):
                 if isinstance(message, Outage):
                     on_outage()
@@ -82,7 +85,7 @@ class Child:
         if isinstance(message.outcome, Failure):
             return message.outcome
         request = TaskCompleteRequest.FromString(message.outcome)
-        return Success(request.result, request.txn if request.HasField("txn") else None, request.tasks)
+        return Success(request.result, txn_of(request), request.tasks)
 
     async def end(self) -> None:
         """Wait until the child and all that it started are gone. Only an idle child gets time to exit by itself."""

@@ -22,6 +22,8 @@ from contextvars import copy_context
 from dataclasses import dataclass
 from typing import Any, Final, final
 
+from kvstore.client.commits import txn_field
+from kvstore.client.idempotency import Limits
 from kvstore.pb.tasks_pb2 import TaskCompleteRequest
 from kvstore.tasks.app import App
 from kvstore.tasks.call import Call
@@ -56,6 +58,7 @@ class Run:
     token: int
     payload: bytes
     results: Sequence[tuple[str, bytes]]
+    limits: Limits
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +117,7 @@ class _Server:
         attempt = Attempt(
             run.id, run.number, self._send, token=run.token, app=app, on_outage=lambda: self._send(Outage())
         )
+        attempt._limits = run.limits
         outcome = self._run(Call(app, function, attempt, run.payload, run.results))
         for stream in (sys.stdout, sys.stderr):
             with suppress(Exception):
@@ -123,7 +127,7 @@ class _Server:
         if isinstance(outcome, Failure):
             self._send(Finished(outcome, _resident_bytes()))
         else:
-            request = TaskCompleteRequest(result=outcome.result, txn=outcome.txn, tasks=outcome.tasks)
+            request = TaskCompleteRequest(result=outcome.result, tasks=outcome.tasks, **txn_field(outcome.txn))
             self._send(Finished(request.SerializeToString(), _resident_bytes()))
 
     def _run(self, call: Call) -> Outcome:

@@ -6,17 +6,13 @@ task's payload has a third element after the arguments: the chosen ids by their 
 
 import json
 import re
-import time
 from collections.abc import Iterable
 from copy import copy
-from typing import Final
 
 from kvstore.client.durations import InvalidOption
+from kvstore.client.task_ids import is_generated
 from kvstore.common.task_ids import asked_id
 from kvstore.pb.tasks_pb2 import Task
-
-_GENERATED: Final = re.compile(r"([0-9a-f]{14})[0-9a-f]{18}")  # by `new_id`
-_GENERATED_NS_MAX: Final = 3600 * 10**9  # an older id is kept, which does no harm
 
 
 def group_task_id(last_id: str, number: int) -> str:
@@ -60,5 +56,4 @@ def member_ids(last: Task, chosen: dict[int, str]) -> list[str]:
 def _has_chosen_id(task: Task) -> bool:
     if not task.id or (task.then and re.fullmatch(rf"{re.escape(task.then)}/\d{{6}}", task.id)):
         return False
-    found = _GENERATED.fullmatch(task.id)
-    return found is None or abs(time.time_ns() - (int(found[1], 16) << 8)) > _GENERATED_NS_MAX
+    return not is_generated(task.id)

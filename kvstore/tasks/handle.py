@@ -31,6 +31,7 @@ class Handle(Generic[R]):
         self._source = client
         self._decode = decode
         self.id = id_
+        self.duplicate = False  # the submission created nothing, because this task had its id or unique key already
 
     @property
     def _client(self) -> Client:

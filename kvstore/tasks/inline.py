@@ -57,11 +57,15 @@ class InlineAttempt(Attempt):
         """Return the value that the function wrote to a key, or else the one in `keys`."""
         wanted = to_bytes(key)
         written = self._written(wanted)
-        return written[0] if written else self._keys.get(wanted)
+        return written[0] if written else self._incremented(wanted, self._keys.get(wanted))
 
     async def aget(self, key: Bytes, *, check: bool = True) -> bytes | None:
         """Like `get`, for coroutines."""
         return self.get(key, check=check)
+
+    async def attl(self, key: Bytes) -> float | None:
+        """Return None, since the keys of a unit test have no TTL."""
+        return None
 
     @contextmanager
     def _as_current(self) -> Iterator[None]:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from kvstore.client.failures import ERROR_LENGTH_MAX
-from kvstore.pb.rpc_pb2 import TxnRequest
+from kvstore.common.transactions import AnyTxn
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.errors import NonRetryable, Retry
 
@@ -19,7 +19,7 @@ class Success:
     """The function returned. This is what its completion commits."""
 
     result: bytes
-    txn: TxnRequest | None
+    txn: AnyTxn | None
     tasks: Sequence[Task]
 
 

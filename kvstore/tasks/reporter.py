@@ -9,6 +9,7 @@ from typing import Final, TypeVar, final
 from kvstore.client.errors import ClientError, DataLoss, Overloaded, PreconditionFailed, ResponseDropped, SessionExpired
 from kvstore.client.failures import ERROR_LENGTH_MAX
 from kvstore.client.session import Session
+from kvstore.common.transactions import AnyTxn
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.tasks.app import App
 from kvstore.tasks.job import Job
@@ -65,7 +66,7 @@ class Reporter:
         self._conflicts.pop(id_, None)
         return None
 
-    def _conflict(self, job: Job, txn: TxnRequest) -> Failure:
+    def _conflict(self, job: Job, txn: AnyTxn) -> Failure:
         """A task that has lost a race reads newer values next time. If its conditions stay the same, it has not."""
         id_ = job.task.id
         conditions = hash(frozenset(compare.SerializeToString() for compare in txn.compare))

@@ -72,6 +72,7 @@ class Runner:
         attempt = Attempt(
             task.id, assigned.number, job.set_progress, token=assigned.token, app=self._app, on_outage=job.note_outage
         )
+        attempt._limits = self._app.client._calls.limits
         call = Call(self._app, function, attempt, task.payload, ())
         if task.waits_for:
             try:

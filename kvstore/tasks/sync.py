@@ -30,6 +30,11 @@ class SyncHandle(Blocking[Handle[R]], Generic[R]):
     def id(self) -> str:
         return self._target.id
 
+    @property
+    def duplicate(self) -> bool:
+        """Whether the submission created nothing, because this task had its id or unique key already."""
+        return self._target.duplicate
+
     def result(self, timeout: Duration | None = None) -> R:
         """Wait up to `timeout` seconds for the task's result. Raises the same errors as `Handle.result`."""
         thread, handle = self._reach()

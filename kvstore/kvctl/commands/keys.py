@@ -60,6 +60,7 @@ async def put(
         str | None, typer.Option(help="Delete the key after this duration, such as 30s. Without it, a TTL is removed.")
     ] = None,
     idempotency_key: IdempotencyKey = None,
+    keep_ttl: Annotated[bool, typer.Option("--keep-ttl", help="Keep the key's TTL, if it has one.")] = False,
 ) -> None:
     """Write a key.
 
@@ -76,6 +77,8 @@ async def put(
     session.no_table("put")
     if ignore_value and value is not None:
         raise usage("put: give either a value or --ignore-value")
+    if keep_ttl and ttl is not None:
+        raise usage("put: give either --ttl or --keep-ttl")
     bound_to, ttl_seconds = lease_id(lease), parse_ttl(ttl, "put: --ttl")
     data = b"" if ignore_value else value_bytes(value)
     async with session.client() as client:
@@ -83,6 +86,7 @@ async def put(
             os.fsencode(key),
             data,
             ttl=ttl_seconds,
+            keep_ttl=keep_ttl,
             lease=bound_to,
             prev_kv=prev_kv,
             ignore_value=ignore_value,

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvstore.client.types import ExpireResult, TtlResult
+from kvstore.client.types import ExpireResult, IncrementResult, TtlResult
 from kvstore.kvctl.arguments import IdempotencyKey
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.printers import write_result
@@ -35,10 +35,10 @@ def new_ttl(text: str | None, persist: bool) -> float | None:
     return parse_ttl(text, "expire")
 
 
-async def _run(session: Session, operation: "AnyRequest", key: str, idempotency_key: str | None = None) -> None:
+async def _run(session: Session, operation: "AnyRequest", key: str) -> None:
     """Run the operation as a txn, whose result has the header that the JSON output shows."""
     async with session.client() as client:
-        done = await client.txn(then=[operation], idempotency_key=idempotency_key)
+        done = await client.txn(then=[operation])
     result = replace(done.responses[0], header=done.header)
     if isinstance(result, ExpireResult | TtlResult) and not result.exists:
         raise Failure(f"there is no key {key}")
@@ -100,4 +100,6 @@ async def increment(
 
     ttl_seconds = parse_ttl(ttl, "increment: --ttl")
     operation = txn.increment(os.fsencode(key), by, minimum=minimum, maximum=maximum, ttl=ttl_seconds)
-    await _run(session, operation, key, idempotency_key)
+    async with session.client() as client:  # not as a txn, so that any other client can repeat the request
+        response = await client._increment(operation, idempotency_key)
+    write_result(IncrementResult.of(response), session.write_out)

@@ -19,7 +19,7 @@ from typing import Final, final
 import structlog
 from google.protobuf.message import DecodeError
 
-from kvstore.errors import NO_LEADER, Code, KvError
+from kvstore.errors import CANNOT_USE, NO_LEADER, Code, KvError
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.peer_pb2 import MembersRequest, MemberView
@@ -260,7 +260,7 @@ class FeatureGate:
 
 
 def _refusal(code: Code, feature: Feature, reason: str) -> KvError:
-    return KvError(code, f"kvstore: cannot use {feature.name} yet: member {reason}")
+    return KvError(code, f"{CANNOT_USE}{feature.name} yet: member {reason}")
 
 
 async def query_started(replica: Replica, calls: LeaderCalls, peers: Peers) -> dict[int, MemberView | None]:

@@ -3,15 +3,31 @@
 import re
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Final
+from typing import Any, Final
 
 from kvstore.common.idempotency import BAD_KEY, IDEMPOTENCY_KEY, KEY_LENGTH_MAX
+from kvstore.common.transactions import all_ops, txn_of
+from kvstore.pb.keys_pb2 import ExpireRequest, IncrementRequest, KeysOp, KeysPutRequest, KeysTxnRequest
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
+from kvstore.pb.tasks_pb2 import TaskSubmitRequest
 from kvstore.rpc.server.base import Caller
+from kvstore.state.command import Op
 from kvstore.state.receipts import DIGEST_BYTES, OPAQUE, generation_of
 
 _TIMED: Final = re.compile(r"@[0-9a-f]{12}\.")
 _TIME_LENGTH: Final = 14
 _hasher: Final = blake2b(digest_size=DIGEST_BYTES).copy
+# The requests with transactions, by the method that their services pass to `claim_of`.
+_MESSAGES: Final[dict[bytes, Any]] = {
+    bytes([Op.PUT]): PutRequest,
+    bytes([Op.DELETE_RANGE]): DeleteRangeRequest,
+    bytes([Op.TXN]): TxnRequest,
+    bytes([Op.KEYS, 0x12]): KeysPutRequest,
+    bytes([Op.KEYS, 0x22]): KeysTxnRequest,
+    bytes([Op.KEYS, 0x2A]): IncrementRequest,
+    bytes([Op.KEYS, 0x32]): ExpireRequest,
+    b"submit": TaskSubmitRequest,
+}
 
 
 def claim_of(caller: Caller, method: bytes, request: bytes) -> bytes:
@@ -25,9 +41,24 @@ def claim_of(caller: Caller, method: bytes, request: bytes) -> bytes:
         return b""
     if len(key) > KEY_LENGTH_MAX or not (key.isascii() and key.isprintable()):
         raise BAD_KEY.fresh()
-    digest = _hasher()
-    digest.update(method + request)
-    return digest.digest() + _generation(key[:_TIME_LENGTH]) + key.encode()
+    digest, generation = _hasher(), _generation(key[:_TIME_LENGTH])
+    # A timed key never leaves the client that made it, so its request always has the same bytes.
+    digest.update(_canonical(method, request) if generation == OPAQUE and method in _MESSAGES else method + request)
+    return digest.digest() + generation + key.encode()
+
+
+def _canonical(method: bytes, raw: bytes) -> bytes:
+    """Return a valid request with its method as our Python client sends it, since another client may repeat it."""
+    request = _MESSAGES[method].FromString(raw)
+    ops = [op for op in all_ops(txn_of(request)) if isinstance(op, KeysOp) and op.HasField("request_increment")]
+    for increment in [request] if isinstance(request, IncrementRequest) else [op.request_increment for op in ops]:
+        increment.by = increment.by if increment.HasField("by") else 1
+    raw = request.SerializeToString()
+    if isinstance(request, KeysTxnRequest):
+        etcds = TxnRequest.FromString(raw)
+        etcds.DiscardUnknownFields()
+        method = bytes([Op.TXN]) if etcds.ByteSize() == len(raw) else method
+    return method + raw
 
 
 @lru_cache(maxsize=256)

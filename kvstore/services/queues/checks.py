@@ -7,10 +7,10 @@ from typing import Any, Final
 from kvstore.auth.table import Identity
 from kvstore.common.duration_limit import DURATION_MS_MAX
 from kvstore.common.reserved import QUALIFIED_ID
+from kvstore.common.transactions import TASKS_MAX, AnyTxn, txn_of
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
-from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.pb.tasks_pb2 import (
     Task,
     TaskCancelRequest,
@@ -37,7 +37,6 @@ from kvstore.state.queues.subscriptions import is_subscription
 
 DEFAULT_QUEUE: Final = "default"
 NAME_BYTES_MAX: Final = 128  # of a queue, a task's id, a unique key
-TASKS_MAX: Final = 1000  # in one request
 ANY_ID_BYTES_MAX: Final = 256  # of the id of any task; those that the cluster makes are longer than a client's
 FUNCTION_BYTES_MAX: Final = 1024  # of Task.name
 GROUP_MAX: Final = 100_000  # tasks that one waits for
@@ -183,10 +182,16 @@ def check_submit(max_ops: int, request: TaskSubmitRequest) -> None:
     if not (tasks or request.part.offset):
         raise bad_request("the request has no task; use KV.Txn to change only keys")
     fill_in(tasks)
-    if request.HasField("txn"):
-        check_txn(request.txn, max_ops)
+    _check_txn(max_ops, request)
     if request.HasField("part"):
         _check_part(request)
+
+
+def _check_txn(max_ops: int, request: TaskSubmitRequest | TaskCompleteRequest) -> None:
+    if request.HasField("txn") and request.HasField("keys_txn"):
+        raise bad_request("give either txn or keys_txn")
+    for txn in txns_of(request):
+        check_txn(txn, max_ops)
 
 
 def _check_part(request: TaskSubmitRequest) -> None:
@@ -196,7 +201,7 @@ def _check_part(request: TaskSubmitRequest) -> None:
         final = members.pop(0)
         if not final.waits_for or final.then:
             raise bad_request("the first part of a group must begin with its final task, which is in no other group")
-    if request.HasField("txn") or any(task.waits_for or task.unique_key for task in members):
+    if txns_of(request) or any(task.waits_for or task.unique_key for task in members):
         raise bad_request("a part of a group cannot have a transaction, a unique key or another group's final task")
 
 
@@ -204,8 +209,7 @@ def check_complete(max_ops: int, request: TaskCompleteRequest) -> None:
     check_id(request.id)
     if request.tasks:
         fill_in(request.tasks)
-    if request.HasField("txn"):
-        check_txn(request.txn, max_ops)
+    _check_txn(max_ops, request)
 
 
 def check_complete_many(max_ops: int, request: TaskCompleteManyRequest) -> None:
@@ -213,8 +217,8 @@ def check_complete_many(max_ops: int, request: TaskCompleteManyRequest) -> None:
     if not 0 < len(attempts) <= TASKS_MAX:
         raise bad_request(f"a request must complete 1 to {TASKS_MAX} attempts, not {len(attempts)}")
     check_size("a task's id", max([one.id.encode() for one in attempts], key=len), ANY_ID_BYTES_MAX)
-    writing = [one for one in attempts if one.HasField("txn") or one.tasks]
-    check_all_ops([one.txn for one in writing], max_ops)
+    writing = [one for one in attempts if one.HasField("txn") or one.HasField("keys_txn") or one.tasks]
+    check_all_ops([txn for one in writing for txn in txns_of(one)], max_ops)
     following = sum([len(one.tasks) for one in writing])
     if following > FOLLOWING_MAX:
         raise bad_request(f"these attempts submit {following} tasks; at most {FOLLOWING_MAX} are allowed")
@@ -241,10 +245,7 @@ def check_delete_schedule(request: TaskDeleteScheduleRequest) -> None:
     check_size("the name of a schedule", request.name, NAME_BYTES_MAX)
 
 
-def txns_of(request: Any) -> list[TxnRequest]:
+def txns_of(request: Any) -> list[AnyTxn]:
     """Return the transactions that change keys together with the tasks."""
-    if isinstance(request, (TaskSubmitRequest, TaskCompleteRequest)):
-        return [request.txn] if request.HasField("txn") else []
-    if isinstance(request, TaskCompleteManyRequest) and not request.is_ack:
-        return [one.txn for one in request.attempts if one.HasField("txn")]
-    return []
+    is_batch = isinstance(request, TaskCompleteManyRequest) and not request.is_ack
+    return [txn for txn in map(txn_of, request.attempts if is_batch else [request]) if txn is not None]

@@ -1,7 +1,7 @@
 """kvstore.v1.Tasks: changes go through the log, and queries read the store. Worker streams are in workers.py."""
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final, NamedTuple, final
 
@@ -15,7 +15,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import field
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb import tasks_pb2 as pb
-from kvstore.pb.rpc_pb2 import DeleteRangeRequest, TxnRequest
+from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.tasks_pb2 import Task, TaskState
 from kvstore.rpc.server.base import UNEXPECTED, Call
 from kvstore.rpc.server.interface import RpcServer
@@ -26,8 +26,7 @@ from kvstore.server.queues.cron import first_time
 from kvstore.server.requests.claims import claim_of
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
-from kvstore.services.delete_limit import DeleteLimit, deletes_in
-from kvstore.services.kv import parsed, request_id_of
+from kvstore.services.kv import parsed
 from kvstore.services.permissions import check
 from kvstore.services.queues.checks import (
     check_complete,
@@ -44,8 +43,7 @@ from kvstore.services.queues.completions import Completions
 from kvstore.services.queues.cursors import Cursors
 from kvstore.services.queues.space import admit
 from kvstore.services.queues.workers import Workers
-from kvstore.services.txn_screen import TxnScreen
-from kvstore.state.applier import Result
+from kvstore.services.writes import Writes, request_id_of
 from kvstore.state.checks import check_txn
 from kvstore.state.command import Op
 from kvstore.state.queues.assignment import Ledger
@@ -80,14 +78,13 @@ class Waiter(NamedTuple):
 
 @final
 class TaskService:
-    def __init__(self, server: KvServer) -> None:
+    def __init__(self, server: KvServer, writes: Writes) -> None:
         self._server = server
         self._workers = Workers(server)
-        self._delete_limit = DeleteLimit(server)
+        self._writes = writes
         self._waiting: dict[str, list[Waiter]] = {}  # for the end of a task, by its id
         self._cursors = Cursors()
         self._background = Background()
-        self._screen = TxnScreen(server, self._background)
         server.tasks.on_events.append(self._on_events)
         server.store.on_swap.append(self._swapped)
 
@@ -144,12 +141,17 @@ class TaskService:
         self, name: str, parse: Callable[[bytes], Any], check_: Callable[[Any], None], calls: list[Call]
     ) -> None:
         good = admit(self._server, parsed(calls, parse, check_), partial(_commands, name))
-        for _, request in good:
-            if txns_of(request):  # only transactions can delete or read too much
-                good = self._delete_limit.admit(good, _deletes)
-                good = self._screen.admit(good, _costly_txns, partial(self._propose_admitted, name))
-                break
-        self._propose_admitted(name, good)
+        self._propose_admitted(name, [(call, request) for call, request in good if self._admit(name, call, request)])
+
+    def _admit(self, name: str, call: Call, request: Any) -> bool:
+        txns = txns_of(request)
+        if not txns:
+            return True
+        is_costly = any(check_txn(txn, None) for txn in txns)
+        level = schema.LEVEL_TRANSACTIONS if any(isinstance(txn, KeysTxnRequest) for txn in txns) else 0
+        return self._writes.admit(
+            call, txns, is_costly, level, partial(self._propose_admitted, name, [(call, request)])
+        )
 
     def _propose_admitted(self, name: str, admitted: list[tuple[Call, Any]]) -> None:
         proposals: list[Proposal] = []
@@ -164,7 +166,7 @@ class TaskService:
     def _proposals(self, name: str, call: Call, request: Any) -> list[Proposal]:
         """Return what a request puts into the log. Raises KvError."""
         server, who, request_id = self._server, self.identify(call), request_id_of(call)
-        done = partial(self._changed, call)
+        done = partial(self._writes.respond, call)
         if name == "complete_many" and request.is_ack and server.features.poll(BATCHED_ACKS):
             return [Proposal(Op.ACK, call.request, done, who.user, who.revision)]
         if server.store.feature_level < schema.LEVEL_DELIVERY:
@@ -182,12 +184,6 @@ class TaskService:
             )
             for at, one in enumerate(request.attempts)
         ]
-
-    def _changed(self, call: Call, result: Result) -> None:
-        if isinstance(result, KvError):
-            call.fail(result)
-        else:
-            call.reply(self._server.header(result.revision) + result.body)
 
     def identify(self, call: Call) -> Identity:
         return self._server.auth.identify(call) if self._server.store.auth.enabled else NOBODY
@@ -344,15 +340,6 @@ def _commands(name: str, request: Any) -> list[pb.TaskCommand]:
     if isinstance(request, pb.TaskCompleteManyRequest):
         return [pb.TaskCommand(complete=attempt) for attempt in request.attempts]
     return [pb.TaskCommand(**{name: request})]
-
-
-def _deletes(request: Any) -> Iterator[DeleteRangeRequest]:
-    for txn in txns_of(request):
-        yield from deletes_in(txn)
-
-
-def _costly_txns(request: Any) -> list[TxnRequest]:
-    return [txn for txn in txns_of(request) if check_txn(txn, None)]
 
 
 def _refuse(calls: list[Call], error: KvError) -> None:

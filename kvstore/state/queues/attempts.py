@@ -40,7 +40,7 @@ from kvstore.state.txn import AppliedResult
 ERROR_LENGTH_MAX: Final = 4_000  # characters
 
 STALE_ATTEMPT: Final = KvError(
-    Code.FAILED_PRECONDITION, "kvstore: this attempt is over: the task has finished or was reassigned"
+    Code.FAILED_PRECONDITION, errors.STALE_ATTEMPT + "the task has finished or was reassigned"
 )
 
 

@@ -32,17 +32,28 @@ def try_task(tasks: Lifecycle, group: WriteGroup, command: TaskCommand) -> Appli
 
 def _try_submit(tasks: Lifecycle, wanted: TaskSubmitRequest, now: int) -> bytes | None:
     listed = wanted.tasks
-    if len(listed) != 1 or wanted.HasField("txn") or wanted.HasField("part"):
+    if len(listed) != 1 or wanted.HasField("txn") or wanted.HasField("keys_txn") or wanted.HasField("part"):
         return None
     task = listed[0]
     # A new queue has to be checked against the limit on queues.
-    if task.then or task.waits_for or task.queue not in tasks.ledger.queues or tasks.is_known(task.id):
+    if (
+        task.then
+        or task.waits_for
+        or task.unique_key
+        or task.queue not in tasks.ledger.queues
+        or tasks.is_known(task.id)
+    ):
         return None
     return field(b"\x12", tasks.create(task, now).encode())  # TaskSubmitResponse.ids
 
 
 def _try_complete(tasks: Lifecycle, wanted: TaskCompleteRequest, now: int) -> bytes | None:
-    if wanted.HasField("txn") or wanted.tasks or held_attempt(tasks, wanted.id, wanted.token) is None:
+    if (
+        wanted.HasField("txn")
+        or wanted.HasField("keys_txn")
+        or wanted.tasks
+        or held_attempt(tasks, wanted.id, wanted.token) is None
+    ):
         return None
     finish(tasks, wanted, now)
     return COMPLETED

@@ -62,7 +62,9 @@ def submit_part(
     if staged.is_discarded and not staged.id:
         return NO_ROOM
     pending = staged.size - staged.taken if has_advanced else 0
-    return TaskSubmitResponse(repeated=is_repeated, group=staged.id, pending=pending).SerializeToString()
+    duplicates = range(len(wanted.tasks) if staged.is_discarded and tasks.has_transactions else 0)
+    response = TaskSubmitResponse(repeated=is_repeated, group=staged.id, pending=pending, duplicates=duplicates)
+    return response.SerializeToString()
 
 
 def _check_ids(tasks: Lifecycle, key: str, wanted: TaskSubmitRequest, isolates: bool) -> None:

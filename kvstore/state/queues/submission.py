@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Final
 
+from kvstore.common.transactions import txn_of
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.transaction import WriteGroup
-from kvstore.pb.rpc_pb2 import TxnResponse
 from kvstore.pb.tasks_pb2 import (
     CANCELLED,
     DONE,
@@ -30,7 +30,7 @@ from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.staging import PART_LOST, submit_part
 from kvstore.state.queues.subscriptions import is_subscription
 from kvstore.state.queues.timer_rows import MILLISECOND, RECEIPT
-from kvstore.state.queues.txns import run_txn, with_txn
+from kvstore.state.queues.txns import run_txn, txn_field, with_txn
 
 NO_TASK: Final = KvError(Code.NOT_FOUND, "kvstore: there is no such task")
 NOT_RETRYABLE: Final = KvError(
@@ -49,30 +49,39 @@ async def submit(
 ) -> bytes | KvError:
     isolates, now = tasks.isolates(group), group.entry_time
     if tasks.has_delivery and wanted.HasField("part"):
-        response = submit_part(tasks, wanted, user, isolates, now)
-        if response is not None:
-            return response
+        staged = submit_part(tasks, wanted, user, isolates, now)
+        if staged is not None:
+            return staged
         if not tasks.is_known(wanted.tasks[0].then):  # otherwise the group was begun at a lower feature level
             raise PART_LOST.fresh()
     if isolates:
         isolate(tasks.rows, wanted.tasks)
     new = _new_tasks(tasks, wanted)
-    if wanted.tasks and not new:
-        return TaskSubmitResponse(ids=_repeated_ids(tasks, wanted.tasks), repeated=True).SerializeToString()
-    if wanted.HasField("txn") and any(map(tasks.unique_key_owner, new)):
-        # The task would not be created, so a retry of this request would go unrecognised and write the keys again.
-        return TaskSubmitResponse(txn=TxnResponse()).SerializeToString()
+    response = TaskSubmitResponse(duplicates=_duplicates(tasks, wanted.tasks, new) if tasks.has_transactions else [])
+    if not (tasks.has_transactions and wanted.skip_duplicates):
+        if wanted.tasks and not new:
+            response.MergeFrom(TaskSubmitResponse(ids=_repeated_ids(tasks, wanted.tasks), repeated=True))
+            return response.SerializeToString()
+        if txn_of(wanted) is not None and any(map(tasks.unique_key_owner, new)):
+            # The task would not be created, so a retry of this request would go unrecognised and write the keys again.
+            return with_txn(response, txn_field(wanted, b""))
     tasks.groups.check(new)
     if len(new) < len(wanted.tasks):
         finals = {task.id for task in new if task.waits_for}
         if any(task.then in finals and tasks.is_known(task.id) for task in wanted.tasks):
             raise GROUP_TAKEN.fresh()
     succeeded, done = await run_txn(group, wanted, answer)
-    ids = _create(tasks, wanted.tasks, now) if succeeded else []
-    if succeeded and tasks.has_delivery and (receipt := _receipt(wanted)):
+    response.ids.extend(_create(tasks, wanted.tasks, now) if succeeded else [])
+    if succeeded and tasks.has_delivery and (receipt := _receipt(tasks, wanted)):
         tasks.rows.put(_RECEIPTS + receipt.encode(), b"")
         tasks.set_timer(now + RECEIPT_MS * MILLISECOND, RECEIPT, receipt)
-    return with_txn(TaskSubmitResponse(ids=ids), done)
+    return with_txn(response, done)
+
+
+def _duplicates(tasks: Lifecycle, wanted: Sequence[Task], new: Sequence[Task]) -> list[int]:
+    """Return the positions of the tasks that will not be created."""
+    created = {task.id for task in new if not tasks.unique_key_owner(task)}
+    return [at for at, task in enumerate(wanted) if task.id not in created]
 
 
 def _new_tasks(tasks: Lifecycle, wanted: TaskSubmitRequest) -> Sequence[Task]:
@@ -80,7 +89,7 @@ def _new_tasks(tasks: Lifecycle, wanted: TaskSubmitRequest) -> Sequence[Task]:
     if not tasks.has_delivery:
         return [] if wanted.tasks and tasks.is_known(wanted.tasks[0].id) else wanted.tasks
     new = unknown_tasks(tasks.rows, _without_known_groups(tasks, wanted.tasks))
-    receipt = _receipt(wanted)
+    receipt = _receipt(tasks, wanted)
     has_receipt = receipt and tasks.rows.get(_RECEIPTS + receipt.encode()) is not None
     return [] if has_receipt and any(tasks.is_known(task.id) for task in wanted.tasks) else new
 
@@ -120,13 +129,14 @@ def _repeated_ids(tasks: Lifecycle, wanted: Sequence[Task]) -> list[str]:
     return [one.id if tasks.is_known(one.id) else firsts.get((one.queue, one.unique_key), one.id) for one in wanted]
 
 
-def _receipt(wanted: TaskSubmitRequest) -> str:
+def _receipt(tasks: Lifecycle, wanted: TaskSubmitRequest) -> str:
     """Return the name of the request's receipt, or "" if it needs none.
 
     If one of its tasks is deleted soon, a retry looks like a new request with some known ids. Only a receipt then keeps
     the transaction from running twice.
     """
-    if len(wanted.tasks) > 1 and wanted.HasField("txn") and any(0 < one.keep_ms < RECEIPT_MS for one in wanted.tasks):
+    has_txn = txn_of(wanted) is not None and not (tasks.has_transactions and wanted.skip_duplicates)
+    if len(wanted.tasks) > 1 and has_txn and any(0 < one.keep_ms < RECEIPT_MS for one in wanted.tasks):
         return blake2b("\0".join([task.id for task in wanted.tasks]).encode(), digest_size=16).hexdigest()
     return ""
 

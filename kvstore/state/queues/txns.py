@@ -1,36 +1,28 @@
 """The transaction that a request may carry when it submits or completes a task."""
 
-from typing import Final
-
+from kvstore.common.transactions import txn_of
 from kvstore.errors import KvError
 from kvstore.mvcc.encoding import field
 from kvstore.mvcc.transaction import WriteGroup
-from kvstore.pb.tasks_pb2 import (
-    TaskCompleteRequest,
-    TaskCompleteResponse,
-    TaskSubmitRequest,
-    TaskSubmitResponse,
-)
-from kvstore.state.checks import check_txn
-from kvstore.state.txn import AppliedResult, txn
-
-_TXN_TAG: Final = b"\x22"  # in TaskSubmitResponse and TaskCompleteResponse
+from kvstore.pb.tasks_pb2 import TaskCompleteRequest, TaskCompleteResponse, TaskSubmitRequest, TaskSubmitResponse
+from kvstore.state.txn import txn
 
 
 async def run_txn(
     group: WriteGroup, wanted: TaskSubmitRequest | TaskCompleteRequest, answer: bool
-) -> tuple[bool, AppliedResult | KvError | None]:
-    """Run the txn of a request. Returns whether its compares succeeded, and its result if there is a txn."""
-    if not wanted.HasField("txn"):
-        return True, None
-    check_txn(wanted.txn, None)
-    return await txn(group, wanted.txn, answer)
+) -> tuple[bool, bytes | KvError]:
+    """Run the txn of a request, if it has one. Returns whether its compares held, and its field of the response."""
+    request = txn_of(wanted)
+    if request is None:
+        return True, b""
+    succeeded, result = await txn(group, request, answer)
+    return succeeded, result if isinstance(result, KvError) else txn_field(wanted, result.body)
 
 
-def with_txn(
-    response: TaskSubmitResponse | TaskCompleteResponse, done: AppliedResult | KvError | None
-) -> bytes | KvError:
-    """Encode a response. The txn's response may be large, so it is appended without being parsed."""
-    if isinstance(done, KvError):
-        return done
-    return response.SerializeToString() + (b"" if done is None else field(_TXN_TAG, done.body))
+def txn_field(wanted: TaskSubmitRequest | TaskCompleteRequest, body: bytes) -> bytes:
+    """Encode the response's field `keys_txn` or `txn`, whichever the request has. The body may be large."""
+    return field(b"\x7a" if wanted.HasField("keys_txn") else b"\x22", body)
+
+
+def with_txn(response: TaskSubmitResponse | TaskCompleteResponse, done: bytes | KvError) -> bytes | KvError:
+    return done if isinstance(done, KvError) else response.SerializeToString() + done

@@ -108,7 +108,7 @@ async def test_a_single_member_has_the_level_at_revision_1(tmp_path: Path) -> No
         [member] = live.running
         await member.server.published.wait()
         store = member.server.store
-        assert (store.feature_level, store.format, store.current_revision) == (3, schema.FORMAT_WRITES, 1)
+        assert (store.feature_level, store.format, store.current_revision) == (4, schema.FORMAT_TRANSACTIONS, 1)
 
 
 @pytest.mark.parametrize("all_restart", [False, True])
@@ -206,7 +206,7 @@ async def test_an_older_release_cannot_join(tmp_path: Path, monkeypatch: pytest.
         [member] = live.running
         await member.server.published.wait()
         monkeypatch.setattr(auto_join, "schema", OLDER_SCHEMA)
-        assert "the cluster is at feature level 3" in await why_not(joining(live, "m2", peer_url(member)))
+        assert "the cluster is at feature level 4" in await why_not(joining(live, "m2", peer_url(member)))
         assert len(member.server.cluster.members()) == 1
 
 

@@ -17,7 +17,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.entry_cost import SHARE_KEYS
 from kvstore.mvcc.store import StoreOptions
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.pb.command_pb2 import FeatureLevel, HistoryCommand, Request
+from kvstore.pb.command_pb2 import FeatureLevel, HistoryCommand
 from kvstore.pb.history_pb2 import Erasure
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.server.requests.claims import claim_of
@@ -223,7 +223,7 @@ async def test_a_response_that_is_not_kept(pair: Pair, read: pb.RequestOp) -> No
 async def test_reads_of_a_txn_s_own_writes_are_bounded(pair: Pair, write: Any, count: int, key_bytes: int) -> None:
     writes = [write(f"{'c' * key_bytes}{at}") for at in range(count)]
     wanted = txn.txn(then=[*writes, *[txn.get("c", prefix=True)] * count, txn.ttl("any")])
-    assert not await are_small(pair.store, reads_of(Request(keys=KeysOp(request_txn=wanted))), 2 << 20)
+    assert not await are_small(pair.store, reads_of(wanted), 2 << 20)
 
 
 async def test_writes_of_other_keys_do_not_count_for_a_response(pair: Pair) -> None:

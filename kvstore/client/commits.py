@@ -1,0 +1,93 @@
+"""Translates a transaction into the oldest request that can carry it, so that etcd and older members can serve it.
+
+only etcd's operations     KV.Txn
+TTLs or increments         Keys.Txn
+tasks                      Tasks.Submit or Tasks.Complete, with one of those two txns inside
+"""
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, TypeVar
+
+from kvstore.client import txn
+from kvstore.client.calls import Calls
+from kvstore.client.errors import Unimplemented
+from kvstore.client.task_ids import is_generated
+from kvstore.client.types import Header, SubmitResult, TxnResult
+from kvstore.common import levels
+from kvstore.common.transactions import AnyTxn, keeps_ttl
+from kvstore.pb.keys_pb2 import KeysTxnRequest
+from kvstore.pb.rpc_pb2 import Compare
+from kvstore.pb.tasks_pb2 import Task, TaskCompleteResponse, TaskSubmitRequest, TaskSubmitResponse
+
+T = TypeVar("T")
+
+
+async def commit(
+    calls: Calls,
+    when: Sequence[Compare],
+    then: Sequence[txn.Operation],
+    otherwise: Sequence[txn.AnyRequest],
+    idempotency_key: str | None,
+    timeout: float | None,
+) -> TxnResult:
+    """Send the request behind `Client.txn`."""
+    then = list(then)
+    operations, tasks = split_tasks(then)
+    request = txn.txn(when, operations, otherwise)
+    write: Callable[..., Any] = partial(calls.mutate, key=idempotency_key)
+    if tasks:
+        await calls.require_level(levels.TRANSACTIONS, "tasks in `txn`", timeout)
+        wanted = TaskSubmitRequest(tasks=tasks, skip_duplicates=True, **txn_field(request))
+        for task in wanted.tasks:
+            if idempotency_key and is_generated(task.id):
+                task.id = ""  # the cluster chooses it, because a repeat with another id would be another request
+        return _with_tasks(then, await write(lambda e: e.tasks.Submit, wanted, timeout))
+    call: Callable[..., Any] = calls.read if txn.reads_only(request) else write
+    if not isinstance(request, KeysTxnRequest):
+        return TxnResult.of(await call(lambda e: e.kv.Txn, request, timeout))
+    if keeps_ttl(request):
+        await calls.require_level(levels.TRANSACTIONS, "keep_ttl", timeout)
+    return TxnResult.of(await of_keys_service(call(lambda e: e.keys.Txn, request, timeout)))
+
+
+def split_tasks(
+    operations: Iterable[txn.Operation], tasks: Iterable[Task] = ()
+) -> tuple[list[txn.AnyRequest], list[Task]]:
+    """Separate the tasks from the other operations, and add `tasks` to them."""
+    found = [*(operations or ()), *map(txn.submit, tasks or ())]
+    return [one for one in found if not isinstance(one, Task)], [one for one in found if isinstance(one, Task)]
+
+
+def _with_tasks(then: Sequence[txn.Operation], response: TaskSubmitResponse) -> TxnResult:
+    result = txn_result(response)
+    assert result is not None
+    if not result.succeeded:
+        return result
+    others, duplicates = iter(result.responses), set(response.duplicates)
+    tasks = (SubmitResult(result.header, id_, at in duplicates) for at, id_ in enumerate(response.ids))
+    return replace(result, responses=tuple(next(tasks) if isinstance(one, Task) else next(others) for one in then))
+
+
+def txn_field(request: AnyTxn | None) -> dict[str, Any]:
+    """Return the field in which a submission or a completion carries this txn."""
+    return {"keys_txn" if isinstance(request, KeysTxnRequest) else "txn": request}
+
+
+def txn_result(response: TaskSubmitResponse | TaskCompleteResponse) -> TxnResult | None:
+    if not (response.HasField("txn") or response.HasField("keys_txn")):
+        return None
+    result = TxnResult.of(response.txn if response.HasField("txn") else response.keys_txn)
+    return TxnResult(Header.of(response.header), result.succeeded, result.responses)
+
+
+async def of_keys_service(call: Awaitable[T]) -> T:
+    """Await a call that etcd and earlier versions do not have, and say so if that is why it fails."""
+    try:
+        return await call
+    except Unimplemented as error:
+        raise Unimplemented(
+            f"TTLs on keys and increments need a newer kvstore on all members; etcd has neither ({error.message})",
+            outcome_unknown=error.outcome_unknown,
+        ) from None

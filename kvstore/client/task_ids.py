@@ -1,0 +1,20 @@
+"""The ids that a client generates for tasks."""
+
+import os
+import re
+import time
+from typing import Final
+
+_GENERATED: Final = re.compile(r"([0-9a-f]{14})[0-9a-f]{18}")
+_GENERATED_NS_MAX: Final = 3600 * 10**9  # an older id counts as chosen, which does no harm
+
+
+def new_id() -> str:
+    """Return a new task id. Ids start with the time, so that tasks that are queued together are adjacent on disk."""
+    return f"{time.time_ns() >> 8:014x}{os.urandom(9).hex()}"
+
+
+def is_generated(id_: str) -> bool:
+    """Whether the id comes from `new_id`, and was not chosen by the program."""
+    found = _GENERATED.fullmatch(id_)
+    return found is not None and abs(time.time_ns() - (int(found[1], 16) << 8)) <= _GENERATED_NS_MAX

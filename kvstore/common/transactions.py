@@ -1,0 +1,57 @@
+"""The one transaction model, which every request that changes keys is translated to.
+
+A KeysTxnRequest can hold every operation. etcd's TxnRequest has a subset of its fields under the same names and
+numbers, so it is read as it is, without a copy. Permissions, costs and limits look only at what `txn_of` returns, and
+so apply alike to a put, a txn, a submission and a completion.
+"""
+
+from typing import Final, TypeAlias
+
+from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest, KeysTxnRequest
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
+from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteRequest, TaskSubmitRequest
+
+TASKS_MAX: Final = 1000  # that one transaction submits
+
+AnyPut: TypeAlias = PutRequest | KeysPutRequest
+AnyOp: TypeAlias = RequestOp | KeysOp
+AnyTxn: TypeAlias = TxnRequest | KeysTxnRequest
+
+
+def txn_of(request: object) -> AnyTxn | None:
+    """Return the transaction that a request is or carries, or None if it has none."""
+    if isinstance(request, (TxnRequest, KeysTxnRequest)):
+        return request
+    if isinstance(request, (PutRequest, DeleteRangeRequest)):
+        txn = TxnRequest()
+        if isinstance(request, PutRequest):
+            txn.success.add(request_put=request)
+        else:
+            txn.success.add(request_delete_range=request)
+        return txn
+    if isinstance(request, KeysOp):
+        return request.request_txn if request.HasField("request_txn") else KeysTxnRequest(success=[request])
+    if isinstance(request, TaskCommand):
+        request = request.submit if request.HasField("submit") else request.complete
+    if not isinstance(request, (TaskSubmitRequest, TaskCompleteRequest)):
+        return None
+    return request.keys_txn if request.HasField("keys_txn") else request.txn if request.HasField("txn") else None
+
+
+def all_ops(txn: AnyTxn | None) -> list[AnyOp]:
+    """Return the operations of both branches in order, with each nested txn replaced by its own operations."""
+    found: list[AnyOp] = []
+    if txn is not None:
+        for branch in (txn.success, txn.failure):
+            for op in branch:
+                if op.HasField("request_txn"):
+                    found += all_ops(op.request_txn)
+                else:
+                    found.append(op)
+    return found
+
+
+def keeps_ttl(txn: AnyTxn | None) -> bool:
+    """Whether a put has `keep_ttl`, which members below feature level 4 would ignore."""
+    ops = all_ops(txn) if isinstance(txn, KeysTxnRequest) else []
+    return any(isinstance(op, KeysOp) and op.request_put.keep_ttl for op in ops)

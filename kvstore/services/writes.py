@@ -1,0 +1,220 @@
+"""The way of every transaction into the log, whichever service has received it (common/transactions.py).
+
+    validate --> storage quota --> --max-delete-keys --> measure, if it may read much --> feature level --> propose
+
+The quota, the count and the measurement use this member's current state, which may differ from the one that apply
+meets. They make a request fail early, and change nothing. Apply enforces its own limits (mvcc/entry_cost.py).
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final, final
+
+import structlog
+from google.protobuf.message import DecodeError
+
+from kvstore import errors
+from kvstore.auth.requests import refuse_txn
+from kvstore.auth.table import NOBODY
+from kvstore.common.key_ranges import range_bounds
+from kvstore.common.transactions import AnyTxn, all_ops, keeps_ttl, txn_of
+from kvstore.errors import Code, KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import field
+from kvstore.mvcc.entry_cost import EntryCost
+from kvstore.mvcc.meter import Meter
+from kvstore.pb.keys_pb2 import KeysOp
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
+from kvstore.rpc.server.base import UNEXPECTED, Call
+from kvstore.server.background import Background
+from kvstore.server.requests.claims import claim_of
+from kvstore.server.requests.proposal import Proposal
+from kvstore.server.server import KvServer
+from kvstore.state.applier import Result
+from kvstore.state.checks import check_txn
+from kvstore.state.command import Op
+from kvstore.state.quota import txn_cost
+from kvstore.state.txn import is_read_only, measure_txn
+
+log = structlog.get_logger(__name__)
+
+MEASURED_MAX: Final = 16  # at the same time: each holds a view, and takes a slice in every turn of the loop
+CHUNK: Final = 1024  # keys counted in one step
+REQUEST_ID: Final = "request-id"  # metadata with which a client can name a change; the history keeps it
+REQUEST_ID_LENGTH_MAX: Final = 128
+REQUEST_ID_TOO_LONG: Final = KvError(
+    Code.INVALID_ARGUMENT, f"etcdserver: request-id must be text of at most {REQUEST_ID_LENGTH_MAX} characters"
+)
+TTL_AND_KEEP: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: give either ttl_ms or keep_ttl")
+
+_MESSAGES: Final[dict[Op, Any]] = {
+    Op.PUT: PutRequest,
+    Op.DELETE_RANGE: DeleteRangeRequest,
+    Op.TXN: TxnRequest,
+    Op.KEYS: KeysOp,
+}
+_FEATURES: Final = {
+    schema.LEVEL_WRITES: "TTLs and increments",
+    schema.LEVEL_TRANSACTIONS: "keep_ttl, or TTLs and increments together with tasks,",
+}
+
+
+@final
+class Writes:
+    def __init__(self, server: KvServer) -> None:
+        self._server = server
+        self._headers = server.headers
+        self._background = Background()
+        self._slots = asyncio.Semaphore(MEASURED_MAX)
+
+    async def stop(self) -> None:
+        await self._background.stop()
+
+    def write(self, op: Op, calls: list[Call], tag: bytes = b"") -> list[tuple[Call, Any]]:
+        """Handle calls of the KV and Keys services. Returns the valid txns that only read, which need no log entry."""
+        reads: list[tuple[Call, Any]] = []
+        writes: list[tuple[Call, tuple[AnyTxn, bool]]] = []
+        for call in calls:
+            try:
+                request = _MESSAGES[op].FromString(field(tag, call.request) if tag else call.request)
+                txn = txn_of(request)
+                assert txn is not None
+                is_txn = op is Op.TXN or (op is Op.KEYS and request.HasField("request_txn"))
+                is_costly = check_txn(txn, self._server.config.max_txn_ops if is_txn else None)
+            except DecodeError:
+                call.fail(errors.MALFORMED)
+            except KvError as error:
+                call.fail(error)
+            else:
+                if is_txn and is_read_only(txn):
+                    reads.append((call, txn))
+                else:
+                    writes.append((call, (txn, is_costly)))
+        if self._server.quota.tight:
+            writes = self._server.quota.admit(writes, lambda one: txn_cost(one[0]))
+        level = schema.LEVEL_WRITES if op is Op.KEYS else 0
+        admitted = [
+            call
+            for call, (txn, is_costly) in writes
+            if self.admit(call, [txn], is_costly, level, partial(self.propose, op, [call], tag))
+        ]
+        self.propose(op, admitted, tag)
+        return reads
+
+    def admit(self, call: Call, txns: Sequence[AnyTxn], is_costly: bool, level: int, later: Callable[[], None]) -> bool:
+        """Return whether a call with these valid txns may be proposed now. If not, it is refused or `later` is called.
+
+        is_costly: what `check_txn` has returned for any of them.
+        level: the feature level that this kind of call needs.
+        """
+        try:
+            for txn in txns:
+                if self._server.config.max_delete_keys:
+                    self._check_deletes(call, txn)
+                if keeps_ttl(txn):
+                    _check_kept_ttls(txn)
+                    level = schema.LEVEL_TRANSACTIONS
+        except KvError as error:
+            call.fail(error)
+            return False
+        if not is_costly and self._server.store.feature_level >= level:
+            return True
+        self._background.start(self._admit_slowly(call, txns if is_costly else [], level, later))
+        return False
+
+    def propose(self, op: Op, calls: list[Call], tag: bytes = b"") -> None:
+        """Propose valid calls, and answer each with its result. With a `tag`, a request becomes that field of `op`."""
+        proposals, method = [], bytes([op]) + tag
+        auth = self._server.auth if self._server.store.auth.enabled else None
+        user, revision, done = NOBODY.user, NOBODY.revision, self.respond
+        for call in calls:
+            try:
+                request_id = request_id_of(call)
+                claim = claim_of(call, method, call.request)
+                if auth is not None:
+                    who = auth.identify(call)
+                    user, revision = who.user, who.revision
+            except KvError as error:
+                call.fail(error)
+                continue
+            raw = field(tag, call.request) if tag else call.request
+            proposals.append(Proposal(op, raw, partial(done, call), user, revision, request_id, None, claim))
+        if proposals:
+            self._server.propose(proposals)
+
+    def respond(self, call: Call, result: Result) -> None:
+        if isinstance(result, KvError):
+            call.fail(result)
+        else:
+            call.reply(self._headers.encode(result.revision) + result.body)
+
+    def _is_permitted(self, call: Call, txn: AnyTxn) -> bool:
+        """Apply refuses other txns, and their callers must not learn how much the keys hold. Raises KvError."""
+        table = self._server.store.auth
+        return not table.enabled or refuse_txn(table, self._server.auth.identify(call), txn) is None
+
+    def _check_deletes(self, call: Call, txn: AnyTxn) -> None:
+        """Protect other clients from a mistake. Apply cannot enforce this limit, because it is a setting."""
+        keys_max = self._server.config.max_delete_keys
+        deletes = [op.request_delete_range for op in all_ops(txn) if op.request_delete_range.range_end]
+        for delete in deletes if deletes and self._is_permitted(call, txn) else []:
+            scan, found = self._server.store.scan_latest(*range_bounds(delete.key, delete.range_end)), 0
+            while found <= keys_max and not scan.done:
+                found += scan.count(CHUNK)
+            if found > keys_max:
+                raise KvError(
+                    Code.FAILED_PRECONDITION,
+                    f"{errors.DELETE_TOO_LARGE}{keys_max} keys (--max-delete-keys), because it blocks other "
+                    "writes; delete in chunks, as `kvctl del --chunk-size` does",
+                )
+
+    async def _admit_slowly(self, call: Call, costly: Sequence[AnyTxn], level: int, later: Callable[[], None]) -> None:
+        try:
+            async with self._slots:
+                cost = await self._measure(
+                    [txn for txn in costly if not call.cancelled and self._is_permitted(call, txn)]
+                )
+            # Raising the level rules out a downgrade, so requests that no limit can affect do not raise it.
+            is_limited = cost.compares.exceeds_share or cost.copies.exceeds_share
+            if level:
+                await self._server.features.require_level(_FEATURES[level], level)
+            elif is_limited and self._server.store.feature_level < schema.LEVEL_GUARDED:
+                await self._server.features.prefer_level()
+            if not call.cancelled:
+                later()
+        except KvError as error:
+            call.fail(error.fresh())
+        except Exception:  # nothing above would answer the caller
+            log.exception("could not measure a transaction")
+            call.fail(UNEXPECTED)
+
+    async def _measure(self, txns: Sequence[AnyTxn]) -> EntryCost:
+        """Raises KvError."""
+        store, cost = self._server.store, EntryCost()
+        meter = Meter(store.responses, cost.ranges)
+        try:
+            with store.view() as view:
+                for txn in txns:
+                    await measure_txn(view, txn, cost, meter)
+        except KvError as error:
+            if error == errors.RESPONSE_MEMORY_FULL or error.message.startswith(errors.NOT_APPLIED):
+                raise
+            raise errors.not_applied(error.message.removeprefix("kvstore: ")) from None
+        finally:
+            meter.release()
+        return cost
+
+
+def _check_kept_ttls(txn: AnyTxn) -> None:
+    """Apply cannot refuse this, because it must treat the requests that older members propose as those members do."""
+    if any(isinstance(op, KeysOp) and op.request_put.keep_ttl and op.request_put.ttl_ms for op in all_ops(txn)):
+        raise TTL_AND_KEEP.fresh()
+
+
+def request_id_of(call: Call) -> str:
+    """The name that the client has given to the change, or "". Raises KvError."""
+    request_id = call.text(REQUEST_ID)
+    if len(request_id) > REQUEST_ID_LENGTH_MAX:
+        raise REQUEST_ID_TOO_LONG.fresh()
+    return request_id
