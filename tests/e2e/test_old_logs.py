@@ -23,7 +23,7 @@ from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 RELEASED = "e29df08"  # it writes store format 6
-FORMATS = {7: "84b9fa7", 8: "4e29708"}  # the last commit that writes each store format
+FORMATS = {7: "84b9fa7", 8: "4e29708", 9: "099fef2"}  # a commit that writes each store format
 OLDER = "141811d"
 MEMORY = ["prlimit", f"--data={2 << 30}"]  # as in the Helm chart
 
@@ -149,7 +149,7 @@ def test_tasks_go_on_while_members_of_the_last_release_are_upgraded(make_cluster
             assert len(client.tasks.find("a", "done")[0]) == 10
             assert [one.id.rpartition("/")[2] for one in client.tasks.find("b")[0]] == ["new"]
             client.auth.disable()
-        assert check_all_alike(cluster) == schema.FORMAT_WRITES
+        assert check_all_alike(cluster) == schema.FORMAT_TRANSACTIONS
 
 
 @pytest.mark.parametrize("store_format", FORMATS)
@@ -177,4 +177,4 @@ def test_a_cluster_of_an_earlier_format_is_upgraded_with_its_tasks_and_subscript
         read_next(b"3")
         read_next(b"4")
         assert client.tasks.get("old").state == "waiting"
-        assert check_all_alike(cluster) == schema.FORMAT_WRITES
+        assert check_all_alike(cluster) == schema.FORMAT_TRANSACTIONS

@@ -101,5 +101,8 @@ async def do(number: int) -> int:
     begun.add(number)
     if number % 20 == 0:
         await asyncio.sleep(1.0)
-    current().put(f"{PREFIX}{number}", str(current().number))
+    if number % 2:
+        current().increment(f"{PREFIX}{number}", current().number, ttl=10**6)
+    else:
+        current().put(f"{PREFIX}{number}", str(current().number))
     return current().number

@@ -95,9 +95,10 @@ class Topics(Workload):
             async for change in changes:
                 await changes.done(change, [self._effect("ordered", Message.of(change))])
 
-    def _effect(self, kind: str, message: Message) -> txn.Request:
+    def _effect(self, kind: str, message: Message) -> txn.AnyRequest:
         self._seen[kind].add(message.value)
-        return txn.put(f"{PREFIX}{kind}/{message.value.decode()}", str(message.change.revision))
+        key, revision = f"{PREFIX}{kind}/{message.value.decode()}", message.change.revision
+        return txn.increment(key, revision, ttl=10**6) if revision % 2 else txn.put(key, str(revision))
 
     async def final(self, client: Client) -> bool:
         """Until each kind has ended as many as the topic has."""

@@ -126,7 +126,8 @@ class TtlModel(Model):
 
     def put(self, request):
         self._begin_writing()
-        self.deadlines.pop(request.key, None)
+        if not getattr(request, "keep_ttl", False):
+            self.deadlines.pop(request.key, None)
         if getattr(request, "ttl_ms", 0):
             self._set(request.key, self.now + request.ttl_ms * MILLISECOND)
         return super().put(request)

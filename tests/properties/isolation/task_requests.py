@@ -3,6 +3,7 @@
 from datetime import UTC, datetime
 from typing import Any, Final
 
+from kvstore.client import txn
 from kvstore.pb import tasks_pb2 as pb
 from tests.properties.isolation import key_requests
 from tests.properties.isolation.model import (
@@ -87,6 +88,10 @@ def _add_txn(world: World, user: User, message: Any) -> bool:
     """Sometimes add a transaction to the message. Return whether its keys are permitted."""
     if not world.chance(0.2):
         return True
+    if world.chance(0.5):
+        request = key_requests.use_ttl(world, user)
+        message.keys_txn.CopyFrom(txn.txn(then=[request.message]))
+        return bool(request.allowed)
     request = key_requests.txn(world, user)
     message.txn.CopyFrom(request.message)
     return bool(request.allowed)

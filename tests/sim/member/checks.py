@@ -28,7 +28,7 @@ from tests.sim.member.records import Asked
 from tests.support.consistency.checkers import _Answers
 from tests.support.consistency.history import Outcome
 
-_WRITES: Final = ("Put", "DeleteRange", "Compact", "Increment", "Expire")
+_WRITES: Final = ("Put", "DeleteRange", "Compact", "Increment", "Expire", "Submit")
 _KEY_AT: Final = 12  # in a claim
 
 
@@ -80,6 +80,8 @@ class Truth:
             self._revoke(request.lease_revoke, entry)
         elif op == "keys_expiry":
             self.model.apply(request.keys_expiry)
+        elif request.task.submit.HasField("keys_txn"):  # it skips duplicates, so its tasks cannot affect its txn
+            request, op = type(request)(keys={"request_txn": request.task.submit.keys_txn}), "keys"
         if op not in ("put", "delete_range", "txn", "compaction", "keys"):
             return
         before = self.model.revision
@@ -167,6 +169,7 @@ def _is_write(asked: Asked) -> bool:
 
 def _bare(response: Any) -> Any:
     """A copy without headers, also without those of the parts of a transaction."""
+    response = getattr(response, "keys_txn", response)
     copy = type(response)()
     copy.CopyFrom(response)
     copy.ClearField("header")

@@ -10,7 +10,7 @@ from kvstore.client import txn
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.errors import KvError
 from kvstore.mvcc.store import EXPIRY_GRACE_NS
-from kvstore.pb import keys_pb2
+from kvstore.pb import keys_pb2, tasks_pb2
 from kvstore.pb import rpc_pb2 as pb
 from tests.sim.member.clients import BACKOFF_SECONDS, Client
 from tests.sim.member.loop import SECOND
@@ -24,6 +24,7 @@ _METHODS: Final[dict[type, tuple[str, str, type]]] = {
     keys_pb2.IncrementRequest: ("kvstore.v1.Keys", "Increment", keys_pb2.IncrementResponse),
     keys_pb2.ExpireRequest: ("kvstore.v1.Keys", "Expire", keys_pb2.ExpireResponse),
     keys_pb2.KeysTxnRequest: ("kvstore.v1.Keys", "Txn", keys_pb2.KeysTxnResponse),
+    tasks_pb2.TaskSubmitRequest: ("kvstore.v1.Tasks", "Submit", tasks_pb2.TaskSubmitResponse),
     pb.PutRequest: ("KV", "Put", pb.PutResponse),
     pb.DeleteRangeRequest: ("KV", "DeleteRange", pb.DeleteRangeResponse),
     pb.TxnRequest: ("KV", "Txn", pb.TxnResponse),
@@ -55,6 +56,12 @@ class TtlUser:
                 txn.txn(is_missing, [txn.put(other, "1", ttl=ttl)], [txn.increment(other), txn.ttl(other)]),
                 txn.txn(is_missing, [txn.put(other, "1")], [txn.delete(key)]),
                 txn.put(rng.choice(_KEYS), "0"),
+                txn.put(rng.choice(_KEYS), "0", keep_ttl=True),
+                tasks_pb2.TaskSubmitRequest(
+                    tasks=[{"id": "counted", "queue": "idle"}],
+                    keys_txn=txn.txn(is_missing, [txn.increment(key, maximum=4), txn.put(other, "1", ttl=ttl)]),
+                    skip_duplicates=True,
+                ),
                 txn.delete(key, other, prev_kv=True),
             ]
         )

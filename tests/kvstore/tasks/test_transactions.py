@@ -1,0 +1,149 @@
+"""Transactions with tasks have every operation, and report what happened."""
+
+import inspect
+
+import pytest
+
+from kvstore.client import errors, txn
+from kvstore.client.durations import InvalidOption
+from kvstore.tasks import App, InlineAttempt, TaskFailed, current
+from kvstore.tasks.change import Change
+from tests.kvstore.services.member import RunningMember
+from tests.kvstore.tasks.workers import working
+
+
+@App().task(queue="idle")
+def mail(number=0): ...
+
+
+@pytest.fixture
+async def app(tmp_path):
+    async with RunningMember(tmp_path / "state") as member, App(member.url, timeout=30) as app:
+        yield app
+
+
+def test_a_change_has_each_operation_of_a_txn():
+    names = {name for name, one in vars(txn).items() if (inspect.getdoc(one) or "").startswith("Build a")}
+    assert {"put", "increment", "submit", "txn"} <= names <= set(dir(Change))
+
+
+async def test_a_transaction_commits_each_kind_of_operation_with_its_task(app):
+    client = app.client
+    await client.txn(then=[txn.put("kept", "old", ttl=500), txn.put("later", "")])
+    async with app.transaction() as change:
+        change.increment("count", 2)
+        change.increment("count", 3)
+        assert await change.aget("count") == b"5"
+        assert 400 < await change.attl("kept") <= 500
+        change.put("kept", "new", keep_ttl=True)
+        change.expire("later", 100)
+        change.message("orders", "a cat")
+        change.txn([txn.version("kept").equals(0)], otherwise=[txn.put("nested", ttl=100)])
+        id_ = change.submit(mail)
+    assert (change.succeeded, change.ids, change.duplicates, change.result.responses[0].value) == (True, (id_,), (), 5)
+    assert [round(await client.ttl(key), -2) for key in ("kept", "later", "nested")] == [500, 100, 100]
+    assert await client.topics() == ["orders"]
+
+
+async def test_a_transaction_fails_if_a_key_that_it_read_has_changed(app):
+    async with app.transaction() as change:
+        change.put("copy", await change.aget("key") or "none")
+        await app.client.put("key", "new")
+    assert not change.succeeded
+    assert not (await app.client.get("copy")).kvs
+
+
+@pytest.mark.parametrize("options", [{"id": "order"}, {"unique_key": "order"}])
+async def test_a_duplicate_says_so(app, options):
+    once = mail.using(**options)
+    first, second = await app.submit(once), await app.submit(once)
+    assert (first.duplicate, second.duplicate, second.id) == (False, True, first.id)
+    for write in (Change.put, Change.increment, lambda *_: None):
+        async with app.transaction() as change:
+            write(change, "key")
+            id_ = change.submit(once)
+        assert (change.succeeded, change.duplicates) == (False, (id_,))
+    assert not (await app.client.get("key")).kvs
+    done = await app.client.txn(then=[txn.submit(once.task()), txn.increment("key"), txn.submit(mail.task())])
+    old, count, new = done.responses
+    assert (old.id, old.duplicate, count.value, new.duplicate) == (first.id, True, 1, False)
+    assert (await app.client.tasks.get(new.id)).state == "waiting"
+
+
+@pytest.mark.parametrize("size", [2, 600])
+async def test_a_duplicate_group_says_so(app, size):
+    handles = [await app.submit_group([mail.task() for _ in range(size)], mail.using(id="all")) for _ in range(2)]
+    assert [one.duplicate for one in handles] == [False, True]
+
+
+async def test_a_txn_with_a_task_is_repeated_by_its_idempotency_key(app):
+    results = [
+        await app.client.txn(then=[txn.increment("n"), txn.submit(mail.task())], idempotency_key="k") for _ in range(2)
+    ]
+    assert results[0] == results[1]
+    assert [one.id for one in (await app.client.tasks.find())[0]] == [results[0].responses[1].id]
+    failed = await app.client.txn([txn.version("n").equals(0)], [txn.submit(mail.task())], [txn.get("n")])
+    assert (failed.succeeded, failed.responses[0].value) == (False, b"1")
+    with pytest.raises(InvalidOption, match="outermost"):
+        await app.client.txn(otherwise=[txn.submit(mail.task())])
+
+
+@pytest.mark.parametrize("kind", ["consume", "subscribe"])
+async def test_done_raises_a_refusal_and_skips_a_duplicate_task(app, kind):
+    client, once = app.client, mail.using(unique_key="one")
+    await client.publish("orders", "a cat")
+    await app.submit(once)
+    async with getattr(client, kind)("reader", topic="orders") as messages:
+        message = await anext(aiter(messages))
+        with pytest.raises(errors.OutOfBounds):
+            await messages.done(message, [txn.increment("stock", -1, minimum=0)])
+        assert await messages.done(message, [txn.increment("sold"), txn.submit(once.task()), txn.submit(mail.task())])
+    assert (await client.get("sold")).value == b"1"
+    assert len((await client.tasks.find("idle"))[0]) == 2
+
+
+async def test_a_limit_is_raised_by_the_call_that_passes_it(app):
+    calls = {
+        "tasks": lambda number: current().submit(mail, number),
+        "operations": lambda number: current().increment(f"n/{number}"),
+        "bytes": lambda number: current().put(f"big/{number}", bytes(500_000)),
+    }
+
+    @app.task(retries=0)
+    async def fill(kind):
+        for number in range(2000):
+            try:
+                calls[kind](number)
+            except errors.RequestTooLarge:
+                return number
+        return None
+
+    async with working(app):
+        assert [await (await app.submit(fill, kind)).result(30) for kind in calls] == [1000, 128, 3]
+
+
+async def test_a_refused_increment_fails_the_attempt_and_writes_nothing(app):
+    @app.task(retries=0)
+    async def sell():
+        current().put("sold", "")
+        current().increment("stock", -1, minimum=0)
+
+    async with working(app):
+        with pytest.raises(TaskFailed, match="below the minimum"):
+            await (await app.submit(sell)).result(30)
+    assert not (await app.client.get("sold")).kvs
+
+
+def test_writes_that_cannot_share_a_transaction_are_refused_at_the_call():
+    attempt = InlineAttempt({"n": "4"})
+    attempt.increment("n")
+    attempt.message("orders", "first")
+    for call in (
+        lambda: attempt.message("orders", "second"),
+        lambda: attempt.increment("n", maximum=9),
+        lambda: attempt.put("n", ignore_value=True),
+    ):
+        with pytest.raises(InvalidOption):
+            call()
+    assert (attempt.get("n"), len(attempt.operations)) == (b"5", 2)
+    assert attempt.submit(mail.using(unique_key="u")) == attempt.submit(mail.using(unique_key="u"))

@@ -1,0 +1,120 @@
+"""The fast paths of apply equal the general one, and a transaction does the same whichever request carries it."""
+
+from random import Random
+
+import pytest
+
+from kvstore.client import txn
+from kvstore.client.commits import txn_field
+from kvstore.common.transactions import txn_of
+from kvstore.errors import KvError
+from kvstore.mvcc import schema
+from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.command_pb2 import FeatureLevel
+from kvstore.pb.keys_pb2 import KeysExpiry, KeysOp, KeysTxnRequest
+from kvstore.pb.quota_pb2 import QuotaCommand
+from kvstore.pb.tasks_pb2 import Task, TaskCommand
+from kvstore.state import applier
+from kvstore.state.command import encode_batch, encode_request
+from kvstore.state.receipts import OPAQUE
+from tests.kvstore.state.support import MEMBER, OPS, Entry, State, state_hash
+from tests.support.seed import tries_all
+
+KEYS = ["a", "b", "c", "q/a", "q/b", "q/c"]
+SEEDS = range(100 if tries_all() else 3)
+ENTRIES = 300
+LEASE = 1
+
+
+def operation(rng):
+    key, value, ttl = rng.choice(KEYS), rng.choice(["1", "1", "text"]), rng.choice([0.1, 0.5, 5])
+    unchanged = [txn.mod_revision(key).equals(0)]
+    return rng.choice(
+        [
+            *[txn.put(key, value)] * 3,
+            *[txn.txn(unchanged, [txn.put(key, value)], [txn.get(key)])] * 2,
+            txn.txn([txn.value(key).equals("1")], [txn.put(rng.choice(KEYS), value)]),
+            txn.put(key, value, ttl=ttl, prev_kv=rng.random() < 0.2),
+            txn.put(key, value, keep_ttl=True),
+            txn.put(key, value, lease=rng.choice([LEASE, 2])),
+            txn.put(key, ignore_value=True),
+            txn.increment(key, maximum=3, ttl=ttl),
+            txn.expire(key, rng.choice([ttl, None])),
+            txn.delete(key, from_key=rng.random() < 0.2),
+            txn.txn(unchanged, [txn.increment(key)], [txn.delete(key), txn.message("t", value)]),
+            txn.put(""),
+        ]
+    )
+
+
+def alone(op, _):
+    return op if isinstance(op, txn.Request) else txn.txn(then=[op]).success[0]
+
+
+def in_keys_txn(op, _):
+    return KeysOp(request_txn=KeysTxnRequest.FromString(txn.txn(then=[op]).SerializeToString()))
+
+
+def in_submission(op, _):
+    return TaskCommand(submit={"tasks": [Task(id="t")], "skip_duplicates": True, **txn_field(txn.txn(then=[op]))})
+
+
+def in_completion(op, attempts):
+    attempt = attempts.pop()
+    return TaskCommand(complete={"id": attempt.item, "token": attempt.number, **txn_field(txn.txn(then=[op]))})
+
+
+async def run(path, seed, carry, level=schema.LEVEL_NEWEST):
+    """Return the results, the events, the rows about keys, and a hash of all rows."""
+    state, rng = State(path), Random(seed)
+    quota = QuotaCommand(set={"prefix": {"prefix": b"q/", "max_keys": 2, "max_bytes": 12}})
+    await state.apply(FeatureLevel(level=level), pb.LeaseGrantRequest(ID=LEASE, TTL=100))
+    tasks = [Task(id=str(number), queue="w") for number in range(3 * ENTRIES)]
+    worker = {"worker": LEASE, "queues": ["w"], "capacity": len(tasks)}
+    await state.apply(quota, TaskCommand(submit={"tasks": tasks}), TaskCommand(work=worker))
+    attempts = list(state.applier.tasks.ledger.held.values())
+    for number in range(1, ENTRIES):
+        encoded = []
+        for _ in range(rng.choice([1, 1, 3])):
+            request = carry(operation(rng), attempts) if rng.random() < 0.95 else KeysExpiry(limit=2)
+            claim = bytes(8) + OPAQUE + b"%d" % rng.randrange(200) if rng.random() < 0.3 else b""
+            state.sequence += 1
+            raw = request.SerializeToString()
+            encoded.append(encode_request(OPS[type(request)], raw, MEMBER, 1, state.sequence, claim=claim))
+        await state.feed([Entry(state.store.applied_index + 1, encode_batch(number * 50_000_000, encoded))])
+    events = [(one.revision, [(event.event, event.prev) for event in one.events]) for one in state.sinks.revisions]
+    kinds = (schema.LATEST, schema.EVENT, schema.RECORD, schema.TTL, schema.TTL_RECORD, schema.QUOTA)
+    rows = [state.store.scan(kind, schema.after(kind)).rest() for kind in kinds]
+    found = list(state.sinks.answers.values()), events, rows, state_hash(state.store)
+    state.close()
+    assert len(events) > ENTRIES / 3
+    return found
+
+
+@pytest.mark.parametrize("level", [schema.LEVEL_WRITES, schema.LEVEL_NEWEST])
+@pytest.mark.parametrize("seed", SEEDS)
+async def test_the_fast_paths_equal_the_general_one(tmp_path, monkeypatch, seed, level):
+    fast = await run(tmp_path / "fast", seed, alone, level)
+    monkeypatch.setattr(applier, "runs_of", lambda _: [])
+    monkeypatch.setattr(applier, "try_fast_path", lambda *_: None)
+    assert await run(tmp_path / "general", seed, alone, level) == fast
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+async def test_an_operation_does_the_same_in_every_request(tmp_path, seed):
+    found = []
+    for carry in (alone, in_keys_txn, in_submission, in_completion):
+        results, events, rows, _ = await run(tmp_path / carry.__name__, seed, carry)
+        found.append(([one if isinstance(one, KvError) else one.revision for one in results], events, rows))
+        assert found[-1] == found[0], carry.__name__
+
+
+async def test_below_level_4_a_task_s_keys_txn_is_ignored_as_older_members_ignore_it(tmp_path):
+    state = State(tmp_path)
+    await state.apply(FeatureLevel(level=schema.LEVEL_WRITES))
+    request = in_submission(txn.increment("a"), [])
+    assert isinstance(txn_of(request), KeysTxnRequest)
+    await state.apply(request)
+    assert state.store.get_latest(b"a") is None
+    assert state.applier.tasks.lifecycle.is_known("t")
+    state.close()
