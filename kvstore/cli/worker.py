@@ -57,11 +57,18 @@ def worker(
         ),
     ] = 0,
     log_level: Annotated[
-        str, typer.Option(parser=_level, metavar="LEVEL", help="debug, info, warn or error.")
-    ] = "info",
+        str | None,
+        typer.Option(parser=_level, metavar="LEVEL", help="debug, info, warn or error. Default: the app's, or info."),
+    ] = None,
     reload: Annotated[
         bool, typer.Option("--reload", help="Restart when a Python file under the current directory changes.")
     ] = False,
+    until_empty: Annotated[
+        bool, typer.Option("--until-empty", help="Exit when the queues have no waiting, delayed or running task.")
+    ] = False,
+    sync_schedules: Annotated[
+        bool, typer.Option(help="Store the schedules that the app declares, and delete those that it no longer does.")
+    ] = True,
 ) -> None:
     """Run a task worker until SIGTERM or Ctrl-C.
 
@@ -76,6 +83,8 @@ def worker(
     from kvstore.cli.reload import Sources
     from kvstore.tasks import Worker
 
+    if reload and until_empty:
+        raise typer.BadParameter("--reload and --until-empty cannot be combined")
     set_up_log = partial(worker_log.set_up, log_level, app.partition(":")[0].partition(".")[0])
     standard_log = set_up_log()
     worker_tasks.isolate()
@@ -95,6 +104,8 @@ def worker(
         max_memory_per_child=max_memory_per_child,
         child_initializer=set_up_log,
         task_logger=worker_log.fast_logger(standard_log),
+        until_empty=until_empty,
+        sync_schedules=sync_schedules,
     )
     raise typer.Exit(worker_process.run(found, made, sources))
 

@@ -6,23 +6,67 @@ import logging
 import sys
 import time
 from contextlib import suppress
+from functools import wraps
 from typing import Any, Final, final
 
 import structlog
 
+from kvstore.common.redaction import redact_urls
 from kvstore.member import logs
+from kvstore.tasks.log_context import label_records
 
 LOGGER: Final = "kvstore.tasks.worker"
 
 
-def set_up(level: str, package: str) -> object:
+def set_up(level: str | None, package: str) -> object:
     """Set up logging in a worker or a child. `package` is the app's. Returns a value for `fast_logger`."""
     _buffer_lines("stdout")
     _buffer_lines("stderr")
-    logs.set_up(level, "auto", with_caller=False)  # `JsonLines` could not afford it
+    logs.set_up(level or "info", "auto", with_caller=False)  # `JsonLines` could not afford it
+    if level is None:
+        logging.getLogger("kvstore").setLevel(logging.NOTSET)  # so that the app's level for the root logger applies
+    label_records()
+    (handler,) = logging.root.handlers
+    assert isinstance(handler.formatter, structlog.stdlib.ProcessorFormatter)
+    handler.formatter.processors = [_add_task, *handler.formatter.processors]
+    structlog.get_config()["processors"].insert(-1, lambda _logger, _method, event: _Event(event))
+    _yield_to_basic_config(handler)
     if level == "debug":  # the root logger stays at info, because libraries log secrets at this level
         logging.getLogger(package).setLevel(logging.DEBUG)
     return _configuration()
+
+
+def _add_task(_: object, __: str, event: Any) -> Any:
+    record = event["_record"]
+    if not getattr(record, "kvstore_task_id", ""):
+        return event
+    task = {"task": record.kvstore_task_id, "name": record.kvstore_task_name, "attempt": record.kvstore_task_attempt}
+    return task | event
+
+
+class _Event(dict[str, Any]):
+    """One of structlog's events, which the app's own handlers format as text."""
+
+    def __str__(self) -> str:
+        hidden = ("event", "level", "logger", "ts", "timestamp", "exception")
+        line = " ".join([str(self.get("event")), *[f"{key}={self[key]!r}" for key in self if key not in hidden]])
+        return redact_urls(f"{line}\n{self.get('exception', '')}".rstrip())
+
+
+def _yield_to_basic_config(handler: logging.Handler) -> None:
+    """Let `basicConfig`, which does nothing if the root logger has a handler, replace the worker's handler.
+
+    Adding that handler only after the app's import would not do: a `logging.info` during the import would then choose
+    the format, and a `basicConfig` in a hook would still be ignored.
+    """
+    basic_config = logging.basicConfig
+
+    @wraps(basic_config)
+    def configure(**options: Any) -> None:
+        logging.root.removeHandler(handler)
+        basic_config(**options)
+
+    logging.basicConfig = configure
 
 
 def _buffer_lines(name: str) -> None:
@@ -62,6 +106,7 @@ class JsonLines:
 
     def __init__(self) -> None:
         self._logger = logging.getLogger(LOGGER)
+        self._handlers = list(logging.root.handlers)
         self._second = 0
         self._prefix = ""  # of the lines in that second
 
@@ -70,6 +115,9 @@ class JsonLines:
 
     def info(self, message: str, **fields: object) -> None:
         if not self._logger.isEnabledFor(logging.INFO):
+            return
+        if logging.root.handlers != self._handlers:  # a hook or a task has configured logging
+            structlog.get_logger(LOGGER).info(message, **fields)
             return
         second, microseconds = divmod(time.time_ns() // 1000, 1_000_000)
         if second != self._second:

@@ -15,9 +15,10 @@ from kvstore.client.commits import txn_field, txn_result
 from kvstore.client.completions import CompletionBatcher
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.endpoints import EndpointPool
-from kvstore.client.errors import PreconditionFailed, Unimplemented
+from kvstore.client.errors import NotFound, PreconditionFailed, Unimplemented
 from kvstore.client.task_groups import PART_TASKS, submit_in_parts
 from kvstore.client.task_ids import is_generated, new_id
+from kvstore.client.task_levels import require_options
 from kvstore.client.types import TxnResult
 from kvstore.client.work import WorkStream
 from kvstore.common import levels
@@ -127,6 +128,7 @@ class ScheduleInfo:
     next_ms: int  # Unix time of the next run, or 0 while the schedule is paused
     last_id: str  # the id of the most recent task
     skipped: int  # runs skipped because the previous task had not finished
+    owner: str = ""  # the name of the app that has declared the schedule
 
     @staticmethod
     def of(message: pb.TaskSchedule) -> "ScheduleInfo":
@@ -143,6 +145,7 @@ class ScheduleInfo:
             next_ms=message.next_ms,
             last_id=message.last_id,
             skipped=message.skipped,
+            owner=message.owner,
         )
 
 
@@ -235,6 +238,7 @@ class TaskCalls:
         skip_duplicates: run `txn` in these cases too, if the cluster has feature level 4. Its comparisons must then
             make it safe to repeat.
         """
+        await require_options(self._calls, tasks, timeout)
         write = self._write_without_key if txn is None else self._write
         for task in tasks:
             if not task.id:
@@ -275,6 +279,7 @@ class TaskCalls:
             task.id, task.then = task.id or new_id(), last.id
         if len({task.id for task in (last, *tasks)}) <= len(tasks):
             raise InvalidOption("two tasks of the group have the same id")
+        await require_options(self._calls, (last, *tasks), timeout)
         send = partial(self._write, lambda e: e.tasks.Submit, timeout=timeout)
         return await submit_in_parts(send, [last, *tasks], part_tasks)
 
@@ -295,6 +300,7 @@ class TaskCalls:
         if txn is None and not tasks:
             await self._completions.complete(pb.TaskCompleteRequest(id=id_, token=token, result=result), timeout)
             return _COMPLETED  # only a comparison could have prevented it
+        await require_options(self._calls, tasks, timeout)
         for task in tasks:
             task.id = task.id or new_id()
         request = pb.TaskCompleteRequest(
@@ -348,6 +354,14 @@ class TaskCalls:
         """Cancel a task and return its state, which stays "running" until its worker has stopped it."""
         return state_name((await self._write(lambda e: e.tasks.Cancel, pb.TaskCancelRequest(id=id_), timeout)).state)
 
+    async def dismiss(self, id_: str, *, timeout: float | None = None) -> None:
+        """Delete a failed or cancelled task. Raises `PreconditionFailed` for a task in any other state.
+
+        A task whose group is unfinished is kept for that group, as "cancelled".
+        """
+        await self._calls.require_level(levels.TRANSACTIONS, "dismiss", timeout)
+        await self._write(lambda e: e.tasks.Cancel, pb.TaskCancelRequest(id=id_, dismiss=True), timeout)
+
     async def retry(self, id_: str, *, timeout: float | None = None) -> None:
         """Requeue a failed or cancelled task."""
         await self._write(lambda e: e.tasks.Retry, pb.TaskRetryRequest(id=id_), timeout)
@@ -380,9 +394,9 @@ class TaskCalls:
         response = await self._read(lambda e: e.tasks.List, request, timeout)
         return [TaskInfo.of(one) for one in response.tasks], response.after if response.more else ""
 
-    async def queues(self, *, timeout: float | None = None) -> list[QueueInfo]:
-        """Return all queues with their limits and task counts."""
-        response = await self._read(lambda e: e.tasks.Queues, pb.TaskQueuesRequest(), timeout)
+    async def queues(self, *names: str, timeout: float | None = None) -> list[QueueInfo]:
+        """Return all queues, or those of `names` that exist, with their limits and task counts."""
+        response = await self._read(lambda e: e.tasks.Queues, pb.TaskQueuesRequest(names=names), timeout)
         return [
             QueueInfo(
                 name=one.name,
@@ -396,6 +410,7 @@ class TaskCalls:
                 workers=one.workers,
             )
             for one in response.queues
+            if not names or one.name in names  # an older member returns all
         ]
 
     async def set_queue(
@@ -415,16 +430,32 @@ class TaskCalls:
         request = pb.TaskSetQueueRequest(name=name, paused=paused, concurrency=concurrency, rate=rate)
         await self._write(lambda e: e.tasks.SetQueue, request, timeout)
 
-    async def schedules(self, *, timeout: float | None = None) -> list[ScheduleInfo]:
-        """Return all schedules."""
-        found: list[ScheduleInfo] = []
+    async def schedules(self, *, owner: str = "", timeout: float | None = None) -> list[ScheduleInfo]:
+        """Return all schedules, or those that the app named `owner` has declared."""
+        return [ScheduleInfo.of(one) for one in await self._schedules(owner, timeout)]
+
+    async def _schedules(self, owner: str, timeout: float | None) -> list[pb.TaskSchedule]:
+        await self._require_owners(owner, timeout)
+        found: list[pb.TaskSchedule] = []
         more = True
         while more:
-            request = pb.TaskSchedulesRequest(after=found[-1].name if found else "")
+            request = pb.TaskSchedulesRequest(after=found[-1].name if found else "", owner=owner)
             response = await self._read(lambda e: e.tasks.Schedules, request, timeout)
-            found += map(ScheduleInfo.of, response.schedules)
+            found += response.schedules
             more = response.more
         return found
+
+    async def _require_owners(self, owner: str, timeout: float | None) -> None:
+        if owner:
+            await self._calls.require_level(levels.TRANSACTIONS, "declared schedules", timeout)
+
+    async def pause_schedule(self, name: str, paused: bool = True, *, timeout: float | None = None) -> None:
+        """Pause or resume a schedule, by reading it and setting it again. Raises `NotFound` if it does not exist."""
+        schedule = next((one for one in await self._schedules("", timeout) if one.name == name), None)
+        if schedule is None:
+            raise NotFound("kvstore: there is no such schedule")
+        schedule.paused = paused
+        await self._write(lambda e: e.tasks.SetSchedule, pb.TaskSetScheduleRequest(schedule=schedule), timeout)
 
     async def set_schedule(
         self,
@@ -436,6 +467,7 @@ class TaskCalls:
         time_zone: str = "",
         paused: bool = False,
         may_overlap: bool = False,
+        owner: str = "",
         timeout: float | None = None,
     ) -> None:
         """Create or replace a schedule that submits `task` repeatedly. An unchanged schedule keeps its next time.
@@ -443,6 +475,7 @@ class TaskCalls:
         cron, time_zone: a cron expression (minute hour day month weekday) and its time zone, by default UTC.
         every: an interval in seconds or as a `timedelta`, instead of `cron`.
         may_overlap: submit the task even if the previous run has not finished.
+        owner: the app that declares the schedule. An existing schedule must have this owner, and keeps its pause.
         """
         if not isinstance(task, Task):
             raise InvalidOption(f"task must be a Task, such as report.task('sales'), not {task!r:.200}")
@@ -462,11 +495,19 @@ class TaskCalls:
             may_overlap=may_overlap,
         )
         schedule.task.id = ""  # each run gets its own id
-        await self._write(lambda e: e.tasks.SetSchedule, pb.TaskSetScheduleRequest(schedule=schedule), timeout)
+        await require_options(self._calls, [task], timeout)
+        await self._require_owners(owner, timeout)
+        request = pb.TaskSetScheduleRequest(schedule=schedule, owner=owner)
+        await self._write(lambda e: e.tasks.SetSchedule, request, timeout)
 
-    async def delete_schedule(self, name: str, *, timeout: float | None = None) -> None:
-        """Delete a schedule, but not the tasks that it has created. Raises `NotFound` if it does not exist."""
-        await self._write(lambda e: e.tasks.DeleteSchedule, pb.TaskDeleteScheduleRequest(name=name), timeout)
+    async def delete_schedule(self, name: str, *, owner: str = "", timeout: float | None = None) -> None:
+        """Delete a schedule, but not the tasks that it has created. Raises `NotFound` if it does not exist.
+
+        owner: raise `PreconditionFailed` unless the app of this name has declared the schedule.
+        """
+        await self._require_owners(owner, timeout)
+        request = pb.TaskDeleteScheduleRequest(name=name, owner=owner)
+        await self._write(lambda e: e.tasks.DeleteSchedule, request, timeout)
 
     async def subscriptions(self, *, timeout: float | None = None) -> list[SubscriptionInfo]:
         """Return all consumer groups and ordered subscriptions."""

@@ -48,10 +48,13 @@ class WorkStream:
         """Before iterating, say how much of the capacity is for prefetching, which a queue's limits switch off."""
         self._hello.prefetch = prefetch
 
-    def beat(self, progress: dict[int, str]) -> None:
-        """Send a heartbeat for running attempts. `progress` maps each fencing token to a progress text."""
+    def beat(self, progress: dict[int, str], stalled: Sequence[int] = ()) -> None:
+        """Send a heartbeat for running attempts. `progress` maps each fencing token to a progress text.
+
+        stalled: the tokens of attempts that wait for the cluster, which then stops their run timeouts.
+        """
         beats = [pb.TaskBeat(token=token, progress=text) for token, text in progress.items()]
-        self._outbox.put_nowait(pb.TaskWorkRequest(beats=beats, is_beat=True))
+        self._outbox.put_nowait(pb.TaskWorkRequest(beats=beats, stalled=stalled, is_beat=True))
 
     async def start(self, attempt: pb.TaskAttempt) -> bool:
         """With `reports_starts`, call this right before running an attempt. Returns False if the attempt is over.

@@ -81,6 +81,10 @@ class Task(_message.Message):
     WAITS_FOR_FIELD_NUMBER: _builtins.int
     THEN_FIELD_NUMBER: _builtins.int
     ORDER_FIELD_NUMBER: _builtins.int
+    DEADLINE_MS_FIELD_NUMBER: _builtins.int
+    ALLOW_FAILURES_FIELD_NUMBER: _builtins.int
+    ON_FAILURE_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """chosen by the client, so that a repeated Submit does no harm; empty: drawn"""
     queue: _builtins.str
@@ -117,6 +121,20 @@ class Task(_message.Message):
     """the id of such a task, which has to be there"""
     order: _builtins.bytes
     """set by the cluster: those of a queue that have the same one run one after the other"""
+    deadline_ms: _builtins.int
+    """The following fields need feature level 4.
+    from when the task is first due until it must be done, across retries; 0: no limit
+    """
+    allow_failures: _builtins.bool
+    """with `waits_for`: dead-lettered and cancelled tasks of the group count as finished"""
+    @_builtins.property
+    def on_failure(self) -> Global___Task:
+        """the failure handler, which is submitted in the commit that dead-letters this task"""
+
+    @_builtins.property
+    def failure(self) -> Global___TaskFailure:
+        """set by the cluster in a failure handler"""
+
     def __init__(
         self,
         *,
@@ -138,16 +156,53 @@ class Task(_message.Message):
         waits_for: _builtins.int = ...,
         then: _builtins.str = ...,
         order: _builtins.bytes = ...,
+        deadline_ms: _builtins.int = ...,
+        allow_failures: _builtins.bool = ...,
+        on_failure: Global___Task | None = ...,
+        failure: Global___TaskFailure | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "retries", b"retries"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "failure", b"failure", "on_failure", b"on_failure", "retries", b"retries"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "backoff_max_ms", b"backoff_max_ms", "backoff_ms", b"backoff_ms", "delay_ms", b"delay_ms", "heartbeat_timeout_ms", b"heartbeat_timeout_ms", "id", b"id", "keep_ms", b"keep_ms", "name", b"name", "order", b"order", "payload", b"payload", "priority", b"priority", "queue", b"queue", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "start_time_ms", b"start_time_ms", "start_timeout_ms", b"start_timeout_ms", "then", b"then", "unique_key", b"unique_key", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "allow_failures", b"allow_failures", "backoff_max_ms", b"backoff_max_ms", "backoff_ms", b"backoff_ms", "deadline_ms", b"deadline_ms", "delay_ms", b"delay_ms", "failure", b"failure", "heartbeat_timeout_ms", b"heartbeat_timeout_ms", "id", b"id", "keep_ms", b"keep_ms", "name", b"name", "on_failure", b"on_failure", "order", b"order", "payload", b"payload", "priority", b"priority", "queue", b"queue", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "start_time_ms", b"start_time_ms", "start_timeout_ms", b"start_timeout_ms", "then", b"then", "unique_key", b"unique_key", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__retries: _TypeAlias = _typing.Literal["retries"]  # noqa: Y015
     _WhichOneofArgType__retries: _TypeAlias = _typing.Literal["_retries", b"_retries"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__retries) -> _WhichOneofReturnType__retries | None: ...
 
 Global___Task: _TypeAlias = Task  # noqa: Y015
+
+@_typing.final
+class TaskFailure(_message.Message):
+    """The task whose dead-lettering has submitted a failure handler."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    QUEUE_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    queue: _builtins.str
+    name: _builtins.str
+    error: _builtins.str
+    attempts: _builtins.int
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        queue: _builtins.str = ...,
+        name: _builtins.str = ...,
+        error: _builtins.str = ...,
+        attempts: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "error", b"error", "id", b"id", "name", b"name", "queue", b"queue"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskFailure: _TypeAlias = TaskFailure  # noqa: Y015
 
 @_typing.final
 class TaskSubmitRequest(_message.Message):
@@ -290,6 +345,7 @@ class TaskWorkRequest(_message.Message):
     IS_GONE_FIELD_NUMBER: _builtins.int
     REPORTS_STARTS_FIELD_NUMBER: _builtins.int
     STARTING_FIELD_NUMBER: _builtins.int
+    STALLED_FIELD_NUMBER: _builtins.int
     PREFETCH_FIELD_NUMBER: _builtins.int
     worker: _builtins.int
     """the id of a lease: its end gives the worker's tasks to others"""
@@ -321,6 +377,10 @@ class TaskWorkRequest(_message.Message):
     def starting(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """with is_beat: tokens of such attempts; each is answered as started or cancelled"""
 
+    @_builtins.property
+    def stalled(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """with is_beat: tokens of attempts that wait for the cluster; their run timeouts stop"""
+
     def __init__(
         self,
         *,
@@ -334,11 +394,12 @@ class TaskWorkRequest(_message.Message):
         is_gone: _builtins.bool = ...,
         reports_starts: _builtins.bool = ...,
         starting: _abc.Iterable[_builtins.int] | None = ...,
+        stalled: _abc.Iterable[_builtins.int] | None = ...,
         prefetch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["beats", b"beats", "capacity", b"capacity", "is_beat", b"is_beat", "is_closed", b"is_closed", "is_gone", b"is_gone", "prefetch", b"prefetch", "queues", b"queues", "reports_starts", b"reports_starts", "starting", b"starting", "stream", b"stream", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["beats", b"beats", "capacity", b"capacity", "is_beat", b"is_beat", "is_closed", b"is_closed", "is_gone", b"is_gone", "prefetch", b"prefetch", "queues", b"queues", "reports_starts", b"reports_starts", "stalled", b"stalled", "starting", b"starting", "stream", b"stream", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -689,15 +750,19 @@ class TaskCancelRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
+    DISMISS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
+    dismiss: _builtins.bool
+    """delete a dead-lettered or cancelled task, and refuse any other; needs feature level 4"""
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
+        dismiss: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dismiss", b"dismiss", "id", b"id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -927,12 +992,19 @@ Global___TaskListResponse: _TypeAlias = TaskListResponse  # noqa: Y015
 class TaskQueuesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    NAMES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """only these queues, which needs no permission on the others; empty: all"""
+
     def __init__(
         self,
+        *,
+        names: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1082,6 +1154,7 @@ class TaskSchedule(_message.Message):
     LAST_ID_FIELD_NUMBER: _builtins.int
     SKIPPED_FIELD_NUMBER: _builtins.int
     TIMER_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     cron: _builtins.str
     """minute hour day month weekday; or ..."""
@@ -1102,6 +1175,8 @@ class TaskSchedule(_message.Message):
     """how often there was none, for the one before had not ended"""
     timer: _builtins.int
     """its number"""
+    owner: _builtins.str
+    """the app that has declared the schedule; empty: it was made by hand"""
     @_builtins.property
     def task(self) -> Global___Task:
         """what is made each time; its id is the schedule's name and the time"""
@@ -1120,10 +1195,11 @@ class TaskSchedule(_message.Message):
         last_id: _builtins.str = ...,
         skipped: _builtins.int = ...,
         timer: _builtins.int = ...,
+        owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cron", b"cron", "every_ms", b"every_ms", "last_id", b"last_id", "may_overlap", b"may_overlap", "name", b"name", "next_ms", b"next_ms", "paused", b"paused", "skipped", b"skipped", "task", b"task", "time_zone", b"time_zone", "timer", b"timer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cron", b"cron", "every_ms", b"every_ms", "last_id", b"last_id", "may_overlap", b"may_overlap", "name", b"name", "next_ms", b"next_ms", "owner", b"owner", "paused", b"paused", "skipped", b"skipped", "task", b"task", "time_zone", b"time_zone", "timer", b"timer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1134,16 +1210,20 @@ class TaskSchedulesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     AFTER_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     after: _builtins.str
     """the last name of the page before"""
+    owner: _builtins.str
+    """only the schedules of this app, which needs no permission on other queues"""
     def __init__(
         self,
         *,
         after: _builtins.str = ...,
+        owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "owner", b"owner"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1181,6 +1261,9 @@ class TaskSetScheduleRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SCHEDULE_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    owner: _builtins.str
+    """The app that declares the schedule. An existing schedule must have this owner, and stays paused if it is."""
     @_builtins.property
     def schedule(self) -> Global___TaskSchedule:
         """takes the place of the one with its name"""
@@ -1189,10 +1272,11 @@ class TaskSetScheduleRequest(_message.Message):
         self,
         *,
         schedule: Global___TaskSchedule | None = ...,
+        owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["schedule", b"schedule"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["owner", b"owner", "schedule", b"schedule"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1223,15 +1307,19 @@ class TaskDeleteScheduleRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    owner: _builtins.str
+    """if set, the schedule must have this owner"""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
+        owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "owner", b"owner"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2170,6 +2258,7 @@ class TaskDelivery(_message.Message):
     THEN_FIELD_NUMBER: _builtins.int
     LATE_FIELD_NUMBER: _builtins.int
     RELEASES_FIELD_NUMBER: _builtins.int
+    DEADLINE_FIELD_NUMBER: _builtins.int
     heartbeat_ms: _builtins.int
     keep_ms: _builtins.int
     unique_key: _builtins.str
@@ -2184,6 +2273,8 @@ class TaskDelivery(_message.Message):
     """number of the timer by which it has to start"""
     releases: _builtins.int
     """how often it was released with a delay"""
+    deadline: _builtins.bytes
+    """the row of the timer by which it has to be done"""
     def __init__(
         self,
         *,
@@ -2196,10 +2287,11 @@ class TaskDelivery(_message.Message):
         then: _builtins.str = ...,
         late: _builtins.int = ...,
         releases: _builtins.int = ...,
+        deadline: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "keep_ms", b"keep_ms", "late", b"late", "progress", b"progress", "releases", b"releases", "then", b"then", "unique_key", b"unique_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline", "error", b"error", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "keep_ms", b"keep_ms", "late", b"late", "progress", b"progress", "releases", b"releases", "then", b"then", "unique_key", b"unique_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -20,7 +20,7 @@ import sys
 from kvstore.client.durations import InvalidOption
 from kvstore.tasks.app import App
 from kvstore.tasks.change import Attempt, Change, current
-from kvstore.tasks.errors import NonRetryable, Retry, TaskCancelled, TaskFailed
+from kvstore.tasks.errors import FailedTask, NonRetryable, Retry, TaskCancelled, TaskFailed
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.handle import Handle
 from kvstore.tasks.inline import InlineAttempt
@@ -39,6 +39,7 @@ __all__ = [
     "App",
     "Attempt",
     "Change",
+    "FailedTask",
     "Handle",
     "InlineAttempt",
     "InvalidOption",

@@ -3,7 +3,7 @@
 import inspect
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from types import TracebackType
 from typing import Any, Final, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, final, overload
@@ -11,6 +11,7 @@ from typing import Any, Final, ParamSpec, Protocol, Self, TypedDict, TypeVar, Un
 from kvstore import rpc
 from kvstore.client.client import Client
 from kvstore.client.durations import Duration, InvalidOption
+from kvstore.client.errors import NotFound
 from kvstore.client.task_groups import PART_TASKS
 from kvstore.client.task_ids import is_generated
 from kvstore.pb.tasks_pb2 import Task
@@ -21,7 +22,7 @@ from kvstore.tasks.function import BY_KEYWORD, TaskFunction, given, given_functi
 from kvstore.tasks.group_ids import enroll, group_task_id
 from kvstore.tasks.handle import Handle
 from kvstore.tasks.hooks import Hook, Hooks, is_async
-from kvstore.tasks.options import TaskOptions
+from kvstore.tasks.options import TaskOptions, task_template
 
 # Programs also import Handle and the exceptions from here.
 __all__ = [
@@ -69,12 +70,27 @@ class App:
     """A registry of task functions and a connection to the cluster.
 
     endpoints, options: as for `kvstore.client.Client`.
+    name: identifies the app as the owner of the schedules that it declares. It must be unique in the cluster.
+    task_defaults: the `TaskOptions` of functions that do not give their own.
 
     Any event loop, thread or forked process can use the app. Each loop connects on first use, and its connection is
     closed at the end of `async with` or of `asyncio.run`.
     """
 
-    def __init__(self, endpoints: str | Sequence[str] = "127.0.0.1:2379", **options: Unpack[ClientOptions]) -> None:
+    def __init__(
+        self,
+        endpoints: str | Sequence[str] = "127.0.0.1:2379",
+        *,
+        name: str = "",
+        task_defaults: TaskOptions | None = None,
+        **options: Unpack[ClientOptions],
+    ) -> None:
+        if not isinstance(name, str):
+            raise InvalidOption(f"an app's name must be text, not {name!r:.200}")
+        self.name = name
+        self.task_defaults: TaskOptions = {**(task_defaults or {})}  # a change applies to functions registered later
+        task_template("", self.task_defaults)  # raises for a mistake here, and not at the first function
+        self._schedules: dict[str, tuple[Task, ScheduleOptions]] = {}
         self.endpoints = endpoints
         if isinstance(timeout := options.get("timeout"), timedelta):
             options["timeout"] = timeout.total_seconds()
@@ -127,6 +143,7 @@ class App:
         in_process: the former name of `isolated`.
         options: the task's default `TaskOptions`.
         """
+        options = {**self.task_defaults, **options}
 
         def register(function: Callable[..., Any]) -> TaskFunction[..., Any]:
             if not callable(function):
@@ -194,8 +211,11 @@ class App:
             await app.submit_group([thumbnail.task(name) for name in names], make_album, "summer")
 
         The function finds their results, in order, in `current().results`. If one of the tasks is dead-lettered, the
-        final task fails too; retrying the dead-lettered task resumes the group. The group is submitted whole or not at
-        all, even if this program dies during the call. A task keeps an id that was given with `using`.
+        final task fails too; retrying the dead-lettered task resumes the group. With `allow_failures`, the function
+        runs anyway, and finds a `TaskFailed` or `TaskCancelled` in place of that result.
+
+        The group is submitted whole or not at all, even if this program dies during the call. A task keeps an id that
+        was given with `using`.
         """
         tasks, function = given("tasks", tasks, kwargs), given_function(function, kwargs)
         last = function.task(*args, **kwargs)
@@ -219,6 +239,40 @@ class App:
         if unknown := when.keys() - {*ScheduleOptions.__annotations__, "timeout"}:
             raise InvalidOption(f"a schedule has no option {min(unknown)}; give a task's options to using()")
         await self.client.tasks.set_schedule(name, task, **when)
+
+    def declare_schedule(self, name: str, task: Task, **when: Unpack[ScheduleOptions]) -> None:
+        """Declare a schedule of an app that has a `name`. `sync_schedules` stores it, as a worker does at its start.
+
+            app.declare_schedule("nightly", report.task("sales"), cron="0 3 * * *")
+
+        The options are those of `schedule`, except for `paused`, which is left to operators.
+        """
+        if unknown := when.keys() - (ScheduleOptions.__annotations__.keys() - {"paused"}):
+            raise InvalidOption(f"a declared schedule has no option {min(unknown)}")
+        if name in self._schedules:
+            raise InvalidOption(f"a schedule named {name} is already declared")
+        self._require_name()
+        self._schedules[name] = task, when
+
+    async def sync_schedules(self) -> list[str]:
+        """Store the declared schedules, delete those that the app no longer declares, and return the deleted names.
+
+        Paused schedules stay paused. Raises `PreconditionFailed`, and deletes nothing, if a declared name is taken by a
+        schedule of another app or by one that was made by hand.
+        """
+        self._require_name()
+        calls = self.client.tasks
+        for name, (task, when) in self._schedules.items():
+            await calls.set_schedule(name, task, owner=self.name, **when)
+        obsolete = [one.name for one in await calls.schedules(owner=self.name) if one.name not in self._schedules]
+        for name in obsolete:
+            with suppress(NotFound):  # another worker was faster
+                await calls.delete_schedule(name, owner=self.name)
+        return obsolete
+
+    def _require_name(self) -> None:
+        if not self.name:
+            raise InvalidOption('declared schedules need an owner; give the app a name, as in App(name="shop")')
 
     def handle(self, id_: str) -> Handle[Any]:
         """Return a handle for the task with this id."""

@@ -10,6 +10,7 @@ from kvstore.tasks.app import App
 from kvstore.tasks.change import Attempt, running
 from kvstore.tasks.django import check_async_connections, fresh_connections
 from kvstore.tasks.function import TaskFunction
+from kvstore.tasks.group_results import GroupResult
 from kvstore.tasks.hooks import around, around_async
 from kvstore.tasks.outcome import Failure, Outcome, Success
 
@@ -22,7 +23,7 @@ class Call:
     function: TaskFunction[..., Any]
     attempt: Attempt
     payload: bytes
-    results: Sequence[tuple[str, bytes]]  # the name and the encoded result of each task of its group
+    results: Sequence[GroupResult]
 
     def run(self) -> Outcome:
         """Call an ordinary function."""
@@ -54,5 +55,7 @@ class Call:
 
     def _decode(self) -> tuple[list[Any], dict[str, Any]]:
         if self.results:
-            self.attempt.results = [self.app.decode_result(name, data) for name, data in self.results]
+            self.attempt.results = [
+                self.app.decode_result(*one) if isinstance(one, tuple) else one for one in self.results
+            ]
         return self.function.decode_arguments(self.payload)

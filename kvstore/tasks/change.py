@@ -19,6 +19,7 @@ from kvstore.pb.keys_pb2 import IncrementRequest, KeysPutRequest
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.connections import Connected, is_outage
+from kvstore.tasks.errors import FailedTask
 from kvstore.tasks.function import BY_KEYWORD, TaskFunction, given_function
 
 P = ParamSpec("P")
@@ -265,6 +266,8 @@ class Attempt(Change):
         super().__init__(app)
         self.results = results  # in the final task of a group, the results of the other tasks
         self.id = id_  # the task's id, which is the same in every attempt
+        self.name = ""  # the task's name
+        self.failure: FailedTask | None = None  # in a failure handler, the task that was dead-lettered
         self.number = number  # the attempt's number, starting at 1
         self.token = token  # the fencing token: higher than that of any earlier attempt of any task
         self.is_cancelled = False  # the attempt was stopped; threads cannot be interrupted and should poll this

@@ -72,7 +72,15 @@ class Child:
         attempt = call.attempt
         try:
             await self._send(
-                Run(attempt.id, attempt.number, attempt.token, call.payload, call.results, attempt._limits)
+                Run(
+                    attempt.id,
+                    attempt.number,
+                    attempt.token,
+                    call.payload,
+                    call.results,
+                    attempt._limits,
+                    attempt.failure,
+                )
             )
             while not isinstance(message := await self._receive(), Finished):
                 if isinstance(message, Outage):

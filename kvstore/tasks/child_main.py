@@ -28,8 +28,11 @@ from kvstore.pb.tasks_pb2 import TaskCompleteRequest
 from kvstore.tasks.app import App
 from kvstore.tasks.call import Call
 from kvstore.tasks.change import Attempt
+from kvstore.tasks.errors import FailedTask
 from kvstore.tasks.function import TaskFunction
+from kvstore.tasks.group_results import GroupResult
 from kvstore.tasks.hooks import around
+from kvstore.tasks.log_context import label_records
 from kvstore.tasks.outcome import Failure, Outcome
 from kvstore.tasks.signals import on_stop_signals
 
@@ -57,8 +60,9 @@ class Run:
     number: int
     token: int
     payload: bytes
-    results: Sequence[tuple[str, bytes]]
+    results: Sequence[GroupResult]
     limits: Limits
+    failure: FailedTask | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +122,7 @@ class _Server:
             run.id, run.number, self._send, token=run.token, app=app, on_outage=lambda: self._send(Outage())
         )
         attempt._limits = run.limits
+        attempt.name, attempt.failure = load.name, run.failure
         outcome = self._run(Call(app, function, attempt, run.payload, run.results))
         for stream in (sys.stdout, sys.stderr):
             with suppress(Exception):
@@ -148,6 +153,7 @@ class _Server:
         return self._app, function
 
     def _prepare(self) -> None:
+        label_records()
         if initializer := pickle.loads(self._setup.initializer):
             initializer()
         process: Any = multiprocessing.current_process()

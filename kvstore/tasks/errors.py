@@ -1,6 +1,7 @@
 """The exceptions that a task raises to control its retries, and those that report how a task ended."""
 
 import time
+from dataclasses import dataclass
 from datetime import datetime
 
 from kvstore.client.durations import Duration, duration_ms, time_ms
@@ -26,6 +27,17 @@ class NonRetryable(Exception):
 
 class TaskFailed(Exception):
     """The task was dead-lettered. The message is the error of its last attempt."""
+
+
+@dataclass(frozen=True, slots=True)
+class FailedTask:
+    """The dead-lettered task for which a failure handler runs. The handler finds it in `current().failure`."""
+
+    id: str
+    queue: str
+    name: str
+    error: str  # why the task was dead-lettered, usually a traceback
+    attempts: int  # 0 if the task never started
 
 
 class TaskCancelled(Exception):

@@ -2,31 +2,34 @@
 
 import asyncio
 from contextlib import suppress
-from typing import Final
+from typing import Final, TypeAlias
 
 from kvstore.client.errors import NotFound, PermissionDenied
 from kvstore.client.tasks import TaskCalls, TaskInfo
 from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.common.task_ids import asked_id
 from kvstore.pb.tasks_pb2 import Task
+from kvstore.tasks.errors import TaskCancelled, TaskFailed
 from kvstore.tasks.group_ids import chosen_ids, member_ids
+
+GroupResult: TypeAlias = tuple[str, bytes] | TaskFailed | TaskCancelled  # a name and an encoded result, or why not
 
 RESULTS_MAX: Final = 1000  # per request
 READS_MAX: Final = 50  # tasks with chosen ids that are read at the same time
 
 
-async def group_results(tasks: TaskCalls, last: Task) -> list[tuple[str, bytes]]:
-    """Return the name and the encoded result of each task that `last` has waited for, in submission order."""
+async def group_results(tasks: TaskCalls, last: Task) -> list[GroupResult]:
+    """Return the result of each task that `last` has waited for, in submission order."""
     chosen = chosen_ids(last)
     ids = member_ids(last, chosen)
     prefix_of_derived, wanted = f"{asked_id(last.id)}/", set(chosen.values())
-    found: dict[str, tuple[str, bytes]] = {}
+    found: dict[str, GroupResult] = {}
 
     def take(page: list[TaskInfo]) -> None:
         for one in page:
             id_ = asked_id(one.id)
             if one.then == last.id and (id_ in wanted or id_.startswith(prefix_of_derived)):
-                found[id_] = one.name, one.result
+                found[id_] = _result(one)
 
     unread = list(chosen.values())
     while unread:
@@ -45,6 +48,14 @@ async def group_results(tasks: TaskCalls, last: Task) -> list[tuple[str, bytes]]
                 await tasks.get(missing)
             raise PermissionError(f"the group's result {missing} is in a queue that this worker may not read")
     return [found[id_] for id_ in (ids if chosen else sorted(found)) if id_ in found]
+
+
+def _result(task: TaskInfo) -> GroupResult:
+    if task.state == "done":
+        return task.name, task.result
+    if task.state == "cancelled":
+        return TaskCancelled(task.id)
+    return TaskFailed(task.error if task.state == "failed" else f"the task {task.id} is being retried")
 
 
 async def _get(tasks: TaskCalls, id_: str) -> TaskInfo | None:

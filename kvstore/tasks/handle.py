@@ -93,3 +93,7 @@ class Handle(Generic[R]):
     async def cancel(self) -> str:
         """Cancel the task and return its state, which stays "running" until its worker has stopped it."""
         return await self._client.tasks.cancel(self.id)
+
+    async def dismiss(self) -> None:
+        """Delete the task, which must be dead-lettered or cancelled."""
+        await self._client.tasks.dismiss(self.id)

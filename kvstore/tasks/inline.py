@@ -9,6 +9,7 @@ from typing import Any, ParamSpec, TypeVar, cast, final
 from kvstore.client.tasks import new_id
 from kvstore.client.types import Bytes, to_bytes
 from kvstore.tasks.change import Attempt, running
+from kvstore.tasks.errors import FailedTask
 from kvstore.tasks.function import TaskFunction
 
 P = ParamSpec("P")
@@ -27,19 +28,25 @@ class InlineAttempt(Attempt):
     No hooks run, and nothing is committed: conditions stay in `compares`, unevaluated, and follow-up tasks in `tasks`.
 
     keys: the keys that the function can read.
-    number, results: the values of `current().number` and `current().results`.
+    number, results, failure: the values of these attributes of `current()`.
     """
 
     def __init__(
-        self, keys: Mapping[Any, Bytes] | None = None, *, number: int = 1, results: Sequence[Any] = ()
+        self,
+        keys: Mapping[Any, Bytes] | None = None,
+        *,
+        number: int = 1,
+        results: Sequence[Any] = (),
+        failure: FailedTask | None = None,
     ) -> None:
         self.reported: list[str] = []  # the texts that were passed to `progress`
         self._keys = {to_bytes(key): to_bytes(value) for key, value in (keys or {}).items()}
         super().__init__(new_id(), number, self.reported.append, results, token=number)
+        self.failure = failure
 
     def run(self, function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the function and return its result. A coroutine function gets an event loop of its own."""
-        with self._as_current():
+        with self._as_current(function.name):
             result = _call(function, args, kwargs)
             if inspect.iscoroutine(result):
                 result = asyncio.run(result)
@@ -47,7 +54,7 @@ class InlineAttempt(Attempt):
 
     async def arun(self, function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Like `run`, for tests that are coroutines."""
-        with self._as_current():
+        with self._as_current(function.name):
             result = _call(function, args, kwargs)
             if inspect.iscoroutine(result):
                 result = await result
@@ -68,7 +75,8 @@ class InlineAttempt(Attempt):
         return None
 
     @contextmanager
-    def _as_current(self) -> Iterator[None]:
+    def _as_current(self, name: str) -> Iterator[None]:
+        self.name = name
         token = running.set(self)
         try:
             yield

@@ -23,6 +23,7 @@ class Job:
     deadline: float = math.inf  # the monotonic time at which its `run_timeout` ends
     progress: str = ""  # not yet reported
     has_met_outage: bool = False  # a read of the function had to wait for the cluster
+    is_reporting: bool = False  # it has an outcome, which the cluster may be slow to accept
     stopped: Failure | None = None  # the outcome, if the worker has stopped the attempt
     linger: ReportLinger | None = None
     runs_in: "asyncio.Task[None] | None" = None  # None once there is an outcome, whose report must not be cancelled

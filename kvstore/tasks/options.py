@@ -1,7 +1,8 @@
 """The options of tasks, and their conversion to the fields of a `Task`."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from copy import copy
 from datetime import datetime
 from difflib import get_close_matches
 from operator import index
@@ -9,6 +10,7 @@ from typing import Any, Final, TypedDict
 
 from kvstore.client.durations import Duration, InvalidOption, duration_ms, time_ms
 from kvstore.common.reserved import QUALIFIED_ID, SUBSCRIPTION_QUEUE
+from kvstore.common.task_options import handler_problem
 from kvstore.pb.tasks_pb2 import Task
 
 NAME_BYTES_MAX: Final = 128  # of a queue name, an id or a unique key
@@ -31,9 +33,21 @@ class TaskOptions(TypedDict, total=False):
     heartbeat_timeout: Duration  # an attempt fails after this long without a heartbeat
     start_timeout: Duration  # the task fails if no worker takes it this long after it is due
     keep: Duration  # how long the finished task and its result are kept; the default is a day
+    deadline: Duration  # the task fails unless it is done this long after it was first due, whatever retries are left
+    on_failure: Task | Callable[[], Any] | None  # the task or task function to submit if this task is dead-lettered
+    allow_failures: bool  # the final task of a group also runs if tasks of the group have failed or were cancelled
 
 
-_DURATIONS: Final = ("delay", "backoff", "backoff_max", "run_timeout", "heartbeat_timeout", "start_timeout", "keep")
+_DURATIONS: Final = (
+    "delay",
+    "backoff",
+    "backoff_max",
+    "run_timeout",
+    "heartbeat_timeout",
+    "start_timeout",
+    "keep",
+    "deadline",
+)
 _DEFAULTED: Final = ("backoff", "backoff_max", "keep")  # in a request, 0 selects their default
 _COUNTS_MAX: Final = {"priority": 255, "retries": 2**32 - 1}
 _RESERVED: Final = {"queue": SUBSCRIPTION_QUEUE, "id": QUALIFIED_ID}
@@ -53,12 +67,30 @@ def task_template(name: str, options: Mapping[str, Any]) -> Task:
             setattr(task, option, _count(option, value))
         elif option in ("queue", "id", "unique_key"):
             setattr(task, option, _name(option, value))
+        elif option == "on_failure":
+            if value is not None:
+                task.on_failure.CopyFrom(_handler(value))
+        elif option == "allow_failures":
+            if not isinstance(value, bool):
+                raise InvalidOption(f"allow_failures must be True or False, not {value!r:.200}")
+            task.allow_failures = value
         else:
             similar = get_close_matches(option, TaskOptions.__annotations__, 1)
             raise InvalidOption(f"there is no option {option}" + (f"; did you mean {similar[0]}?" if similar else ""))
     if "backoff" in options and not duration_ms("backoff", options["backoff"]):
         task.backoff_max_ms = 1  # or the millisecond would double with each retry
     return task
+
+
+def _handler(value: Any) -> Task:
+    handler = value.task() if callable(getattr(value, "task", None)) else value
+    if not isinstance(handler, Task):
+        raise InvalidOption(f"on_failure must be a task function, or a task like alert.task('ops'), not {value!r:.200}")
+    handler = copy(handler)
+    handler.id = ""  # each failure gets its own id
+    if problem := handler_problem(handler):
+        raise InvalidOption(problem)
+    return handler
 
 
 def _count(option: str, value: Any) -> int:

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
+from kvstore.client.errors import NoSpace, RateLimited, RequestTooLarge
 from kvstore.client.failures import ERROR_LENGTH_MAX
 from kvstore.common.transactions import AnyTxn
 from kvstore.pb.tasks_pb2 import Task
@@ -34,6 +35,7 @@ class Failure:
     is_leaving: bool = False
     delay: float | None = None
     is_requested: bool = False  # the task raised `Retry`
+    is_throttled: bool = False  # the cluster has refused a call of the task for now
 
     @staticmethod
     def of(error: BaseException) -> "Failure":
@@ -43,10 +45,13 @@ class Failure:
         long = "".join([_shorten(part, LOGGED_LENGTH_MAX // 2) for part in parts])
         leaves = _leaves(error)
         delays = [getattr(one, "after", None) for one in leaves if isinstance(one, Retry)]
+        is_throttled = all(isinstance(one, RateLimited | NoSpace) for one in leaves)
         return Failure(
             _shorten(short, ERROR_LENGTH_MAX, head=ERROR_LENGTH_MAX // 5),
             _shorten(long, LOGGED_LENGTH_MAX),
-            is_final=any(isinstance(one, NonRetryable) for one in leaves),
+            is_final=any(isinstance(one, NonRetryable | RequestTooLarge) for one in leaves),
+            is_released=is_throttled,
+            is_throttled=is_throttled,
             delay=max([one for one in delays if isinstance(one, int | float)], default=None),
             is_requested=len(delays) == len(leaves),
         )

@@ -20,6 +20,7 @@ from kvstore.tasks.app import App
 from kvstore.tasks.call import Call
 from kvstore.tasks.change import Attempt, running
 from kvstore.tasks.child import Child, Children
+from kvstore.tasks.errors import FailedTask
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.group_results import group_results
 from kvstore.tasks.job import NOT_STARTED, Job
@@ -73,6 +74,10 @@ class Runner:
             task.id, assigned.number, job.set_progress, token=assigned.token, app=self._app, on_outage=job.note_outage
         )
         attempt._limits = self._app.client._calls.limits
+        attempt.name = function.name
+        if task.HasField("failure"):
+            failed = task.failure
+            attempt.failure = FailedTask(failed.id, failed.queue, failed.name, failed.error, failed.attempts)
         call = Call(self._app, function, attempt, task.payload, ())
         if task.waits_for:
             try:

@@ -42,6 +42,7 @@ class SyncHandle(Blocking[Handle[R]], Generic[R]):
 
     info = blocking(Handle.info)
     cancel = blocking(Handle.cancel)
+    dismiss = blocking(Handle.dismiss)
 
 
 @final
@@ -87,6 +88,7 @@ class SyncApp(Blocking[App]):
         return self._handle(thread.run(app.submit_group(tasks, function, *args, **kwargs)))
 
     schedule = blocking(App.schedule)
+    sync_schedules = blocking(App.sync_schedules)
 
     def handle(self, id_: str) -> SyncHandle[Any]:
         """Return a handle for the task with this id."""

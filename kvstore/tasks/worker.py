@@ -14,7 +14,7 @@ from typing import Any, Final, final
 import structlog
 
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
-from kvstore.client.errors import NotFound, Overloaded, SessionExpired, Unavailable
+from kvstore.client.errors import NoSpace, NotFound, Overloaded, QuotaExceeded, SessionExpired, Unavailable
 from kvstore.client.session import Session
 from kvstore.client.work import WorkStream, must_confirm
 from kvstore.pb.tasks_pb2 import TaskWorkResponse
@@ -24,6 +24,7 @@ from kvstore.tasks.hooks import around, around_async
 from kvstore.tasks.job import GIVEN_BACK, NOT_STARTED, STOPPED, Job
 from kvstore.tasks.keeper import Keeper
 from kvstore.tasks.linger import ReportLinger
+from kvstore.tasks.log_context import label_records
 from kvstore.tasks.outcome import Outcome
 from kvstore.tasks.reporter import Reporter, put_back
 from kvstore.tasks.runner import CANCEL_SECONDS, Runner
@@ -39,6 +40,9 @@ HEARTBEAT_SECONDS: Final = 0.5
 HEARTBEAT_SECONDS_MIN: Final = 0.02
 HEARTBEATS_PER_TIMEOUT: Final = 4
 BLOCKED_WARNING_SECONDS: Final = 2.0
+STALL_SECONDS: Final = 0.05  # a report that takes longer must not count towards the attempt's `run_timeout`
+POLL_SECONDS: Final = 0.1  # with `until_empty`
+EMPTY_POLLS: Final = 3  # in a row, because the failure of a group reaches its final task through a timer
 RETRY_SECONDS: Final = 1.0
 ABANDONED_MAX: Final = 100  # functions that could not be stopped; with so many, the worker takes no tasks
 
@@ -56,6 +60,8 @@ class Worker:
         has this many resident bytes after an attempt. 0 means no limit.
     child_initializer: a picklable function that each child process calls before it imports the app.
     task_logger: the structlog logger for the start and the success of each attempt.
+    until_empty: stop when the queues have no running task, and no waiting or delayed one unless they are paused.
+    sync_schedules: call `App.sync_schedules` at the start, if the app has a name.
     """
 
     def __init__(
@@ -71,6 +77,8 @@ class Worker:
         max_memory_per_child: int = 0,
         child_initializer: Callable[[], object] | None = None,
         task_logger: Any = None,
+        until_empty: bool = False,
+        sync_schedules: bool = True,
     ) -> None:
         for option, count, least in (("concurrency", concurrency, 1), ("prefetch", prefetch, 0)):
             if not isinstance(count, int) or count < least:
@@ -83,6 +91,8 @@ class Worker:
         self._prefetch = prefetch
         self._ttl = math.ceil(duration_ms("ttl", ttl) / 1000)
         self._grace = grace.total_seconds() if isinstance(grace, timedelta) else grace
+        self._until_empty = until_empty
+        self._must_sync = sync_schedules and bool(app.name)
         self._stopping = asyncio.Event()
         self._jobs: dict[int, Job] = {}  # by token
         self._tasks: set[asyncio.Task[None]] = set()  # one for each job
@@ -116,6 +126,7 @@ class Worker:
 
     async def run(self) -> None:
         """Run tasks until `stop` is called. Raises `ClientError` if the cluster rejects the worker."""
+        label_records()
         with around(self._app.hooks.process), self._runner.interrupting():
             async with around_async(self._app.hooks.worker):
                 log.info("worker started", queues=self._queues, concurrency=self._concurrency)
@@ -128,6 +139,8 @@ class Worker:
 
     async def _run_session(self) -> None:
         try:
+            if self._must_sync:
+                await self._sync_schedules()
             async with Session(self._app.client, self._ttl, outlasts_outages=True) as session:
                 await self._serve(session)
         except (SessionExpired, NotFound):
@@ -135,6 +148,13 @@ class Worker:
         except (Unavailable, Overloaded) as error:
             log.warning("cluster is unreachable; retrying", reason=error.message)
             await asyncio.sleep(RETRY_SECONDS)
+
+    async def _sync_schedules(self) -> None:
+        try:
+            log.info("schedules synchronized", app=self._app.name, deleted=await self._app.sync_schedules())
+            self._must_sync = False
+        except (NoSpace, QuotaExceeded) as error:  # the worker is needed to free the space
+            log.error("could not store the app's schedules", reason=error.message)
 
     async def _serve(self, session: Session) -> None:
         """Run tasks under the session's lease, until it is lost or the worker has stopped."""
@@ -175,7 +195,8 @@ class Worker:
         progress = {}
         for token, job in self._jobs.items():
             progress[token], job.progress = job.progress, ""
-        stream.beat(progress)
+        timed = [(token, job) for token, job in self._jobs.items() if job.deadline < math.inf]
+        stream.beat(progress, [token for token, job in timed if job.is_reporting or job.has_met_outage])
         self._beaten_at = time.monotonic()
 
     def _beat_faster(self, stream: WorkStream, job: Job) -> None:
@@ -189,6 +210,8 @@ class Worker:
 
     async def _drain(self, stream: WorkStream) -> None:
         """Wait for `stop`, let the running attempts finish, and put the others back."""
+        if self._until_empty:
+            await self._stop_when_empty()
         await self._stopping.wait()
         stream.set_capacity(0)
         for job in self._jobs.values():
@@ -201,6 +224,20 @@ class Worker:
             job.stop(GIVEN_BACK)
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=GIVE_BACK_SECONDS)
+
+    async def _stop_when_empty(self) -> None:
+        empty_polls = 0
+        while empty_polls < EMPTY_POLLS and not self.is_stopping:
+            await asyncio.sleep(POLL_SECONDS)
+            empty_polls = 0 if self._jobs or await self._has_backlog() else empty_polls + 1
+        self.stop()
+
+    async def _has_backlog(self) -> bool:
+        try:
+            queues = await self._app.client.tasks.queues(*self._queues)
+        except (Unavailable, Overloaded):
+            return True
+        return any(one.running or ((one.waiting or one.delayed) and not one.paused) for one in queues)
 
     async def _read(self, session: Session, stream: WorkStream) -> None:
         async for message in stream:
@@ -227,12 +264,18 @@ class Worker:
                 held.stop(held.timeout_failure() if is_late else STOPPED if held.started_at else NOT_STARTED)
 
     async def _handle(self, session: Session, stream: WorkStream, job: Job) -> None:
+        stall = None
         try:
             outcome = job.stopped or await self._execute(session, stream, job)
             if job.linger is not None:
                 await job.linger.finished()
+            if job.deadline < math.inf:
+                job.is_reporting = True
+                stall = asyncio.get_running_loop().call_later(STALL_SECONDS, stream.beat, {}, [job.assigned.token])
             await self._reporter.report(session, job, outcome)
         finally:
+            if stall is not None:
+                stall.cancel()
             del self._jobs[job.assigned.token]
 
     async def _execute(self, session: Session, stream: WorkStream, job: Job) -> Outcome:

@@ -108,6 +108,24 @@ def shout(name):
 app.task(name="child", isolated=True)(shout)
 app.task(name="thread")(shout)
 """
+LOGGING = """
+import logging, os
+from kvstore.tasks import App
+
+logging.info("this must not choose the format")
+if os.environ["FORMAT"]:
+    logging.basicConfig(format=os.environ["FORMAT"])
+app = App()
+
+@app.task
+def thread(): logging.info("hello")
+
+@app.task
+async def coroutine(): logging.info("hello")
+
+@app.task(isolated=True)
+def child(): logging.info("hello")
+"""
 RELOADED = "from kvstore.tasks import App\napp = App()\napp.task(name='version')(lambda: {})\n"
 
 
@@ -174,6 +192,21 @@ async def test_a_careless_app_keeps_its_threads_and_its_log(app: App, start: Sta
     assert await tidy.result(60), "a task sees only the asyncio tasks of its own attempt"
     await neighbour.result(60)
     assert all(line in (tmp_path / "log").read_text() for line in ("worker started", "task started"))
+
+
+async def test_log_lines_name_their_task_in_any_format(app: App, start: Start, tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(LOGGING)
+    for own, line in (
+        ("", '"msg": "hello", "task": "{0.id}", "name": "{0.name}", "attempt": 1'),
+        ("%(kvstore_task_id)s %(kvstore_task_name)s %(kvstore_task_attempt)s %(message)s", "{0.id} {0.name} 1 hello"),
+    ):
+        tasks = [Task(name=name) for name in ("thread", "coroutine", "child")]
+        await app.client.tasks.submit(tasks)
+        worker = start("shop:app", f"--endpoints={app.endpoints}", "--until-empty", FORMAT=own)
+        assert await asyncio.to_thread(worker.wait, 60) == 0
+        log = (tmp_path / "log").read_text()
+        assert [log.count(line.format(task)) for task in tasks] == [1, 1, 1], log
+    assert f"0 task succeeded task='{tasks[0].id}'" in log
 
 
 async def test_what_an_isolated_partial_prints_outlives_its_process(

@@ -147,6 +147,12 @@ async def task_submit(
     start_timeout: Annotated[
         str, typer.Option(help="Fail the task if no worker starts it within this time; 0 means no limit.")
     ] = "0",
+    deadline: Annotated[
+        str, typer.Option(help="Fail the task unless it is done this long after it is due; 0 means no limit.")
+    ] = "0",
+    on_failure: Annotated[
+        str, typer.Option(metavar="NAME", help="A task function to run in the same queue if the task is dead-lettered.")
+    ] = "",
     keep: Annotated[
         str,
         typer.Option(
@@ -154,7 +160,7 @@ async def task_submit(
         ),
     ] = "",
     id_: Annotated[
-        str, typer.Option("--id", help="The task ID. If a task with this ID exists, no new task is created.")
+        str, typer.Option("--id", help="The task ID. No task is created if one has this ID and is not cancelled.")
     ] = "",
     wait: Annotated[
         bool, typer.Option("--wait", help="Wait for the task to complete, and print its result instead of its ID.")
@@ -180,6 +186,8 @@ async def task_submit(
         run_timeout=seconds(run_timeout, "--run-timeout"),
         heartbeat_timeout=seconds(heartbeat_timeout, "--heartbeat-timeout"),
         start_timeout=seconds(start_timeout, "--start-timeout"),
+        deadline=seconds(deadline, "--deadline"),
+        on_failure=make_task(on_failure, (), {}, {"queue": queue}) if on_failure else None,
     )
     if retries is not None:
         options["retries"] = retries
@@ -408,9 +416,7 @@ async def task_retry(
     session: Session,
     id_: Annotated[str, typer.Argument(metavar="[ID]", help="The task ID.", show_default=False)] = "",
     queue: Annotated[str, typer.Option(help="With --all: the queue whose tasks to retry.")] = "",
-    every: Annotated[
-        bool, typer.Option("--all", help="Retry all failed (failed-lettered) tasks in the queue.")
-    ] = False,
+    every: Annotated[bool, typer.Option("--all", help="Retry all failed (dead-lettered) tasks in the queue.")] = False,
 ) -> None:
     """Retry a failed or cancelled task, or all failed tasks in a queue.
 
@@ -422,15 +428,41 @@ async def task_retry(
 
     kvctl task retry --queue images --all
     """
-    session.simple_or_json("task retry")
-    if bool(id_) == every or bool(queue) != every:
-        raise usage("task retry: give the ID of one task, or --queue QUEUE --all")
-    async with session.client() as client:
+    await _handle_dead_letters(session, "retry", "retried", id_, queue, every)
 
-        async def retry(one: str) -> bool:
+
+async def task_dismiss(
+    session: Session,
+    id_: Annotated[str, typer.Argument(metavar="[ID]", help="The task ID.", show_default=False)] = "",
+    queue: Annotated[str, typer.Option(help="With --all: the queue whose tasks to dismiss.")] = "",
+    every: Annotated[
+        bool, typer.Option("--all", help="Dismiss all failed (dead-lettered) tasks in the queue.")
+    ] = False,
+) -> None:
+    """Delete a failed or cancelled task, or all failed tasks in a queue.
+
+    Prints the number of dismissed tasks.
+
+    Examples:
+
+    kvctl task dismiss 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
+
+    kvctl task dismiss --queue images --all
+    """
+    await _handle_dead_letters(session, "dismiss", "dismissed", id_, queue, every)
+
+
+async def _handle_dead_letters(session: Session, action: str, title: str, id_: str, queue: str, every: bool) -> None:
+    session.simple_or_json(f"task {action}")
+    if bool(id_) == every or bool(queue) != every:
+        raise usage(f"task {action}: give the ID of one task, or --queue QUEUE --all")
+    async with session.client() as client:
+        call = client.tasks.retry if action == "retry" else client.tasks.dismiss
+
+        async def handle(one: str) -> bool:
             """Return False if the task is no longer in the failed state."""
             try:
-                await client.tasks.retry(one)
+                await call(one)
             except (NotFound, PreconditionFailed):
                 return False
             return True
@@ -439,11 +471,11 @@ async def task_retry(
             failed = [task.id async for task in find(client, queue, State.FAILED)]
             count = 0
             for at in range(0, len(failed), RETRY_CONCURRENCY):
-                count += sum(await asyncio.gather(*[retry(one) for one in failed[at : at + RETRY_CONCURRENCY]]))
+                count += sum(await asyncio.gather(*[handle(one) for one in failed[at : at + RETRY_CONCURRENCY]]))
         else:
-            await client.tasks.retry(id_)
+            await call(id_)
             count = 1
     if session.write_out is WriteOut.JSON:
-        write_json({"retried": count})
+        write_json({title: count})
     else:
         write(str(count))

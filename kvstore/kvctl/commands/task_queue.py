@@ -102,16 +102,19 @@ async def task_schedule(
     time_zone: Annotated[
         str, typer.Option(help="The time zone of --cron, such as Europe/Berlin.", show_default="UTC")
     ] = "",
-    queue: Annotated[str, typer.Option(help="The queue to submit the tasks to.")] = "default",
+    queue: Annotated[str, typer.Option(help="The queue to submit the tasks to.", show_default="default")] = "",
     overlap: Annotated[
         bool, typer.Option("--overlap", help="Submit a task even if the previous one has not completed.")
     ] = False,
-    paused: Annotated[bool, typer.Option("--paused", help="Store the schedule, but do not submit tasks.")] = False,
+    paused: Annotated[
+        bool, typer.Option("--pause", "--paused", help="Keep the schedule, but do not submit tasks.")
+    ] = False,
+    resume: Annotated[bool, typer.Option("--resume", help="Let a paused schedule submit tasks again.")] = False,
     delete: Annotated[
         bool, typer.Option("--delete", help="Delete the schedule. Tasks that it already submitted remain.")
     ] = False,
 ) -> None:
-    """Create, delete or list recurring tasks.
+    """Create, pause, resume, delete or list recurring tasks.
 
     Examples:
 
@@ -119,8 +122,16 @@ async def task_schedule(
 
     kvctl task schedule nightly report '["sales"]' --cron "0 3 * * *" --time-zone Europe/Berlin
 
+    kvctl task schedule nightly --pause
+
     kvctl task schedule nightly --delete
     """
+    if not task and (cron or every or time_zone or queue or overlap):
+        raise usage("task schedule: name the task to schedule")
+    if paused + resume + delete > 1 or (delete and task):
+        raise usage("task schedule: give only one of --pause, --resume and --delete, and no task with --delete")
+    if not name and (paused or resume or delete):
+        raise usage("task schedule: name the schedule")
     async with session.client() as client:
         if delete:
             await client.tasks.delete_schedule(name)
@@ -138,8 +149,8 @@ async def task_schedule(
                 paused=paused,
                 may_overlap=overlap,
             )
-        elif cron or every:
-            raise usage("task schedule: name the task to schedule")
+        elif paused or resume:
+            await client.tasks.pause_schedule(name, paused)
         found = [schedule for schedule in await client.tasks.schedules() if name in ("", schedule.name)]
     for schedule in found:
         if session.write_out is WriteOut.JSON:

@@ -7,6 +7,7 @@ from typing import Any, Final
 from kvstore.auth.table import Identity
 from kvstore.common.duration_limit import DURATION_MS_MAX
 from kvstore.common.reserved import QUALIFIED_ID
+from kvstore.common.task_options import handler_problem, newest_option
 from kvstore.common.transactions import TASKS_MAX, AnyTxn, txn_of
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
@@ -49,7 +50,7 @@ FOLLOWING_MAX: Final = 10_000  # new tasks in one CompleteMany
 
 _TIMES: Final = (
     *("delay_ms", "backoff_ms", "backoff_max_ms", "run_timeout_ms", "heartbeat_timeout_ms", "start_timeout_ms"),
-    *("keep_ms", "start_time_ms"),
+    *("keep_ms", "start_time_ms", "deadline_ms"),
 )
 
 
@@ -77,6 +78,11 @@ def check_id(id_: str) -> None:
 
 def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Identity) -> None:
     """Make the checks that apply lacks at lower feature levels, on this member's state. Raises KvError."""
+    if store.feature_level < schema.LEVEL_TRANSACTIONS and (field := _newest_field(command)):
+        raise KvError(
+            Code.FAILED_PRECONDITION,
+            f"kvstore: {field} needs feature level {schema.LEVEL_TRANSACTIONS}; upgrade all members",
+        )
     if store.feature_level >= schema.LEVEL_DELIVERY:
         return
     _check_not_dropped(TaskRows(store), command.submit.tasks)
@@ -88,10 +94,20 @@ def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Ide
         check_room(command, rows, ledger)
 
 
+def _newest_field(command: TaskCommand) -> str:
+    """Return the name of a field of the command that needs LEVEL_TRANSACTIONS, or "" if it has none."""
+    if command.cancel.dismiss:
+        return "dismiss"
+    if command.set_schedule.owner or command.delete_schedule.owner:
+        return "owner"
+    return newest_option([*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task])
+
+
 def _check_not_dropped(rows: TaskRows, tasks: Sequence[Task]) -> None:
     """Below LEVEL_DELIVERY, apply takes a request for a retry if its first id is known, and drops its new tasks."""
     is_repeated = len(tasks) > 1 and queue_of(rows, tasks[0].id) == tasks[0].queue
-    if is_repeated and any(not task.unique_key for task in unknown_tasks(rows, tasks)):
+    new = unknown_tasks(lambda task: queue_of(rows, task.id) is not None, tasks) if is_repeated else []
+    if any(not task.unique_key for task in new):
         raise KvError(
             Code.FAILED_PRECONDITION,
             f"kvstore: the task {tasks[0].id} exists; until all members are upgraded, submit new tasks without it",
@@ -130,6 +146,14 @@ def _fill_in_task(task: Task) -> None:
 def _check_options(task: Task) -> None:
     check_id(task.then)
     task.ClearField("order")
+    task.ClearField("failure")
+    if task.HasField("on_failure"):
+        if problem := handler_problem(task.on_failure):
+            raise bad_request(problem)
+        _fill_in_task(task.on_failure)
+        task.on_failure.id = ""
+    if task.allow_failures and task.waits_for and task.then:
+        raise bad_request("a final task with allow_failures cannot belong to another group")
     if task.unique_key:
         check_name("a unique key", task.unique_key)
     if task.unique_key and (task.then or task.waits_for):
@@ -157,7 +181,7 @@ def fill_in_schedule(schedule: TaskSchedule) -> None:
         raise bad_request(f"the name of a schedule must have at most {SCHEDULE_NAME_BYTES_MAX} bytes")
     if schedule.every_ms > DURATION_MS_MAX:
         raise bad_request(f"every_ms is {schedule.every_ms}: it must be at most 100 years")
-    schedule.next_ms, schedule.last_id, schedule.skipped = 0, "", 0  # only the cluster knows these
+    schedule.next_ms, schedule.last_id, schedule.skipped, schedule.owner = 0, "", 0, ""  # only the cluster knows these
     task = schedule.task
     if task.id or task.unique_key or task.waits_for or task.then or task.start_time_ms:
         raise bad_request("the task of a schedule cannot have an id, a unique key, a start time or a group")
@@ -243,6 +267,7 @@ def check_set_queue(ledger: Ledger, request: TaskSetQueueRequest) -> None:
 
 def check_delete_schedule(request: TaskDeleteScheduleRequest) -> None:
     check_size("the name of a schedule", request.name, NAME_BYTES_MAX)
+    check_size("the name of an app", request.owner, NAME_BYTES_MAX)
 
 
 def txns_of(request: Any) -> list[AnyTxn]:

@@ -29,10 +29,13 @@ from kvstore.server.server import KvServer
 from kvstore.services.kv import parsed
 from kvstore.services.permissions import check
 from kvstore.services.queues.checks import (
+    QUEUES_MAX,
+    bad_request,
     check_complete,
     check_complete_many,
     check_delete_schedule,
     check_early,
+    check_name,
     check_set_queue,
     check_submit,
     check_task_reference,
@@ -123,6 +126,8 @@ class TaskService:
         """Validate the schedule and fill in the time of its next run. Raises KvError."""
         wanted = request.schedule
         fill_in_schedule(wanted)
+        if request.owner:
+            check_name("the name of an app", request.owner)
         stored = read_schedule(TaskRows(self._server.store), wanted.name)
         now, offset = self._server.log_time(), read_offset(self._server.store)
         wanted.next_ms = first_time(wanted, stored, now // MILLISECOND, offset // MILLISECOND)
@@ -169,7 +174,7 @@ class TaskService:
         done = partial(self._writes.respond, call)
         if name == "complete_many" and request.is_ack and server.features.poll(BATCHED_ACKS):
             return [Proposal(Op.ACK, call.request, done, who.user, who.revision)]
-        if server.store.feature_level < schema.LEVEL_DELIVERY:
+        if server.store.feature_level < schema.LEVEL_TRANSACTIONS:
             for command in _commands(name, request):
                 check_early(server.store, server.tasks.ledger, command, who)
         if name != "complete_many":
@@ -272,23 +277,34 @@ class TaskService:
 
     async def _schedules(self, call: Call, request: pb.TaskSchedulesRequest) -> None:
         await self._server.linearizable()
-        who, store = self._may_list_all(call), self._server.store
+        who, store = self.identify(call) if request.owner else self._may_list_all(call), self._server.store
+        if store.auth.enabled:
+            check(store.auth.refuse_stale(who))
         found: list[pb.TaskSchedule] = []
-        after, size = request.after, 0
+        after, size, budget = request.after, 0, store.budget()
         while (page := list_schedules(store, after, PAGE_TASKS)) and size < PAGE_BYTES:
-            visible = [one for one in page if refuse_queue(store.auth, who, one.task.queue) is None]
+            owned = [one for one in page if request.owner in ("", one.owner)]
+            visible = [one for one in owned if refuse_queue(store.auth, who, one.task.queue) is None]
             found += visible
             size += sum([schedule.ByteSize() for schedule in visible])
             after = page[-1].name
+            if request.owner:
+                await budget.pause_if_spent()
         offset_ms = read_offset(store) // MILLISECOND
         for schedule in found:
             schedule.next_ms = schedule.next_ms and schedule.next_ms - offset_ms
         self.reply(call, pb.TaskSchedulesResponse(schedules=found, more=bool(page)))
 
-    async def _queues(self, call: Call, _: pb.TaskQueuesRequest) -> None:
+    async def _queues(self, call: Call, request: pb.TaskQueuesRequest) -> None:
         await self._server.linearizable()
-        who, table, ledger = self._may_list_all(call), self._server.store.auth, self._server.tasks.ledger
-        names = [name for name in sorted(ledger.queues) if refuse_queue(table, who, name) is None]
+        table, ledger = self._server.store.auth, self._server.tasks.ledger
+        if len(request.names) > QUEUES_MAX:
+            raise bad_request(f"{len(request.names)} names of queues; at most {QUEUES_MAX} are allowed")
+        who = self.identify(call) if request.names else self._may_list_all(call)
+        for name in request.names:
+            check(refuse_queue(table, who, name))
+        wanted = ledger.queues.keys() & (request.names or ledger.queues)
+        names = [name for name in sorted(wanted) if refuse_queue(table, who, name) is None]
         self.reply(call, pb.TaskQueuesResponse(queues=[queue_info(ledger, name) for name in names]))
 
     # -- news ---------------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ from typing import Final, final
 from google.protobuf.message import DecodeError
 
 from kvstore.auth.table import Identity
+from kvstore.common import levels
 from kvstore.errors import PERMISSION_DENIED, TOO_MANY_REQUESTS, KvError
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Delivery
@@ -115,7 +116,7 @@ class WorkerStream:
         self._beats: dict[int, float] = {}  # by token: the last sign of life
         self._progress: dict[int, str] = {}  # by token: what is not in the log yet
         self._progress_at = 0.0
-        self._starting: set[int] = set()  # tokens of attempts whose start is being proposed
+        self._proposing: set[int] = set()  # tokens of attempts whose start or stall is being proposed
         self._groups: set[str] = set()  # the worker's queues that had a subscription at the last look
         self._is_paused: bool | None = None  # what the worker was last told about its ordered subscription
         self._wanted = pb.TaskWorkRequest()  # the worker's last registration
@@ -132,6 +133,8 @@ class WorkerStream:
                 return
             if request.beats:
                 self._beat(request.beats)
+            if request.stalled and self._server.store.feature_level >= levels.TRANSACTIONS:
+                self._stop_run_timeouts(request.stalled[:CAPACITY_MAX])
             if not request.is_beat:
                 self._register(request)
             elif request.starting and self._is_told and not self._is_dropped:
@@ -141,7 +144,7 @@ class WorkerStream:
         """Store the start of attempts, and then confirm it. A worker asks again if it gets no response."""
 
         def confirm(_: Result | None = None) -> None:
-            self._starting.difference_update(proposed)
+            self._proposing.difference_update(proposed)
             if self._is_dropped:
                 return
             held = self._held_by_token()
@@ -150,13 +153,20 @@ class WorkerStream:
                 self._send(pb.TaskWorkResponse(started=started))
 
         held = self._held_by_token()
-        proposed = [one for one in tokens if one in held and held[one].awaits_start and one not in self._starting]
+        proposed = [one for one in tokens if one in held and held[one].awaits_start and one not in self._proposing]
         if not proposed:
             confirm()
             return
-        self._starting.update(proposed)
+        self._proposing.update(proposed)
         request = pb.TaskWorkRequest(worker=self._worker, starting=proposed, is_beat=True)
         propose_as_member(self._server, pb.TaskCommand(work=request), confirm)
+
+    def _stop_run_timeouts(self, tokens: list[int]) -> None:
+        held = self._held_by_token()
+        if timed := {token for token in tokens if token in held and held[token].at} - self._proposing:
+            self._proposing |= timed
+            command = pb.TaskCommand(work=pb.TaskWorkRequest(worker=self._worker, stalled=sorted(timed), is_beat=True))
+            propose_as_member(self._server, command, lambda _: self._proposing.difference_update(timed))
 
     def _beat(self, beats: Sequence[pb.TaskBeat]) -> None:
         now, held = asyncio.get_running_loop().time(), self._held_by_token()
@@ -188,6 +198,7 @@ class WorkerStream:
         request.DiscardUnknownFields()
         request.ClearField("beats")
         request.ClearField("starting")
+        request.ClearField("stalled")
         request.stream, request.is_closed, request.is_gone = self._number, False, False
         self._wanted = request
         self._server.features.when_enabled(TASKS, lambda: self._tell(request), self._registered)

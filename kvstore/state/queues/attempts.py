@@ -30,6 +30,7 @@ from kvstore.state.queues.losses import COUNT_MAX, attempt_lost
 from kvstore.state.queues.permissions import refuse_work, refuse_work_guarded
 from kvstore.state.queues.reads import TASKS, read_end
 from kvstore.state.queues.rows import TaskRows
+from kvstore.state.queues.submission import check_replaced
 from kvstore.state.queues.subscriptions import (
     is_subscription,
 )
@@ -49,6 +50,8 @@ async def work(tasks: Lifecycle, group: WriteGroup, wanted: TaskWorkRequest, who
         _progress(tasks, wanted.beats)
         for token in wanted.starting:
             tasks.ledger.start(token, group.entry_time)
+        if tasks.has_transactions:
+            _stop_run_timeouts(tasks, wanted.stalled)
         return
     known = tasks.ledger.workers.get(wanted.worker)
     if wanted.is_closed:
@@ -77,6 +80,15 @@ def _progress(tasks: Lifecycle, beats: Sequence[TaskBeat]) -> None:
             tasks.ledger.write(delivery)
 
 
+def _stop_run_timeouts(tasks: Lifecycle, tokens: Sequence[int]) -> None:
+    """Waiting for the cluster is not the task's fault. The worker still enforces the timeout on the function."""
+    for token in tokens:
+        delivery = tasks.ledger.held.get(token)
+        if delivery is not None:
+            delivery.at = 0
+            tasks.ledger.write(delivery)
+
+
 async def worker_gone(tasks: Lifecycle, group: WriteGroup, lease: int) -> None:
     """End the attempts of a worker whose lease has expired or was revoked. Works in time slices."""
     if lease in tasks.ledger.workers:
@@ -100,6 +112,7 @@ async def complete(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequ
         return TaskCompleteResponse(completed=True, repeated=True).SerializeToString()
     if tasks.isolates(group):
         isolate(tasks.rows, wanted.tasks)
+    check_replaced(tasks, wanted.tasks)
     tasks.groups.check(wanted.tasks)
     succeeded, done = await run_txn(group, wanted, answer)
     if succeeded:

@@ -5,6 +5,7 @@
 
 The last task is created first, so that the others can name it in `then`. If one of the others is dead-lettered or
 cancelled, the last task fails too. It starts automatically once that task has been retried and has completed.
+A last task with `allow_failures` instead starts when all the others have finished, in whatever state.
 """
 
 from collections.abc import Sequence
@@ -54,6 +55,10 @@ class Groups:
             return False
         self._rows.put(GROUPS + id_.encode(), _COUNT.pack(left - 1) if left > 1 else None)
         return left == 1
+
+    def one_retried(self, id_: str) -> None:
+        """Wait again for a task that was counted when it failed."""
+        self._rows.put(GROUPS + id_.encode(), _COUNT.pack((self.left(id_) or 0) + 1))
 
     def bind(self, id_: str, last_queue: str) -> None:
         """Let the task count only for a last task in this queue, even if another queue reuses that one's id."""

@@ -11,6 +11,7 @@ submission.py, attempts.py and timers.py build their commands from these steps.
 from collections.abc import Sequence
 from typing import Final, final
 
+from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import (
     CANCELLED,
@@ -21,6 +22,7 @@ from kvstore.pb.tasks_pb2 import (
     Task,
     TaskDelivery,
     TaskEnd,
+    TaskFailure,
     TaskState,
 )
 from kvstore.state import cluster_time
@@ -28,14 +30,14 @@ from kvstore.state.queues.assignment import Ledger
 from kvstore.state.queues.groups import Groups
 from kvstore.state.queues.limits import has_room_later
 from kvstore.state.queues.options import backoff_ms, keep_ms, retries
-from kvstore.state.queues.reads import DEAD, ENDS, TASKS, queue_of, read_end, read_options
+from kvstore.state.queues.reads import DEAD, ENDS, TASKS, queue_of, read_end, read_options, read_task
 from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.schedules import Schedules
 from kvstore.state.queues.subscriptions import (
     KEEP_MESSAGE_MS,
     is_subscription,
 )
-from kvstore.state.queues.timer_rows import DELETE, GROUP_FAILED, LATE, MILLISECOND, timer_row
+from kvstore.state.queues.timer_rows import DEADLINE, DELETE, GROUP_FAILED, LATE, MILLISECOND, timer_row
 
 TASK_BYTES: Final = 300  # the size of a task's rows, apart from what the client provided
 
@@ -82,13 +84,40 @@ class Lifecycle:
     def is_known(self, id_: str) -> bool:
         return self.rows.get(TASKS + id_.encode()) is not None
 
+    def is_duplicate(self, task: Task) -> bool:
+        """Whether submitting the task does nothing, because of its id."""
+        return self.is_known(task.id) and not self.replaces(task)
+
+    def replaces(self, task: Task) -> bool:
+        """Whether the task would take over the id of a cancelled one. The tasks of a group keep theirs."""
+        if not self.has_transactions or task.then or task.waits_for or not self.is_known(task.id):
+            return False
+        delivery = self.ledger.find(task.id)
+        end = None if self.rows.get(DEAD + task.id.encode()) is None else read_end(self.rows, task.id)
+        if not ((delivery is not None and delivery.task.is_cancelled) or (end is not None and end.state == CANCELLED)):
+            return False
+        old = read_options(self.rows, task.id)
+        return old.queue == task.queue and not (old.then or old.waits_for)
+
+    def _create_once(self, task: Task, now: int) -> str:
+        if self.is_known(task.id):
+            if not self.replaces(task):
+                return task.id
+            running = self.ledger.find(task.id)
+            if running is not None:
+                self.end(self.ledger.settle(running.number), CANCELLED, now)
+            end = read_end(self.rows, task.id)
+            assert end is not None, f"the cancelled task {task.id} has no end"
+            self.remove(read_task(self.rows, task.id), end)
+        return self.create(task, now)
+
     def unique_key_owner(self, task: Task) -> bytes | None:
         """Return the id of the task that currently owns this task's unique key, if any."""
         return self.rows.get(unique_row(task.queue, task.unique_key)) if task.unique_key else None
 
     def create_all(self, tasks: Sequence[Task], now: int) -> list[str]:
         joining = [task for task in tasks if task.then and self.is_guarded and not self.is_known(task.id)]
-        ids = [task.id if self.is_known(task.id) else self.create(task, now) for task in tasks]
+        ids = [self._create_once(task, now) for task in tasks]
         for task in joining:
             self.groups.bind(task.id, queue_of(self.rows, task.then) or "")
         return ids
@@ -108,7 +137,7 @@ class Lifecycle:
             self.ledger.offer(Delivery(queue=task.queue, item=id_), now)
         elif task.waits_for:
             self.groups.open(task)
-        else:
+        elif not (self.has_transactions and task.HasField("failure") and self._cancel_if_no_room(task, now)):
             self._begin(task, now)
         if task.queue in self.ledger.queues:  # a task that waits for its group is in no queue yet
             self.ledger.queues[task.queue].submitted += 1
@@ -123,6 +152,9 @@ class Lifecycle:
         if task.start_timeout_ms:
             latest = max(now, at) + task.start_timeout_ms * MILLISECOND
             delivery.task.late = self.set_timer(latest, LATE, task.id)
+        if task.deadline_ms and self.has_transactions:
+            deadline = max(now, at) + task.deadline_ms * MILLISECOND
+            delivery.task.deadline = timer_row(deadline, self.set_timer(deadline, DEADLINE, task.id))
         delivery.at = at
         self.enter(delivery, now)
 
@@ -170,6 +202,8 @@ class Lifecycle:
             self.gone.append(delivery)
         if note.unique_key:
             self.rows.put(unique_row(delivery.queue, note.unique_key), None)
+        if note.deadline:
+            self.rows.drop(note.deadline)
         timer = self.set_timer(now + keep * MILLISECOND, DELETE, id_)
         end = TaskEnd(
             state=state, token=delivery.number, attempt=delivery.attempt, worker=delivery.holder, time=now, timer=timer
@@ -186,7 +220,23 @@ class Lifecycle:
         self.ended.append(id_)
         if note.then and self._is_same_group(id_, note.then):
             self._one_ended(id_, note.then, state, now)
+        if state == FAILED and self.has_transactions and not is_subscription(delivery.queue):
+            self._submit_handler(read_options(self.rows, id_), end)
         return state
+
+    def _submit_handler(self, task: Task, end: TaskEnd) -> None:
+        if task.HasField("on_failure"):
+            handler = task.on_failure
+            handler.id = f"{QUALIFIED_ID}failure/{end.timer}"  # no client can take this id beforehand
+            handler.failure.CopyFrom(
+                TaskFailure(id=task.id, queue=task.queue, name=task.name, error=end.error, attempts=end.attempt)
+            )
+            self._create_once(handler, end.time)
+
+    def counts_failure(self, id_: str, then: str) -> bool:
+        """Whether the group `then` is waiting, and takes the task as finished even if it has not succeeded."""
+        is_waiting = self.has_transactions and self.groups.left(then) is not None
+        return is_waiting and read_options(self.rows, then).allow_failures and self._is_same_group(id_, then)
 
     def _is_same_group(self, id_: str, then: str) -> bool:
         """False if the group's last task is gone, and a task of another queue has its id now."""
@@ -195,8 +245,9 @@ class Lifecycle:
 
     def _one_ended(self, id_: str, then: str, state: "TaskState.ValueType", now: int) -> None:
         """Update a group after one of the tasks that its last task waits for has finished."""
-        if state != DONE:
+        if state != DONE and not self.counts_failure(id_, then):
             # Use a timer: the last task may belong to another group in turn, and that recursion has no bound.
+            # A last task that allows failures is in no other group.
             self.set_timer(now, GROUP_FAILED, f"{then}\0{id_}")
         elif self.groups.one_done(then):
             task, end = read_options(self.rows, then), read_end(self.rows, then)
@@ -219,7 +270,7 @@ class Lifecycle:
             self.end(new_delivery(last), FAILED, now, error=error)
 
     def _cancel_if_no_room(self, last: Task, now: int) -> bool:
-        """Cancel the last task of a group if its queue would exceed the limit. Returns whether it was cancelled."""
+        """Cancel a group's last task or a failure handler if its queue would exceed the limit. Returns True if so."""
         if not self.is_guarded or has_room_later(self.ledger, last.queue):
             return False
         self.end(new_delivery(last), CANCELLED, now, error="there are too many queues; retry it when there are fewer")

@@ -9,6 +9,7 @@ from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import Code, KvError
 from kvstore.pb.tasks_pb2 import TaskCommand
 from kvstore.state.queues.assignment import Ledger
+from kvstore.state.queues.options import with_handlers
 from kvstore.state.queues.permissions import is_job_queue
 from kvstore.state.queues.reads import queue_of
 from kvstore.state.queues.rows import TaskRows
@@ -25,7 +26,7 @@ def check_room(command: TaskCommand, rows: TaskRows, ledger: Ledger) -> None:
     queues: list[str] = []
     counts: list[tuple[int, int, str]] = []  # (resulting count, limit, what is counted)
     if kind in ("submit", "complete"):
-        queues = [task.queue for task in getattr(command, kind).tasks]
+        queues = [task.queue for task in with_handlers(getattr(command, kind).tasks)]
     elif kind == "work":
         queues = list(command.work.queues)
         if queues and command.work.worker not in ledger.workers:
@@ -38,7 +39,7 @@ def check_room(command: TaskCommand, rows: TaskRows, ledger: Ledger) -> None:
         queues = [SUBSCRIPTION_QUEUE + command.set_subscription.subscription.name]
     elif kind == "set_schedule":
         schedule = command.set_schedule.schedule
-        queues = [schedule.task.queue]
+        queues = [task.queue for task in with_handlers([schedule.task])]
         if not has_schedule(rows, schedule.name):
             counts.append((ledger.totals.schedules + 1, SCHEDULES_MAX, "schedules"))
     if new := {name for name in queues if name not in ledger.queues}:

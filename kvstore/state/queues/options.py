@@ -1,5 +1,6 @@
 """The effective options of a task, including the defaults."""
 
+from collections.abc import Iterable
 from typing import Final
 from zlib import crc32
 
@@ -10,6 +11,15 @@ BACKOFF_MS: Final = 1_000
 BACKOFF_MAX_MS: Final = 600_000
 KEEP_MS: Final = 24 * 3_600_000
 KEEP_DEAD_MS: Final = 7 * KEEP_MS
+
+
+def with_handlers(tasks: Iterable[Task]) -> list[Task]:
+    """Return the tasks, their failure handlers, and the handlers of those."""
+    found = list(tasks)
+    for task in found:
+        if task.HasField("on_failure"):
+            found.append(task.on_failure)
+    return found
 
 
 def retries(task: Task) -> int:

@@ -12,6 +12,7 @@ from kvstore.errors import PERMISSION_DENIED, KvError
 from kvstore.mvcc.store import EngineReader
 from kvstore.pb.tasks_pb2 import Task, TaskCommand
 from kvstore.state.queues.assignment import Ledger
+from kvstore.state.queues.options import with_handlers
 from kvstore.state.queues.reads import queue_of
 from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.schedules import read_schedule
@@ -90,6 +91,10 @@ def refuse_guarded(
         return refused
     for queue in dict.fromkeys([*_written(command, rows), *_awaiting(command, rows)]):
         refused = refused or table.refuse_write(who, permission_key(queue)) or _refuse_jobs(table, who, queue)
+    for task in with_handlers([*_made(command), command.set_schedule.schedule.task]):
+        if task.HasField("on_failure") and (queue := task.on_failure.queue) != task.queue:
+            refused = refused or table.refuse_write(who, permission_key(queue)) or _refuse_jobs(table, who, queue)
+            refused = refused or refuse_queue(table, who, task.queue)  # the handler takes the error to another queue
     if command.HasField("work"):
         refused = refused or refuse_worker(table, who, command.work.worker, ledger)
     if command.fail.is_leaving and command.fail.token in ledger.held:  # it stops all queues of that worker

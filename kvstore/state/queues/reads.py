@@ -45,7 +45,7 @@ def read_options(rows: TaskRows, id_: str) -> Task:
     kept, at = b"", 0
     while (head := rows.get_part(row, at, _FIELD_HEAD_BYTES)) and head[0] in (_ID, _QUEUE, _NAME, _PAYLOAD):
         size, start = varint_at(head, 1)
-        if head[0] in (_ID, _QUEUE):
+        if head[0] in (_ID, _QUEUE) or (head[0] == _NAME and size < PIECE_BYTES):
             kept += rows.get_part(row, at, start + size)
         at += start + size
     return Task.FromString(kept + rows.get_part(row, at))
@@ -60,6 +60,12 @@ def read_end(rows: TaskRows, id_: str) -> TaskEnd | None:
     """Return the outcome of a task, or None if the task has not finished."""
     found = rows.get_large(ENDS + id_.encode())
     return None if found is None else TaskEnd.FromString(found)
+
+
+def is_needed(rows: TaskRows, then: str) -> bool:
+    """Whether the last task of a group may still read the results of the others."""
+    end = read_end(rows, then)
+    return rows.get(TASKS + then.encode()) is not None and (end is None or end.state != TaskState.DONE)
 
 
 def read_raw_task(store: EngineReader, id_: str) -> bytes:

@@ -55,12 +55,22 @@ class Schedules:
     def get(self, name: str) -> TaskSchedule | None:
         return read_schedule(self._rows, name)
 
+    def get_own(self, name: str, owner: str) -> TaskSchedule | None:
+        """Like `get`, but raises KvError if the schedule was made by hand or by another app."""
+        found = self.get(name)
+        if found is not None and found.owner != owner:
+            origin = f"belongs to the app {found.owner}" if found.owner else "was not declared by an app"
+            raise KvError(
+                Code.FAILED_PRECONDITION, f"kvstore: the schedule {name} {origin}; delete it, or choose another name"
+            )
+        return found
+
     def set(self, wanted: TaskSchedule, totals: LedgerTotals, number: int) -> None:
         """Create or replace a schedule. `number` identifies its timer."""
         before = self.get(wanted.name)
         if before is not None:
             self._remove(before, totals)
-            wanted.last_id, wanted.skipped = before.last_id, before.skipped
+            wanted.last_id, wanted.skipped, wanted.owner = before.last_id, before.skipped, before.owner
         totals.schedules += 1
         self._write(wanted, totals, number)
 

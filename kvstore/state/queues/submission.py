@@ -1,9 +1,9 @@
-"""The commands that add tasks to a queue or take them back: submit, cancel and retry.
+"""The commands that add tasks to a queue or take them back: submit, cancel, dismiss and retry.
 
 r DIGEST                                   a receipt: a request with these task ids has run its transaction
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from hashlib import blake2b
 from typing import Final
 
@@ -25,8 +25,8 @@ from kvstore.pb.tasks_pb2 import (
 from kvstore.state.queues.groups import GROUP_TAKEN
 from kvstore.state.queues.ids import isolate
 from kvstore.state.queues.lifecycle import Lifecycle, new_delivery, unique_row
-from kvstore.state.queues.reads import TASKS, read_end, read_options, read_task
-from kvstore.state.queues.rows import TaskRows
+from kvstore.state.queues.reads import ENDS, TASKS, is_needed, read_end, read_options, read_task
+from kvstore.state.queues.rows import PIECE_BYTES
 from kvstore.state.queues.staging import PART_LOST, submit_part
 from kvstore.state.queues.subscriptions import is_subscription
 from kvstore.state.queues.timer_rows import MILLISECOND, RECEIPT
@@ -39,6 +39,10 @@ NOT_RETRYABLE: Final = KvError(
 IS_CLEARING: Final = KvError(
     Code.FAILED_PRECONDITION, "kvstore: the subscription is still removing its old messages; try again in a moment"
 )
+NOT_DISMISSIBLE: Final = KvError(
+    Code.FAILED_PRECONDITION, "kvstore: only a task that has failed or was cancelled can be dismissed"
+)
+REPLACED_MAX: Final = 16  # large cancelled tasks whose ids one request takes over
 RECEIPT_MS: Final = 600_000  # longer than clients retry a request
 
 _RECEIPTS: Final = b"r"
@@ -56,6 +60,7 @@ async def submit(
             raise PART_LOST.fresh()
     if isolates:
         isolate(tasks.rows, wanted.tasks)
+    check_replaced(tasks, wanted.tasks)
     new = _new_tasks(tasks, wanted)
     response = TaskSubmitResponse(duplicates=_duplicates(tasks, wanted.tasks, new) if tasks.has_transactions else [])
     if not (tasks.has_transactions and wanted.skip_duplicates):
@@ -88,10 +93,10 @@ def _new_tasks(tasks: Lifecycle, wanted: TaskSubmitRequest) -> Sequence[Task]:
     """Return the tasks that the request adds. There are none if it is a retry of a request that was applied."""
     if not tasks.has_delivery:
         return [] if wanted.tasks and tasks.is_known(wanted.tasks[0].id) else wanted.tasks
-    new = unknown_tasks(tasks.rows, _without_known_groups(tasks, wanted.tasks))
+    new = unknown_tasks(tasks.is_duplicate, _without_known_groups(tasks, wanted.tasks))
     receipt = _receipt(tasks, wanted)
     has_receipt = receipt and tasks.rows.get(_RECEIPTS + receipt.encode()) is not None
-    return [] if has_receipt and any(tasks.is_known(task.id) for task in wanted.tasks) else new
+    return [] if has_receipt and any(map(tasks.is_duplicate, wanted.tasks)) else new
 
 
 def _without_known_groups(tasks: Lifecycle, wanted: Sequence[Task]) -> Sequence[Task]:
@@ -110,13 +115,13 @@ def _create(tasks: Lifecycle, wanted: Sequence[Task], now: int) -> list[str]:
     return [created.get(task.id, task.id) for task in wanted]
 
 
-def unknown_tasks(rows: TaskRows, wanted: Sequence[Task]) -> list[Task]:
+def unknown_tasks(is_duplicate: Callable[[Task], bool], wanted: Sequence[Task]) -> list[Task]:
     """Return the tasks whose ids are new, except those that share a unique key with an earlier one of `wanted`."""
     firsts = _first_by_unique_key(wanted)
     return [
         task
         for task in wanted
-        if rows.get(TASKS + task.id.encode()) is None and firsts.get((task.queue, task.unique_key), task.id) == task.id
+        if not is_duplicate(task) and firsts.get((task.queue, task.unique_key), task.id) == task.id
     ]
 
 
@@ -145,8 +150,33 @@ def delete_receipt(tasks: Lifecycle, receipt: str, _now: int) -> None:
     tasks.rows.put(_RECEIPTS + receipt.encode(), None)
 
 
+def check_replaced(tasks: Lifecycle, wanted: Sequence[Task]) -> None:
+    """Raise KvError if a request, however small, would have to delete too many large payloads."""
+    if len(wanted) > REPLACED_MAX:
+        rows = [tasks.rows.get(TASKS + task.id.encode()) or b"" for task in wanted if tasks.replaces(task)]
+        if (count := sum([len(row) == PIECE_BYTES for row in rows])) > REPLACED_MAX:
+            text = f"kvstore: the request replaces {count} large cancelled tasks; at most {REPLACED_MAX} are allowed"
+            raise KvError(Code.INVALID_ARGUMENT, text)
+
+
+def _dismiss(tasks: Lifecycle, id_: str) -> bytes:
+    end = read_end(tasks.rows, id_)
+    if end is None or end.state == DONE:
+        raise (NOT_DISMISSIBLE if tasks.is_known(id_) else NO_TASK).fresh()
+    task = read_task(tasks.rows, id_)
+    if not (task.then and is_needed(tasks.rows, task.then)):
+        tasks.remove(task, end)
+    elif end.state == FAILED:  # its group still needs the task, which only stops being a dead letter
+        end.state = CANCELLED
+        tasks.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
+        tasks.ledger.touch(task.queue).dead -= 1
+    return TaskCancelResponse(state=CANCELLED).SerializeToString()
+
+
 def cancel(tasks: Lifecycle, wanted: TaskCancelRequest, now: int) -> bytes:
     id_ = wanted.id
+    if wanted.dismiss and tasks.has_transactions:
+        return _dismiss(tasks, id_)
     delivery = tasks.ledger.find(id_)
     if delivery is None:
         end = read_end(tasks.rows, id_)
@@ -161,6 +191,9 @@ def cancel(tasks: Lifecycle, wanted: TaskCancelRequest, now: int) -> bytes:
         return TaskCancelResponse(state=state).SerializeToString()
     if delivery.holder or delivery.is_behind:
         delivery.task.is_cancelled = True
+        if delivery.task.unique_key and tasks.has_transactions:  # or a new task would be merged into this one
+            tasks.rows.put(unique_row(delivery.queue, delivery.task.unique_key), None)
+            delivery.task.unique_key = ""
         tasks.ledger.write(delivery)
         if delivery.is_behind:
             return TaskCancelResponse(state=CANCELLED).SerializeToString()
@@ -184,6 +217,8 @@ def retry(tasks: Lifecycle, wanted: TaskRetryRequest, now: int) -> None:
     if queue is not None and queue.row.clearing:  # the message would be removed with the old ones
         raise IS_CLEARING.fresh()
     tasks.delete_end(task, end)
+    if task.then and tasks.counts_failure(id_, task.then):
+        tasks.groups.one_retried(task.then)
     if task.unique_key:
         if tasks.unique_key_owner(task) is None:
             tasks.rows.put(unique_row(task.queue, task.unique_key), id_.encode())

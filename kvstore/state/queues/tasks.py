@@ -197,10 +197,16 @@ def _set_queue(tasks: Lifecycle, wanted: TaskSetQueueRequest, now: int) -> None:
 
 
 def _set_schedule(tasks: Lifecycle, wanted: TaskSetScheduleRequest, _now: int) -> None:
+    if wanted.owner and tasks.has_transactions:
+        before = tasks.schedules.get_own(wanted.schedule.name, wanted.owner)
+        wanted.schedule.owner = wanted.owner
+        wanted.schedule.paused |= before is not None and before.paused
     tasks.schedules.set(wanted.schedule, tasks.ledger.totals, tasks.ledger.next_number())
 
 
 def _delete_schedule(tasks: Lifecycle, wanted: TaskDeleteScheduleRequest, _now: int) -> None:
+    if wanted.owner and tasks.has_transactions:
+        tasks.schedules.get_own(wanted.name, wanted.owner)
     tasks.schedules.delete(wanted.name, tasks.ledger.totals)
 
 

@@ -13,6 +13,7 @@ DELIVERY: Final = b"d"  # a delayed task becomes ready
 CLEAR: Final = b"c"  # more messages from before a seek are removed
 DELETE: Final = b"f"  # a finished task is deleted
 LATE: Final = b"l"  # the start timeout of a task expires
+DEADLINE: Final = b"x"  # the deadline of a task passes
 STAGED: Final = b"a"  # the next part of a staged group is created or discarded
 RECEIPT: Final = b"r"  # the receipt of a submission is deleted
 GROUP_FAILED: Final = b"v"  # a task that the last task of a group waits for was dead-lettered or cancelled

@@ -9,21 +9,22 @@ from typing import Final
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import TimeCommand
 from kvstore.pb.tasks_pb2 import (
-    DONE,
     FAILED,
     TasksDue,
 )
 from kvstore.state import cluster_time
 from kvstore.state.queues import schedules, staging, submission
+from kvstore.state.queues.attempts import ERROR_LENGTH_MAX
 from kvstore.state.queues.clearing import continue_clearing
 from kvstore.state.queues.ids import id_in_queue
 from kvstore.state.queues.lifecycle import Lifecycle
 from kvstore.state.queues.permissions import is_job_queue
-from kvstore.state.queues.reads import DEAD, ENDS, TASKS, read_end, read_options, read_task
+from kvstore.state.queues.reads import DEAD, ENDS, is_needed, read_end, read_options, read_task
 from kvstore.state.queues.rows import TaskRows
 from kvstore.state.queues.subscriptions import is_subscription
 from kvstore.state.queues.timer_rows import (
     CLEAR,
+    DEADLINE,
     DELETE,
     DELIVERY,
     GROUP_FAILED,
@@ -107,7 +108,7 @@ def may_expire_early(rows: TaskRows, timer_value: bytes) -> bool:
     if rows.get(ENDS + id_.encode()) is None or rows.get(DEAD + id_.encode()) is not None:
         return False
     task = read_options(rows, id_)
-    return not (task.keep_ms or is_subscription(task.queue) or (task.then and _is_needed(rows, task.then)))
+    return not (task.keep_ms or is_subscription(task.queue) or (task.then and is_needed(rows, task.then)))
 
 
 def _scheduled(tasks: Lifecycle, timer: bytes, name: str, next_ms: int, is_full: bool, now: int) -> None:
@@ -125,18 +126,12 @@ def _scheduled(tasks: Lifecycle, timer: bytes, name: str, next_ms: int, is_full:
         tasks.schedules.made(schedule, id_, task, tasks.ledger.totals, tasks.ledger.next_number())
 
 
-def _is_needed(rows: TaskRows, then: str) -> bool:
-    """Whether the last task of a group may still read the results of the others."""
-    end = read_end(rows, then)
-    return rows.get(TASKS + then.encode()) is not None and (end is None or end.state != DONE)
-
-
 def _delete_finished(tasks: Lifecycle, id_: str, timer: bytes, now: int) -> None:
     end = read_end(tasks.rows, id_)
     if end is None or timer != timer_row(timer_time(timer), end.timer):
         return  # the task was retried in the meantime
     task = read_task(tasks.rows, id_)
-    if task.then and _is_needed(tasks.rows, task.then):
+    if task.then and is_needed(tasks.rows, task.then):
         end.timer = tasks.set_timer(now + KEEP_LONGER_MS * MILLISECOND, DELETE, id_)
         tasks.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
         return
@@ -150,9 +145,25 @@ def _start_timed_out(tasks: Lifecycle, id_: str, number: int, now: int) -> None:
         tasks.end(delivery, FAILED, now, error="no worker has taken it in time")
 
 
+def _deadline_passed(tasks: Lifecycle, id_: str, now: int) -> None:
+    delivery = tasks.ledger.find(id_)
+    assert delivery is not None, f"the deadline of the task {id_} has outlived it"
+    delivery.task.deadline = b""
+    seconds = read_options(tasks.rows, id_).deadline_ms / 1000
+    error = delivery.task.error.removesuffix("\n") + "\n" if delivery.task.error else ""
+    error = f"{error}the task was not done within its deadline of {seconds:g} s"[-ERROR_LENGTH_MAX:]
+    if delivery.holder:
+        tasks.cancelled.append((delivery.holder, delivery.number))
+        tasks.attempt_failed(tasks.ledger.settle(delivery.number), error, now, is_final=True)
+    else:
+        tasks.ledger.withdraw(delivery)
+        tasks.end(delivery, FAILED, now, error=error)
+
+
 # The kinds of timers that need only the timer's name and the entry's time.
 _BY_NAME: Final[dict[bytes, Callable[[Lifecycle, str, int], None]]] = {
     CLEAR: continue_clearing,
+    DEADLINE: _deadline_passed,
     GROUP_FAILED: _group_failed,
     RECEIPT: submission.delete_receipt,
     STAGED: staging.timer_fired,

@@ -182,6 +182,8 @@ def test_how_far_a_text_says_it_is(text: str, wanted: tuple[float, float | None]
         (["list", "--state=dead"], "--state"),
         (["retry"], "give the ID of one task, or --queue QUEUE --all"),
         (["retry", "--queue=q"], "give the ID of one task, or --queue QUEUE --all"),
+        (["schedule", "a", "--overlap"], "name the task"),
+        (["schedule", "a", "--pause", "--delete"], "only one of"),
         (["queue", "--pause"], "name the queue"),
         (["watch", "-w", "table"], "does not support -w table"),
     ],
@@ -189,3 +191,19 @@ def test_how_far_a_text_says_it_is(text: str, wanted: tuple[float, float | None]
 )
 async def test_wrong_usage_is_2(arguments: list[str], text: str) -> None:
     (await task(*arguments)).failed(2, text)
+
+
+async def test_a_schedule_is_paused_and_resumed_by_its_name() -> None:
+    await app.schedule("nightly", thumbnail.task("cat"), every=3600)
+    for flag in ("--paused", "--resume"):
+        (await task("schedule", "nightly", flag)).ok()
+        (found,) = await app.client.tasks.schedules()
+        assert (found.queue, found.paused, found.next_ms > 0) == ("images", flag == "--paused", flag == "--resume")
+
+
+async def test_dead_letters_submit_their_handlers_and_are_dismissed() -> None:
+    (await task("submit", "bad", '["no"]', "--queue=images", "--retries=0", "--on-failure=slow", "--deadline=1h")).ok()
+    may_end[-1].set()
+    await Worker(app, until_empty=True).run()
+    assert (await task("dismiss", "--queue=images", "--all", "-w", "json")).ok() == b'{"dismissed":1}\n'
+    assert [(one.name, one.state) for one in (await app.client.tasks.find())[0]] == [("slow", "done")]

@@ -14,6 +14,8 @@ from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
 from kvstore.pb.tasks_pb2 import FAILED, RUNNING, WAITING, Task
 from kvstore.services.queues.checks import fill_in
 from kvstore.state.queues.reads import list_tasks
+from kvstore.state.queues.rows import TaskRows
+from kvstore.state.queues.totals import count_totals
 from tests.kvstore.state.test_tasks import MAIL, WORKER, Cluster, ack, cluster, feed_of_two  # noqa: F401
 
 IDS = ["a", "b", "c", "mail/1/2.0", "mail/1/3.0"]
@@ -23,7 +25,9 @@ OPTIONS = {
     "unique_key": ["u", "schedule s"],
     "retries": [0, 1],
     "payload": [b"x" * 9000],
-    **dict.fromkeys(("delay_ms", "keep_ms", "start_timeout_ms", "run_timeout_ms"), (1, 1500)),
+    **dict.fromkeys(("delay_ms", "keep_ms", "start_timeout_ms", "run_timeout_ms", "deadline_ms"), (1, 1500)),
+    "allow_failures": [True],
+    "on_failure": [Task(queue="q", keep_ms=1, deadline_ms=1500, on_failure=Task(queue="q", keep_ms=1, deadline_ms=1))],
 }
 
 
@@ -42,7 +46,7 @@ def steps(cluster: Cluster, rng):  # noqa: F811
     ledger = cluster.state.applier.tasks.ledger
     changes = [{"place": {"revision": rng.choice([2, 3])}, "order": b"k"}]
     yield lambda: cluster.ask(submit={"tasks": some_tasks(rng)})
-    yield lambda: cluster.ask(cancel={"id": rng.choice(IDS)})
+    yield lambda: cluster.ask(cancel={"id": rng.choice(IDS), "dismiss": rng.random() < 0.3})
     yield lambda: cluster.ask(retry={"id": rng.choice(IDS)})
     yield lambda: cluster.ask(feed={"queue": MAIL, "id": 1, "after": ledger.sources[MAIL].place, "changes": changes})
     yield lambda: cluster.wait(rng.choice([0.1, 2, 1e6]))
@@ -56,6 +60,7 @@ def steps(cluster: Cluster, rng):  # noqa: F811
         yield lambda: cluster.state.apply(ack(held))
         yield lambda: cluster.fail(held, is_released=rng.random() < 0.5, delay_ms=rng.choice([0, 1500]))
         yield lambda: cluster.ask(work={"starting": [held.number], "is_beat": True})
+        yield lambda: cluster.ask(work={"stalled": [held.number], "is_beat": True})
     timers = [row[1:] for row, _ in cluster.state.store.scan(b"qt", b"qu").rows(5)]
     yield lambda: cluster.ask(due={"early": timers})
     yield lambda: cluster.ask(work={"worker": WORKER, "queues": ["q", MAIL], "capacity": 3, "reports_starts": True})
@@ -68,11 +73,12 @@ async def test_the_counts_stay_right(cluster: Cluster, seed):  # noqa: F811
     await cluster.state.apply(FeatureLevel(level=seed % 2 * schema.LEVEL_NEWEST))
     for _ in range(2000):
         await rng.choice(list(steps(cluster, rng)))()
-        states = [one.state for one in list_tasks(cluster.state.store, "", 10)]
+        states = [one.state for one in list_tasks(cluster.state.store, "", 1000)]
         queues = cluster.state.applier.tasks.ledger.queues.values()
         assert states.count(FAILED) == sum(one.row.dead for one in queues)
         assert states.count(RUNNING) == sum(one.running for one in queues)
         assert states.count(WAITING) == sum(one.row.waiting + one.row.behind for one in queues)
+    assert count_totals(TaskRows(cluster.state.store), 0).bytes == cluster.state.store.task_bytes
 
 
 async def test_a_completed_message_is_not_deleted_early(cluster: Cluster):  # noqa: F811

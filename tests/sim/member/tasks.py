@@ -3,7 +3,7 @@
 Each task completes once: exactly one attempt is told that it completed the task, and its result is the task's result.
 No attempt is assigned to two workers. After the faults stop, all tasks complete and all changes are consumed, each once
 and in order within its key. A schedule continues even if its next time was set in the past. Pruning
-the history must not take a change from the consumers.
+the history must not take a change from the consumers. A task that misses its deadline gets one failure handler.
 """
 
 import asyncio
@@ -65,6 +65,8 @@ class Crew:
         self._in_order = world.options.stream("acks").chance(0.5)  # no acks, whose order cannot be checked
         self._logs: dict[str, TaskLog] = {}
         self._holders: dict[int, int] = {}  # token -> the worker that got it
+        self._doomed: list[str] = []  # tasks with a deadline and without a worker
+        self._handlers: dict[str, str] = {}  # by the id of the failed task
         self._is_over = False
         self._tasks_are_done = self._schedule_is_over = False
         self._read: dict[tuple[int, int], tuple[bytes, list[int]]] = {}  # place -> key and tokens of what was read
@@ -86,7 +88,7 @@ class Crew:
         stores = [member.server.store for member in self._world.members if member.server is not None]
         submitted = [id_ for id_, log in self._logs.items() if log.is_submitted]
         done = bool(stores) and all(self._has_ended(stores[0], id_) for id_ in submitted)
-        done = done and self._is_read()
+        done = done and self._is_read() and all(id_ in self._handlers for id_ in self._doomed)
         self._tasks_are_done = self._tasks_are_done or (done and len(submitted) == len(self._logs))
         done = done and self._schedule_is_over
         self._is_over = self._is_over or (done and len(submitted) == len(self._logs))
@@ -171,6 +173,10 @@ class Crew:
             task.delay_ms = rng.choice([0, 0, 0, 300])
             task.run_timeout_ms = rng.choice([0, 500])
             request = pb.TaskSubmitRequest(tasks=[task])
+            if world.options.all_features and len(self._logs) % 8 == 0:
+                self._doomed.append(f"{id_}/doomed")
+                handler = pb.Task(queue="a", retries=RETRIES, backoff_ms=50)
+                request.tasks.add(id=self._doomed[-1], queue="idle", deadline_ms=300, on_failure=handler)
             while await self._ask(_SUBMIT, request) is None:
                 await asyncio.sleep(BACKOFF_SECONDS)
             log.is_submitted = True
@@ -263,6 +269,11 @@ class Crew:
             for attempt in pb.TaskWorkResponse.FromString(message).attempts:
                 if attempt.HasField("change"):
                     self._handed.add(_place(attempt))
+                failed = attempt.task.failure.id
+                first = self._handlers.setdefault(failed, attempt.task.id) if failed else attempt.task.id
+                # A wrong clock can expire the failed task before a resent submission, which then creates it again.
+                if first != attempt.task.id and self._world.outvoted_until == sys.maxsize:
+                    self._world.complain(f"task {failed} has the failure handlers {first} and {attempt.task.id}")
                 holder = self._holders.get(attempt.token)
                 if holder is None:
                     self._holders[attempt.token] = lease

@@ -1,0 +1,169 @@
+"""What an app learns about failed tasks, its declared schedules, and what being throttled costs."""
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Iterator
+from typing import Any
+
+import pytest
+
+from kvstore.client.errors import NoSpace, NotFound, PermissionDenied, PreconditionFailed, RateLimited, RequestTooLarge
+from kvstore.client.tasks import TaskCalls
+from kvstore.embedded import Member
+from kvstore.pb.tasks_pb2 import Task
+from kvstore.tasks import App, InvalidOption, TaskFailed, Worker, current
+from tests.kvstore.tasks.workers import working
+
+
+@pytest.fixture(scope="module")
+def member() -> Iterator[Member]:
+    with Member() as member:
+        yield member
+
+
+@pytest.fixture
+async def app(member: Member, request: pytest.FixtureRequest) -> AsyncIterator[App]:
+    async with App(member.address, task_defaults={"queue": request.node.name, "backoff": 0}) as app:
+        yield app
+
+
+async def drain(app: App) -> None:
+    await asyncio.wait_for(Worker(app, until_empty=True).run(), 60)
+
+
+def record_failure(prefix: str) -> None:
+    failure = current().failure
+    current().put(prefix + failure.id, f"{failure.name} {failure.attempts} {failure.error.splitlines()[-1]}")
+
+
+def describe_results() -> list[str]:
+    return [type(one).__name__ for one in current().results]
+
+
+@pytest.mark.parametrize("isolated", [False, True])
+async def test_handlers_and_final_tasks_learn_what_failed(app: App, isolated: bool) -> None:
+    app.task_defaults["on_failure"] = app.task(isolated=isolated)(record_failure).task("failed/")
+    invert = app.task(name="invert", retries=1, backoff=0.5)(lambda number: 1 / number)
+    final = app.task(isolated=isolated, allow_failures=True)(describe_results)
+    tasks = [invert.task(number) for number in (0, 1, 2)]
+    group = await app.submit_group(tasks, final)
+    await app.handle(tasks[2].id).cancel()
+    await drain(app)
+    assert await group.result(0) == ["TaskFailed", "float", "TaskCancelled"]
+    found = await app.client.get(f"failed/{group.id}", prefix=True)
+    assert [one.value for one in found.kvs] == [b"invert 2 ZeroDivisionError: division by zero"]
+    await app.handle(tasks[0].id).dismiss()
+    with pytest.raises(NotFound):
+        await app.handle(tasks[0].id).info()
+
+
+async def test_a_deadline_stops_a_running_task(app: App) -> None:
+    @app.task(deadline=0.3)
+    async def hang() -> None:
+        await asyncio.Event().wait()
+
+    handle = await app.submit(hang)
+    await drain(app)
+    with pytest.raises(TaskFailed, match="deadline"):
+        await handle.result(0)
+
+
+async def test_a_completion_over_a_limit_is_not_retried(app: App) -> None:
+    @app.task
+    def exceed(kind: str) -> str:
+        if kind == "raised":
+            raise RequestTooLarge("too large")
+        current().tasks += [Task() for _ in range(1001 if kind == "tasks" else 0)]
+        for number in range(200 if kind == "operations" else 0):
+            current().put(str(number))
+        return "x" * {"large": 1_700_000, "huge": 5_000_000}.get(kind, 0)
+
+    handles = [await app.submit(exceed, kind) for kind in ("raised", "tasks", "operations", "large", "huge")]
+    await drain(app)
+    for handle in handles:
+        info = await handle.info()
+        assert (info.state, info.attempt) == ("failed", 1), info.error
+
+
+async def test_a_completion_over_a_quota_fails_the_attempt(app: App) -> None:
+    await app.client.set_prefix_quota("small/", max_bytes=10)
+    handle = await app.submit(app.task(name="write", retries=1)(lambda: current().put("small/a", "x" * 100)))
+    await drain(app)
+    info = await handle.info()
+    assert (info.state, info.attempt, "quota" in info.error) == ("failed", 2, True)
+
+
+async def test_being_throttled_costs_no_attempt(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+    in_task, in_completion, complete = (
+        [RateLimited("later")],
+        [NoSpace("full"), RateLimited("later")],
+        TaskCalls.complete,
+    )
+
+    async def throttled(*args: Any, **kwargs: Any) -> Any:
+        if in_completion:  # the worker waits a second after each, which adds up to more than the run timeout
+            raise in_completion.pop()
+        return await complete(*args, **kwargs)
+
+    @app.task(retries=0, run_timeout=1.5)
+    async def call() -> int:
+        if in_task:
+            raise in_task.pop()
+        return current().number
+
+    monkeypatch.setattr(TaskCalls, "complete", throttled)
+    async with working(app):
+        assert await (await app.submit(call)).result(60) == 1
+
+
+async def test_log_records_name_their_task(app: App, caplog: pytest.LogCaptureFixture) -> None:
+    speak = app.task(name="speak")(lambda: logging.getLogger("shop").warning("hello", extra={"task_id": 7}))
+    async with working(app):
+        await (handle := await app.submit(speak)).result(60)
+    (record,) = [one for one in caplog.records if one.name == "shop"]
+    assert (record.kvstore_task_id, record.kvstore_task_name, record.kvstore_task_attempt) == (handle.id, "speak", 1)
+
+
+async def test_a_deploy_removes_only_its_own_schedules_and_keeps_pauses(app: App) -> None:
+    async def deploy(owner: str, *names: str, every: int = 3600) -> None:
+        async with App(app.endpoints, name=owner) as deployed:
+            for name in names:
+                deployed.declare_schedule(name, Task(name="report"), every=every)
+            await drain(deployed)
+
+    await app.schedule("manual", Task(name="report"), every=3600)
+    await asyncio.gather(deploy("blog", "feed"), deploy("shop", "kept", "obsolete"))
+    await app.client.tasks.pause_schedule("kept")
+    await deploy("shop", "kept", every=60)
+    for name, text in (("manual", "not declared by an app"), ("feed", "belongs to the app blog")):
+        with pytest.raises(PreconditionFailed, match=text):
+            await deploy("shop", name)
+        with pytest.raises(PreconditionFailed, match=text):
+            await app.client.tasks.delete_schedule(name, owner="shop")
+    found = [(one.name, one.owner, one.every, one.paused) for one in await app.client.tasks.schedules()]
+    assert found == [("feed", "blog", 3600, False), ("kept", "shop", 60, True), ("manual", "", 3600, False)]
+    with pytest.raises(InvalidOption, match="give the app a name"):
+        await app.sync_schedules()
+
+
+async def test_an_app_needs_permissions_on_its_own_queues_and_those_of_handlers() -> None:
+    with Member() as member:
+        async with App(member.address) as admin, App(member.address, name="shop", user="shop", password="p") as app:
+            auth = admin.client.auth
+            for name in ("root", "shop"):
+                await auth.user_add(name, "p")
+                await auth.role_add(name)
+                await auth.user_grant_role(name, name)
+            await auth.role_grant_permission("shop", "readwrite", "kvstore/tasks/default")
+            await auth.role_grant_permission("shop", "write", "kvstore/tasks/inbox")
+            await auth.enable()
+            for task in (Task(on_failure={"on_failure": {"queue": "other"}}), Task(queue="inbox", on_failure={})):
+                with pytest.raises(PermissionDenied):
+                    await app.client.tasks.submit([task])
+                with pytest.raises(PermissionDenied):
+                    await app.schedule("s", task, every=3600)
+            with pytest.raises(PermissionDenied):
+                await app.client.tasks.queues("inbox")
+            app.declare_schedule("s", Task(on_failure={"queue": "inbox"}), every=3600)
+            await drain(app)
+            assert len(await app.client.tasks.schedules(owner="shop")) == 1
