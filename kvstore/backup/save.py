@@ -95,6 +95,7 @@ class Pinned:
         self.auth = store.auth
         self.quotas = encode_quotas(store.quotas)
         self.feature_level = store.feature_level
+        self.has_topic_limits = bool(store.history.topics or store.horizon.topics)
         self.history = store.history.SerializeToString(deterministic=True)
         self._survivors = Survivors(self.view)
         self._messages = Messages(self.view, self.budget)
@@ -134,7 +135,7 @@ class Pinned:
         }
         if self.storage_version:
             found[schema.STORAGE_VERSION] = self.storage_version.encode()
-        if (self.has_tasks or self.has_ttls) and self.feature_level:
+        if (self.has_tasks or self.has_ttls or self.has_topic_limits) and self.feature_level:
             found[schema.FEATURE_LEVEL] = schema.pack_u64(self.feature_level)
         if self.quotas:
             found |= {schema.QUOTAS: self.quotas, schema.FEATURE_LEVEL: schema.pack_u64(self.feature_level)}

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from kvstore.client.history import CaughtUp, Difference, Differences, HistoryBudget, HistoryRetention, PastKeys
     from kvstore.client.lease import KeepAlive
     from kvstore.client.lock import Lock
-    from kvstore.client.quotas import PrefixQuota, Quotas, UserQuota
+    from kvstore.client.quotas import PrefixQuota, Quotas, TopicLimits, UserQuota
     from kvstore.client.session import Session
     from kvstore.client.sync import SyncClient
     from kvstore.client.types import (
@@ -114,6 +114,7 @@ __all__ = [
     "SubmitResult",
     "TtlResult",
     "TxnResult",
+    "TopicLimits",
     "UserQuota",
     "Watch",
     "WatchResponse",
@@ -145,6 +146,7 @@ _MODULES = {
     "Quotas": "quotas",
     "Session": "session",
     "SyncClient": "sync",
+    "TopicLimits": "quotas",
     "UserQuota": "quotas",
     "Watch": "watch",
 }

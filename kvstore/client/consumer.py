@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from types import TracebackType
 from typing import Final, Self, final
 
@@ -26,6 +27,7 @@ from kvstore.client.errors import (
     NotFound,
     Overloaded,
     PermissionDenied,
+    RateLimited,
     ResponseDropped,
     RevisionError,
     StaleAttempt,
@@ -36,6 +38,7 @@ from kvstore.client.gaps import OnGap, PendingGap, check_on_gap
 from kvstore.client.inbox import Inbox
 from kvstore.client.subscription_options import SubscriptionOptions, subscription_request
 from kvstore.client.tasks import TaskCalls
+from kvstore.client.throttling import until_admitted
 from kvstore.client.topics import TopicClient
 from kvstore.client.types import Message
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
@@ -118,7 +121,7 @@ class Consumer:
 
     async def __aenter__(self) -> Self:
         if self._request.subscription.key or self._request.subscription.pattern:
-            await self._tasks.set_subscription(self._request)
+            await until_admitted(partial(self._tasks.set_subscription, self._request))
         await self._inbox.open(self._timeout)
         return self
 
@@ -174,7 +177,7 @@ class Consumer:
             except StaleAttempt:
                 self._inbox.forget(message.token)
                 return False
-            except Unavailable:  # the outcome is unknown, and retrying is idempotent
+            except (Unavailable, RateLimited):  # retrying is idempotent
                 self._inbox.check_client()
                 await asyncio.sleep(RETRY_SECONDS)
         if outcome.completed:

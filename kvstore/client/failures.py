@@ -4,10 +4,10 @@ import asyncio
 import traceback
 from typing import Final
 
-from kvstore.client.errors import SessionExpired, Unavailable
+from kvstore.client.errors import RateLimited, SessionExpired, Unavailable
 
 ERROR_LENGTH_MAX: Final = 4000  # characters; the cluster stores no more
-BLAMELESS: Final = (KeyboardInterrupt, asyncio.CancelledError, GeneratorExit, Unavailable, SessionExpired)
+BLAMELESS: Final = (KeyboardInterrupt, asyncio.CancelledError, GeneratorExit, Unavailable, SessionExpired, RateLimited)
 
 
 def error_text(error: object) -> str:

@@ -14,7 +14,15 @@ from typing import Any, Final, final
 from kvstore.client.calls import Calls
 from kvstore.client.durations import InvalidOption
 from kvstore.client.endpoints import wait_for_quota
-from kvstore.client.errors import MessagesPruned, NotFound, QuotaExceeded, RevisionError, Unavailable, Unimplemented
+from kvstore.client.errors import (
+    MessagesPruned,
+    NotFound,
+    QuotaExceeded,
+    RateLimited,
+    RevisionError,
+    Unavailable,
+    Unimplemented,
+)
 from kvstore.client.history import CaughtUp, follow_lists
 from kvstore.client.types import Change
 from kvstore.common.offsets import END_OF_REVISION, Offset
@@ -90,7 +98,7 @@ async def follow_past_gaps(
                     yield items
         except RevisionError as error:
             refused = error
-        except (Unavailable, QuotaExceeded) as error:
+        except (Unavailable, QuotaExceeded, RateLimited) as error:
             refused = None
             if after[0] >= max(request.from_revision, 1):
                 request.from_revision, request.from_time = after[0] + (after[1] == END_OF_REVISION), 0
@@ -104,5 +112,5 @@ async def _skip_pruned(calls: Calls, name: str, after: Offset) -> TaskSkipPruned
             return await calls.read(lambda e: e.tasks.SkipPruned, request, None)
         except (Unimplemented, NotFound):  # with older members, the subscription is not registered
             return TaskSkipPrunedResponse()
-        except Unavailable:
+        except (Unavailable, RateLimited):
             await asyncio.sleep(RETRY_SECONDS)

@@ -17,6 +17,7 @@ from kvstore.client.gaps import OnGap, PendingGap, gap_in
 from kvstore.client.kv import KvClient
 from kvstore.client.subscription_session import SubscriptionSession
 from kvstore.client.tasks import TaskCalls
+from kvstore.client.throttling import until_admitted
 from kvstore.client.types import Change, Message
 from kvstore.client.work import WorkStream, must_confirm
 from kvstore.pb.tasks_pb2 import TaskAttempt, TaskWorkResponse
@@ -74,9 +75,9 @@ class Inbox:
                 self._reading.cancel()
                 await asyncio.wait([self._reading])
             assigned, self._assigned = self._assigned, {}
-            errors = {self._current: failure}
+            errors, leave = {self._current: failure}, partial(self._tasks.fail, is_leaving=True)
             returns = [
-                self._tasks.fail(id_, token, errors.get(token, ""), is_released=not errors.get(token), is_leaving=True)
+                until_admitted(partial(leave, id_, token, errors.get(token, ""), is_released=not errors.get(token)))
                 for token, id_ in assigned.items()
             ]
             await asyncio.gather(*returns, return_exceptions=True)  # the others are returned with the lease

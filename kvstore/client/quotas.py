@@ -1,4 +1,4 @@
-"""Quotas for prefixes and users. etcd does not have these calls.
+"""Quotas for prefixes and users, and the limits of topics. etcd does not have these calls.
 
 await client.set_prefix_quota("teams/a/", max_bytes=10**9, max_keys=100_000)
 await client.set_user_quota("alice", max_requests_per_second=500, max_watches=100)
@@ -9,8 +9,10 @@ for quota in (await client.quotas()).prefixes:
 from dataclasses import dataclass
 from typing import SupportsIndex, final
 
+from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.erasure import ErasureClient
 from kvstore.client.types import Bytes, to_bytes
+from kvstore.common import levels
 from kvstore.pb import quota_pb2 as pb
 
 
@@ -25,10 +27,11 @@ class PrefixQuota:
     used_bytes: int
     used_keys: int
     counting: bool  # the keys that existed when the quota was set are still being counted, so the usage is too low
+    backlog_bytes: int = 0  # of unread messages and their ids, or of tasks; `max_bytes` limits this separately
 
     @classmethod
     def of(cls, message: pb.PrefixQuota) -> "PrefixQuota":
-        usage = (message.used_bytes, message.used_keys, message.HasField("uncounted"))
+        usage = (message.used_bytes, message.used_keys, message.HasField("uncounted"), message.backlog_bytes)
         return cls(message.prefix, message.max_bytes, message.max_keys, *usage)
 
 
@@ -51,11 +54,27 @@ class UserQuota:
 
 @final
 @dataclass(frozen=True, slots=True)
+class TopicLimits:
+    """The limits beyond which a topic drops its oldest messages. A limit of 0 means no limit."""
+
+    topic: str
+    max_age: float  # in seconds
+    max_bytes: int
+    max_messages: int
+
+    @classmethod
+    def of(cls, message: pb.TopicLimits) -> "TopicLimits":
+        return cls(message.topic, message.max_age_ms / 1000, message.max_bytes, message.max_messages)
+
+
+@final
+@dataclass(frozen=True, slots=True)
 class Quotas:
     """The result of `Client.quotas`."""
 
     prefixes: tuple[PrefixQuota, ...]
     users: tuple[UserQuota, ...]
+    topics: tuple[TopicLimits, ...] = ()
 
 
 class QuotaClient(ErasureClient):
@@ -67,7 +86,11 @@ class QuotaClient(ErasureClient):
         A user without the root role gets its own quota, and those of the prefixes that it may read or write entirely.
         """
         found = await self._calls.read(lambda e: e.quotas.List, pb.ListQuotasRequest(), timeout)
-        return Quotas(tuple(map(PrefixQuota.of, found.prefixes)), tuple(map(UserQuota.of, found.users)))
+        return Quotas(
+            tuple(map(PrefixQuota.of, found.prefixes)),
+            tuple(map(UserQuota.of, found.users)),
+            tuple(map(TopicLimits.of, found.topics)),
+        )
 
     async def set_prefix_quota(
         self, prefix: Bytes, *, max_bytes: int | None = None, max_keys: int | None = None, timeout: float | None = None
@@ -102,6 +125,32 @@ class QuotaClient(ErasureClient):
         quota = pb.UserQuota(user=user, max_requests_per_second=max_requests_per_second, max_watches=max_watches)
         found = await self._calls.repeat(lambda e: e.quotas.Set, pb.SetQuotaRequest(user=quota), timeout)
         return UserQuota.of(found.user)
+
+    async def set_topic_limits(
+        self,
+        topic: str,
+        *,
+        max_age: Duration | None = None,
+        max_bytes: int | None = None,
+        max_messages: int | None = None,
+        timeout: float | None = None,
+    ) -> TopicLimits:
+        """Limit what a topic keeps, and return its limits. Requires kvstore, and the root role.
+
+        topic: the name of the topic, which need not have messages yet.
+        max_age: seconds or a `timedelta`. None keeps the current limit, and 0 means no limit.
+        max_bytes, max_messages: the same for the size and the number of the messages.
+
+        Beyond a limit, the oldest messages are dropped. A subscription that has not read them gets a gap.
+        """
+        if not isinstance(topic, str):
+            raise InvalidOption(f"topic must be a str, not {type(topic).__name__}")
+        _check_limits(64, max_bytes=max_bytes, max_messages=max_messages)
+        age = None if max_age is None else duration_ms("max_age", max_age)
+        limits = pb.TopicLimits(topic=topic, max_age_ms=age, max_bytes=max_bytes, max_messages=max_messages)
+        await self._calls.require_level(levels.TRANSACTIONS, "topic limits", timeout)
+        found = await self._calls.repeat(lambda e: e.quotas.Set, pb.SetQuotaRequest(topic=limits), timeout)
+        return TopicLimits.of(found.topic)
 
     async def remove_prefix_quota(self, prefix: Bytes, *, timeout: float | None = None) -> bool:
         """Remove the quota of a prefix, and return whether it had one. Requires kvstore, and the root role."""

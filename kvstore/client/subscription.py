@@ -31,6 +31,7 @@ from kvstore.client.subscription_options import RetryOptions, subscription_reque
 from kvstore.client.subscription_session import SubscriptionSession
 from kvstore.client.subscription_turn import NO_OFFSET, RETRY_SECONDS, Turn
 from kvstore.client.tasks import TaskCalls
+from kvstore.client.throttling import until_admitted
 from kvstore.client.types import Bytes, Change, Message, key_range
 from kvstore.common.offsets import END_OF_REVISION, Offset
 from kvstore.common.reserved import SUBSCRIPTION_KEYS
@@ -160,7 +161,9 @@ class Subscription:
         if not (self._name.isprintable() and 0 < len(self._name.encode()) <= NAME_BYTES_MAX):
             return None
         try:
-            response = await self._calls.repeat(lambda e: e.tasks.SetOrderedSubscription, request, None)
+            response = await until_admitted(
+                partial(self._calls.repeat, lambda e: e.tasks.SetOrderedSubscription, request, None)
+            )
         except Unimplemented:
             return None
         return response.subscription if response.HasField("subscription") else None

@@ -7,6 +7,7 @@ loop, and renews the lease over a connection of its own while the pings go unans
 import asyncio
 import math
 import time
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from typing import Final, Self, final
 
@@ -14,7 +15,8 @@ from kvstore.client.blocking import loop_thread
 from kvstore.client.durations import Duration, duration_ms
 from kvstore.client.errors import ClientError
 from kvstore.client.kv import KvClient
-from kvstore.client.session import RETRY_SECONDS, Session
+from kvstore.client.session import RETRY_SECONDS, Session, T
+from kvstore.client.throttling import until_admitted
 
 BLOCKED_SECONDS_MAX: Final = 300.0  # after that, a handler without a `run_timeout` counts as hung
 PINGS_PER_TTL: Final = 10
@@ -37,6 +39,12 @@ class SubscriptionSession(Session):
         watching = asyncio.run_coroutine_threadsafe(self._watch(asyncio.get_running_loop()), loop_thread().loop)
         self._stack.callback(watching.cancel)
         return self
+
+    async def _grant(self) -> int:
+        return await until_admitted(super()._grant)
+
+    async def retry(self, call: Callable[[], Awaitable[T]]) -> T:
+        return await super().retry(lambda: until_admitted(call))
 
     async def pause(self) -> None:
         """Let the loop run its other work, and wait while another consumer may have taken over."""

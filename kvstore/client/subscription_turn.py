@@ -21,6 +21,7 @@ from kvstore.client.errors import (
     NoSpace,
     Overloaded,
     PreconditionFailed,
+    RateLimited,
     SessionExpired,
     Unavailable,
     WatchCanceled,
@@ -109,10 +110,10 @@ class Turn:
         self._has_successor = True
 
     async def _persist(self, call: Callable[[], Awaitable[T]]) -> T:
-        """Repeat a call through an outage. Unlike `Session.retry`, this goes on if the lease is lost."""
+        """Repeat a call through outages and throttling. Unlike `Session.retry`, this goes on if the lease is lost."""
         while True:
             self.session._check_client()
-            with suppress(Unavailable):
+            with suppress(Unavailable, RateLimited):
                 return await call()
             await asyncio.sleep(RETRY_SECONDS)
 
@@ -219,6 +220,8 @@ class Turn:
                 try:
                     if not await self._commit(offset, operations, compares, tasks):
                         return False
+                except RateLimited as error:
+                    await asyncio.sleep(error.retry_after)
                 except ClientError as error:
                     if not (error.outcome_unknown or isinstance(error, Unavailable)):
                         raise

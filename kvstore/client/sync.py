@@ -412,6 +412,7 @@ class SyncClient(Blocking[Client]):
     quotas = blocking(Client.quotas)
     set_prefix_quota = blocking(Client.set_prefix_quota)
     set_user_quota = blocking(Client.set_user_quota)
+    set_topic_limits = blocking(Client.set_topic_limits)
     remove_prefix_quota = blocking(Client.remove_prefix_quota)
     remove_user_quota = blocking(Client.remove_user_quota)
     subscribe = making(Client.subscribe, SyncSubscription)

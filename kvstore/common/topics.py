@@ -74,6 +74,12 @@ def split_key(key: bytes) -> tuple[str, bytes] | None:
     return topic.decode(errors="replace"), rest
 
 
+def topic_prefix(key: bytes) -> bytes:
+    """Return the prefix of the topic that a store key belongs to, or b"" if the key is not that of a message."""
+    message = split_key(key)
+    return b"" if message is None else key.removesuffix(message[1])
+
+
 def is_reclaim(user: str, request_id: str) -> bool:
     """Whether a deletion with this author was made by the cluster to free space, and so is not a message.
 

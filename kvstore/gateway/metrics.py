@@ -36,7 +36,6 @@ from kvstore.gateway.quota_metrics import prefix_quota_metrics, user_quota_metri
 from kvstore.gateway.rpc_metrics import rpc_metrics
 from kvstore.gateway.task_metrics import subscription_metrics, task_metrics
 from kvstore.mvcc.history.records import first_known
-from kvstore.mvcc.history.retention import history_bytes
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.rpc.server.counts import Counts
 from kvstore.server.maintenance.alarms import name_of
@@ -206,7 +205,7 @@ class Metrics(Collector):
         yield gauge(
             "kvstore_history_bytes",
             "Size in bytes of the history retained after compaction. The retention policy applies to it.",
-            history_bytes(store),
+            self._server.history.bytes,
         )
         yield gauge(
             "kvstore_history_unread_bytes",

@@ -17,6 +17,8 @@ def prefix_quota_metrics(table: QuotaTable) -> Iterable[Metric]:
         name = _label(prefix)
         used[name, "bytes"], used[name, "keys"] = quota.used_bytes, quota.used_keys
         limits[name, "bytes"], limits[name, "keys"] = quota.max_bytes, quota.max_keys
+        if quota.backlog_bytes:
+            used[name, "backlog"], limits[name, "backlog"] = quota.backlog_bytes, quota.max_bytes
     labels = ("prefix", "resource")
     yield gauges("kvstore_prefix_quota_used", "Bytes or keys under a prefix that has a quota.", labels, used)
     yield gauges("kvstore_prefix_quota_limit", "Bytes or keys that the prefix may hold.", labels, _set(limits))

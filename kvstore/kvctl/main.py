@@ -49,7 +49,7 @@ MODULES: Final = {
     "mirror": ("make-mirror",),
     "lease": ("lease grant", "lease revoke", "lease keep-alive", "lease timetolive", "lease list"),
     "lock": ("lock", "elect"),
-    "topic": ("topic list", "topic publish", "topic follow"),
+    "topic": ("topic list", "topic publish", "topic follow", "topic limit"),
     "subscription": ("subscription list", "subscription set", "subscription dead-letters", "subscription delete"),
     "task": ("task submit", "task list", "task show", "task watch", "task cancel", "task retry"),
     "task_queue": ("task queue", "task schedule"),

@@ -19,6 +19,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.scans import Scan
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.quota_pb2 import PrefixQuota, UserQuota
+from kvstore.pb.tasks_pb2 import Subscription
 
 ROWS: Final = (schema.QUOTA, schema.after(schema.QUOTA))
 
@@ -54,6 +55,7 @@ class QuotaTable:
         self.lengths: list[int] = []  # of the prefixes, ascending
         self.refusals: dict[bytes, int] = {}  # by prefix: the writes refused since this process started, for /metrics
         self.on_change: list[Callable[[], None]] = []  # called when quotas were set or removed; must not raise
+        self.subscriptions: Callable[[], dict[str, Subscription]] = dict  # by queue, as apply sees them; Tasks sets it
 
     def load(self, scan: Scan) -> None:
         """Read all quotas from a scan of ROWS. Raises DecodeError if a row is corrupt."""

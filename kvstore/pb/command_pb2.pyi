@@ -760,6 +760,7 @@ class HistoryState(_message.Message):
     BUDGET_FIELD_NUMBER: _builtins.int
     HORIZON_FIELD_NUMBER: _builtins.int
     UNREAD_BYTES_FIELD_NUMBER: _builtins.int
+    TOPICS_FIELD_NUMBER: _builtins.int
     first_revision: _builtins.int
     """the oldest state that is known; 0: nothing was forgotten"""
     unread_bytes: _builtins.int
@@ -772,6 +773,10 @@ class HistoryState(_message.Message):
     def horizon(self) -> Global___HistoryHorizon:
         """missing: the history of all keys begins at first_revision"""
 
+    @_builtins.property
+    def topics(self) -> _containers.RepeatedCompositeFieldContainer[_quota_pb2.TopicLimits]:
+        """in the order of their names"""
+
     def __init__(
         self,
         *,
@@ -779,10 +784,11 @@ class HistoryState(_message.Message):
         budget: _history_pb2.HistoryBudget | None = ...,
         horizon: Global___HistoryHorizon | None = ...,
         unread_bytes: _builtins.int | None = ...,
+        topics: _abc.Iterable[_quota_pb2.TopicLimits] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "budget", b"budget", "horizon", b"horizon", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "budget", b"budget", "first_revision", b"first_revision", "horizon", b"horizon", "unread_bytes", b"unread_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "budget", b"budget", "first_revision", b"first_revision", "horizon", b"horizon", "topics", b"topics", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__unread_bytes: _TypeAlias = _typing.Literal["unread_bytes"]  # noqa: Y015
     _WhichOneofArgType__unread_bytes: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes"]  # noqa: Y015
@@ -798,20 +804,50 @@ class HistoryHorizon(_message.Message):
 
     KEYS_FIELD_NUMBER: _builtins.int
     REVISIONS_FIELD_NUMBER: _builtins.int
+    TOPICS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     @_builtins.property
     def revisions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def topics(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicStart]:
+        """from feature level 4 on"""
+
     def __init__(
         self,
         *,
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
         revisions: _abc.Iterable[_builtins.int] | None = ...,
+        topics: _abc.Iterable[Global___TopicStart] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "revisions", b"revisions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "revisions", b"revisions", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HistoryHorizon: _TypeAlias = HistoryHorizon  # noqa: Y015
+
+@_typing.final
+class TopicStart(_message.Message):
+    """The limits of the topic with this prefix have dropped its messages before this revision."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PREFIX_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.bytes
+    revision: _builtins.int
+    def __init__(
+        self,
+        *,
+        prefix: _builtins.bytes = ...,
+        revision: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["prefix", b"prefix", "revision", b"revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TopicStart: _TypeAlias = TopicStart  # noqa: Y015

@@ -52,8 +52,10 @@ from kvstore.server.maintenance.erasure import Eraser
 from kvstore.server.maintenance.expiry import KeyExpiry
 from kvstore.server.maintenance.history_retention import HistoryPruner
 from kvstore.server.maintenance.quota import Quota
+from kvstore.server.maintenance.quota_backlog import BacklogMeter
 from kvstore.server.maintenance.quota_usage import count_usage
 from kvstore.server.maintenance.reclaim import Reclaimer
+from kvstore.server.maintenance.topic_limits import TopicLimiter
 from kvstore.server.members.admission import Admission
 from kvstore.server.members.autopilot_loop import AutopilotLoop
 from kvstore.server.members.clocks import Clocks
@@ -169,7 +171,7 @@ class KvServer:
         self.eraser = Eraser(
             self, calls, self.peers, self.features, member.storage, member.folders, self.snapshot_files
         )
-        self.history = HistoryPruner(self, self.features)
+        self.history, self._backlogs = HistoryPruner(self, self.features), BacklogMeter(self)
         self.leases = Leases(self, calls)
         self.auth = Auth(self, config.auth)
         self.user_quotas = UserQuotas(self.store, self.auth, lambda: len(self.leases.lessor), self.now)
@@ -381,6 +383,9 @@ class KvServer:
         self._spawn(self.housekeeper.run_compaction())
         self._spawn(self.history.run())
         self._spawn(count_usage(self))
+        self._spawn(self._backlogs.run_reports())
+        self._spawn(self._backlogs.run_scans())
+        self._spawn(TopicLimiter(self, self.history).run())
         self._spawn(self.eraser.run_rows(self.hub))
         self._spawn(self.eraser.run_files(self.compactor, self.shipper))
         self._spawn(Reclaimer(self, self.quota).run())
@@ -504,6 +509,7 @@ class KvServer:
         self.housekeeper.visible()
         self.quota.applied()
         self.history.applied()
+        self._backlogs.applied()
 
     def _swapped(self) -> None:
         """A snapshot has replaced the state. Entries were skipped, and some may have held requests of ours."""

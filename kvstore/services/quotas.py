@@ -1,8 +1,9 @@
-"""kvstore.v1.Quotas: sets, lists and removes the quotas of prefixes and users."""
+"""kvstore.v1.Quotas: sets, lists and removes the quotas of prefixes and users, and the limits of topics."""
 
 from typing import Any
 
 from kvstore.auth.table import AuthTable, Identity
+from kvstore.common.topics import topic_key
 from kvstore.mvcc import schema
 from kvstore.pb.quota_pb2 import (
     ListQuotasRequest,
@@ -40,9 +41,12 @@ class QuotaService(QuotasServicer):
             header=server.header_message(server.store.current_revision),
             prefixes=[quota for prefix, quota in prefixes if _may_see(table, who, prefix)],
             users=users,
+            topics=[one for one in server.store.history.topics if _may_see(table, who, topic_key(one.topic))],
         )
 
     async def Set(self, request: SetQuotaRequest, context: Any) -> SetQuotaResponse:
+        if request.HasField("topic"):
+            await self._server.features.require_level("topic limits", schema.LEVEL_TRANSACTIONS)
         await self._server.features.require_level("quotas", schema.LEVEL_WRITES)
         return SetQuotaResponse.FromString(await self._propose(QuotaCommand(set=request), context))
 

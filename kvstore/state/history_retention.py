@@ -26,10 +26,13 @@ def apply_history(group: WriteGroup, command: HistoryCommand, user: str = "") ->
     else:
         # Never prune revisions that clients can still read, whatever the leader proposed.
         wanted = Horizon.decode(command.forget_by_key, command.forget).capped(group.compact_revision)
+        if group.feature_level >= schema.LEVEL_TRANSACTIONS:
+            starts = {one.prefix: min(one.revision, group.current_revision) for one in command.forget_by_key.topics}
+            wanted = wanted.raised(Horizon(topics=starts))
         horizon = Horizon.decode(state.horizon, state.first_revision).raised(wanted)
         state.first_revision = min(horizon.revisions)
         state.ClearField("horizon")
-        if len(horizon.keys) > 1:
+        if len(horizon.keys) > 1 or horizon.topics:
             state.horizon.CopyFrom(horizon.encode())
     group.put_cluster_row(schema.HISTORY, state.SerializeToString(deterministic=True))
     return AppliedResult(group.current_revision, b"")

@@ -2,6 +2,8 @@
 
 Only the net effect counts, and only where it is growth. So a txn may replace one key by another in a full prefix, and
 a prefix that is above its quota can always shrink.
+
+New messages and tasks are also refused while the backlog is above the limit (server/maintenance/quota_backlog.py).
 """
 
 from collections.abc import Iterable
@@ -9,6 +11,8 @@ from typing import Final, final
 
 from kvstore import errors
 from kvstore.common.key_ranges import range_bounds
+from kvstore.common.offsets import offset_key
+from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.common.transactions import AnyOp
 from kvstore.mvcc import schema
 from kvstore.mvcc.meter import Allowance
@@ -16,6 +20,9 @@ from kvstore.mvcc.overlay import add_interval, covers
 from kvstore.mvcc.quotas import QuotaChanges, stored_bytes
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.keys_pb2 import KeysOp
+from kvstore.pb.quota_pb2 import PrefixQuota
+from kvstore.pb.tasks_pb2 import Task
+from kvstore.state.draining import OFFSET_BYTES_MAX, is_progress
 
 _CHUNK: Final = 256
 
@@ -32,11 +39,45 @@ class _Growth:
     def exceeded(self) -> str:
         """Return the limit that this growth exceeds, such as "100 keys", or "" if there is none."""
         quota = self._quota
+        if is_backlog_full(quota):
+            return f"a backlog of {quota.max_bytes} bytes"
         if self.keys > 0 and 0 < quota.max_keys < quota.used_keys + self.keys:
             return f"{quota.max_keys} keys"
         if self.size > 0 and 0 < quota.max_bytes < quota.used_bytes + self.size:
             return f"{quota.max_bytes} bytes"
         return ""
+
+
+def is_backlog_full(quota: PrefixQuota) -> bool:
+    return 0 < quota.max_bytes < quota.backlog_bytes
+
+
+def has_full_queue(group: WriteGroup, tasks: Iterable[Task]) -> bool:
+    quotas = group.quotas
+    return quotas is not None and any(is_backlog_full(quotas.quota(one)) for one in _queue_prefixes(quotas, tasks))
+
+
+def check_tasks(group: WriteGroup, tasks: Iterable[Task]) -> None:
+    """Check the tasks that a submission would create. Raises KvError."""
+    quotas = group.quotas
+    if quotas is not None:
+        for prefix in _queue_prefixes(quotas, tasks):
+            _check(quotas, prefix, _Growth(quotas, prefix))
+
+
+def check_new_offset(group: WriteGroup, name: str) -> None:
+    """An offset is never refused later, so there must be room for it when its subscription is made. Raises KvError."""
+    quotas, key = group.quotas, offset_key(name)
+    if quotas is not None:
+        for prefix in quotas.covering(key):
+            growth = _Growth(quotas, prefix)
+            growth.keys, growth.size = 1, len(key) + OFFSET_BYTES_MAX
+            _check(quotas, prefix, growth)
+
+
+def _queue_prefixes(quotas: QuotaChanges, tasks: Iterable[Task]) -> list[bytes]:
+    queues = sorted({task.queue for task in tasks})
+    return [prefix for queue in queues for prefix in quotas.covering(QUEUE_KEYS + queue.encode())]
 
 
 def prefix_bounds(prefix: bytes) -> tuple[bytes, bytes | None]:
@@ -81,6 +122,8 @@ def _net_writes(
                 add_interval(deleted, *schema.latest_rows(*range_bounds(key, range_end)))
         elif op.HasField("request_put"):
             put = op.request_put
+            if is_progress(group.store.quotas, group.feature_level, put):
+                continue
             if not put.ignore_value and not covers(deleted, schema.LATEST + put.key):
                 puts[put.key] = len(put.value)
         elif isinstance(op, KeysOp) and (key := op.request_increment.key) and not covers(deleted, schema.LATEST + key):

@@ -8,9 +8,12 @@ The limits are therefore enforced from the start, and refuse no write that the c
 from typing import Final
 
 from kvstore import errors
+from kvstore.common.duration_limit import DURATION_MS_MAX
+from kvstore.common.topics import check_name
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.quotas import QuotaChanges, stored_bytes
+from kvstore.mvcc.store import history_state
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.quota_pb2 import (
     PrefixQuota,
@@ -18,6 +21,7 @@ from kvstore.pb.quota_pb2 import (
     RemoveQuotaRequest,
     RemoveQuotaResponse,
     SetQuotaResponse,
+    TopicLimits,
     UserQuota,
 )
 from kvstore.state.prefix_quotas import prefix_bounds
@@ -26,6 +30,7 @@ from kvstore.state.txn import AppliedResult
 EVERYONE: Final = "*"  # the name of the default quota
 QUOTAS_MAX: Final = 1000  # of prefixes, and as many of users
 PREFIX_BYTES_MAX: Final = 256
+TOPICS_MAX: Final = 256  # with limits; each costs pruning a walk over the changes that it has dropped
 # One step of a count ends at either limit. It takes a few milliseconds.
 STEP_KEYS: Final = 1000
 STEP_BYTES: Final = 2 << 20
@@ -37,6 +42,9 @@ PREFIX_TOO_LONG: Final = KvError(
 TOO_MANY_QUOTAS: Final = KvError(
     Code.FAILED_PRECONDITION, f"kvstore: at most {QUOTAS_MAX} prefixes and {QUOTAS_MAX} users may have a quota"
 )
+TOO_MANY_TOPICS: Final = KvError(Code.FAILED_PRECONDITION, f"kvstore: at most {TOPICS_MAX} topics may have limits")
+BAD_TOPIC: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: limits need the name of one topic, without wildcards")
+AGE_TOO_HIGH: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: the maximum age of a topic may be at most 100 years")
 NO_LEVEL: Final = KvError(Code.FAILED_PRECONDITION, f"kvstore: quotas need feature level {schema.LEVEL_WRITES}")
 
 _CHUNK: Final = 16  # few, since values may be large
@@ -51,6 +59,12 @@ async def apply_quota(group: WriteGroup, command: QuotaCommand) -> AppliedResult
         body = SetQuotaResponse(prefix=await _set_prefix(group, quotas, command.set.prefix)).SerializeToString()
     elif command.set.HasField("user"):
         body = SetQuotaResponse(user=_set_user(group, quotas, command.set.user)).SerializeToString()
+    elif command.set.HasField("topic") and group.feature_level >= schema.LEVEL_TRANSACTIONS:
+        body = SetQuotaResponse(topic=_set_topic(group, command.set.topic)).SerializeToString()
+    elif command.backlogs and group.feature_level >= schema.LEVEL_TRANSACTIONS:
+        for measured in command.backlogs:
+            if measured.prefix in quotas.prefixes:
+                quotas.edit(measured.prefix).backlog_bytes = measured.backlog_bytes
     elif command.remove.WhichOneof("subject"):
         body = RemoveQuotaResponse(removed=_remove(quotas, command.remove)).SerializeToString()
     elif not command.HasField("count"):
@@ -90,6 +104,29 @@ def _set_user(group: WriteGroup, quotas: QuotaChanges, wanted: UserQuota) -> Use
         quota.max_watches = wanted.max_watches
     quotas.set_user(quota)
     return quota
+
+
+def _set_topic(group: WriteGroup, wanted: TopicLimits) -> TopicLimits:
+    """The limits of topics are stored with the retention policy. The leader enforces them (topic_limits.py)."""
+    try:
+        check_name(wanted.topic)
+    except ValueError:
+        raise BAD_TOPIC.fresh() from None
+    if wanted.max_age_ms > DURATION_MS_MAX:
+        raise AGE_TOO_HIGH.fresh()
+    state = history_state(group.get_cluster_row(schema.HISTORY))
+    topics = {one.topic: one for one in state.topics}
+    limits = topics.pop(wanted.topic, TopicLimits())
+    limits.MergeFrom(wanted)
+    limits.DiscardUnknownFields()
+    if limits.max_age_ms or limits.max_bytes or limits.max_messages:
+        topics[wanted.topic] = limits
+    if len(topics) > TOPICS_MAX:
+        raise TOO_MANY_TOPICS.fresh()
+    state.ClearField("topics")
+    state.topics.extend([topics[name] for name in sorted(topics)])
+    group.put_cluster_row(schema.HISTORY, state.SerializeToString(deterministic=True))
+    return limits
 
 
 def _remove(quotas: QuotaChanges, wanted: RemoveQuotaRequest) -> bool:

@@ -63,7 +63,7 @@ async def quota_set(
     if for_user is None:
         if has_user_limits:
             raise usage("quota set: --max-rate and --max-watches apply to a user; give --for-user")
-        limit = None if max_bytes is None else _bytes(max_bytes)
+        limit = None if max_bytes is None else byte_limit("quota set", max_bytes)
         async with _client(session) as client:
             quota = await client.set_prefix_quota(os.fsencode(prefix or ""), max_bytes=limit, max_keys=max_keys)
         _write(session, [quota], [])
@@ -120,14 +120,14 @@ def _check_subject(subcommand: str, prefix: str | None, user: str | None) -> Non
         raise usage(f"{subcommand}: give either --prefix or --for-user")
 
 
-def _bytes(text: str) -> int:
+def byte_limit(subcommand: str, text: str) -> int:
     try:
         count = parse_bytes(text)
     except (ValueError, OverflowError):
         count = -1
     # A fraction of a byte would be rounded to 0, which means no limit.
     if not 0 <= count <= BYTES_MAX or (count == 0 and any(digit in text for digit in "123456789")):
-        raise usage(f"quota set: --max-bytes must be a size such as 10GB or 500MiB, not {text!r}")
+        raise usage(f"{subcommand}: --max-bytes must be a size such as 10GB or 500MiB, not {text!r}")
     return count
 
 
@@ -160,7 +160,8 @@ def _write(session: Session, prefixes: "Sequence[PrefixQuota]", users: "Sequence
 
 def _prefix_row(quota: "PrefixQuota") -> tuple[str, str, str]:
     keys = _share(quota.used_keys, quota.max_keys, str) + (" (still counting)" if quota.counting else "")
-    return quote(quota.prefix), _share(quota.used_bytes, quota.max_bytes, size), keys
+    backlog = f", backlog {_share(quota.backlog_bytes, quota.max_bytes, size)}" if quota.backlog_bytes else ""
+    return quote(quota.prefix), _share(quota.used_bytes, quota.max_bytes, size) + backlog, keys
 
 
 def _user_row(quota: "UserQuota") -> tuple[str, str, str, str]:

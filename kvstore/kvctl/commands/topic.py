@@ -1,16 +1,19 @@
 """`kvctl topic`, and the output format of messages."""
 
 import os
+from dataclasses import asdict
 from typing import Annotated, Any
 
 import typer
 
 from kvstore.client.types import Change, Message
+from kvstore.common.durations import parse_duration
 from kvstore.common.topics import foreign_syntax, topic_key
 from kvstore.kvctl.arguments import value_bytes
 from kvstore.kvctl.changes import iso_time, point, text_of, when
+from kvstore.kvctl.commands.quota import BYTES_MAX, byte_limit
 from kvstore.kvctl.failures import usage
-from kvstore.kvctl.formats import base64_text, escaped, flush, present, write, write_json
+from kvstore.kvctl.formats import base64_text, duration, escaped, flush, present, size, write, write_json
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
@@ -102,6 +105,42 @@ async def topic_follow(
                 else:
                     write(message_line(message))
                 flush()
+
+
+async def topic_limit(
+    session: Session,
+    topic: Annotated[str, typer.Argument(help="The name of the topic. If omitted, all limits are printed.")] = "",
+    max_age: Annotated[str | None, typer.Option(help="Age of the oldest message, such as 12h.")] = None,
+    max_bytes: Annotated[str | None, typer.Option(help="Size of the messages, such as 500MB.")] = None,
+    max_messages: Annotated[int | None, typer.Option(min=0, max=BYTES_MAX, help="Number of the messages.")] = None,
+) -> None:
+    """Print or set the limits beyond which a topic drops its oldest messages, even unread ones.
+
+    Limits that are not given stay unchanged, and 0 means no limit. Setting them requires root.
+
+    Examples:
+
+    kvctl topic limit clicks --max-age 12h --max-bytes 500MB
+
+    kvctl topic limit
+    """
+    session.simple_or_json("topic limit")
+    limit = None if max_bytes is None else byte_limit("topic limit", max_bytes)
+    try:
+        age = None if max_age is None else parse_duration("0s" if max_age == "0" else max_age)
+    except ValueError:
+        raise usage(f"topic limit: --max-age must be a duration such as 12h or 7d, not {max_age!r}") from None
+    async with session.client() as client:
+        if (age, limit, max_messages) == (None, None, None):
+            found = [one for one in (await client.quotas()).topics if topic in ("", one.topic)]
+        else:
+            found = [await client.set_topic_limits(topic, max_age=age, max_bytes=limit, max_messages=max_messages)]
+    if session.write_out is WriteOut.JSON:
+        write_json(list(map(asdict, found)))
+        return
+    for one in found:
+        shown = one.max_age and duration(one.max_age), one.max_bytes and size(one.max_bytes), one.max_messages
+        write("{}: age {}, bytes {}, messages {}".format(escaped(one.topic), *[text or "unlimited" for text in shown]))
 
 
 def message_line(message: Message) -> str:

@@ -6,15 +6,19 @@
 
 Prefixes with their own maximum age cause the steps. What is pruned is stored as such steps and not by prefix, so it
 stays correct when the retention policy changes.
+
+A topic with limits may begin later than its step, and even after the compact revision. That concerns only the readers
+of that one topic: a reader of more keys would lose the changes of all the others too.
 """
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import final
 
+from kvstore.common.topics import topic_prefix
 from kvstore.mvcc import schema
-from kvstore.pb.command_pb2 import HistoryHorizon
+from kvstore.pb.command_pb2 import HistoryHorizon, TopicStart
 
 
 @final
@@ -22,6 +26,7 @@ from kvstore.pb.command_pb2 import HistoryHorizon
 class Horizon:
     keys: tuple[bytes, ...] = (b"",)  # where each step begins, in order
     revisions: tuple[int, ...] = (0,)
+    topics: dict[bytes, int] = field(default_factory=dict, compare=False)  # where topics begin, by their prefix
 
     @staticmethod
     def of(steps: Iterable[tuple[bytes, int]]) -> "Horizon":
@@ -42,17 +47,23 @@ class Horizon:
 
     @staticmethod
     def decode(message: HistoryHorizon, least: int = 0) -> "Horizon":
-        return Horizon.of(zip(message.keys, message.revisions, strict=True)).raised(Horizon(revisions=(least,)))
+        rest = Horizon(revisions=(least,), topics={one.prefix: one.revision for one in message.topics})
+        return Horizon.of(zip(message.keys, message.revisions, strict=True)).raised(rest)
 
     def encode(self) -> HistoryHorizon:
-        return HistoryHorizon(keys=self.keys, revisions=self.revisions)
+        topics = [TopicStart(prefix=prefix, revision=revision) for prefix, revision in sorted(self.topics.items())]
+        return HistoryHorizon(keys=self.keys, revisions=self.revisions, topics=topics)
 
     def at(self, key: bytes) -> int:
         return self.revisions[bisect_right(self.keys, key) - 1]
 
     def highest(self, low: bytes = b"", high: bytes | None = None) -> int:
         """Return the highest revision among the keys of [low, high)."""
-        return max([self.revisions[step] for step in self._steps(low, high)])
+        highest = max([self.revisions[step] for step in self._steps(low, high)])
+        topic = topic_prefix(low) if self.topics else b""
+        if topic and high is not None and high <= schema.after(topic):
+            return max(highest, self.topics.get(topic, 0))
+        return highest
 
     def _steps(self, low: bytes, high: bytes | None) -> range:
         first = bisect_right(self.keys, low) - 1
@@ -63,7 +74,9 @@ class Horizon:
         return [(key, self.at(key), other.at(key)) for key in sorted({*self.keys, *other.keys})]
 
     def raised(self, other: "Horizon") -> "Horizon":
-        return Horizon.of((key, max(ours, theirs)) for key, ours, theirs in self.beside(other))
+        steps = Horizon.of((key, max(ours, theirs)) for key, ours, theirs in self.beside(other))
+        starts = sorted([*self.topics.items(), *other.topics.items()])  # the later start of a topic comes last
+        return Horizon(steps.keys, steps.revisions, {topic: at for topic, at in starts if at > steps.at(topic)})
 
     def held(self, holds: Sequence[tuple[int, bytes, bytes | None]]) -> "Horizon":
         """Lower each step to the lowest hold that overlaps it. A hold is (revision, low key, high key or None)."""

@@ -18,6 +18,7 @@ earlier versions know, so if one of them opens the store in between, it deletes 
 After MvccStore.swap, the run restarts from the progress of the new state.
 """
 
+from bisect import bisect_left
 from contextlib import suppress
 from typing import Final, final
 
@@ -28,11 +29,12 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, event_kv, is_delete
 from kvstore.mvcc.engine import Engine
 from kvstore.mvcc.history.horizon import Horizon
+from kvstore.mvcc.history.size import retained
 from kvstore.mvcc.live import MARK_BYTES, delete_marks, put_mark
 from kvstore.mvcc.scans import Scan
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore
-from kvstore.pb.command_pb2 import HistoryHorizon
+from kvstore.pb.command_pb2 import EntryRecord, HistoryHorizon
 from kvstore.pb.kv_pb2 import KeyValue
 
 _EVENTS: Final = 128  # read at once
@@ -120,6 +122,8 @@ class Compactor:
         steps = self._done.beside(store.horizon)
         begin, target = min((done, due) for _, done, due in steps if done < due)
         goal = Horizon.of((key, target if (done, due) == (begin, target) else 0) for key, done, due in steps)
+        if store.feature_level >= schema.LEVEL_TRANSACTIONS:
+            await self._remove_records(engine, max(begin, store.first_revision), target, budget)
         if engine.estimated_rows() < (target - begin) * _SWEPT_ROWS_MAX:
             await self._sweep(engine, goal, target, budget)
         else:
@@ -130,6 +134,24 @@ class Compactor:
             batch.delete_range(schema.record_row(0), schema.record_row(first))
             delete_marks(batch, engine, first)
         await self._save_progress(engine, batch, reached, budget)
+
+    async def _remove_records(self, engine: Engine, first: int, end: int, budget: Budget) -> None:
+        """Delete the records in [first, end) whose changes are all pruned, or a busy prefix would leave them behind."""
+        store, horizon = self._store, self._store.horizon
+        while first < end and (rows := engine.scan(schema.record_row(first), schema.record_row(end)).rows(_EVENTS)):
+            lasts = [schema.unpack_u64(row[1:]) for row, _ in rows]
+            origins = EntryRecord.FromString(rows[0][1]).origins
+            first = origins[0].revision if origins else lasts[0]
+            # The times of the horizon's own revisions say where histories begin.
+            kept = {bisect_left(lasts, revision) for revision in horizon.revisions if revision >= first}
+            async for revision, _ in retained(store, horizon, first, lasts[-1] + 1, budget):
+                kept.add(bisect_left(lasts, revision))
+            batch = engine.batch()
+            for at, (row, record) in enumerate(rows):
+                if at not in kept and EntryRecord.FromString(record).origins:  # without any, it marks a restore
+                    batch.delete(row)
+            await self._save_progress(engine, batch, self._done, budget)
+            first = lasts[-1] + 1
 
     async def _sweep(self, engine: Engine, goal: Horizon, target: int, budget: Budget) -> None:
         batch = engine.batch()

@@ -2,7 +2,7 @@
 
 The history's size is what was written between its first revision and the compact revision; the quota counts everything
 later. The marks of live.py say how much had been written at a revision. So space that RocksDB has not yet reclaimed
-never counts, and no events have to be read.
+never counts, and no events have to be read. If some keys are pruned further than others, size.py measures instead.
 """
 
 from functools import cache
@@ -39,14 +39,14 @@ def due_revision(store: MvccStore, budget: HistoryBudget, now: int) -> int:
     if budget.HasField("bytes") and not budget.bytes:
         due = compact
     elif budget.HasField("bytes") and history_bytes(store) > budget.bytes + budget.bytes // SLACK:
-        due = _first_with(store, store.live.base_written - budget.bytes, compact)
+        due = first_with(store, store.live.base_written - budget.bytes, compact)
     if budget.HasField("age_seconds"):
         longest = max([budget.age_seconds, *(one.age_seconds for one in budget.prefixes)])
         due = max(due, _aged(store, longest, first, now))
     return due if due > max(first, 1) else 0
 
 
-def _first_with(store: MvccStore, written: int, last: int) -> int:
+def first_with(store: MvccStore, written: int, last: int) -> int:
     """Return the first retained revision by which this much had been written, or `last` if that is earlier."""
     first = store.first_revision
     while first < last:
@@ -62,7 +62,7 @@ def floor_of(store: MvccStore, due: Horizon, extra_bytes: int) -> Horizon:
     """Return how far `due` may be lowered for subscriptions, if that may keep `extra_bytes` more history."""
     if not extra_bytes:
         return due
-    floor = cache(lambda revision: _first_with(store, written_at(store, revision) - extra_bytes, revision))
+    floor = cache(lambda revision: first_with(store, written_at(store, revision) - extra_bytes, revision))
     return Horizon.of(zip(due.keys, map(floor, due.revisions), strict=True))
 
 

@@ -17,6 +17,7 @@ from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.history.retention import daily_bytes, due_horizon, due_revision, floor_of, held_bytes, history_bytes
+from kvstore.mvcc.history.size import HistorySize
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import HistoryBudget
@@ -42,6 +43,7 @@ class HistoryPruner:
         self._features = features
         self.subscriptions = SubscriptionRetention(replica, features)
         self.held_bytes = 0  # the history that subscriptions hold back; only the leader knows it
+        self._size: HistorySize | None = None  # while some keys are pruned further than others
         self._refused = ""  # why nothing could be pruned the last time
         self._holder = ""  # the subscription that was last logged as holding history back
         self._compact_revision = replica.store.compact_revision
@@ -59,6 +61,12 @@ class HistoryPruner:
         if state.HasField("budget"):
             return state.budget
         return HistoryBudget(bytes=self._default_bytes)
+
+    @property
+    def bytes(self) -> int:
+        """The size of the compacted history."""
+        written = history_bytes(self._replica.store)
+        return written if self._size is None else min(written, self._size.bytes + self.held_bytes)
 
     @property
     def unread_bytes(self) -> int:
@@ -100,6 +108,7 @@ class HistoryPruner:
                 await self.prune()
             else:
                 self.held_bytes = 0
+                await self._measure(self._replica.store.horizon)
             if self._replica.now() >= told + WARN_SECONDS:
                 told = self._replica.now()
                 self._warn_if_filling()
@@ -109,18 +118,16 @@ class HistoryPruner:
         store = self._replica.store
         if store.compacted_revision:
             return  # the history's size is not known yet (mvcc/history/pruning.py)
-        due = self._due()
+        before, due = self.bytes, await self._due()
         if due.raised(store.horizon) == store.horizon:
             self.held_bytes, self._holder = 0, ""
             return
-        before = history_bytes(store)
         try:
             await self._features.require(RETENTION)
             allowed = await self.subscriptions.prepare(due, floor_of(store, due, self.unread_bytes))
             if allowed.raised(store.horizon) != store.horizon:
                 await self._replica.propose_one(Op.HISTORY, _command(allowed).SerializeToString())
-                size = history_bytes(store)
-                log.info("pruned old history", first_revision=store.first_revision, bytes=size, before=before)
+                log.info("pruned old history", first_revision=store.first_revision, bytes=self.bytes, before=before)
         except KvError as error:
             if error.message != self._refused:
                 log.warning("could not prune history", bytes=before, reason=error.message, again_in=CHECK_SECONDS)
@@ -140,22 +147,39 @@ class HistoryPruner:
             )
         self._holder = holder
 
-    def _now(self) -> int:
+    def now(self) -> int:
         """Pruning cannot be undone, so a change is old only if both the cluster's time and the clocks say so."""
         return min(self._replica.agreed_time(), self._replica.log_time() - read_offset(self._replica.store))
 
-    def _due(self) -> Horizon:
-        """Return where the history would begin by the policy alone."""
-        store, budget, now = self._replica.store, self.budget, self._now()
-        due = Horizon(revisions=(due_revision(store, budget, now),))
-        return due_horizon(store, budget, now).raised(due) if budget.prefixes else due
+    async def _due(self) -> Horizon:
+        """Return where the history would begin by the policy and the limits of topics alone."""
+        store, budget, now = self._replica.store, HistoryBudget(), self.now()
+        budget.CopyFrom(self.budget)
+        due = Horizon.of_prefixes({b"": 0} | store.horizon.topics).capped(store.compact_revision)
+        if budget.prefixes:
+            due = due.raised(due_horizon(store, budget, now))
+        await self._measure(due.raised(store.horizon))
+        if self.budget != budget:  # measuring can take long, and pruning cannot be undone
+            return Horizon()
+        if self._size is not None and budget.bytes:
+            due = due.raised(Horizon(revisions=(self._size.due_revision(budget.bytes),)))
+            budget.ClearField("bytes")
+        return due.raised(Horizon(revisions=(due_revision(store, budget, now),)))
+
+    async def _measure(self, horizon: Horizon) -> None:
+        """Below LEVEL_TRANSACTIONS, the records of pruned changes stay, so all that was written has to count."""
+        store, size = self._replica.store, None
+        if len(horizon.keys) > 1 and store.feature_level >= schema.LEVEL_TRANSACTIONS:
+            size = self._size or HistorySize(store)
+            await size.measure(horizon)
+        self._size = size
 
     def full_seconds(self) -> int:
         """Until the disk is full, if all goes on as in the last day; 0: history has a budget, or nothing is written."""
         budget = self.budget
         if budget.HasField("bytes") or budget.HasField("age_seconds") or self._replica.store.compacted_revision:
             return 0
-        rate = daily_bytes(self._replica.store, self._now())
+        rate = daily_bytes(self._replica.store, self.now())
         return shutil.disk_usage(self._replica.config.data_dir).free * 86_400 // rate if rate > 0 else 0
 
     def _warn_if_filling(self) -> None:

@@ -1,4 +1,4 @@
-"""Deletes the topic keys with the oldest messages, when the quota requires it (reclaim.py).
+"""Deletes the topic keys with the oldest messages, for the quota (reclaim.py) or a topic's limits (topic_limits.py).
 
 The newest message of a key is its value, which no compaction releases. So a topic whose keys do not repeat would grow
 without end. Deleting a key leaves its messages in the history, where subscriptions read them. The deletions are marked
@@ -37,13 +37,21 @@ class _Key(NamedTuple):
 
 @final
 class TopicKeys:
-    """The topic keys that have not changed since this object was created."""
+    """The topic keys that have not changed since a revision, by default the current one."""
 
-    def __init__(self, replica: Replica, between: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        between: Callable[[], Awaitable[None]] | None = None,
+        *,
+        prefix: bytes = TOPIC_KEYS,
+        revision: int | None = None,
+    ) -> None:
         """between: is called after each step, so that other work need not wait for a long pass."""
         self._replica = replica
         self._between = between
-        self._revision = replica.store.current_revision
+        self._revision = replica.store.current_revision if revision is None else revision
+        self._prefix = prefix
         self._sizes: Counter[int] = Counter()  # by age
 
     async def measure(self) -> int:
@@ -51,6 +59,11 @@ class TopicKeys:
         async for one in self._keys():
             self._sizes[one.age] += one.size
         return self._sizes.total()
+
+    async def delete_all(self) -> None:
+        """Raises KvError."""
+        if size := await self.measure():
+            await self.delete_oldest(size)
 
     async def delete_oldest(self, size: int) -> int:
         """Delete about `size` bytes of the measured keys. Returns how many keys were proposed. Raises KvError."""
@@ -75,7 +88,7 @@ class TopicKeys:
     async def _keys(self) -> AsyncGenerator[_Key, None]:
         store = self._replica.store
         budget = store.background_budget()
-        first, end = schema.latest_rows(TOPIC_KEYS, schema.after(TOPIC_KEYS))
+        first, end = schema.latest_rows(self._prefix, schema.after(self._prefix))
         while rows := store.scan(first, end).rows(_ROWS):
             for value in [value for _, value in rows if not (store.ended and hides(store.ended, value))]:
                 kv = KeyValue.FromString(value)
@@ -84,7 +97,8 @@ class TopicKeys:
                     yield _Key(kv.key, kv.mod_revision, age, len(value) + KEY_BYTES)
             first = rows[-1][0] + b"\0"
             await budget.pause_if_spent()
-            await self._between()
+            if self._between is not None:
+                await self._between()
 
     async def _delete(self, keys: list[_Key]) -> None:
         """Each key has a transaction of its own, so that one with a new message stays and the others still go."""

@@ -107,6 +107,12 @@ class SubscriptionRetention:
             await self._record(found, due.raised(horizon), horizon)
         return allowed
 
+    async def prepare_topics(self, starts: Horizon) -> None:
+        """Record the checks that let topics begin later. No subscription holds that back. Raises KvError."""
+        sources, horizon = self._ledger.sources, starts.raised(self._replica.store.horizon)
+        queues = [queue for queue, one in sources.items() if starts.highest(*range_bounds(one.key, one.range_end))]
+        await self._record(await self._examine(queues, horizon, 1), horizon, horizon)
+
     def is_behind(self, source: Subscription) -> bool:
         """Whether the history at which a subscription would continue is pruned."""
         store = self._replica.store
@@ -150,7 +156,8 @@ class SubscriptionRetention:
 
     async def _examine(self, queues: Collection[str], due: Horizon, lookahead: int) -> list[_Progress]:
         store = self._replica.store
-        budget, end = store.background_budget(), min(due.highest() + lookahead, store.current_revision + 1)
+        latest = max([due.highest(), *due.topics.values()])
+        budget, end = store.background_budget(), min(latest + lookahead, store.current_revision + 1)
         found: list[_Progress] = []
         for queue in sorted(queues):
             if queue in self._ledger.sources:

@@ -19,7 +19,6 @@ from kvstore.mvcc.history.changes import read_history
 from kvstore.mvcc.history.digest import digest
 from kvstore.mvcc.history.erasing import preview, read_erasure
 from kvstore.mvcc.history.records import check_known, first_known, revision_at, revision_since, time_of
-from kvstore.mvcc.history.retention import history_bytes
 from kvstore.mvcc.history.state import differences, state_at
 from kvstore.mvcc.history.ttl_records import ttl_at
 from kvstore.mvcc.meter import metered
@@ -141,7 +140,7 @@ class HistoryService(HistoryServicer):
             header=server.header_message(store.current_revision),
             budget=server.history.budget,
             is_default=not store.history.HasField("budget"),
-            bytes=history_bytes(store),
+            bytes=self._server.history.bytes,
             first_revision=first,
             whole_revision=max(first, store.horizon.highest()),
             first_time=time_of(store, first),

@@ -20,6 +20,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskSetSubscriptionResponse,
     TaskWorkRequest,
 )
+from kvstore.state import prefix_quotas
 from kvstore.state.queues import subscriptions
 from kvstore.state.queues.assignment import Ledger
 from kvstore.state.queues.clearing import begin_clearing
@@ -63,6 +64,8 @@ async def set_subscription(tasks: Lifecycle, group: WriteGroup, request: TaskSet
     if known is None and not wanted.key:
         await _seek_unregistered(group, request, has_offset)
         return b""
+    if is_ordered and known is None and not has_offset and tasks.has_transactions:
+        prefix_quotas.check_new_offset(group, wanted.name)
     if is_ordered:
         return await _set_ordered(tasks.ledger, group, request, known, has_offset)
     _set_group(tasks, group, request, known)

@@ -1,0 +1,82 @@
+"""Enforces the limits of topics: the leader moves the start of a topic past its oldest messages.
+
+    delete the keys that have only such messages --> record the subscriptions' gaps --> move the start
+
+A new leader can repeat each step. The start applies at once to the readers of that one topic (`Horizon.topics`). The
+messages leave the disk as other history does, after a compaction (history_retention.py).
+"""
+
+import asyncio
+from typing import Final, final
+
+import structlog
+
+from kvstore.common.topics import topic_key
+from kvstore.errors import KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.history.horizon import Horizon
+from kvstore.mvcc.history.records import newest_at, time_of
+from kvstore.pb.command_pb2 import HistoryCommand
+from kvstore.pb.quota_pb2 import TopicLimits
+from kvstore.server.maintenance.history_retention import HistoryPruner
+from kvstore.server.maintenance.topic_keys import TopicKeys
+from kvstore.server.queues.tally import Series, Tally
+from kvstore.server.replica import Replica
+from kvstore.state.command import Op
+from kvstore.state.queues.timer_rows import MILLISECOND
+
+log = structlog.get_logger(__name__)
+
+CHECK_SECONDS: Final = 1.0
+REST: Final = 2  # a round is followed by a pause of at least so many times its length
+
+
+@final
+class TopicLimiter:
+    def __init__(self, replica: Replica, history: HistoryPruner) -> None:
+        self._replica = replica
+        self._history = history
+        self._tally = Tally()
+
+    async def run(self) -> None:
+        replica = self._replica
+        while True:
+            start = replica.now()
+            try:
+                if replica.leads:
+                    await self.enforce()
+            except KvError as error:
+                log.warning("could not enforce the limits of topics", reason=error.message)
+            await asyncio.sleep(max(CHECK_SECONDS, REST * (replica.now() - start)))
+
+    async def enforce(self) -> None:
+        """Raises KvError."""
+        store = self._replica.store
+        limits = {topic_key(one.topic): one for one in store.history.topics}
+        if limits.keys() != self._tally.prefixes:
+            self._tally = Tally(frozenset(limits))
+        await self._tally.catch_up(store)
+        starts: dict[bytes, int] = {}
+        for prefix, limit in limits.items():
+            series = self._tally.series[prefix, prefix]
+            start = self._start(series, limit)
+            if limit in store.history.topics and series.has_before(schema.event_from(start)):
+                await TopicKeys(self._replica, prefix=prefix, revision=start - 1).delete_all()
+                starts[prefix] = start
+        if starts:
+            horizon = Horizon(topics=starts)
+            await self._history.subscriptions.prepare_topics(horizon)
+            command = HistoryCommand(forget_by_key=horizon.encode())
+            await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
+        for prefix, start in starts.items():
+            self._tally.series[prefix, prefix].drop_before(schema.event_from(start))
+
+    def _start(self, series: Series, limit: TopicLimits) -> int:
+        """Return the revision at which the topic should begin."""
+        store, start = self._replica.store, series.first_to_keep(limit.max_messages, limit.max_bytes)
+        if limit.max_age_ms:
+            oldest = self._history.now() - limit.max_age_ms * MILLISECOND
+            revision = newest_at(store, oldest)
+            if 0 < time_of(store, revision) <= oldest:  # changes from a snapshot file have no time
+                return max(start, revision + 1)
+        return start

@@ -1,0 +1,88 @@
+"""Running totals of the messages of topics, in the leader's memory. Each event of the log is read once."""
+
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from itertools import pairwise
+from typing import Final, NamedTuple, final
+
+from kvstore.common.reserved import TOPIC_KEYS
+from kvstore.common.topics import topic_prefix
+from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import event_key, event_kv, is_delete
+from kvstore.mvcc.quotas import stored_bytes
+from kvstore.mvcc.store import MvccStore
+
+PRECISION: Final = 1024  # so many of the newest messages are exact, and older ones to this share of their distance
+_ROWS: Final = 128  # read at once
+
+
+class _Point(NamedTuple):
+    row: bytes  # of a message's event
+    messages: int  # the totals before that message
+    size: int
+
+
+@final
+class Series:
+    """The messages of one topic."""
+
+    def __init__(self) -> None:
+        self._points: list[_Point] = []
+        self._messages = self._size = 0
+
+    def add(self, row: bytes, size: int) -> None:
+        self._points.append(_Point(row, self._messages, self._size))
+        self._messages, self._size = self._messages + 1, self._size + size
+        if self._messages % (4 * PRECISION) == 0:
+            self._thin_out()
+
+    def _thin_out(self) -> None:
+        """Keep the memory logarithmic in the number of messages."""
+        kept = self._points[:1]
+        for point, following in pairwise(self._points[1:]):
+            if (following.messages - kept[-1].messages) * PRECISION > self._messages - following.messages:
+                kept.append(point)
+        self._points[:-1] = kept[: len(self._points) - 1]
+
+    def drop_before(self, row: bytes) -> None:
+        del self._points[: bisect_left(self._points, (row,))]
+
+    def has_before(self, row: bytes) -> bool:
+        return bool(self._points) and self._points[0].row < row
+
+    @property
+    def size(self) -> int:
+        """The bytes of the messages' keys and values, rounded down."""
+        return self._size - self._points[0].size if self._points else 0
+
+    def first_to_keep(self, messages: int, size: int) -> int:
+        """Return the latest revision from which on the messages reach either limit, or 0. A limit of 0 is none."""
+        points = self._points
+        by_count = bisect_right(points, self._messages - messages, key=lambda one: one.messages) if messages else 0
+        by_size = bisect_right(points, self._size - size, key=lambda one: one.size) if size else 0
+        at = max(by_count, by_size)
+        return schema.split_event(points[at - 1].row)[0] if at else 0
+
+
+@final
+class Tally:
+    """The messages under some prefixes, from the event row `start` on."""
+
+    def __init__(self, prefixes: frozenset[bytes] = frozenset(), start: bytes = schema.EVENT) -> None:
+        self.prefixes = prefixes
+        self.series: dict[tuple[bytes, bytes], Series] = defaultdict(Series)  # by prefix, and the topic's own prefix
+        self._lengths = {len(prefix) for prefix in prefixes}
+        self._next = start
+
+    def covering(self, key: bytes) -> set[bytes]:
+        return {key[:length] for length in self._lengths} & self.prefixes
+
+    async def catch_up(self, store: MvccStore) -> None:
+        budget, end = store.background_budget(), schema.event_from(store.current_revision + 1)
+        while self.prefixes and self._next < end and (rows := store.scan(self._next, end).rows(_ROWS)):
+            for row, event in rows:
+                if TOPIC_KEYS in event and not is_delete(event) and (topic := topic_prefix(key := event_key(event))):
+                    for prefix in self.covering(key):
+                        self.series[prefix, topic].add(row, stored_bytes(event_kv(event)))
+            self._next = rows[-1][0] + b"\0"
+            await budget.pause_if_spent()

@@ -1,0 +1,47 @@
+"""Recognises the writes that an ordered subscriber needs to drain its backlog, which no quota refuses.
+
+They are its offset, its lock and its attempt counter (common/offsets.py). Each must belong to an existing subscription
+and be small, so the exemption is no way to store other data.
+"""
+
+from typing import Final
+
+from kvstore.common.offsets import decode_offset
+from kvstore.common.reserved import SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
+from kvstore.common.transactions import AnyPut, AnyTxn, all_ops
+from kvstore.mvcc import schema
+from kvstore.mvcc.quotas import QuotaTable
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb.command_pb2 import Request
+from kvstore.state.quota import op_cost
+
+OFFSET_BYTES_MAX: Final = 32
+LOCK_BYTES_MAX: Final = 300  # a host name and a process id
+ATTEMPTS_BYTES_MAX: Final = 50_000  # the longest error text, escaped for JSON
+
+
+def is_progress(table: QuotaTable, level: int, put: AnyPut) -> bool:
+    """Whether a put records the progress of an ordered subscriber."""
+    if level < schema.LEVEL_TRANSACTIONS or not put.key.startswith(SUBSCRIPTION_KEYS):
+        return False
+    name, size = put.key.removeprefix(SUBSCRIPTION_KEYS).decode(errors="surrogateescape"), len(put.value)
+    if put.lease:
+        suffix, fits = f"/{put.lease:x}", size <= LOCK_BYTES_MAX
+    elif "\t" in name:
+        suffix, fits = "\tattempts", size <= ATTEMPTS_BYTES_MAX
+    else:
+        suffix, fits = "", size <= OFFSET_BYTES_MAX and decode_offset(put.value) is not None
+    source = table.subscriptions().get(SUBSCRIPTION_QUEUE + name.removesuffix(suffix))
+    return fits and name.endswith(suffix) and source is not None and source.is_ordered
+
+
+def only_progress(table: QuotaTable, level: int, txn: AnyTxn | None) -> bool:
+    """Whether a transaction needs space for nothing else."""
+    return txn is not None and all(is_progress(table, level, op.request_put) for op in all_ops(txn) if op_cost(op))
+
+
+def is_draining(group: WriteGroup, request: Request, txn: AnyTxn | None) -> bool:
+    """Whether to apply a request despite NOSPACE. The member that proposes a dead letter checks its change."""
+    if request.HasField("task"):
+        return request.task.HasField("add_dead_letter") and group.feature_level >= schema.LEVEL_TRANSACTIONS
+    return only_progress(group.store.quotas, group.feature_level, txn)

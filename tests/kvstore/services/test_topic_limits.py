@@ -1,0 +1,143 @@
+"""A topic drops its oldest messages beyond its limits, and what is pruned no longer counts for the history's size."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvstore.client import Client, MessagesPruned, TopicLimits
+from kvstore.client.errors import InvalidRequest, PreconditionFailed, RevisionError
+from kvstore.mvcc import schema
+from kvstore.server.maintenance.topic_limits import TopicLimiter
+from kvstore.server.queues.tally import PRECISION, Series
+from kvstore.state import quota_commands
+from tests.kvstore.services.member import RunningMember
+from tests.kvstore.services.test_unread_messages import both_kinds, gaps, prune, publish, read
+
+ORDERS = "kvstore/topics/orders/"
+
+
+@pytest.fixture
+async def member(tmp_path: Path) -> AsyncIterator[RunningMember]:
+    async with RunningMember(tmp_path / "state") as member:
+        await member.server.features.require_level("this test", schema.LEVEL_TRANSACTIONS)
+        yield member
+
+
+@pytest.fixture
+async def client(member: RunningMember) -> AsyncIterator[Client]:
+    async with Client(member.url) as client:
+        yield client
+
+
+@pytest.fixture
+def limiter(member: Any) -> TopicLimiter:
+    return TopicLimiter(member.server, member.server.history)
+
+
+async def kept(client: Client) -> list[int]:
+    return sorted([int(one.event.kv.value) async for one in client.history(ORDERS, prefix=True, only="PUT")])
+
+
+@both_kinds
+@pytest.mark.parametrize("limit", [{"max_messages": 3}, {"max_bytes": 3 * len(ORDERS + "ann0")}, {"max_age": 60}])
+async def test_a_limit_drops_unread_messages_and_reports_the_gap(
+    member: RunningMember, client: Client, limiter: TopicLimiter, kind: str, limit: dict[str, Any]
+) -> None:
+    await read(client, kind, 0)
+    await client.set_topic_limits("orders", **limit)
+    await publish(client, range(2), key="bob")
+    await limiter.enforce()
+    await publish(client, range(2, 5))
+    member.server.clock += 100
+    await publish(client, range(5, 8))
+    await limiter.enforce()
+    assert await kept(client) == [5, 6, 7]
+    assert [kv.value for kv in (await client.get(ORDERS, prefix=True)).kvs] == [b"7"]
+    missed: list[MessagesPruned] = []
+    assert await read(client, kind, 3, on_gap=missed.append) == [5, 6, 7]
+    assert len(missed) == 1
+    await prune(member, client)
+    assert member.server.compactor.removed
+    assert not member.server.store.horizon.topics
+    assert await kept(client) == [5, 6, 7]
+
+
+@both_kinds
+async def test_a_subscription_that_keeps_up_has_no_gap(
+    member: RunningMember, client: Client, limiter: TopicLimiter, kind: str
+) -> None:
+    await client.set_topic_limits("orders", max_age=60)
+    for number in range(3):
+        await publish(client, range(number, number + 1))
+        assert await read(client, kind, 1) == [number]
+        member.server.clock += 100
+        await limiter.enforce()
+        assert await kept(client) == []
+        if number:
+            await prune(member, client)
+    index = member.server.store.applied_index
+    await limiter.enforce()
+    assert (gaps(member), member.server.store.applied_index) == (0, index)
+
+
+@both_kinds
+async def test_a_limit_costs_a_subscription_no_messages_of_other_topics(
+    member: RunningMember, client: Client, limiter: TopicLimiter, kind: str
+) -> None:
+    await read(client, kind, 0, topic="*")
+    await client.set_topic_limits("orders", max_messages=1)
+    await client.publish("payments", "9")
+    await publish(client, range(3))
+    await limiter.enforce()
+    await prune(member, client)
+    assert sorted(await read(client, kind, 4, topic="*")) == [0, 1, 2, 9]
+
+
+async def test_limits_are_merged_checked_and_removed(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(quota_commands, "TOPICS_MAX", 1)
+    await client.set_topic_limits("orders", max_age=timedelta(minutes=1))
+    await client.set_topic_limits("orders", max_messages=5)
+    await client.set_history_retention(10**6)
+    assert (await client.quotas()).topics == (TopicLimits("orders", 60, 0, 5),)
+    with pytest.raises(InvalidRequest, match="wildcards"):
+        await client.set_topic_limits("orders.*", max_messages=5)
+    with pytest.raises(PreconditionFailed, match="topics may have limits"):
+        await client.set_topic_limits("clicks", max_messages=5)
+    await client.set_topic_limits("orders", max_age=0, max_messages=0)
+    assert (await client.quotas()).topics == ()
+
+
+def test_a_long_series_keeps_slightly_more_than_its_limit() -> None:
+    series = Series()
+    for revision in range(1, 50_001):
+        series.add(schema.event_row(revision, 0), 10)
+    assert 20_001 - 50_000 // PRECISION <= series.first_to_keep(30_000, 0) <= 20_001
+    assert series.first_to_keep(2, 0) == series.first_to_keep(0, 20) == 49_999
+    assert len(series._points) < 10 * PRECISION
+
+
+async def test_a_pruned_prefix_leaves_the_size_to_other_keys(member: RunningMember, client: Client) -> None:
+    store = member.server.store
+    await client.set_history_retention(200_000, prefixes={"hot": timedelta(seconds=1)})
+    first = (await client.put("config", "green")).header.revision
+    await client.put("config", "red")
+    before = [one async for one in client.history("config")]
+    for _ in range(5):
+        for _ in range(20):
+            await client.put("hot", bytes(5000))
+        member.server.clock += 10
+        await prune(member, client)
+    assert [one async for one in client.history("config")] == before
+    assert (await client.history_retention()).bytes < 100_000
+    assert len(list(store.scan(schema.RECORD, schema.after(schema.RECORD)).rest())) < 20
+
+    await asyncio.gather(*[client.put("large", bytes(10_000)) for _ in range(40)])
+    member.server.clock += 10
+    await prune(member, client)
+    assert store.first_revision > first
+    with pytest.raises(RevisionError):
+        [kv async for kv in await client.state_at("config", revision=first)]
