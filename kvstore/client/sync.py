@@ -75,6 +75,8 @@ class SyncTaskCalls(Blocking[TaskCalls]):
     fail = blocking(TaskCalls.fail)
     cancel = blocking(TaskCalls.cancel)
     retry = blocking(TaskCalls.retry)
+    dismiss = blocking(TaskCalls.dismiss)
+    pause_schedule = blocking(TaskCalls.pause_schedule)
     get = blocking(TaskCalls.get)
     find = blocking(TaskCalls.find)
     queues = blocking(TaskCalls.queues)

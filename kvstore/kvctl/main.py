@@ -51,7 +51,7 @@ MODULES: Final = {
     "lock": ("lock", "elect"),
     "topic": ("topic list", "topic publish", "topic follow", "topic limit"),
     "subscription": ("subscription list", "subscription set", "subscription dead-letters", "subscription delete"),
-    "task": ("task submit", "task list", "task show", "task watch", "task cancel", "task retry"),
+    "task": ("task submit", "task list", "task show", "task watch", "task cancel", "task retry", "task dismiss"),
     "task_queue": ("task queue", "task schedule"),
     "job": ("job run",),
     "member": (

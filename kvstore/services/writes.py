@@ -34,6 +34,7 @@ from kvstore.server.server import KvServer
 from kvstore.state.applier import Result
 from kvstore.state.checks import check_txn
 from kvstore.state.command import Op
+from kvstore.state.draining import only_progress
 from kvstore.state.quota import txn_cost
 from kvstore.state.txn import is_read_only, measure_txn
 
@@ -92,7 +93,7 @@ class Writes:
                 else:
                     writes.append((call, (txn, is_costly)))
         if self._server.quota.tight:
-            writes = self._server.quota.admit(writes, lambda one: txn_cost(one[0]))
+            writes = self._server.quota.admit(writes, lambda one: self._cost(one[0]))
         level = schema.LEVEL_WRITES if op is Op.KEYS else 0
         admitted = [
             call
@@ -101,6 +102,10 @@ class Writes:
         ]
         self.propose(op, admitted, tag)
         return reads
+
+    def _cost(self, txn: AnyTxn) -> int:
+        store = self._server.store
+        return 0 if only_progress(store.quotas, store.feature_level, txn) else txn_cost(txn)
 
     def admit(self, call: Call, txns: Sequence[AnyTxn], is_costly: bool, level: int, later: Callable[[], None]) -> bool:
         """Return whether a call with these valid txns may be proposed now. If not, it is refused or `later` is called.

@@ -5,6 +5,7 @@ from typing import Final
 from kvstore.mvcc.encoding import field
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteRequest, TaskCompleteResponse, TaskSubmitRequest
+from kvstore.state.prefix_quotas import has_full_queue
 from kvstore.state.queues.attempts import finish, held_attempt
 from kvstore.state.queues.lifecycle import Lifecycle
 from kvstore.state.txn import AppliedResult
@@ -18,7 +19,7 @@ def try_task(tasks: Lifecycle, group: WriteGroup, command: TaskCommand) -> Appli
     Returns None, and changes nothing, for any other command.
     """
     kind, now = command.WhichOneof("command"), group.entry_time
-    if kind == "submit":
+    if kind == "submit" and (group.quotas is None or not has_full_queue(group, command.submit.tasks)):
         response = _try_submit(tasks, command.submit, now)
     elif kind == "complete":
         response = _try_complete(tasks, command.complete, now)

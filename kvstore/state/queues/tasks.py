@@ -68,6 +68,7 @@ class Tasks:
         self._rows = TaskRows(store)
         self.lifecycle = Lifecycle(self._rows)
         self.ledger = self.lifecycle.ledger
+        store.quotas.subscriptions = lambda: self.ledger.sources
         self.on_events: list[Callable[[TaskEvents], None]] = []  # called after each commit; must not raise
         self.on_assigned: list[Callable[[list[Delivery]], None]] = []  # called by `announce`; must not raise
         self._is_announced = False

@@ -29,7 +29,7 @@ USUAL = {
     "queues": QUEUES,
     "id": [*"abcdefgh", ""],
     "then": [*"abcd"],
-    "prefix": [b"", b"a", b"k/", b"k/0"],
+    "prefix": [b"", b"a", b"k/", b"k/0", b"kvstore/topics/a/", b"kvstore/tasks/"],
     "max_keys": [0, 3, 30_000],
     "cron": ["* * * * *", "0 0 29 2 *"],
     "every_ms": [1000, 60_000],
