@@ -58,6 +58,9 @@ async def import_(
         ),
     ] = None,
     separator: Annotated[str, typer.Option(help="What joins the levels of a nested document in a key.")] = "/",
+    document: Annotated[
+        int | None, typer.Option(min=1, help="YAML or JSON with several documents: the one to import, from 1.")
+    ] = None,
     key_column: Annotated[
         str, typer.Option(help="CSV: the keys' column, by name or, without a header, by number.")
     ] = "",
@@ -70,7 +73,7 @@ async def import_(
         bool, typer.Option("--allow-empty", help="Accept a file without records, or an etcd dump without values.")
     ] = False,
 ) -> None:
-    """Import a directory, a dump of kvstore, etcd or Consul, or a JSON, YAML, TOML, .env or CSV file under a prefix.
+    """Import a directory, a dump of kvstore, etcd or Consul, or a JSON, YAML, TOML, .env, .properties or CSV file.
 
     A file is checked completely first. If a record is invalid, its line and the cause are printed, and nothing is
     written. In a directory or a JSON Lines file, invalid items are skipped instead, and the exit code is 5.
@@ -92,7 +95,7 @@ async def import_(
     if str(source) != "-" and not source.exists():
         raise Failure(f"{source}: no such file or directory; check the path")
     raw_prefix, left_out = os.fsencode(prefix), LeftOut()
-    reading = Reading(format_, encoding, separator, key_column, value_column, base64, leased, allow_empty)
+    reading = Reading(format_, encoding, separator, key_column, value_column, base64, leased, allow_empty, document)
     with Source(source, raw_prefix, reading, max_request_bytes, skip_invalid, left_out).checked() as (items, total):
         if dry_run:
             _preview(session, items, reading.format or "directory")

@@ -21,6 +21,7 @@ Fields: TypeAlias = dict[str, Node]
 
 _ETCD_FIELDS: Final = frozenset({"create_revision", "mod_revision"})
 _KNOWN_FIELDS: Final = _ETCD_FIELDS | {"key", "key_utf8", "version", "lease", "flags", "expires_at"}
+_VALUE_FIELDS: Final = frozenset({"value", "value_utf8"})
 _WORD: Final = re.compile(r"[a-z0-9/]+|[A-Z0-9/]+|[A-Z][a-z]+[0-9]*")
 
 
@@ -34,16 +35,23 @@ def dump_format(document: Node) -> Format | None:
     fields = fields_of(document.value[0] if isinstance(document.value, list) and document.value else document)
     if not is_list and _is_response(fields):
         return Format.ETCD
-    if "key" in fields and "flags" in fields:
-        return Format.CONSUL
-    is_entry = "key" in fields and ("value" in fields or "value_utf8" in fields or fields.keys() <= _KNOWN_FIELDS)
-    return Format.ETCD if is_entry or "key_utf8" in fields else None
+    if "key_utf8" in fields:
+        return Format.ETCD
+    if "key" not in fields or not isinstance(fields["key"].value, str):
+        return None
+    # A configuration may have a field named "key" too.
+    if "value" not in fields and "value_utf8" not in fields and _ETCD_FIELDS.isdisjoint(fields):
+        return None
+    return Format.CONSUL if "flags" in fields else Format.ETCD
 
 
 def _is_response(fields: Fields) -> bool:
     if not fields.keys() <= {"header", "kvs", "more", "count"}:
         return False
-    return "kvs" in fields or ("header" in fields and "revision" in fields_of(fields["header"]))
+    entries = fields["kvs"].value if "kvs" in fields else None
+    if isinstance(entries, list) and (not entries or any("key" in fields_of(one) for one in entries)):
+        return True
+    return "header" in fields and "revision" in fields_of(fields["header"])
 
 
 def read_lines(lines: Iterable[str], reading: Reading) -> Records:
@@ -73,7 +81,7 @@ def _response(fields: Fields, place: str, reading: Reading) -> Records:
     if not isinstance(entries, list):
         yield Problem(place, '"kvs" is not a list')
     elif entries and not reading.allow_empty and not any("value" in fields_of(one) for one in entries):
-        yield Problem(place, "no key has a value, as with --keys-only; if they really are empty, pass --allow-empty")
+        yield Problem(place, "no key has a value; make the dump without --keys-only")
     else:
         if _is_set(fields, "more") or (_is_set(fields, "count") and not entries):
             yield Problem(place, "the dump is incomplete; make it without --limit and --count-only")
@@ -97,6 +105,12 @@ def _entry(entry: Node, place: str, reading: Reading) -> Records:
         reading.warn("keys are stored without their lease and will not expire", place)
     if _is_set(fields, "flags"):
         reading.warn("Consul's flags are not stored", place)
+    if any(fields[name].value is None for name in _VALUE_FIELDS & fields.keys()):
+        reading.warn("null is stored as an empty value", place)
+    if "key_utf8" in fields and fields.keys() <= _KNOWN_FIELDS:
+        reading.warn("a key without a value is stored with an empty one", place)
+    if fields.keys() - _KNOWN_FIELDS - _VALUE_FIELDS and not _VALUE_FIELDS.isdisjoint(fields):
+        reading.warn("fields other than the key and the value are not stored", place)
     try:
         yield Record(place, *decode_entry(entry, reading), _deadline(fields))
     except ValueError as error:
@@ -129,6 +143,8 @@ def decode_entry(entry: Node, reading: Reading) -> tuple[bytes, bytes]:
     is_consul = reading.format is Format.CONSUL or "flags" in fields
     is_plain = reading.base64 is False
     is_certain = reading.base64 or is_consul or not _ETCD_FIELDS.isdisjoint(fields)
+    if is_plain:
+        _check_plain(fields, is_consul, reading)
     if "key_utf8" in fields or is_consul or is_plain:
         node = fields.get("key_utf8") or fields["key"]
         if isinstance(node.value, list | Mapping | None):
@@ -167,6 +183,19 @@ def _checked_fields(entry: Node) -> Fields:
     return fields
 
 
+def _check_plain(fields: Fields, is_consul: bool, reading: Reading) -> None:
+    """Keep --no-base64 from silently storing the intact entries of a dump without decoding them."""
+    name = "value" if is_consul or "key" not in fields else "key"
+    try:
+        text = _decoded(fields, name).decode()
+    except (KeyError, ValueError):
+        return
+    if text and "".join(text.split()).isprintable():
+        if is_consul or not _ETCD_FIELDS.isdisjoint(fields):
+            raise ValueError(f'"{name}" is base64, as in any dump; omit --no-base64, or use "{name}_utf8" for text')
+        reading.warn("some entries look like base64, and are stored without decoding because of --no-base64")
+
+
 def _may_be_plain(fields: Fields, decoded: bytes) -> bool:
     """Return whether the key may be text that happens to be valid base64, such as "mode" or "app/host"."""
     key, value = (str(fields[name].value) if name in fields else "" for name in ("key", "value"))
@@ -178,7 +207,10 @@ def _may_be_plain(fields: Fields, decoded: bytes) -> bool:
 
 
 def _ambiguous(name: str) -> ValueError:
-    return ValueError(f'"{name}" could be base64 or plain text; pass --base64 or --no-base64, or use "{name}_utf8"')
+    return ValueError(
+        f'"{name}" could be base64 or plain text; use "{name}_utf8" for text, '
+        "or pass --base64 or --no-base64 if all entries are alike"
+    )
 
 
 def _plain(node: Node) -> bytes:
@@ -194,4 +226,7 @@ def _decoded(fields: Fields, name: str) -> bytes:
             return base64.b64decode(node.value, validate=True)
     except ValueError:
         pass
-    raise ValueError(f'"{name}" is not base64; for plain text, use "{name}_utf8" or pass --no-base64')
+    cause = f'"{name}" is not base64; for plain text, use "{name}_utf8"'
+    # The flag applies to the whole file, so it is no remedy for one damaged entry of a dump.
+    is_handwritten = name == "key" and _ETCD_FIELDS.isdisjoint(fields)
+    raise ValueError(f"{cause}, or pass --no-base64 if no entry is encoded" if is_handwritten else cause)

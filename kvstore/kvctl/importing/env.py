@@ -6,6 +6,7 @@ from typing import Final
 from kvstore.kvctl.importing.records import Problem, Reading, Records, Unreadable, text_record
 
 ASSIGNMENT: Final = re.compile(r"[^\S\n]*(?:export[^\S\n]+)?(\w[\w./-]*)[^\S\n]*=")
+NOT_EXPANDED: Final = "variables such as ${NAME} are stored as written, not expanded"
 _QUOTED: Final = re.compile(r"""[ \t]*(?:"([^"\\]*(?:\\.[^"\\]*)*)"|'([^']*)')""", re.DOTALL)
 _COMMENT: Final = re.compile(r"[ \t]#.*")
 _VARIABLE: Final = re.compile(r"(?<!\\)\$[{(A-Za-z_]")
@@ -24,13 +25,18 @@ def read_env(text: str, reading: Reading) -> Records:
             rest = text[(quoted or assignment).end() : end]
             if not quoted and rest.lstrip().startswith(("'", '"')):
                 raise Unreadable(f"{place}: the quote is never closed; the file may be truncated")
+            if not quoted and rest.lstrip().startswith("`"):
+                raise Unreadable(
+                    f"{place}: backticks are quotes for Node and text for Python; "
+                    "pass --format env-node or --format env-python"
+                )
             try:
                 value = _value(quoted, rest)
             except ValueError as error:
                 yield Problem(place, str(error))
             else:
                 if _VARIABLE.search((quoted[1] or "") if quoted else value):
-                    reading.warn("variables such as ${NAME} are stored as written, not expanded", place)
+                    reading.warn(NOT_EXPANDED, place)
                 yield text_record(place, assignment[1], value)
         elif text[start:end].strip()[:1] not in ("", "#"):
             yield Problem(place, "not of the form NAME=VALUE")
@@ -43,7 +49,7 @@ def _value(quoted: re.Match[str] | None, rest: str) -> str:
     if quoted is None:
         return rest
     if rest and not rest.startswith("#"):
-        raise ValueError("text follows the closing quote; a quote may be missing or need a backslash")
+        raise ValueError("text follows the closing quote; check the quotes, or name the dialect with --format")
     if quoted[1] is None:
         return quoted[2]
     if _WINDOWS_PATH.match(quoted[1]):  # "C:\new" has no line break

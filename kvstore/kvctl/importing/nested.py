@@ -1,15 +1,44 @@
 """Flattens nested documents: each value becomes a key, whose name is the path to it."""
 
-from kvstore.kvctl.importing.records import Problem, Reading, Records, text_record
+from kvstore.kvctl.importing.records import Format, Problem, Reading, Record, Records, Unreadable, text_record
 from kvstore.kvctl.importing.trees import Mapping, Node
 
 
 def read_nested(documents: list[Node], reading: Reading) -> Records:
+    if reading.document:
+        if reading.document > len(documents):
+            raise Unreadable(f"there is no document {reading.document}; the file has {len(documents)}")
+        documents = [documents[reading.document - 1]]
+    if reading.format is Format.YAML:
+        documents = [document for document in documents if document.value is not None]
+    if len(documents) > 1:
+        seen: dict[tuple[str, ...], object] = {}
+        for document in documents:
+            _refuse_overrides(document, (), seen, reading)
+        reading.warn(f"the file's {len(documents)} documents are merged; --document N imports only one")
     for document in documents:
         if isinstance(document.value, Mapping | list):
             yield from _children(document, "", reading)
-        elif document.value is not None:
+        elif reading.format is Format.JSON:
+            yield from _flattened(document, "", f"line {document.line}", reading)
+        else:  # any text is a YAML document
             yield Problem(f"line {document.line}", "the document is a single value, which has no key")
+
+
+def _refuse_overrides(node: Node, path: tuple[str, ...], seen: dict[tuple[str, ...], object], reading: Reading) -> None:
+    """Documents that disagree are alternatives, such as Spring's profiles, and their union would be none of them."""
+    content = None
+    if isinstance(node.value, Mapping):
+        for name, child in dict(node.value.pairs).items():
+            _refuse_overrides(child, (*path, name), seen, reading)
+    else:
+        records = _flattened(node, reading.separator.join(path), f"line {node.line}", reading)
+        content = {one.key: one.value for one in records if isinstance(one, Record)}
+    if seen.setdefault(path, content) != content:
+        raise Unreadable(
+            f"line {node.line}: an earlier document has another value for {reading.separator.join(path)!r}; "
+            "import each with --document N and a prefix of its own"
+        )
 
 
 def _children(parent: Node, path: str, reading: Reading) -> Records:
@@ -24,8 +53,6 @@ def _children(parent: Node, path: str, reading: Reading) -> Records:
         first = seen.setdefault(name, node)
         if first is not node and any(isinstance(one.value, Mapping | list) for one in (first, node)):
             yield Problem(place, f"line {first.line} has the same name")
-        elif not name:
-            yield Problem(place, "an empty key")
         else:
             yield from _flattened(node, key, place, reading)
 

@@ -6,8 +6,9 @@ from itertools import islice
 from pathlib import Path
 from typing import IO, Final
 
+from kvstore.kvctl.importing.dialects import DIALECTS, compared
 from kvstore.kvctl.importing.dumps import dump_format, fields_of, read_dump, read_lines
-from kvstore.kvctl.importing.env import ASSIGNMENT, read_env
+from kvstore.kvctl.importing.env import ASSIGNMENT, NOT_EXPANDED, read_env
 from kvstore.kvctl.importing.nested import read_nested
 from kvstore.kvctl.importing.records import Format, Reading, Records, Unreadable
 from kvstore.kvctl.importing.table import find_layout, read_table
@@ -16,11 +17,13 @@ from kvstore.kvctl.importing.trees import Node, parse_json, parse_toml, parse_ya
 
 _SNIFF_CHARACTERS: Final = 65536  # of each line
 _SUFFIXES: Final = {
-    **{"jsonl": Format.JSONL, "ndjson": Format.JSONL, "yaml": Format.YAML, "yml": Format.YAML},
-    **{"toml": Format.TOML, "env": Format.ENV, "csv": Format.CSV, "tsv": Format.CSV},
+    **{"json": Format.JSON, "jsonl": Format.JSONL, "ndjson": Format.JSONL, "yaml": Format.YAML, "yml": Format.YAML},
+    **{"toml": Format.TOML, "env": Format.ENV, "csv": Format.CSV, "tsv": Format.CSV, "properties": Format.PROPERTIES},
 }
 _TOML_TABLE: Final = re.compile(r"""\[\[? *[A-Za-z_"'][^],]*\]\]? *(#.*)?$""")
 _TOML_PAIR: Final = re.compile(r"""[\w."-]+( = (["'[{]|(true|false|[0-9.]+)$)|="{3}|='{3})""")
+_YAML_BLOCK: Final = re.compile(r"^---|: *[|>]?-?\n[ -]", re.MULTILINE)
+_YAML_NO_BREAK: Final = re.compile(r"^[^:#\n]*:\xa0", re.MULTILINE)
 _YAML_START: Final = re.compile(r"---|%YAML|- |[^=]*:( |$)")
 
 
@@ -28,6 +31,8 @@ def read(text: IO[str], source: Path, reading: Reading) -> Records:
     """Yield the records of a file, and set `reading.format` if it was not given. Raises Unreadable."""
     is_detected = reading.format is None
     reading.format = reading.format or _detect(text, source, reading)
+    # Without a telling name, Java's properties look like a .env file or like YAML.
+    rivals = [Format.PROPERTIES] if is_detected and not _by_name(source) else []
     try:
         match reading.format:
             case Format.JSONL:
@@ -35,9 +40,19 @@ def read(text: IO[str], source: Path, reading: Reading) -> Records:
             case Format.CSV:
                 yield from read_table(text, reading)
             case Format.ENV:
-                yield from read_env(whole(text), reading)
+                content, rivals = whole(text), [Format.ENV_PYTHON, Format.ENV_NODE, *rivals]
+                yield from compared(read_env(content, reading), content, rivals, reading)
+            case Format.ENV_PYTHON | Format.ENV_NODE | Format.PROPERTIES:
+                if "${" in (content := whole(text)):
+                    reading.warn(NOT_EXPANDED)
+                yield from DIALECTS[reading.format](content)
             case Format.YAML:
-                yield from read_nested(parse_yaml(whole(text)), reading)
+                content = whole(text)
+                if found := _YAML_NO_BREAK.search(content):
+                    line = content.count("\n", 0, found.start()) + 1
+                    reading.warn("a colon before a no-break space (U+00A0) does not end a key", f"line {line}")
+                rivals = [] if _YAML_BLOCK.search(content) else rivals
+                yield from compared(read_nested(parse_yaml(content), reading), content, rivals, reading)
             case Format.TOML:
                 yield from read_nested(parse_toml(whole(text)), reading)
             case _:
@@ -47,6 +62,18 @@ def read(text: IO[str], source: Path, reading: Reading) -> Records:
                 yield from (read_nested if reading.format is Format.JSON else read_dump)(documents, reading)
     except RecursionError:
         raise Unreadable("the document is nested too deeply") from None
+    _refuse_unused_options(reading)
+
+
+def _refuse_unused_options(reading: Reading) -> None:
+    for flag, given, formats in (
+        ("--base64", reading.base64, (Format.JSONL, Format.ETCD, Format.CONSUL)),
+        ("--document", reading.document, (Format.JSON, Format.YAML)),
+        ("--key-column", reading.key_column, (Format.CSV,)),
+        ("--value-column", reading.value_column, (Format.CSV,)),
+    ):
+        if given and reading.format not in formats:
+            raise Unreadable(f"{flag} does not apply to the format {reading.format}")
 
 
 def _json_documents(text: str) -> list[Node]:
@@ -73,15 +100,19 @@ def _detect(text: IO[str], source: Path, reading: Reading) -> Format:
     content = (line.strip() for line in lines(text))
     head = [line[:_SNIFF_CHARACTERS] for line in islice((line for line in content if line and line[0] != "#"), 100)]
     suffix = source.name.lower().rpartition(".")[2]
-    if suffix not in ("jsonl", "ndjson") and head and _is_entry(head[0]):
+    first = _json_line(text)
+    if first and not fields_of(first).keys().isdisjoint(("key", "key_utf8")) and dump_format(first):
         return Format.JSONL
     if suffix in ("jsonl", "ndjson") and head[:1] == ["["]:  # an indented array
         return Format.JSON
-    if suffix in _SUFFIXES:
-        return _SUFFIXES[suffix]
-    if source.name.startswith(".env.") and suffix != "json":
-        return Format.ENV
-    return Format.JSON if not head or suffix == "json" else _by_content(text, head, reading)
+    if named := _by_name(source):
+        return named
+    return Format.JSON if not head or (first and len(head) == 1) else _by_content(text, head, reading)
+
+
+def _by_name(source: Path) -> Format | None:
+    suffix = source.name.lower().rpartition(".")[2]
+    return _SUFFIXES.get(suffix) or (Format.ENV if source.name.startswith(".env.") else None)
 
 
 def _by_content(text: IO[str], head: list[str], reading: Reading) -> Format:
@@ -100,12 +131,11 @@ def _by_content(text: IO[str], head: list[str], reading: Reading) -> Format:
     raise Unreadable(f"line 1: the format is not recognized; pass --format with one of {', '.join(Format)}")
 
 
-def _is_entry(line: str) -> bool:
-    """Return whether a file that starts with this line is JSON Lines, whatever its name."""
-    if line.startswith(('{"key": "', '{"key":"')) and len(line) == _SNIFF_CHARACTERS:  # a long line, which was cut off
-        return True
+def _json_line(text: IO[str]) -> Node | None:
+    """Return the first line that is not a comment, if it is a JSON object or array by itself."""
+    line = next((line for line in map(str.strip, lines(text)) if line and line[0] != "#"), "")
     try:
         [document] = parse_json(line)
     except (ValueError, RecursionError):
-        return False
-    return not fields_of(document).keys().isdisjoint(("key", "key_utf8")) and dump_format(document) is not None
+        return None
+    return document if line[0] in "{[" else None

@@ -17,6 +17,9 @@ class Format(StrEnum):
     TOML = "toml"
     ENV = "env"
     CSV = "csv"
+    ENV_PYTHON = "env-python"
+    ENV_NODE = "env-node"
+    PROPERTIES = "properties"
 
 
 class Leased(StrEnum):
@@ -59,6 +62,7 @@ class Reading:
     base64: bool | None = None
     leased: Leased | None = None
     allow_empty: bool = False
+    document: int | None = None  # counted from 1
     warn: Warnings = field(default_factory=Warnings)
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from kvstore.kvctl.failures import Failure, LeftOut
-from kvstore.kvctl.importing.records import Leased, Reading
+from kvstore.kvctl.importing.records import Format, Leased, Reading
 from kvstore.kvctl.importing.sources import Source
 from tests.kvstore.client.clusters import Cluster
 from tests.kvstore.kvctl.processes import kvctl
@@ -64,6 +64,12 @@ def test_formats_as_people_save_them(name: str, tmp_path: Path) -> None:
         ),
         ("a.jsonl", '{"key_utf8": 7, "value_utf8": {"a": [1.0, null, "x"]}}', {"7": '{"a":[1.0,null,"x"]}'}),
         ("a.jsonl", '[\n{"key_utf8": "a",\n"value_utf8": "1"}]', {"a": "1"}),
+        ("a.json", '{"packages": {"": {"name": "a"}}}', {"packages//name": "a"}),
+        ("a.json", '{"key": "YQ==", "version": 1}', {"key": "YQ==", "version": "1"}),
+        ("a.json", '{"key": "a", "flags": ["x"]}', {"key": "a", "flags/0": "x"}),
+        ("a.json", '{"kvs": ["a"]}', {"kvs/0": "a"}),
+        ("unnamed", '["a"]', {"0": "a"}),
+        ("a.properties", '! a\nb: "1" #2\nc\\ d=caf\\u00e9\\\n  \\:', {"b": '"1" #2', "c d": "café:"}),
         ("a.jsonl", '# a comment\n{"Key": "YWJj", "mod_revision": 2}', {"abc": ""}),
         (
             ".env",
@@ -82,7 +88,14 @@ def test_values_stay_as_written(name: str, text: str, expected: dict[str, str], 
     [
         ("a.json", '{"a": 1,\n"a": 2}', "line 1, key 'a': the key \"a\" gets another value at line 2"),
         ("a.json", '{"a/b": 1,\n"a": {"b": 2}}', "another value at line 2"),
-        ("a.json", '{"a": {\n"": 1}}', "line 2, key 'a/': an empty key"),
+        ("a.json", '{\n"": 1}', "line 2, key '': an empty key"),
+        ("a.yaml", "a: [x]\n---\na: [x, y]", "line 3: an earlier document has another value for 'a'"),
+        ("a.yaml", "a: {b: 1}\n---\na: off", "--document N"),
+        ("a.properties", "a=1\\\n2\nb=C:\\users", "line 3: \\u needs"),
+        ("a.properties", "a=1\n\\\n# b", "line 2: the line has only a backslash"),
+        (".env", "A=`x`", "line 1: backticks"),
+        ("a.jsonl", '{"key_utf8": "a", "expires_at": "2030-01-01"}', '"expires_at" must be'),
+        ("a.jsonl", '{"key_utf8": "a", "expires_at": "9999-01-01T00:00Z"}', '"expires_at" must be'),
         ("a.json", '{"a": 1,\n"b": "x', "line 2, column 6: not valid JSON: the file ends"),
         ("a.json", '{"a": "\\ud800"}', "surrogate"),
         ("a.json", "[" * 5000, "nested too deeply"),
@@ -128,6 +141,51 @@ def test_options_settle_what_is_ambiguous(tmp_path: Path) -> None:
     assert imported(file, "a: {b: 1}", separator=".") == {"a.b": "1"}
     assert imported(file, LEASED, leased=Leased.KEEP) == {"a": "1"}
     assert imported(file, LEASED, leased=Leased.SKIP, allow_empty=True) == {}
+
+
+def test_dotenv_dialects(tmp_path: Path) -> None:
+    file, text = tmp_path / ".env", "A=x#y\nB=`z`\nC=\"\\t\\n\" # c\nD='it\\'s\n'"
+    assert imported(file, text, format=Format.ENV_NODE) == {"A": "x", "B": "z", "C": "\\t\n", "D": "it\\'s\n"}
+    assert imported(file, text, format=Format.ENV_PYTHON) == {"A": "x#y", "B": "`z`", "C": "\t\n", "D": "it's\n"}
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "warning"),
+    [
+        (".env", "A=x#y\nB=1", 'env-node gives other values for "A";'),
+        (".env", "A='\\\\'", 'env-python gives other values for "A";'),
+        (".env", 'A="x\\n" # y', ""),
+        ("unnamed", "a=Order #1", "properties gives other values"),
+        ("unnamed", "a: Order #1", "properties gives other values"),
+        ("a.yaml", "a: 1\n---\nb: 2", "2 documents are merged"),
+        ("a.yaml", "a:\n  b:\xa01", "no-break space"),
+        ("a.jsonl", '{"key_utf8": "a"}', "without a value"),
+        ("a.json", '[{"key": "a", "flags": "0", "value": "MQ=="}]', ""),
+        ("a.yaml", "---\na: 1\n---\n", ""),
+        ("a.jsonl", '{"key_utf8": "a", "value_utf8": "1", "ttl": 5}', "not stored"),
+    ],
+)
+def test_warnings(name: str, text: str, warning: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    imported(tmp_path / name, text)
+    printed = capsys.readouterr().err
+    assert warning in printed if warning else not printed
+
+
+def test_one_document_of_several(tmp_path: Path) -> None:
+    assert imported(tmp_path / "a.yaml", "a: 1\n---\na: 2", document=2) == {"a": "2"}
+    with pytest.raises(Failure, match="no document 2"):
+        imported(tmp_path / "a.yaml", "a: 1", document=2)
+    with pytest.raises(Failure, match="does not apply"):
+        imported(tmp_path / ".env", "A=1", document=2)
+
+
+@pytest.mark.parametrize("fields", ['"key": "a", "flags": 0', '"key": "YQ==", "mod_revision": 2'])
+def test_a_dump_is_never_stored_undecoded(fields: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(Failure):
+        imported(tmp_path / "a.json", f'[{{{fields}, "value": "new name"}}]')
+    assert "--no-base64" not in capsys.readouterr().err
+    with pytest.raises(Failure):
+        imported(tmp_path / "a.json", f'[{{{fields}, "value": "ZGIx"}}]', base64=False)
 
 
 def test_nothing_is_written_by_a_dry_run_or_a_refusal(cluster: Cluster, tmp_path: Path) -> None:

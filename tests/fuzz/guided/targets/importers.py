@@ -18,7 +18,10 @@ from kvstore.kvctl.importing.sources import Source
 from tests.fuzz.guided.support import scratch
 
 MODULES = (
-    *(f"kvstore.kvctl.importing.{name}" for name in ("dumps", "env", "nested", "readers", "sources", "table")),
+    *(
+        f"kvstore.kvctl.importing.{name}"
+        for name in ("dialects", "dumps", "env", "nested", "readers", "sources", "table")
+    ),
     *("kvstore.kvctl.importing.text", "kvstore.kvctl.importing.trees", "yaml.scanner", "yaml.composer", "tomllib"),
 )
 WORDS = (

@@ -1,0 +1,86 @@
+"""Reads NAME=VALUE files as python-dotenv, Node's dotenv or Java do. They disagree on comments, quotes and escapes."""
+
+import io
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final
+
+from kvstore.kvctl.formats import quote
+from kvstore.kvctl.importing.records import Format, Problem, Reading, Record, Records, Unreadable, text_record
+
+NAMES_SHOWN: Final = 10
+
+_NODE_NAME: Final = re.compile(r"[^\S\n]*(?:export[^\S\n]+)?([A-Za-z0-9_.-]+)(?:[^\S\n]*=|:[^\S\n])")
+_NODE_QUOTED: Final = re.compile(r"""\s*((["'`])(?:\\\2|(?!\2).)*\2)[^\S\n]*(?=[#\n])""", re.DOTALL)
+
+
+def _read_python(text: str) -> Records:
+    from dotenv.parser import parse_stream
+
+    for key, value, (source, line), is_invalid in parse_stream(io.StringIO(text)):
+        blank_lines = source.count("\n") - source.lstrip().count("\n")
+        place = f"line {line + blank_lines}"
+        if key is not None and value is not None:
+            yield text_record(place, key, value)
+        elif key is not None or is_invalid:
+            yield Problem(place, "not of the form NAME=VALUE, or a quote is misplaced")
+
+
+def _read_node(text: str) -> Records:
+    text += "\n"
+    start, line = 0, 1
+    while start < len(text):
+        end, place = text.index("\n", start), f"line {line}"
+        if name := _NODE_NAME.match(text, start):
+            quoted = _NODE_QUOTED.match(text, name.end())
+            end = text.index("\n", quoted.end()) if quoted else end
+            value = quoted[1] if quoted else text[name.end() : end].partition("#")[0].strip()
+            if value.startswith('"'):
+                value = value.replace("\\n", "\n").replace("\\r", "\r")
+            if not value.startswith(("'", '"', "`")):
+                yield text_record(place, name[1], value)
+            elif value[1:].endswith(value[0]):
+                yield text_record(place, name[1], value[1:-1])
+            else:
+                yield Problem(place, "the quote is never closed, or text follows it")
+        elif text[start:end].strip()[:1] not in ("", "#"):
+            yield Problem(place, "not of the form NAME=VALUE")
+        line += text.count("\n", start, end + 1)
+        start = end + 1
+
+
+def _read_properties(text: str) -> Records:
+    import javaproperties
+
+    line = 1
+    try:
+        for element in javaproperties.parse(text):
+            if element.source.lstrip(" \t\f").startswith("\\\n"):  # the library and Java disagree on what follows
+                yield Problem(f"line {line}", "the line has only a backslash; remove it")
+            elif isinstance(element, javaproperties.KeyValue):
+                yield text_record(f"line {line}", element.key, element.value)
+            line += element.source.count("\n")
+    except javaproperties.InvalidUEscapeError:
+        raise Unreadable(f"line {line}: \\u needs four hexadecimal digits; write a backslash as \\\\") from None
+
+
+DIALECTS: Final = {Format.ENV_PYTHON: _read_python, Format.ENV_NODE: _read_node, Format.PROPERTIES: _read_properties}
+
+
+def compared(records: Records, text: str, dialects: Iterable[Format], reading: Reading) -> Records:
+    """Yield the records, and warn about the values that one of the dialects finds to be different in the same text."""
+    values: dict[bytes, bytes] = {}
+    for record in records:
+        if isinstance(record, Record):
+            values[record.key] = record.value
+        yield record
+    for dialect in dialects:
+        with suppress(Unreadable):
+            theirs = {one.key: one.value for one in DIALECTS[dialect](text) if isinstance(one, Record)}
+            if keys := [quote(key) for key, value in values.items() if theirs.get(key, value) != value]:
+                more = f" and {len(keys) - NAMES_SHOWN} more" if len(keys) > NAMES_SHOWN else ""
+                reading.warn(
+                    f"the file was read as {reading.format}, but --format {dialect} gives other values for "
+                    f"{', '.join(keys[:NAMES_SHOWN])}{more}; compare them with --dry-run"
+                )
