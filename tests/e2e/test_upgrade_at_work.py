@@ -95,7 +95,7 @@ async def test_an_upgrade_from_0_2_loses_no_task_message_or_ttl(make_cluster):
                     program.wait()
 
             async def have_left():
-                return not (await client.leases()).leases
+                return not (await client.leases()).ids
 
             await until(have_left)
         assert await asyncio.to_thread(check_all_alike, cluster) == schema.FORMAT_TRANSACTIONS
