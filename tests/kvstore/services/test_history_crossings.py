@@ -115,6 +115,17 @@ async def test_a_watch_passes_a_compaction_that_happened_while_it_was_away(clien
         assert [(await anext(watch)).events[0].kv.value for _ in range(2)] == [b"1", b"2"]
 
 
+async def test_an_observer_does_not_repeat_the_leader_after_a_compaction(client: Client) -> None:
+    async with client.election("boss") as election, aclosing(election.observe()) as leaders:
+        await election.campaign("first")
+        await anext(leaders)
+        revision = await compact(client)
+        following = asyncio.ensure_future(anext(leaders))
+        await until(lambda: following.done() or any(w.next_revision > revision for w in client._watches._watches))
+        await election.proclaim("second")
+        assert (await following).value == b"second"
+
+
 async def test_get_stream_resumes_at_a_compacted_revision(client: Client, monkeypatch) -> None:
     for name in "abc":
         await client.put(f"range/{name}", name)

@@ -23,6 +23,7 @@ from kvstore.mvcc import deletes
 from kvstore.mvcc.hash import corrupt_key, hash_kv
 from kvstore.pb import history_pb2
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.kv_pb2 import Event
 from tests.kvstore.state.support import live_bytes, state_hash
 from tests.sim.member import checks
 from tests.sim.member.admins import Administrator, check_users
@@ -288,7 +289,7 @@ class Phases:
         assert member.link is not None
         request = history_pb2.ReadHistoryRequest(key=b"\0", range_end=b"\0")
         data = await member.link.call("/kvstore.v1.History/Read", request.SerializeToString(), 60.0)
-        events = [change.event for change in checks.history_changes(data)]
+        events = [Event(type=one.event.type, kv=one.event.kv) for one in checks.history_changes(data)]
         kept = [revision for revision in sorted(model.events) if revision >= store.first_revision]
         expected = [event for revision in kept for event in model.events[revision]]
         if events != expected:

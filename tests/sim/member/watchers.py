@@ -84,6 +84,7 @@ class Watcher:
         request.progress_notify = rng.chance(0.5)
         request.fragment = rng.chance(0.3)
         if not whole:
+            request.ttls = request.resumed = request.progress_notify  # as our own client resumes a watch
             epoch = self._world.begun // 250
             request.key = LOW + f"{epoch:04}/".encode()
             request.range_end = b"" if rng.chance(0.3) else request.key[:-1] + b"0"
