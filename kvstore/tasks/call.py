@@ -6,6 +6,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any
 
+from kvstore.client.call_context import on_rate_limit
 from kvstore.tasks.app import App
 from kvstore.tasks.change import Attempt, running
 from kvstore.tasks.django import check_async_connections, fresh_connections
@@ -28,6 +29,7 @@ class Call:
     def run(self) -> Outcome:
         """Call an ordinary function."""
         running.set(self.attempt)
+        on_rate_limit.set(self.attempt._on_outage)
         hooks = self.app.hooks.task
         try:
             with fresh_connections(), around(hooks, self.function, self.attempt) if hooks else nullcontext():
@@ -43,6 +45,7 @@ class Call:
     async def run_async(self) -> Outcome:
         """Call a coroutine function."""
         running.set(self.attempt)
+        on_rate_limit.set(self.attempt._on_outage)
         hooks = self.app.hooks.task
         try:
             check_async_connections()

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -22,8 +23,9 @@ class Job:
     started_at: float = 0.0  # the monotonic time at which the function was called, or 0 before that
     deadline: float = math.inf  # the monotonic time at which its `run_timeout` ends
     progress: str = ""  # not yet reported
-    has_met_outage: bool = False  # a read of the function had to wait for the cluster
+    has_met_outage: bool = False  # a call of the function had to wait for the cluster
     is_reporting: bool = False  # it has an outcome, which the cluster may be slow to accept
+    report_stall: Callable[[], object] = bool  # asks the cluster to stop the run timeout
     stopped: Failure | None = None  # the outcome, if the worker has stopped the attempt
     linger: ReportLinger | None = None
     runs_in: "asyncio.Task[None] | None" = None  # None once there is an outcome, whose report must not be cancelled
@@ -45,7 +47,10 @@ class Job:
         return Failure(error)
 
     def note_outage(self) -> None:
-        self.has_met_outage = True
+        """Any thread may call this."""
+        if not self.has_met_outage:
+            self.has_met_outage = True
+            self.report_stall()
 
     def set_progress(self, text: str) -> None:
         self.progress = text

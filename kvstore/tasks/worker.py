@@ -9,6 +9,7 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final, final
 
 import structlog
@@ -265,13 +266,17 @@ class Worker:
 
     async def _handle(self, session: Session, stream: WorkStream, job: Job) -> None:
         stall = None
+        if job.task.run_timeout_ms:
+            job.report_stall = partial(
+                asyncio.get_running_loop().call_soon_threadsafe, stream.beat, {}, [job.assigned.token]
+            )
         try:
             outcome = job.stopped or await self._execute(session, stream, job)
             if job.linger is not None:
                 await job.linger.finished()
             if job.deadline < math.inf:
                 job.is_reporting = True
-                stall = asyncio.get_running_loop().call_later(STALL_SECONDS, stream.beat, {}, [job.assigned.token])
+                stall = asyncio.get_running_loop().call_later(STALL_SECONDS, job.report_stall)
             await self._reporter.report(session, job, outcome)
         finally:
             if stall is not None:

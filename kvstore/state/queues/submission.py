@@ -22,6 +22,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskSubmitRequest,
     TaskSubmitResponse,
 )
+from kvstore.state.prefix_quotas import check_tasks
 from kvstore.state.queues.groups import GROUP_TAKEN
 from kvstore.state.queues.ids import isolate
 from kvstore.state.queues.lifecycle import Lifecycle, new_delivery, unique_row
@@ -53,6 +54,7 @@ async def submit(
 ) -> bytes | KvError:
     isolates, now = tasks.isolates(group), group.entry_time
     if tasks.has_delivery and wanted.HasField("part"):
+        check_tasks(group, () if wanted.part.offset else wanted.tasks)  # a group that has begun may finish
         staged = submit_part(tasks, wanted, user, isolates, now)
         if staged is not None:
             return staged
@@ -70,6 +72,7 @@ async def submit(
         if txn_of(wanted) is not None and any(map(tasks.unique_key_owner, new)):
             # The task would not be created, so a retry of this request would go unrecognised and write the keys again.
             return with_txn(response, txn_field(wanted, b""))
+    check_tasks(group, new)
     tasks.groups.check(new)
     if len(new) < len(wanted.tasks):
         finals = {task.id for task in new if task.waits_for}

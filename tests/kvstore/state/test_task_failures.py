@@ -5,11 +5,12 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.auth.table import NOBODY
 from kvstore.common import levels
 from kvstore.errors import KvError
 from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
-from kvstore.pb.tasks_pb2 import BLOCKED, CANCELLED, DELAYED, FAILED, RUNNING, WAITING, Task, TaskFailure
-from kvstore.services.queues.checks import fill_in
+from kvstore.pb.tasks_pb2 import BLOCKED, CANCELLED, DELAYED, FAILED, RUNNING, WAITING, Task, TaskCommand, TaskFailure
+from kvstore.services.queues.checks import check_early, fill_in
 from kvstore.state.queues.attempts import STALE_ATTEMPT
 from kvstore.state.queues.reads import list_tasks, read_status
 from kvstore.state.queues.submission import NO_TASK, NOT_DISMISSIBLE, REPLACED_MAX
@@ -136,6 +137,13 @@ async def test_a_lower_feature_level_keeps_its_rules(cluster: Cluster) -> None:
     await cluster.submit(Task(id="c", queue="q", deadline_ms=1, on_failure=HANDLER))
     await cluster.wait(1)
     assert (await cluster.fail(cluster.assigned[1], is_final=True), failures(cluster)) == (FAILED, [])
+    for new in (
+        {"cancel": {"dismiss": True}},
+        {"set_schedule": {"owner": "a"}},
+        {"submit": {"tasks": [{"deadline_ms": 1}]}},
+    ):
+        with pytest.raises(KvError, match="needs feature level 4"):
+            check_early(cluster.state.store, cluster.state.applier.tasks.ledger, TaskCommand(**new), NOBODY)
 
 
 @pytest.mark.parametrize(

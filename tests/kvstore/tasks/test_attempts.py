@@ -117,7 +117,8 @@ async def test_a_completion_that_cannot_be_sent_fails_the_attempt(whole_member: 
         return {"result": "x" * 1_700_000, "huge": "x" * 20_000_000}.get(how)
 
     async with app, working(app):
-        for how in ("write", "result", "huge"):
+        assert "RequestTooLarge" in await error_of(await app.submit(spoil, "write"))
+        for how in ("result", "huge"):
             assert "rejected the task's completion" in await error_of(await app.submit(spoil, how))
         for how in ("condition", "task"):
             assert "Error" in await error_of(await app.submit(spoil, how))

@@ -14,7 +14,7 @@ from typing import Final, final
 from kvstore.common.topics import topic_key
 from kvstore.errors import LEASE_EXISTS, KvError
 from kvstore.mvcc.store import MvccStore
-from kvstore.pb import history_pb2, rpc_pb2
+from kvstore.pb import history_pb2, quota_pb2, rpc_pb2
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.kv_pb2 import Event, KeyValue
 from kvstore.server.requests.proposal import Proposal
@@ -155,6 +155,10 @@ class Crew:
         nothing = history_pb2.HistoryBudgetRequest(budget=history_pb2.HistoryBudget(bytes=0))
         while self._world.options.all_features and not await self._ask(_BUDGET, nothing):
             await asyncio.sleep(BACKOFF_SECONDS)
+        if self._world.options.topics and self._world.options.all_features:
+            prefixes = [{"prefix": {"prefix": prefix}} for prefix in (b"kvstore/topics/", b"kvstore/tasks/")]
+            for quota in ({"topic": {"topic": "eu.prices", "max_messages": 3}}, *prefixes):
+                await self._ask("/kvstore.v1.Quotas/Set", quota_pb2.SetQuotaRequest(**quota))
 
     async def _publish(self, number: int) -> None:
         world, rng = self._world, self._world.options.stream(f"publisher {number}")
