@@ -27,7 +27,6 @@ from kvstore.client.errors import (
     NotFound,
     Overloaded,
     PermissionDenied,
-    RateLimited,
     ResponseDropped,
     RevisionError,
     StaleAttempt,
@@ -170,14 +169,15 @@ class Consumer:
         """
         writes, tasks = split_tasks(operations, tasks)
         request = txn.txn(compares, writes) if writes or compares else None
+        complete = partial(self._tasks.complete, message.task, message.token, txn=request, tasks=tasks)
         while True:
             try:
-                outcome = await self._tasks.complete(message.task, message.token, txn=request, tasks=tasks)
+                outcome = await self._inbox.settle([message.token], until_admitted(complete))
                 break
             except StaleAttempt:
                 self._inbox.forget(message.token)
                 return False
-            except (Unavailable, RateLimited):  # retrying is idempotent
+            except Unavailable:  # the outcome is unknown, and retrying is idempotent
                 self._inbox.check_client()
                 await asyncio.sleep(RETRY_SECONDS)
         if outcome.completed:
@@ -200,7 +200,8 @@ class Consumer:
         try:
             while acked := self._acked[:ACKS_MAX]:
                 try:
-                    await self._tasks.complete_many(acked)
+                    complete = partial(self._tasks.complete_many, acked)
+                    await self._inbox.settle([token for _, token in acked], until_admitted(complete))
                 except (Unavailable, Overloaded, ResponseDropped, DataLoss) as error:
                     self._inbox.check_client()
                     log.warning("could not acknowledge messages; retrying", reason=error.message)

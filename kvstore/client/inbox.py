@@ -6,6 +6,7 @@ so a prefetched message has no clock running, and a failure can be blamed on the
 
 import asyncio
 from collections import deque
+from collections.abc import Awaitable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from math import inf
@@ -17,12 +18,13 @@ from kvstore.client.gaps import OnGap, PendingGap, gap_in
 from kvstore.client.kv import KvClient
 from kvstore.client.subscription_session import SubscriptionSession
 from kvstore.client.tasks import TaskCalls
-from kvstore.client.throttling import until_admitted
+from kvstore.client.throttling import T, until_admitted
 from kvstore.client.types import Change, Message
 from kvstore.client.work import WorkStream, must_confirm
 from kvstore.pb.tasks_pb2 import TaskAttempt, TaskWorkResponse
 
 RETRY_SECONDS: Final = 0.2
+STALL_SECONDS: Final = 0.1
 PRUNED: Final = "the message was pruned from the history, or erased"
 
 
@@ -169,6 +171,16 @@ class Inbox:
         """The message's handler has succeeded, so it is not to blame for a later exception."""
         if self._current == token:
             self._current = 0
+
+    async def settle(self, tokens: list[int], call: Awaitable[T]) -> T:
+        """Await an acknowledgement. If the cluster keeps it waiting, have the messages' run timeouts stopped."""
+        if self._stream is None or not self._session.run_timeout:
+            return await call
+        timer = asyncio.get_running_loop().call_later(STALL_SECONDS, partial(self._stream.beat, {}, tokens))
+        try:
+            return await call
+        finally:
+            timer.cancel()
 
     def forget(self, token: int) -> None:
         self._assigned.pop(token, None)

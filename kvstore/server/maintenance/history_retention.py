@@ -16,6 +16,7 @@ import structlog
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.horizon import Horizon
+from kvstore.mvcc.history.hot_counters import SPARED_PARTS, counter_horizon
 from kvstore.mvcc.history.retention import daily_bytes, due_horizon, due_revision, floor_of, held_bytes, history_bytes
 from kvstore.mvcc.history.size import HistorySize
 from kvstore.mvcc.history.time_corrections import read_offset
@@ -158,11 +159,13 @@ class HistoryPruner:
         due = Horizon.of_prefixes({b"": 0} | store.horizon.topics).capped(store.compact_revision)
         if budget.prefixes:
             due = due.raised(due_horizon(store, budget, now))
+        counters = counter_horizon(store, budget.bytes)
+        due, limit = due.raised(counters), budget.bytes + (budget.bytes // SPARED_PARTS if counters.highest() else 0)
         await self._measure(due.raised(store.horizon))
         if self.budget != budget:  # measuring can take long, and pruning cannot be undone
             return Horizon()
         if self._size is not None and budget.bytes:
-            due = due.raised(Horizon(revisions=(self._size.due_revision(budget.bytes),)))
+            due = due.raised(Horizon(revisions=(self._size.due_revision(limit),)))
             budget.ClearField("bytes")
         return due.raised(Horizon(revisions=(due_revision(store, budget, now),)))
 

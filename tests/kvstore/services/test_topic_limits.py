@@ -141,3 +141,18 @@ async def test_a_pruned_prefix_leaves_the_size_to_other_keys(member: RunningMemb
     assert store.first_revision > first
     with pytest.raises(RevisionError):
         [kv async for kv in await client.state_at("config", revision=first)]
+
+
+@pytest.mark.parametrize("counters", [1, 50])
+async def test_hot_counters_push_out_only_their_own_history(
+    member: RunningMember, client: Client, counters: int
+) -> None:
+    await client.set_history_retention(1_000_000)
+    for color in ("green", "red"):
+        await client.put("app/color", color)
+    for _ in range(3):
+        for _ in range(10):
+            await asyncio.gather(*[client.increment(f"app/hits/{one % counters:<2000}") for one in range(20)])
+        await prune(member, client)
+    assert len([one async for one in client.history("app/color")]) == 2
+    assert 900_000 < (await client.history_retention()).bytes < 1_100_000

@@ -281,3 +281,12 @@ def test_kvctl(embedded: Member, capfd: pytest.CaptureFixture[str], monkeypatch:
     assert kvctl("quota remove --prefix a/") == (0, 'removed the quota of prefix "a/"\n')
     assert kvctl("quota remove --prefix a/")[0] == 1
     assert kvctl("quota remove --for-user *")[0] == 0
+
+    kvctl("topic limit clicks --max-age 1m --max-bytes 2kB")
+    assert kvctl("topic limit") == (0, "clicks: age 60s, bytes 2.0 kB, messages unlimited\n")
+    with urlopen(f"http://{embedded.address}/v3/quotas/set", b'{"topic": {"topic": "clicks", "max_bytes": 0}}'):
+        assert json.loads(kvctl("topic limit clicks -w json")[1])[0]["max_bytes"] == 0
+    for wrong in ("--max-age 1s", "clicks --max-age soon", "clicks --max-age 9999w", "clicks --max-bytes -1"):
+        assert kvctl(f"topic limit {wrong}")[0]
+    kvctl("topic limit clicks --max-age 0")
+    assert kvctl("topic limit") == (0, "")

@@ -12,7 +12,7 @@ from kvstore.errors import KvError
 from kvstore.mvcc import deletes, schema
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.pb.command_pb2 import FeatureLevel
+from kvstore.pb.command_pb2 import FeatureLevel, HistoryCommand
 from kvstore.pb.keys_pb2 import IncrementRequest, KeysExpiry, KeysOp, KeysPutRequest, KeysTxnRequest
 from kvstore.pb.quota_pb2 import PrefixQuota, QuotaCommand, RemoveQuotaRequest, SetQuotaRequest, UserQuota
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskCompleteRequest, TaskSubmitRequest, TaskWorkRequest
@@ -205,3 +205,20 @@ async def test_the_corruption_check_covers_quotas(state: State) -> None:
         with state.store.view() as view:
             hashes.add(await hash_tasks(view))
     assert len(hashes) == 3
+
+
+async def test_backlogs_and_topic_limits_need_their_level(state: State) -> None:
+    prefix = b"kvstore/topics/a/"
+    commands = [
+        QuotaCommand(backlogs=[{"prefix": prefix, "backlog_bytes": 500}]),
+        QuotaCommand(set={"topic": {"topic": "a", "max_messages": 1}}),
+        HistoryCommand(forget_by_key={"topics": [{"prefix": prefix, "revision": 2}]}),
+    ]
+    await state.apply(quota(prefix, max_bytes=100))
+    for is_enabled in (False, True):
+        for command in commands:
+            await state.apply(command)
+        assert [bool(state.store.history.topics), bool(state.store.horizon.topics)] == [is_enabled] * 2
+        await state.apply(pb.PutRequest(key=prefix))
+        assert state.store.current_revision == 2  # the second put is refused
+        await state.apply(FeatureLevel(level=schema.LEVEL_TRANSACTIONS))

@@ -182,6 +182,9 @@ class Requests:
                 self._set(message, field, depth)
         if _may_be_wide(descriptor) and rng.random() < 0.2:  # a key and an end that are drawn apart rarely span much
             message.key, message.range_end = rng.choice(WIDE)
+        if descriptor.name == "Task" and message.HasField("on_failure"):  # or nearly all handlers would be refused
+            for name in ("id", "then", "waits_for"):
+                message.on_failure.ClearField(name)
 
     def _set(self, message: Message, field: FieldDescriptor, depth: int) -> None:
         rng, held = self._rng, getattr(message, field.name)
@@ -263,7 +266,7 @@ def _lists(descriptor: Descriptor, path: tuple[FieldDescriptor, ...] = ()) -> It
     for field in descriptor.fields:
         if field.message_type is not None and field.is_repeated:
             yield (*path, field)
-        elif field.message_type is not None:
+        elif field.message_type not in (None, descriptor):
             yield from _lists(field.message_type, (*path, field))
 
 

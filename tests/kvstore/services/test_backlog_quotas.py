@@ -1,0 +1,142 @@
+"""A quota counts the backlog of topics and queues, and no quota keeps a consumer from draining it."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+from kvstore.client import Client, txn
+from kvstore.client.errors import NoSpace, QuotaExceeded, RateLimited
+from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
+from kvstore.pb.tasks_pb2 import Task
+from kvstore.server.maintenance.quota_backlog import REPORT_SECONDS, BacklogMeter
+from kvstore.services.queues import dispatch
+from kvstore.state.command import Op
+from tests.kvstore.services import test_topic_limits
+from tests.kvstore.services.member import RunningMember
+from tests.kvstore.services.test_topic_limits import ORDERS
+from tests.kvstore.services.test_unread_messages import both_kinds, publish, read
+from tests.support.waiting import until
+
+member, client = test_topic_limits.member, test_topic_limits.client
+MESSAGE = len(ORDERS + "ann0")
+Measure = Callable[[], Awaitable[int]]
+
+
+@pytest.fixture
+def backlog(member: Any, client: Client) -> Measure:
+    meter = BacklogMeter(member.server)
+
+    async def measure() -> int:
+        member.server.clock += REPORT_SECONDS
+        await meter.scan()
+        await meter.report()
+        return (await client.quotas()).prefixes[0].backlog_bytes
+
+    return measure
+
+
+@both_kinds
+@pytest.mark.parametrize("prefix", [ORDERS, "kvstore/topics/"])
+async def test_unread_messages_count_until_they_are_read(
+    client: Client, backlog: Measure, kind: str, prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dispatch, "WINDOW", 4)
+    await client.set_prefix_quota(prefix, max_bytes=5 * MESSAGE)
+    await publish(client, range(8))
+    await client.publish("clicks", "1")
+    assert await backlog() == 0
+    await read(client, kind, 0)
+    assert await backlog() == 8 * MESSAGE
+    with pytest.raises(QuotaExceeded, match="backlog"):
+        await publish(client, range(1))
+    await read(client, kind, 6)
+    assert await backlog() == 2 * MESSAGE
+    await publish(client, range(1))
+    await read(client, kind, 3)
+    assert await backlog() == 0
+    await client.set_subscription("mail", from_revision=0)
+    assert await backlog() == 9 * MESSAGE
+    await client.tasks.delete_subscription("mail")
+    assert await backlog() == 0
+
+
+async def test_ids_count_for_their_topic(client: Client, backlog: Measure) -> None:
+    await client.set_prefix_quota(ORDERS, max_bytes=100)
+    await client.publish("orders", "", id="x" * 100)
+    assert await backlog() > 100
+    assert (await client.publish("orders", "", id="x" * 100)).repeated
+    await client.delete("kvstore/topics/orders:ids/", prefix=True)
+    assert await backlog() == 0
+
+
+async def test_tasks_count_until_they_are_gone(client: Client, backlog: Measure) -> None:
+    async def submit(id_: str, queue: str = "mail") -> Any:
+        return await client.tasks.submit([Task(id=id_, queue=queue, name="send", payload=bytes(10_000))])
+
+    await client.set_prefix_quota("kvstore/tasks/mail", max_bytes=5000)
+    await submit("a")
+    await submit("b", "other")
+    assert 10_000 < await backlog() < 11_000
+    with pytest.raises(QuotaExceeded):
+        await submit("c")
+    assert (await submit("a")).repeated
+    await submit("d", "other")
+    await client.tasks.cancel("a")
+    assert await backlog() == 0
+    await submit("c")
+
+
+@both_kinds
+@pytest.mark.parametrize("refusal", [QuotaExceeded, NoSpace])
+async def test_a_full_quota_refuses_only_the_consumers_own_writes(
+    member: RunningMember, client: Client, kind: str, refusal: type[Exception]
+) -> None:
+    await read(client, kind, 0, retries=1)
+    await publish(client, range(2))
+    if refusal is NoSpace:
+        alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=AlarmType.NOSPACE)
+        await member.server.propose_one(Op.ALARM, alarm.SerializeToString())
+        member.server.quota.flag, member.server.quota.tight = 1, True
+    else:
+        await client.set_prefix_quota("", max_bytes=1)
+        with pytest.raises(QuotaExceeded):
+            await client.subscribe("new", topic="orders").__aenter__()
+    async with getattr(client, kind)("mail") as messages:
+        reader = aiter(messages)
+        await messages.failed(await anext(reader), "\N{CAT}" * 4000, final=True)
+        second = await anext(reader)
+        with pytest.raises(refusal):
+            await messages.done(second, [txn.put("own", bytes(100))])
+        assert await messages.done(second)
+    assert len([one async for one in client.dead_letters("mail")]) == 1
+    for name, value in [
+        ("unknown", "1 0"),
+        ("mail", "not an offset"),
+        ("mail/1", ""),
+        ("mail\tattempts", "x" * 60_000),
+    ]:
+        with pytest.raises(refusal):
+            await client.put(f"kvstore/subscriptions/{name}", value)
+
+
+@both_kinds
+async def test_throttling_costs_no_attempt(member: RunningMember, client: Client, kind: str) -> None:
+    server = member.server
+    await publish(client, range(1))
+    # The member's clock stands still, so the time to retry is always beyond this client's deadline.
+    async with (
+        Client(member.url, timeout=0.9) as slow,
+        getattr(slow, kind)("mail", topic="orders", retries=0, run_timeout=600) as messages,
+    ):
+        message = await anext(aiter(messages))
+        await client.set_user_quota("*", max_requests_per_second=1)
+        with pytest.raises(RateLimited):
+            await asyncio.gather(slow.put("a", ""), slow.put("b", ""))
+        refused = sum(server.user_quotas.rate_limited.values())
+        done = asyncio.create_task(messages.done(message, [txn.put("sent", "")]))
+        await until(lambda: sum(server.user_quotas.rate_limited.values()) > refused)
+        await until(lambda: not any(one.at for one in server.tasks.ledger.held.values()))  # no run timeout
+        await client.remove_user_quota("*")
+        assert await done
