@@ -337,7 +337,7 @@ def _same(told: list[kv_pb2.Event], expected: list[kv_pb2.Event], truth: Truth, 
 
 def _expected(session: WatchSession, truth: Truth, first: int, last: int) -> list[kv_pb2.Event]:
     return [
-        event
+        kv_pb2.Event(type=event.type, kv=event.kv)  # the history also has fields about TTLs
         for revision in range(first, last + 1)
         for event in truth.events.get(revision, ())
         if session.low <= event.kv.key < session.high
