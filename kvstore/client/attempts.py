@@ -37,6 +37,8 @@ R = TypeVar("R", covariant=True)  # noqa: PLC0105
 
 Headers: TypeAlias = list[tuple[str, str]] | None
 
+# A timeout may be infinite, but grpcio treats a deadline after the year 2262 as expired. This is about 30 years.
+_TIMEOUT_SECONDS_MAX: Final = 1e9
 _NO_MEMBERS: Final[frozenset[Endpoint]] = frozenset()
 # A member refuses a request with other errors before it looks up the key, so they say nothing about earlier attempts.
 _OUTCOME_CODES: Final = frozenset(
@@ -95,7 +97,7 @@ class Call(Generic[Q, R]):
         self._pool = pool
         self._method = method
         self._request = request
-        self._timeout = timeout
+        self._timeout = timeout = min(timeout, _TIMEOUT_SECONDS_MAX)
         self._dial_timeout = dial_timeout
         self._loop = loop = asyncio.get_running_loop()
         self._connected_at = now = loop.time()  # `dial_timeout` counts from this time
@@ -210,7 +212,7 @@ class Call(Generic[Q, R]):
         if seconds <= 0 and response is None:
             raise DeadlineExceeded("the deadline expired before the request could be sent")
         # Round up so that calls have identical headers, which are much cheaper for both sides.
-        seconds = ceil(1000 * min(seconds, 1e12)) / 1000  # the timeout may be infinite
+        seconds = ceil(1000 * seconds) / 1000
         if self._pool.credentials is None:
             return self._send_once(endpoint, seconds) if response is None else response
         return endpoint.call_with_login(partial(self._send_once, endpoint, seconds), seconds, response)
