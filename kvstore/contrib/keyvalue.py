@@ -3,10 +3,12 @@
 This module needs the extra `keyvalue`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from datetime import datetime
-from typing import Final
+from functools import wraps
+from typing import Any, Final, ParamSpec, Self, TypeVar, Unpack
 
+from key_value.aio import errors
 from key_value.aio.stores.base import (
     BaseContextManagerStore,
     BaseDestroyCollectionStore,
@@ -17,10 +19,36 @@ from key_value.aio.stores.base import (
 )
 
 from kvstore.client import Client
+from kvstore.client.durations import InvalidOption, duration_ms
+from kvstore.client.errors import ClientError, RequestTooLarge, Unavailable
+from kvstore.contrib.errors import also_as
 from kvstore.contrib.key_paths import Scan, folder, map_concurrently, root, segment, text_of
+from kvstore.tasks.app import ClientOptions
+from kvstore.tasks.connections import Connections
+
+P = ParamSpec("P")
+R = TypeVar("R")
 
 LIST_LIMIT: Final = 10_000  # the default of the library's own stores
 _TTL_MIN_SECONDS: Final = 0.001
+_ERRORS: Final[dict[type[Exception], type[Exception]]] = {  # the first match counts
+    Unavailable: errors.StoreConnectionError,
+    RequestTooLarge: errors.ValueTooLargeError,
+    InvalidOption: errors.InvalidTTLError,  # the TTL is the only option of the store's calls
+    ClientError: errors.KeyValueStoreError,
+    UnicodeDecodeError: errors.DeserializationError,
+}
+
+
+def _library_errors(method: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Coroutine[Any, Any, R]]:
+    @wraps(method)
+    async def call(*args: P.args, **kwargs: P.kwargs) -> R:
+        try:
+            return await method(*args, **kwargs)
+        except tuple(_ERRORS) as error:
+            raise also_as(next(host for own, host in _ERRORS.items() if isinstance(error, own)), error) from error
+
+    return call
 
 
 class KvstoreStore(
@@ -30,21 +58,33 @@ class KvstoreStore(
     BaseDestroyStore,
     BaseContextManagerStore,
 ):
-    """A py-key-value store whose entries the cluster deletes when their TTL ends. Use it on one event loop at a time.
+    """A py-key-value store whose entries the cluster deletes when their TTL ends.
 
-    cluster: the members' addresses, or a `Client` for TLS, credentials and timeouts. The store closes only a client
-        that it has created.
+    cluster: the members' addresses. Threads, event loops and forked processes can then share the store. It also takes a
+        `Client`, which binds it to that client's event loop, and which it does not close.
     prefix: the prefix of all keys that it reads and writes. `destroy` deletes only these.
     default_collection: the collection of calls that name none.
+    options: `timeout`, `tls`, `user` and `password`, as for `Client`.
     """
 
     def __init__(
-        self, cluster: str | Sequence[str] | Client, *, prefix: str = "keyvalue/", default_collection: str | None = None
+        self,
+        cluster: str | Sequence[str] | Client,
+        *,
+        prefix: str = "keyvalue/",
+        default_collection: str | None = None,
+        **options: Unpack[ClientOptions],
     ) -> None:
         if not isinstance(cluster, Sequence | Client):
             raise TypeError(f"expected endpoints or a Client, not {type(cluster).__name__}")
-        self._cluster = cluster
-        self._own_client: Client | None = None
+        for name in options:
+            if isinstance(cluster, Client):
+                raise TypeError(f"pass {name} to the Client, or give the store endpoints instead")
+            if name not in ClientOptions.__annotations__:
+                raise TypeError(f"KvstoreStore has no option {name!r}")
+        if "timeout" in options:
+            options["timeout"] = duration_ms("timeout", options["timeout"]) / 1000
+        self._cluster = cluster if isinstance(cluster, Client) else Connections(lambda: cluster, options)
         self._prefix = root(prefix)
         super().__init__(
             client_provided_by_user=isinstance(cluster, Client), default_collection=default_collection, stable_api=True
@@ -52,21 +92,28 @@ class KvstoreStore(
 
     @property
     def _client(self) -> Client:
-        """The library sets a store up only once, but allows its use after `close`, so the client is made on demand."""
-        if isinstance(self._cluster, Client):
-            return self._cluster
-        if self._own_client is None:
-            self._own_client = Client(self._cluster)
-            self._exit_stack.push_async_callback(self._disconnect, self._own_client)
-        return self._own_client
+        return self._cluster if isinstance(self._cluster, Client) else self._cluster.client()
 
-    async def _disconnect(self, client: Client) -> None:
-        self._own_client = None
-        await client.close()
+    # The library's exit stack is shared by all event loops, so it cannot close their clients.
+
+    async def __aenter__(self) -> Self:
+        if isinstance(self._cluster, Connections):
+            self._cluster.enter()
+        return await super().__aenter__()
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Close the running event loop's connections. The store reconnects if it is used again."""
+        if isinstance(self._cluster, Connections):
+            await self._cluster.leave()
+        await super().close()
 
     def _key(self, collection: str, key: str) -> bytes:
         return self._prefix + folder(collection) + segment(key)
 
+    @_library_errors
     async def _get_managed_entry(self, *, collection: str, key: str) -> ManagedEntry | None:
         value = (await self._client.get(self._key(collection, key))).value
         return None if value is None else self._serialization_adapter.load_json(json_str=value.decode())
@@ -89,6 +136,7 @@ class KvstoreStore(
     ) -> None:
         await self._put(collection, dict(zip(keys, managed_entries, strict=True)))
 
+    @_library_errors
     async def _put(self, collection: str, entries: dict[str, ManagedEntry]) -> None:
         # Serialize all entries first, so that nothing is written if one is invalid.
         values = {key: self._serialization_adapter.dump_json(entry=entry) for key, entry in entries.items()}
@@ -100,12 +148,14 @@ class KvstoreStore(
 
         await map_concurrently(put, list(entries))
 
+    @_library_errors
     async def _delete_managed_entry(self, *, key: str, collection: str) -> bool:
         return (await self._client.delete(self._key(collection, key))).deleted > 0
 
     async def _delete_managed_entries(self, *, keys: Sequence[str], collection: str) -> int:
         return sum(await map_concurrently(lambda key: self._delete_managed_entry(key=key, collection=collection), keys))
 
+    @_library_errors
     async def _get_collection_keys(self, *, collection: str, limit: int | None = None) -> list[str]:
         prefix, limit = self._prefix + folder(collection), limit or LIST_LIMIT
         scan = Scan(self._client, prefix, expected=limit, keys_only=True)
@@ -114,6 +164,7 @@ class KvstoreStore(
             keys.append(text_of(kv.key.removeprefix(prefix)))
         return keys
 
+    @_library_errors
     async def _get_collection_names(self, *, limit: int | None = None) -> list[str]:
         scan = Scan(self._client, self._prefix, expected=1, keys_only=True)
         names: list[str] = []
@@ -122,9 +173,11 @@ class KvstoreStore(
             scan.skip(self._prefix + folder(names[-1]))
         return names
 
+    @_library_errors
     async def _delete_collection(self, *, collection: str) -> bool:
         return (await self._client.delete(self._prefix + folder(collection), prefix=True)).deleted > 0
 
+    @_library_errors
     async def _delete_store(self) -> bool:
         await self._client.delete(self._prefix, prefix=True)
         return True

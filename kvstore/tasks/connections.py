@@ -1,4 +1,4 @@
-"""The connections of an app. A `Client` works on one event loop, so an app has one for each loop and process."""
+"""The connections of an app or a backend. A `Client` works on one event loop, so each loop and process has its own."""
 
 import asyncio
 import os

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 from django.conf import settings
 
-__all__ = ["BaseTaskBackend", "base", "exceptions", "normalize_json", "signals", "task_backends"]
+__all__ = ["BaseTaskBackend", "InvalidTask", "base", "exceptions", "normalize_json", "signals", "task_backends"]
 
 
 def _uses_backport() -> bool:
@@ -17,8 +17,10 @@ def _uses_backport() -> bool:
 if TYPE_CHECKING or _uses_backport():  # only the backport has annotations
     from django_tasks import base, exceptions, signals, task_backends
     from django_tasks.backends.base import BaseTaskBackend
+    from django_tasks.exceptions import InvalidTaskError as InvalidTask
     from django_tasks.utils import normalize_json
 else:
     from django.tasks import base, exceptions, signals, task_backends
     from django.tasks.backends.base import BaseTaskBackend
+    from django.tasks.exceptions import InvalidTask
     from django.utils.json import normalize_json

@@ -12,17 +12,18 @@ from typing import Any, Final, TypeVar
 
 from django.apps import apps
 from django.core import checks
-from django.core.exceptions import ImproperlyConfigured
+from django.core.exceptions import ImproperlyConfigured, SuspiciousOperation
 from django.utils import timezone
 
 from kvstore.client.blocking import loop_thread
 from kvstore.client.durations import DURATION_SECONDS_MAX, InvalidOption
-from kvstore.client.errors import InvalidRequest, NotFound
+from kvstore.client.errors import InvalidRequest, NotFound, RequestTooLarge
 from kvstore.client.tasks import TaskInfo
 from kvstore.contrib.django import records
-from kvstore.contrib.django.api import BaseTaskBackend, base, exceptions, normalize_json, signals
+from kvstore.contrib.django.api import BaseTaskBackend, InvalidTask, base, exceptions, normalize_json, signals
 from kvstore.contrib.django.options import Options
 from kvstore.contrib.django.records import Enqueued, Run
+from kvstore.contrib.errors import also_as
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 from kvstore.tasks.function import make_task
@@ -96,15 +97,21 @@ class KvstoreBackend(BaseTaskBackend):
         options["queue"], options["priority"] = task.queue_name, priority - base.TASK_MIN_PRIORITY
         run_after = None if task.run_after is None else task.run_after.timestamp()
         if run_after is not None and run_after > DURATION_SECONDS_MAX:
-            raise InvalidOption(f"run_after must be before December 2069, not {task.run_after}")
+            raise also_as(InvalidTask, InvalidOption(f"run_after must be before December 2069, not {task.run_after}"))
         if run_after is not None and run_after > time.time():
             options["start_time"] = math.ceil(1000 * run_after) / 1000
         enqueued = Enqueued(self.alias, time.time(), task.queue_name, priority, run_after, options.get("retries"))
         keywords = {**normalize_json(kwargs), records.ENQUEUED: asdict(enqueued)}
-        return make_task(task.module_path, normalize_json(args), keywords, options)
+        try:
+            return make_task(task.module_path, normalize_json(args), keywords, options)
+        except InvalidRequest as error:
+            raise also_as(InvalidTask, error) from None
 
     async def _submit(self, message: Task) -> str:
-        return (await self.settings.client.tasks.submit([message])).ids[0]
+        try:
+            return (await self.settings.client.tasks.submit([message])).ids[0]
+        except RequestTooLarge as error:
+            raise also_as(InvalidTask, error) from None
 
     def _ready(self, task: "base.Task[..., T]", id_: str, message: Task) -> "base.TaskResult[T]":
         args, keywords = json.loads(message.payload)
@@ -124,8 +131,13 @@ class KvstoreBackend(BaseTaskBackend):
         return info, runs
 
     def _result(self, info: TaskInfo, runs: list[Run]) -> "base.TaskResult[Any]":
-        task = records.find_task(info.name, info.id)
-        args, keywords = json.loads(info.payload or b"[[], {}]")
+        try:
+            task = records.find_task(info.name, info.id)
+            args, keywords = json.loads(info.payload or b"[[], {}]")
+        except (ImportError, SuspiciousOperation, TypeError, ValueError) as error:
+            if f'"{records.ENQUEUED}":'.encode() in info.payload:
+                raise  # Django has enqueued the task, so a 404 would hide that its code is missing
+            raise also_as(exceptions.TaskResultDoesNotExist, error) from error
         enqueued, kwargs = records.split(self.alias, keywords)
         value = None
         if info.state == "done":

@@ -95,6 +95,8 @@ class _Function:
 
 def _is_final(failure: Failure, attempt: Attempt, retries: float | None) -> bool:
     """Django does not retry a task that raises an exception, so it takes the option `retries`, or `Retry`."""
+    if failure.is_released:
+        return False
     if failure.is_final or (retries is None and not failure.is_requested):
         return True
     return attempt.number > (RETRIES if retries is None else retries)

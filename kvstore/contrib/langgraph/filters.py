@@ -2,6 +2,7 @@
 
 import operator
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from itertools import takewhile
 from typing import Any, Final, TypeAlias
 
@@ -35,6 +36,9 @@ def _condition(name: str, operand: Any) -> Test:
         raise ValueError(f"unknown filter operator {name!r}; use $eq, $ne, $gt, $gte, $lt or $lte")
 
     def is_ordered(value: Any) -> bool:
+        if isinstance(value, str) or isinstance(operand, str):
+            with suppress(TypeError, ValueError, OverflowError):  # other texts, such as dates, are ordered as texts
+                return bool(_ORDERINGS[name](float(value), float(operand)))
         try:
             return bool(_ORDERINGS[name](value, operand))
         except TypeError:  # as in SQL, a missing field or one of another type does not match

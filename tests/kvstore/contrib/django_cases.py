@@ -19,7 +19,7 @@ from django.utils import timezone
 
 from kvstore.client import SyncClient
 from kvstore.contrib.django import KvstoreBackend
-from kvstore.contrib.django.api import base, exceptions, signals, task_backends
+from kvstore.contrib.django.api import InvalidTask, base, exceptions, signals, task_backends
 from kvstore.tasks import NonRetryable, Retry, TaskCancelled, TaskFailed, current
 from kvstore.tasks.function import make_task
 from tests.support.waiting import wait_for
@@ -206,6 +206,27 @@ def test_only_tasks_run_and_an_unknown_one_waits_for_a_newer_worker(store, tmp_p
     assert note.get_result(known).return_value == "from kvctl"
     with pytest.raises(SuspiciousOperation):
         task_backends["default"].get_result(plain)
+
+
+@pytest.mark.parametrize("name", ["report", "billing.report", "os.mkdir", ".report"])
+def test_another_programs_task_has_no_result(store, name):
+    [id_] = store.tasks.submit([make_task(name, [], {}, {"queue": "other"})]).ids
+    with pytest.raises(exceptions.TaskResultDoesNotExist):
+        task_backends["default"].get_result(id_)
+
+
+def test_a_failed_import_of_djangos_own_task_is_not_hidden(store):
+    task = make_task("shop.tasks.gone", [], {"django.tasks": {"backend": "default"}}, {"queue": "other"})
+    with pytest.raises(ImportError) as raised:
+        task_backends["default"].get_result(store.tasks.submit([task]).ids[0])
+    assert not isinstance(raised.value, exceptions.TaskResultDoesNotExist)
+
+
+def test_a_task_that_cannot_be_stored_is_invalid(store):
+    with pytest.raises(InvalidTask, match="run_after"):
+        note.using(run_after=datetime(9999, 1, 1, tzinfo=UTC)).enqueue("late")
+    with pytest.raises(InvalidTask):
+        note.enqueue("x" * 1_700_000)
 
 
 @pytest.mark.parametrize("id_", ["", "123", "x" * 5000, "\udc80"], ids=["empty", "short", "long", "surrogate"])

@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import operator
 import os
+import pickle
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -12,14 +13,29 @@ from typing import Annotated, TypedDict
 from uuid import uuid4
 
 import pytest
-from key_value.aio.errors import SerializationError
+from key_value.aio.errors import (
+    DeserializationError,
+    InvalidTTLError,
+    KeyValueStoreError,
+    SerializationError,
+    StoreConnectionError,
+    ValueTooLargeError,
+)
 from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.checkpoint.serde.types import ERROR
 from langgraph.store.base import GetOp, PutOp
 from langgraph.store.memory import InMemoryStore
 
 from kvstore.client import Client, SyncClient
-from kvstore.client.errors import DataLoss, DeadlineExceeded, QuotaExceeded, RateLimited
+from kvstore.client.errors import (
+    DataLoss,
+    DeadlineExceeded,
+    InvalidRequest,
+    NotConnected,
+    QuotaExceeded,
+    RateLimited,
+    RequestTooLarge,
+)
 from kvstore.contrib import keyvalue
 from kvstore.contrib.langgraph import KvstoreSaver, KvstoreStore, records
 from tests.support.cluster import Cluster, clean_environment
@@ -302,6 +318,17 @@ def names(items):
     return [(item.namespace, item.key) for item in items]
 
 
+def test_numbers_and_numeric_strings_are_ordered_as_in_langgraphs_own_store(client):
+    ours, theirs, values = KvstoreStore(client), InMemoryStore(), [9, "9", 10, "10", 9.5, "-1e2", True]
+    for store in (ours, theirs):
+        store.batch([PutOp(("n",), str(at), {"n": value}) for at, value in enumerate(values)])
+    for name, operand in itertools.product(["$eq", "$ne", "$gt", "$gte", "$lt", "$lte"], values):
+        wanted = {"n": {name: operand}}
+        assert names(ours.search(("n",), filter=wanted)) == names(theirs.search(("n",), filter=wanted)), wanted
+    ours.put(("dates",), "k", {"day": "2026-03-01"})
+    assert ours.search(("dates",), filter={"day": {"$gt": "2026-02-28"}})
+
+
 def test_the_store_agrees_with_langgraphs_own(client):
     ours, theirs = KvstoreStore(client), InMemoryStore()
     namespaces = [("a",), ("a", "b"), ("a", "b", "c"), ("a", "c"), ("ab",), ("b", "b", "c"), ("b", "x", "c", "d")]
@@ -429,6 +456,47 @@ async def test_the_store_closes_only_its_own_client(address, client):
             assert await store.get("k") == {}
             own = store._client
         assert own._pool.is_closed
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_event_loops_and_forked_processes_share_the_stores(address, client):
+    entries, items = keyvalue.KvstoreStore(address), KvstoreStore(address)
+
+    async def write(name):
+        async with asyncio.timeout(30):
+            await entries.put(name, {})
+            await items.aput(("n",), name, {})
+
+    asyncio.run(write("closed loop"))
+    with asyncio.Runner() as runner:
+        runner.run(write("open loop"))
+        if not (child := os.fork()):
+            try:
+                asyncio.run(write("child"))
+            finally:
+                os._exit(0)
+        os.waitpid(child, 0)
+        runner.run(write("after the fork"))
+    assert len(keys(client)) == 8
+
+
+async def test_errors_are_both_the_librarys_and_the_clients(address, client, tmp_path):
+    client.put("keyvalue/default_collection/binary", b"\xff")
+    store, absent = keyvalue.KvstoreStore(address), keyvalue.KvstoreStore(f"unix://{tmp_path}/s", timeout=0.05)
+    client.set_prefix_quota("keyvalue/full/", max_bytes=1)
+    async with store, absent:
+        for call, theirs, ours in (
+            (absent.keys(), StoreConnectionError, NotConnected),
+            (store.put("k", {"text": "x" * LARGE}), ValueTooLargeError, RequestTooLarge),
+            (store.put("k", {}, ttl=4e9), InvalidTTLError, InvalidRequest),
+            (store.put("k", {}, collection="full"), KeyValueStoreError, QuotaExceeded),
+            (store.get_many(["binary"]), DeserializationError, UnicodeDecodeError),
+        ):
+            with pytest.raises(theirs) as raised:
+                await call
+            copy = pickle.loads(pickle.dumps(raised.value))
+            assert isinstance(copy, ours)
+            assert str(copy) == str(raised.value) != ""
 
 
 @pytest.mark.slow

@@ -1,0 +1,27 @@
+"""Errors that a program can catch both by a framework's class and by their original class."""
+
+from functools import cache
+from typing import Any
+
+
+def also_as(host: type[Exception], error: Exception) -> Exception:
+    """Return a copy of the error that is also an instance of `host`."""
+    return error if isinstance(error, host) else _create(host, type(error), error.args, vars(error))
+
+
+def _create(host: type[Exception], own: type[Exception], args: tuple[Any, ...], state: dict[str, Any]) -> Exception:
+    kind = _combined(host, own)
+    error = kind.__new__(kind)
+    # The two classes' constructors take different arguments, so only that of their built-in base can run.
+    builtin: Any = next(base for base in own.__mro__ if base.__module__ == "builtins")
+    builtin.__init__(error, *args)
+    vars(error).update(state)
+    return error
+
+
+@cache
+def _combined(host: type[Exception], own: type[Exception]) -> type[Exception]:
+    def reduce(error: Exception) -> tuple[Any, ...]:
+        return _create, (host, own, error.args, vars(error))
+
+    return type(host.__name__, (own, host), {"__reduce__": reduce})
