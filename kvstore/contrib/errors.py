@@ -9,7 +9,7 @@ def also_as(host: type[Exception], error: Exception) -> Exception:
     return error if isinstance(error, host) else _create(host, type(error), error.args, vars(error))
 
 
-def _create(host: type[Exception], own: type[Exception], args: tuple[Any, ...], state: dict[str, Any]) -> Exception:
+def _create(host: type, own: type, args: tuple[Any, ...], state: dict[str, Any]) -> Exception:
     kind = _combined(host, own)
     error = kind.__new__(kind)
     # The two classes' constructors take different arguments, so only that of their built-in base can run.

@@ -1,10 +1,10 @@
-// The Quotas view: the limits of prefixes and users, with their usage.
+// The Quotas view: the limits of prefixes, users and topics, with their usage.
 
 import { html, nothing } from "./lit-html.js";
 import { call } from "./api.js";
 import { escaped, fromBase64, toBase64, unescaped, utf8 } from "./bytes.js";
 import { kvctl, quoted, record } from "./commands.js";
-import { count, keyName, shownText, size } from "./format.js";
+import { count, interval, keyName, shownText, size } from "./format.js";
 import { address, attempt, every } from "./screen.js";
 import { badge, confirmButton, empty, loading, matches, searchField, table } from "./widgets.js";
 import { perform } from "./writes.js";
@@ -14,6 +14,7 @@ const NEARLY_FULL = 0.8; // as in the alert
 const MIB = 1024 * 1024;
 const PREFIX_COLUMNS = { Prefix: "name", Size: "", Keys: "", "": "actions" };
 const USER_COLUMNS = { User: "name", "Requests/s": "", Watches: "", "Rate limited": "number", "": "actions" };
+const TOPIC_COLUMNS = { Topic: "name", "Maximum age": "", "Maximum size": "", "Maximum messages": "" };
 
 export const title = "Quotas";
 
@@ -33,10 +34,11 @@ export function view() {
   if (quotas === null) return loading();
   const prefixes = (quotas.prefixes ?? []).filter(({ prefix }) => matches(escaped(fromBase64(prefix))));
   const users = (quotas.users ?? []).filter(({ user }) => matches(user));
+  const topics = (quotas.topics ?? []).filter(({ topic }) => matches(topic));
   return html`
     <div class="bar">
       <h1>Quotas</h1>
-      ${searchField("Search by prefix or user")}
+      ${searchField("Search by prefix, user or topic")}
     </div>
     <div class="bar">
       <h2>Prefixes</h2>
@@ -60,6 +62,7 @@ export function view() {
       An empty field keeps the limit, and 0 means no limit. Each member limits users by itself, and the usage of users
       is that of this member.
     </p>
+    ${topics.length ? [html`<h2 class="section">Topic limits</h2>`, table(TOPIC_COLUMNS, topics.map(topicCells))] : nothing}
   `;
 }
 
@@ -73,10 +76,22 @@ function prefixCells(quota) {
   return [
     html`<a class="mono" data-row href=${address("keys", { in: prefix })}>${prefix ? keyName(prefix) : "all keys"}</a>
       ${isCounting ? badge("counting", "active") : nothing}`,
-    usage(quota.used_bytes, quota.max_bytes, size),
+    [usage(quota.used_bytes, quota.max_bytes, size), backlog(quota)],
     usage(quota.used_keys, quota.max_keys, count),
     removeButton(`prefix ${escaped(prefix)}`, { prefix: quota.prefix ?? "" }, ["--prefix", quoted(prefix)]),
   ];
+}
+
+function backlog({ backlog_bytes: used, max_bytes: limit }) {
+  if (!used) return nothing;
+  return html`<div title="Unread messages or unfinished tasks">
+    ${usage(used, limit, size)} <small>backlog</small>
+  </div>`;
+}
+
+function topicCells({ topic, max_age_ms: age, max_bytes: bytes, max_messages: messages }) {
+  const limit = (value, show) => (Number(value) ? show(Number(value)) : "no limit");
+  return [shownText(topic), limit(age, interval), limit(bytes, size), limit(messages, count)];
 }
 
 function userCells({ user, max_requests_per_second: rate = 0, watches, max_watches, rate_limited = 0 }) {

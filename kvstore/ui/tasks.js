@@ -9,7 +9,7 @@ import { count, keyName, lastLine, relativeTime, shown, shownText } from "./form
 import { countLink, listTasks, matchesTask, pauseButton, retryAllButton } from "./queues.js";
 import { groupOf } from "./reserved.js";
 import { address, every } from "./screen.js";
-import { badge, empty, loading, matches, searchField, showMore, table, tabs } from "./widgets.js";
+import { badge, confirmButton, empty, loading, matches, searchField, showMore, table, tabs } from "./widgets.js";
 import { perform } from "./writes.js";
 
 const POLL_MS = 2000;
@@ -165,6 +165,8 @@ function details({ task, state, attempt = 0, progress, error, result, time_ms: t
   const queue = queueOf(task);
   const group = groupOf(queue);
   const act = (action) => () => perform(`tasks/${action}`, { id: task.id }, kvctl(["task", action], id), read);
+  const leave = () => (location.hash = address("tasks", { queue }));
+  const dismiss = () => perform("tasks/cancel", { id: task.id, dismiss: true }, kvctl(["task", "dismiss"], id), leave);
   const section = (name, bytes) =>
     bytes
       ? html`<h3>${name}</h3>
@@ -175,6 +177,7 @@ function details({ task, state, attempt = 0, progress, error, result, time_ms: t
       <h1>${nameOf(task)}</h1>
       ${["FAILED", "CANCELLED"].includes(state) ? html`<button class="primary" @click=${act("retry")}>Retry</button>` : nothing}
       ${["DONE", "FAILED", "CANCELLED"].includes(state) ? nothing : html`<button @click=${act("cancel")}>Cancel task</button>`}
+      ${state === "FAILED" ? confirmButton(id, "Dismiss", "Delete this dead letter", dismiss) : nothing}
       <a class="button" href=${address("tasks", { queue })}>Back</a>
     </div>
     <section class="panel">

@@ -603,6 +603,7 @@ def test_an_edit_and_a_restore_keep_the_ttl(browser: Browser, client: SyncClient
     go(browser, "#/keys?key=login")
     browser.wait_text("expires in 2 h", ".facts")
     edit(browser, value="new")
+    assert 8000 < (client.ttl("login") or 0) <= 9000
     go(browser, f"#/changes?key=login&from={first}&show=diff")
     browser.click("button", "Restore old value")
     browser.click("button", "Confirm restore")
@@ -690,6 +691,37 @@ def test_all_dead_letters_are_retried(browser: Browser, client: SyncClient, memb
     browser.click("button", "Retry all dead letters")
     browser.wait_text("No dead letters")
     assert len(post(member, "tasks/list", queue="kvstore/subscription/doomed", state="WAITING")["tasks"]) == 30
+
+
+def test_a_dead_letter_is_dismissed(browser: Browser, member: Member) -> None:
+    post(member, "tasks/submit", tasks=[{"id": "late", "queue": "unserved", "start_timeout_ms": 1}])
+    wait_for(lambda: post(member, "tasks/get", id="late")["status"]["state"] == "FAILED", "the dead letter")
+    go(browser, "#/tasks?id=late")
+    browser.click("button", "Dismiss")
+    browser.click("button", "Delete this dead letter")
+    browser.wait_text("Queues", "h1")
+    assert "tasks" not in post(member, "tasks/list", queue="unserved")
+
+
+def test_an_expired_key_is_shown_and_restored_with_its_ttl(browser: Browser, client: SyncClient) -> None:
+    first = client.put("lapsed", "old", ttl=7200).header.revision
+    client.put("lapsed", "new")
+    client.expire("lapsed", 0.001)
+    go(browser, "#/changes?key=lapsed")
+    for text in ("expired", "TTL set to 1 ms", "TTL 2 h"):
+        browser.wait_text(text, "tbody")
+    go(browser, f"#/changes?key=lapsed&from={first}&show=diff")
+    browser.click("button", "Restore old value")
+    browser.click("button", "Confirm restore with a TTL of 2 h")
+    browser.wait_text("Restored", "[role=status]")
+    assert client.ttl("lapsed")
+
+
+def test_topic_limits_are_listed(browser: Browser, member: Member) -> None:
+    post(member, "quotas/set", topic={"topic": "clicks", "max_age_ms": 3_600_000, "max_messages": 1000})
+    browser.click("header a", "Quotas")
+    browser.wait_text("Topic limits")
+    assert texts(browser, "td") == ["clicks", "1 h", "no limit", "1,000"]
 
 
 def test_a_hung_member_is_not_shown_as_healthy(browser: Browser, member: Member) -> None:
