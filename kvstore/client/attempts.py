@@ -18,6 +18,7 @@ from typing import Final, Generic, Protocol, TypeAlias, TypeVar, cast, final
 import grpc.aio
 
 from kvstore import errors as table
+from kvstore.client.call_context import on_rate_limit
 from kvstore.client.endpoints import Endpoint, EndpointPool, to_client_error, with_jitter
 from kvstore.client.errors import (
     CLIENT_CLOSED,
@@ -227,6 +228,7 @@ class Call(Generic[Q, R]):
         """Return the seconds until the next attempt, or None if the error ends the call."""
         left = self._left
         if isinstance(error, RateLimited):
+            on_rate_limit.get()()
             # The jitter takes at most half of the time that would be left for the next attempt.
             wait = error.retry_after
             return min(with_jitter(wait), (wait + left) / 2) if wait < left else None
