@@ -22,7 +22,7 @@ from kvstore import errors
 from kvstore.auth.changes import TokenChange
 from kvstore.auth.table import Identity
 from kvstore.common.failpoints import fail_async
-from kvstore.common.transactions import all_ops
+from kvstore.common.transactions import AnyTxn, all_ops
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.deletes import revoke
@@ -35,6 +35,7 @@ from kvstore.pb.command_pb2 import Request, RequestBatch
 from kvstore.state import alarms, auth, cluster
 from kvstore.state.checks import single_key
 from kvstore.state.command import UnknownRequest, parse_batch
+from kvstore.state.draining import is_draining
 from kvstore.state.leases import leases_to_revoke
 from kvstore.state.operations import NO_RESULT, Result, apply_operation, try_fast_path, txn_in
 from kvstore.state.origins import encode_author, encode_origin, encode_plain_origin, encode_record
@@ -357,7 +358,7 @@ class Applier:
             if denied is not None:
                 return denied
         refused = alarms.refusal(self._alarms, request, txn) if self._alarms else None
-        if refused is not None and not (refused == errors.NO_SPACE and self._repeats_completion(group, request)):
+        if refused is not None and not (refused == errors.NO_SPACE and self._needs_no_space(group, request, txn)):
             return refused
         if request.HasField("lease_revoke"):
             return await self._revoke(group, request, term, position, origins)
@@ -376,7 +377,9 @@ class Applier:
             self.receipts.rows.drop_responses()
         return result
 
-    def _repeats_completion(self, group: WriteGroup, request: Request) -> bool:
+    def _needs_no_space(self, group: WriteGroup, request: Request, txn: AnyTxn | None) -> bool:
+        if is_draining(group, request, txn):
+            return True
         is_completion = group.feature_level >= schema.LEVEL_WRITES and request.task.HasField("complete")
         return is_completion and attempts.is_completed(self.tasks.lifecycle.rows, request.task.complete)
 
