@@ -11,6 +11,7 @@ from kvstore.client.errors import NoSpace, NotFound, PermissionDenied, Precondit
 from kvstore.client.tasks import TaskCalls
 from kvstore.embedded import Member
 from kvstore.pb.tasks_pb2 import Task
+from kvstore.state.quota_commands import EVERYONE
 from kvstore.tasks import App, InvalidOption, TaskFailed, Worker, current
 from tests.kvstore.tasks.workers import working
 
@@ -114,6 +115,24 @@ async def test_being_throttled_costs_no_attempt(app: App, monkeypatch: pytest.Mo
     monkeypatch.setattr(TaskCalls, "complete", throttled)
     async with working(app):
         assert await (await app.submit(call)).result(60) == 1
+
+
+async def test_a_run_timeout_during_rate_limited_calls_costs_no_attempt(app: App) -> None:
+    tokens = []
+
+    @app.task(retries=0, run_timeout=1)
+    async def poll() -> int:
+        tokens.append(current().token)
+        while len(tokens) == 1:
+            await asyncio.gather(*[app.client.get("key") for _ in range(20)])
+        return current().number
+
+    await app.client.set_user_quota(EVERYONE, max_requests_per_second=10)
+    try:
+        async with working(app):
+            assert await (await app.submit(poll)).result(60) == 1
+    finally:
+        await app.client.remove_user_quota(EVERYONE)
 
 
 async def test_log_records_name_their_task(app: App, caplog: pytest.LogCaptureFixture) -> None:
