@@ -222,3 +222,14 @@ async def test_backlogs_and_topic_limits_need_their_level(state: State) -> None:
         await state.apply(pb.PutRequest(key=prefix))
         assert state.store.current_revision == 2  # the second put is refused
         await state.apply(FeatureLevel(level=schema.LEVEL_TRANSACTIONS))
+
+
+async def test_a_snapshot_file_has_the_limits_of_topics_and_their_level(state: State, tmp_path: Path) -> None:
+    await state.apply(FeatureLevel(level=schema.LEVEL_TRANSACTIONS))
+    await state.apply(QuotaCommand(set={"topic": {"topic": "a", "max_messages": 1}}))
+    await save(state.store, tmp_path / "file")
+    load_file(tmp_path / "file", tmp_path / "restored")
+    restored = State(tmp_path / "restored")
+    assert restored.store.history.topics[0].max_messages == 1
+    assert restored.store.feature_level == schema.LEVEL_TRANSACTIONS
+    restored.close()
