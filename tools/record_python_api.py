@@ -42,7 +42,7 @@ SECTIONS: Final = {
     "Users and roles": {"kvstore.client.auth": ""},
     "History": {
         "kvstore.client.history": "PastKeys Differences Past Difference CaughtUp HistoryRetention",
-        "kvstore.client.quotas": "Quotas PrefixQuota UserQuota",
+        "kvstore.client.quotas": "Quotas PrefixQuota UserQuota TopicLimits",
         "kvstore.client.erasure": "EraseResult Erasure Erasures ErasureProgress",
     },
     "Results": {"kvstore.client.types": ""},

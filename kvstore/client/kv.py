@@ -222,7 +222,7 @@ class KvClient:
         return TtlResult.of(response).ttl
 
     async def find_ttl(self, prefix: Bytes, *, timeout: float | None = None) -> bytes | None:
-        """Return the first key under a prefix that has a TTL, or None. Use it before copying keys, which loses TTLs.
+        """Return the first key under a prefix that has a TTL, or None.
 
         prefix: the prefix, which may be empty. etcd and earlier versions have no TTLs, so the result is None there.
         """
