@@ -21,7 +21,8 @@ WIDTH: Final = 120
 SECTIONS: Final = {
     "Clients": {"kvstore.client": "Client SyncClient"},
     "Transactions": {
-        "kvstore.client.txn": "get put delete message txn value version create_revision mod_revision lease"
+        "kvstore.client.txn": "get ttl put delete increment expire message submit txn "
+        "value version create_revision mod_revision lease"
     },
     "Watches, leases and locks": {
         "kvstore.client": "Watch KeepAlive Session Lock Election",

@@ -28,6 +28,7 @@ from kvstore.client.errors import (
 )
 from kvstore.client.lock_queue import Claim, first, wait_deleted
 from kvstore.client.subscription_session import SubscriptionSession
+from kvstore.client.task_ids import warn_if_reused
 from kvstore.client.tasks import TaskCalls
 from kvstore.common.offsets import Offset, decode_offset, encode_offset, offset_key
 from kvstore.errors import QUOTA_EXCEEDED
@@ -239,11 +240,16 @@ class Turn:
         when = [self.is_held, unchanged, *compares]
         then = [txn.put(key, value), *operations]
         if tasks:
-            made = await self._tasks.submit(tasks, txn.txn(when, then), skip_duplicates=True)
-            if made.repeated:  # below feature level 4: this request was applied, or only its tasks existed already
-                await self._reload()
-                return self.offset != before or await self._commit(offset, operations, compares, ())
+            made = await self._tasks.submit(tasks, txn.txn(when, then))
             succeeded = made.txn is not None and made.txn.succeeded
+            if not succeeded and made.duplicates:  # this request was applied before, or its duplicates prevent it
+                await self._reload()
+                if self.offset != before:
+                    return True
+            warn_if_reused([task for task in tasks if task.id in made.duplicates])
+            if not succeeded and made.duplicates:
+                others = [task for task in tasks if task.id not in made.duplicates]
+                return await self._commit(offset, operations, compares, others)
         else:
             succeeded = (await self._client.txn(when, then)).succeeded
         if succeeded:

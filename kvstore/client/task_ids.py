@@ -3,7 +3,14 @@
 import os
 import re
 import time
+from collections.abc import Iterable
 from typing import Final
+
+import structlog
+
+from kvstore.pb.tasks_pb2 import Task
+
+log = structlog.get_logger(__name__)
 
 _GENERATED: Final = re.compile(r"([0-9a-f]{14})[0-9a-f]{18}")
 _GENERATED_NS_MAX: Final = 3600 * 10**9  # an older id counts as chosen, which does no harm
@@ -18,3 +25,10 @@ def is_generated(id_: str) -> bool:
     """Whether the id comes from `new_id`, and was not chosen by the program."""
     found = _GENERATED.fullmatch(id_)
     return found is not None and abs(time.time_ns() - (int(found[1], 16) << 8)) <= _GENERATED_NS_MAX
+
+
+def warn_if_reused(duplicates: Iterable[Task]) -> None:
+    """A program that chose neither an id nor a unique key expects a new task, and `done` has no result to tell it."""
+    for task in duplicates:
+        if is_generated(task.id) and not task.unique_key:
+            log.warning("skipped a task that was submitted before; build a new one for each commit", task=task.id)

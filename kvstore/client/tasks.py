@@ -17,7 +17,7 @@ from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.endpoints import EndpointPool
 from kvstore.client.errors import NotFound, PreconditionFailed, Unimplemented
 from kvstore.client.task_groups import PART_TASKS, submit_in_parts
-from kvstore.client.task_ids import is_generated, new_id
+from kvstore.client.task_ids import is_generated, new_id, warn_if_reused
 from kvstore.client.task_levels import require_options
 from kvstore.client.types import TxnResult
 from kvstore.client.work import WorkStream
@@ -57,6 +57,7 @@ class Completed:
 
     completed: bool  # False if the transaction's comparisons failed; the attempt is then still running
     txn: TxnResult | None
+    duplicates: tuple[str, ...] = ()  # as in `Submitted`; empty for a repeat, and below feature level 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,16 +228,12 @@ class TaskCalls:
         tasks: Sequence[Task],
         txn: AnyTxn | None = None,
         *,
-        skip_duplicates: bool = False,
         timeout: float | None = None,
     ) -> Submitted:
         """Submit up to 1,000 tasks, atomically with `txn` if one is given. Tasks without an id are given one.
 
         Tasks whose ids are known are skipped. If all are known, the request counts as a retry and `txn` does not run.
         Nor does it run if a unique key is taken.
-
-        skip_duplicates: run `txn` in these cases too, if the cluster has feature level 4. Its comparisons must then
-            make it safe to repeat.
         """
         await require_options(self._calls, tasks, timeout)
         write = self._write_without_key if txn is None else self._write
@@ -246,7 +243,7 @@ class TaskCalls:
             # Otherwise the cluster may not know the id at a repeat, or a repeat would look like a duplicate.
             if task.unique_key or task.keep_ms or not is_generated(task.id):
                 write = self._write
-        request = pb.TaskSubmitRequest(tasks=tasks, skip_duplicates=skip_duplicates, **await self._field(txn, timeout))
+        request = pb.TaskSubmitRequest(tasks=tasks, **await self._field(txn, timeout))
         response = await write(lambda e: e.tasks.Submit, request, timeout)
         ids = tuple(response.ids[:])
         # Below feature level 4, the response does not list the duplicates.
@@ -310,7 +307,9 @@ class TaskCalls:
             response = await self._write(lambda e: e.tasks.Complete, request, timeout)
         else:
             response = await self._completions.complete(request, timeout)
-        return Completed(response.completed, txn_result(response))
+        duplicates = [tasks[at] for at in response.duplicates]
+        warn_if_reused(duplicates)
+        return Completed(response.completed, txn_result(response), tuple(task.id for task in duplicates))
 
     async def complete_many(self, attempts: Sequence[tuple[str, int]]) -> None:
         """Complete up to 1,000 attempts without writes, given as (id, token). Stale attempts are skipped."""

@@ -215,7 +215,7 @@ class TaskSubmitRequest(_message.Message):
     KEYS_TXN_FIELD_NUMBER: _builtins.int
     skip_duplicates: _builtins.bool
     """Commit the transaction even if tasks are duplicates, as a completion does. Only an idempotency key or a compare
-    then makes the request safe to repeat. It is ignored below feature level 4.
+    then makes the request safe to repeat. It needs feature level 4.
     """
     @_builtins.property
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Task]: ...
@@ -571,6 +571,7 @@ class TaskCompleteResponse(_message.Message):
     COMPLETED_FIELD_NUMBER: _builtins.int
     REPEATED_FIELD_NUMBER: _builtins.int
     TXN_FIELD_NUMBER: _builtins.int
+    DUPLICATES_FIELD_NUMBER: _builtins.int
     KEYS_TXN_FIELD_NUMBER: _builtins.int
     completed: _builtins.bool
     repeated: _builtins.bool
@@ -579,6 +580,10 @@ class TaskCompleteResponse(_message.Message):
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
     def txn(self) -> _rpc_pb2.TxnResponse: ...
+    @_builtins.property
+    def duplicates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """As in TaskSubmitResponse."""
+
     @_builtins.property
     def keys_txn(self) -> _keys_pb2.KeysTxnResponse:
         """Set instead of `txn` if the request has `keys_txn`."""
@@ -590,11 +595,12 @@ class TaskCompleteResponse(_message.Message):
         completed: _builtins.bool = ...,
         repeated: _builtins.bool = ...,
         txn: _rpc_pb2.TxnResponse | None = ...,
+        duplicates: _abc.Iterable[_builtins.int] | None = ...,
         keys_txn: _keys_pb2.KeysTxnResponse | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "keys_txn", b"keys_txn", "txn", b"txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed", b"completed", "header", b"header", "keys_txn", b"keys_txn", "repeated", b"repeated", "txn", b"txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed", b"completed", "duplicates", b"duplicates", "header", b"header", "keys_txn", b"keys_txn", "repeated", b"repeated", "txn", b"txn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

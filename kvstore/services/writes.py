@@ -41,6 +41,7 @@ from kvstore.state.txn import is_read_only, measure_txn
 log = structlog.get_logger(__name__)
 
 MEASURED_MAX: Final = 16  # at the same time: each holds a view, and takes a slice in every turn of the loop
+DRAINING_SHARE: Final = 2  # times the quota, up to which ordered subscribers may record their progress
 CHUNK: Final = 1024  # keys counted in one step
 REQUEST_ID: Final = "request-id"  # metadata with which a client can name a change; the history keeps it
 REQUEST_ID_LENGTH_MAX: Final = 128
@@ -93,7 +94,7 @@ class Writes:
                 else:
                     writes.append((call, (txn, is_costly)))
         if self._server.quota.tight:
-            writes = self._server.quota.admit(writes, lambda one: self._cost(one[0]))
+            writes = [(call, one) for call, one in writes if self._has_space(call, one[0])]
         level = schema.LEVEL_WRITES if op is Op.KEYS else 0
         admitted = [
             call
@@ -103,9 +104,15 @@ class Writes:
         self.propose(op, admitted, tag)
         return reads
 
-    def _cost(self, txn: AnyTxn) -> int:
-        store = self._server.store
-        return 0 if only_progress(store.quotas, store.feature_level, txn) else txn_cost(txn)
+    def _has_space(self, call: Call, txn: AnyTxn) -> bool:
+        """Apply takes a subscriber's progress in a full store, so only this keeps that from filling the disk."""
+        store, quota = self._server.store, self._server.quota
+        if not (txn_cost(txn) and only_progress(store.quotas, store.feature_level, txn)):
+            return bool(quota.admit([(call, txn)], txn_cost))
+        if quota.stored_bytes < DRAINING_SHARE * quota.flag:
+            return True
+        call.fail(errors.NO_SPACE)
+        return False
 
     def admit(self, call: Call, txns: Sequence[AnyTxn], is_costly: bool, level: int, later: Callable[[], None]) -> bool:
         """Return whether a call with these valid txns may be proposed now. If not, it is refused or `later` is called.

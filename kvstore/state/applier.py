@@ -31,12 +31,13 @@ from kvstore.mvcc.leases import LeaseChange
 from kvstore.mvcc.quotas import QuotaChanges
 from kvstore.mvcc.store import READ_AHEAD, MvccStore
 from kvstore.mvcc.transaction import WriteGroup
-from kvstore.pb.command_pb2 import Request, RequestBatch
+from kvstore.pb.command_pb2 import Request
 from kvstore.state import alarms, auth, cluster
 from kvstore.state.checks import single_key
 from kvstore.state.command import UnknownRequest, parse_batch
 from kvstore.state.draining import is_draining
 from kvstore.state.leases import leases_to_revoke
+from kvstore.state.newer_fields import without_newer_fields
 from kvstore.state.operations import NO_RESULT, Result, apply_operation, try_fast_path, txn_in
 from kvstore.state.origins import encode_author, encode_origin, encode_plain_origin, encode_record
 from kvstore.state.plain_puts import Run, runs_of, time_of
@@ -251,7 +252,8 @@ class Applier:
         return results
 
     async def _apply_batch(self, group: WriteGroup, entry: LogEntry) -> list[tuple[int, Result]]:
-        batch = _as_of_level(parse_batch(entry.data), group.feature_level)
+        is_current = group.feature_level >= schema.LEVEL_TRANSACTIONS
+        batch = parse_batch(entry.data if is_current else without_newer_fields(entry.data))
         self._begin_entry(group, batch.time)
         self.tasks.begin_entry(group)
         results: list[tuple[int, Result]] = []
@@ -417,15 +419,6 @@ def _named_keys(requests: list[Request]) -> list[bytes]:
                 key = op.request_put.key or op.request_range.key or op.request_delete_range.key
                 keys.append(key or single_key(op))
     return [key for key in keys if key][:_WARMED_KEYS_MAX]
-
-
-def _as_of_level(batch: RequestBatch, level: int) -> RequestBatch:
-    """An older member proposes `keys_txn` without knowing that field, and applies the request without it."""
-    for request in batch.requests[:] if level < schema.LEVEL_TRANSACTIONS else []:
-        for command in (request.task.submit, request.task.complete) if request.HasField("task") else ():
-            if command.HasField("keys_txn"):
-                command.ClearField("keys_txn")
-    return batch
 
 
 def _password_hash(request: Request) -> bytes:

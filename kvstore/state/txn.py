@@ -440,7 +440,8 @@ class _Run:
         """Carry out an operation other than a nested txn. Returns its tag in a ResponseOp, and its response body."""
         kind = op.WhichOneof("request")
         if kind == "request_range":
-            return _RESPONSE_RANGE, await self._range(group, op.request_range)
+            body = await self._range(group, op.request_range)  # mypyc cannot compile an await inside a tuple
+            return _RESPONSE_RANGE, body
         if isinstance(op, KeysOp) and kind == "request_time_to_live":
             return _RESPONSE_TIME_TO_LIVE, time_to_live(self._reader, op.request_time_to_live.key)
         assert group is not None, "a txn that writes runs in a group"
@@ -450,7 +451,8 @@ class _Run:
             return _RESPONSE_INCREMENT, increment(group, op.request_increment)
         if isinstance(op, KeysOp) and kind == "request_expire":
             return _RESPONSE_EXPIRE, expire(group, op.request_expire)
-        return _RESPONSE_DELETE, await self.delete(group, op.request_delete_range)
+        body = await self.delete(group, op.request_delete_range)
+        return _RESPONSE_DELETE, body
 
     async def txn(
         self, group: WriteGroup | None, request: AnyTxn, path: Iterator[bool], budget: Budget | None = None

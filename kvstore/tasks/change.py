@@ -14,8 +14,8 @@ from kvstore.client.errors import ClientError, NotANumber, RequestTooLarge
 from kvstore.client.idempotency import NO_LIMITS, Limits
 from kvstore.client.task_ids import is_generated
 from kvstore.client.types import Bytes, TxnResult, to_bytes
-from kvstore.common.transactions import TASKS_MAX, AnyPut, AnyTxn
-from kvstore.pb.keys_pb2 import IncrementRequest, KeysPutRequest
+from kvstore.common.transactions import TASKS_MAX, AnyPut, AnyTxn, all_ops
+from kvstore.pb.keys_pb2 import IncrementRequest, KeysOp, KeysPutRequest
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.connections import Connected, is_outage
@@ -45,6 +45,7 @@ class Change:
         self._limits = limits
         self._bytes = 0
         self._writes: dict[bytes, ops.AnyRequest] = {}  # by key, since a transaction may write each key only once
+        self._ranges: list[DeleteRangeRequest] = []
         self._reads: dict[bytes, tuple[bytes | None, int]] = {}  # by key: its value and its mod revision
 
     def when(self, *compares: Compare) -> None:
@@ -72,6 +73,9 @@ class Change:
     def delete(self, key: Bytes, range_end: Bytes | None = None, **options: Unpack[ops.DeleteOptions]) -> None:
         """Add a deletion. The arguments are those of `Client.delete`."""
         delete = ops.delete(key, range_end, **options)
+        if delete.range_end:
+            for write in self._writes.values():
+                _check_outside(delete, write)
         self._add(delete, b"" if delete.range_end else delete.key)
 
     def increment(
@@ -114,7 +118,7 @@ class Change:
         then: Sequence[ops.AnyRequest] = (),
         otherwise: Sequence[ops.AnyRequest] = (),
     ) -> None:
-        """Add a nested transaction, whose comparisons only choose its branch. `get` does not see its writes."""
+        """Add a nested transaction, whose comparisons only choose its branch."""
         self._add(ops.txn(when, then, otherwise))
 
     def submit(self, function: TaskFunction[P, object] = BY_KEYWORD, /, *args: P.args, **kwargs: P.kwargs) -> str:
@@ -136,12 +140,16 @@ class Change:
             raise InvalidOption(f"this operation needs the stored state of {key!r:.200}, which the transaction writes")
 
     def _add(self, operation: ops.AnyRequest, written: bytes = b"") -> None:
+        for delete in self._ranges:
+            _check_outside(delete, operation)
         earlier = self._writes.get(written)
         self._grow(operation.ByteSize() - (earlier.ByteSize() if earlier else 0), operations=earlier is None)
         if earlier is not None:
             self.operations[:] = [one for one in self.operations if one is not earlier]
         if written:
             self._writes[written] = operation
+        elif isinstance(operation, DeleteRangeRequest):
+            self._ranges.append(operation)
         self.operations.append(operation)
 
     def _grow(self, size: int, *, operations: int = 0, compares: int = 0) -> None:
@@ -196,10 +204,12 @@ class Change:
         for one in reversed(self.operations):
             if isinstance(one, AnyPut) and one.key == key and not one.ignore_value:
                 return [one.value]
-            if isinstance(one, DeleteRangeRequest) and (
-                one.key == key or (one.key < key and (key < one.range_end or one.range_end == b"\0"))
-            ):
+            if isinstance(one, DeleteRangeRequest) and _deletes(one, key):
                 return [None]
+            for op in all_ops(one) if isinstance(one, AnyTxn) else ():
+                is_incremented = isinstance(op, KeysOp) and op.request_increment.key == key
+                if op.request_put.key == key or is_incremented or _deletes(op.request_delete_range, key):
+                    raise InvalidOption(f"cannot read {key!r:.200}, because a nested transaction may write it")
         return []
 
     def _incremented(self, key: bytes, stored: bytes | None) -> bytes | None:
@@ -218,6 +228,16 @@ class Change:
         """Return the transaction, or None if there are no conditions or writes."""
         conditions = self._conditions()
         return ops.txn(conditions, self.operations) if conditions or self.operations else None
+
+
+def _deletes(delete: DeleteRangeRequest, key: bytes) -> bool:
+    return delete.key == key or (delete.key < key and (key < delete.range_end or delete.range_end == b"\0"))
+
+
+def _check_outside(delete: DeleteRangeRequest, write: ops.AnyRequest) -> None:
+    """As in etcd, only a range with an open end may be deleted and written."""
+    if isinstance(write, AnyPut | IncrementRequest) and delete.key <= write.key < delete.range_end:
+        raise InvalidOption(f"a transaction cannot write {write.key!r:.200} and delete a range that contains it")
 
 
 def _blocking(name: str, read: Coroutine[Any, Any, T]) -> T:

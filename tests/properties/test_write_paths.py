@@ -9,13 +9,14 @@ from kvstore.client.commits import txn_field
 from kvstore.common.transactions import txn_of
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import field
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.keys_pb2 import KeysExpiry, KeysOp, KeysTxnRequest
 from kvstore.pb.quota_pb2 import QuotaCommand
 from kvstore.pb.tasks_pb2 import Task, TaskCommand
 from kvstore.state import applier
-from kvstore.state.command import encode_batch, encode_request
+from kvstore.state.command import Op, encode_batch, encode_request
 from kvstore.state.receipts import OPAQUE
 from tests.kvstore.state.support import MEMBER, OPS, Entry, State, state_hash
 from tests.support.seed import tries_all
@@ -118,3 +119,27 @@ async def test_below_level_4_a_task_s_keys_txn_is_ignored_as_older_members_ignor
     assert state.store.get_latest(b"a") is None
     assert state.applier.tasks.lifecycle.is_known("t")
     state.close()
+
+
+SUBMISSION = TaskCommand(submit={"tasks": [Task(id="t")], "txn": txn.txn(then=[txn.put("a")])}).submit
+
+
+@pytest.mark.parametrize(
+    ("op", "tag", "known", "new"),
+    [
+        (Op.TASK, b"\x0a", SUBMISSION.SerializeToString(), field(b"\x7a", b"not a txn")),
+        (Op.TASK, b"\x4a", field(b"\x0a", field(b"\x0a", b"nightly")), field(b"\x12", b"\xff")),
+        (Op.QUOTA, b"\x0a", field(b"\x0a", field(b"\x0a", b"q/")), field(b"\x1a", field(b"\x0a", b"topic"))),
+        (Op.ACK, b"\x0a", field(b"\x0a", b"t"), field(b"\x7a", b"not a txn")),
+    ],
+    ids=["keys_txn", "owner", "topic", "ack"],
+)
+async def test_below_level_4_a_new_field_cannot_change_how_a_request_is_parsed(tmp_path, op, tag, known, new):
+    hashes = set()
+    for raw in (known, known + new):
+        state = State(tmp_path / str(len(raw)))
+        await state.apply(FeatureLevel(level=schema.LEVEL_WRITES))
+        await state.feed([Entry(2, encode_batch(5000, [encode_request(op, field(tag, raw), MEMBER, 1, 2)]))])
+        hashes.add(state_hash(state.store))
+        state.close()
+    assert len(hashes) == 1

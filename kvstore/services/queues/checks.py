@@ -9,7 +9,7 @@ from kvstore.common.duration_limit import DURATION_MS_MAX
 from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.common.task_options import handler_problem, newest_option
 from kvstore.common.transactions import TASKS_MAX, AnyTxn, txn_of
-from kvstore.errors import Code, KvError
+from kvstore.errors import CANNOT_USE, Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import (
@@ -81,7 +81,7 @@ def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Ide
     if store.feature_level < schema.LEVEL_TRANSACTIONS and (field := _newest_field(command)):
         raise KvError(
             Code.FAILED_PRECONDITION,
-            f"kvstore: {field} needs feature level {schema.LEVEL_TRANSACTIONS}; upgrade all members",
+            f"{CANNOT_USE}{field} yet: it needs feature level {schema.LEVEL_TRANSACTIONS}; upgrade all members",
         )
     if store.feature_level >= schema.LEVEL_DELIVERY:
         return
@@ -98,6 +98,8 @@ def _newest_field(command: TaskCommand) -> str:
     """Return the name of a field of the command that needs LEVEL_TRANSACTIONS, or "" if it has none."""
     if command.cancel.dismiss:
         return "dismiss"
+    if command.submit.skip_duplicates:
+        return "skip_duplicates"
     if command.set_schedule.owner or command.delete_schedule.owner:
         return "owner"
     return newest_option([*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task])

@@ -30,7 +30,7 @@ from kvstore.state.queues.losses import COUNT_MAX, attempt_lost
 from kvstore.state.queues.permissions import refuse_work, refuse_work_guarded
 from kvstore.state.queues.reads import TASKS, read_end
 from kvstore.state.queues.rows import TaskRows
-from kvstore.state.queues.submission import check_replaced
+from kvstore.state.queues.submission import check_replaced, duplicates, unknown_tasks
 from kvstore.state.queues.subscriptions import (
     is_subscription,
 )
@@ -115,10 +115,13 @@ async def complete(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequ
     check_replaced(tasks, wanted.tasks)
     tasks.groups.check(wanted.tasks)
     succeeded, done = await run_txn(group, wanted, answer)
+    response = TaskCompleteResponse(completed=succeeded)
     if succeeded:
         finish(tasks, wanted, group.entry_time)
+    if succeeded and wanted.tasks:
+        response.duplicates.extend(duplicates(tasks, wanted.tasks, unknown_tasks(tasks.is_duplicate, wanted.tasks)))
         tasks.create_all(wanted.tasks, group.entry_time)
-    return with_txn(TaskCompleteResponse(completed=succeeded), done)
+    return with_txn(response, done)
 
 
 def finish(tasks: Lifecycle, wanted: TaskCompleteRequest, now: int) -> None:

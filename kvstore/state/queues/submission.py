@@ -22,6 +22,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskSubmitRequest,
     TaskSubmitResponse,
 )
+from kvstore.state.draining import is_progress
 from kvstore.state.prefix_quotas import check_tasks
 from kvstore.state.queues.groups import GROUP_TAKEN
 from kvstore.state.queues.ids import isolate
@@ -64,7 +65,7 @@ async def submit(
         isolate(tasks.rows, wanted.tasks)
     check_replaced(tasks, wanted.tasks)
     new = _new_tasks(tasks, wanted)
-    response = TaskSubmitResponse(duplicates=_duplicates(tasks, wanted.tasks, new) if tasks.has_transactions else [])
+    response = TaskSubmitResponse(duplicates=duplicates(tasks, wanted.tasks, new))
     if not (tasks.has_transactions and wanted.skip_duplicates):
         if wanted.tasks and not new:
             response.MergeFrom(TaskSubmitResponse(ids=_repeated_ids(tasks, wanted.tasks), repeated=True))
@@ -72,7 +73,8 @@ async def submit(
         if txn_of(wanted) is not None and any(map(tasks.unique_key_owner, new)):
             # The task would not be created, so a retry of this request would go unrecognised and write the keys again.
             return with_txn(response, txn_field(wanted, b""))
-    check_tasks(group, new)
+    if group.quotas is not None and not _moves_offset(group, wanted):
+        check_tasks(group, [task for task in new if not tasks.unique_key_owner(task)])
     tasks.groups.check(new)
     if len(new) < len(wanted.tasks):
         finals = {task.id for task in new if task.waits_for}
@@ -86,8 +88,17 @@ async def submit(
     return with_txn(response, done)
 
 
-def _duplicates(tasks: Lifecycle, wanted: Sequence[Task], new: Sequence[Task]) -> list[int]:
-    """Return the positions of the tasks that will not be created."""
+def _moves_offset(group: WriteGroup, wanted: TaskSubmitRequest) -> bool:
+    """Whether this is the `done` of an ordered subscriber, which a full queue must not keep from draining."""
+    txn = txn_of(wanted)
+    puts = [] if txn is None else [op.request_put for op in txn.success]
+    return any(is_progress(group.store.quotas, group.feature_level, put) for put in puts)
+
+
+def duplicates(tasks: Lifecycle, wanted: Sequence[Task], new: Sequence[Task]) -> list[int]:
+    """Return the positions of the tasks that will not be created. `new` has those whose ids are free."""
+    if not tasks.has_transactions:
+        return []
     created = {task.id for task in new if not tasks.unique_key_owner(task)}
     return [at for at, task in enumerate(wanted) if task.id not in created]
 

@@ -98,7 +98,12 @@ async def test_a_full_quota_refuses_only_the_consumers_own_writes(
     if refusal is NoSpace:
         alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=AlarmType.NOSPACE)
         await member.server.propose_one(Op.ALARM, alarm.SerializeToString())
-        member.server.quota.flag, member.server.quota.tight = 1, True
+        quota = member.server.quota
+        quota.flag, quota.tight = quota.stored_bytes // 2, True
+        if kind == "subscribe":
+            with pytest.raises(NoSpace):  # the exemption ends at twice the quota
+                await client.put("kvstore/subscriptions/mail\tattempts", "x")
+        quota.flag = 1 << 20
     else:
         await client.set_prefix_quota("", max_bytes=1)
         with pytest.raises(QuotaExceeded):

@@ -3,9 +3,12 @@
 import inspect
 
 import pytest
+from structlog.testing import capture_logs
 
 from kvstore.client import errors, txn
 from kvstore.client.durations import InvalidOption
+from kvstore.pb.quota_pb2 import QuotaCommand
+from kvstore.state.command import Op
 from kvstore.tasks import App, InlineAttempt, TaskFailed, current
 from kvstore.tasks.change import Change
 from tests.kvstore.services.member import RunningMember
@@ -17,8 +20,14 @@ def mail(number=0): ...
 
 
 @pytest.fixture
-async def app(tmp_path):
-    async with RunningMember(tmp_path / "state") as member, App(member.url, timeout=30) as app:
+async def member(tmp_path):
+    async with RunningMember(tmp_path / "state") as member:
+        yield member
+
+
+@pytest.fixture
+async def app(member):
+    async with App(member.url, timeout=30) as app:
         yield app
 
 
@@ -147,3 +156,36 @@ def test_writes_that_cannot_share_a_transaction_are_refused_at_the_call():
             call()
     assert (attempt.get("n"), len(attempt.operations)) == (b"5", 2)
     assert attempt.submit(mail.using(unique_key="u")) == attempt.submit(mail.using(unique_key="u"))
+
+
+def test_a_deleted_range_and_a_nested_txn_conflict_at_the_call():
+    attempt = InlineAttempt()
+    attempt.delete("gone/", prefix=True)
+    attempt.put("kept/1")
+    attempt.txn(then=[txn.put("nested")])
+    for call in (
+        lambda: attempt.put("gone/1"),
+        lambda: attempt.delete("kept/", prefix=True),
+        lambda: attempt.get("nested"),
+    ):
+        with pytest.raises(InvalidOption, match=r"gone/1|kept/1|nested"):
+            call()
+
+
+@pytest.mark.parametrize("kind", ["consume", "subscribe"])
+async def test_done_passes_a_full_queue_and_warns_of_a_task_that_it_gets_twice(member, app, kind):
+    client, once, task = app.client, mail.using(unique_key="one"), mail.task()
+    await client.txn(then=[txn.message("orders", "", key=key) for key in "ab"])
+    await app.submit(once)
+    await client.set_prefix_quota("kvstore/tasks/idle", max_bytes=1)
+    measured = QuotaCommand(backlogs=[{"prefix": b"kvstore/tasks/idle", "backlog_bytes": 2}])
+    await member.server.propose_one(Op.QUOTA, measured.SerializeToString())
+    with pytest.raises(errors.QuotaExceeded):
+        await app.submit(mail)
+    assert (await app.submit(once)).duplicate
+    async with getattr(client, kind)("reader", topic="orders") as reader:
+        messages = aiter(reader)
+        for warnings in ([], [task.id]):
+            with capture_logs() as logs:
+                assert await reader.done(await anext(messages), [txn.submit(task)])
+            assert [one["task"] for one in logs if "submitted before" in one["event"]] == warnings
