@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Final, TypeVar
 
 from kvstore.client import Client, errors, txn
-from kvstore.client.types import ExpireResult, TxnResult
+from kvstore.client.types import ExpireResult, KeyValue, TxnResult
 from kvstore.kvctl.copying import INTERNAL_SKIPPED, TTLS_UNSUPPORTED, Warnings, is_protected, pages, read_deadlines
 from kvstore.kvctl.failures import explain
 from kvstore.kvctl.formats import quote
@@ -25,7 +25,7 @@ TTL_SECONDS_MIN: Final = 30.0
 DRIFT_SECONDS: Final = 1.0  # two readings of one deadline differ by the latency of the requests
 
 R = TypeVar("R")
-Change = tuple[int, bytes, bytes | None]  # revision, key in the source, and value or None for a delete
+Change = tuple[int, KeyValue, bool]  # the revision, the key in the source, and whether it was put or deleted
 
 
 class Mirror:
@@ -50,7 +50,7 @@ class Mirror:
         """Copy all current keys, and return the revision at which they were read."""
         revision = (await self._source.get(self._prefix, prefix=True, count_only=True)).header.revision
         async for page in pages(self._source, self._prefix, revision):
-            await self._replicate([(revision, kv.key, kv.value) for kv in page])
+            await self._replicate([(revision, kv, True) for kv in page])
         return revision
 
     async def resume(self) -> None:
@@ -73,19 +73,20 @@ class Mirror:
         self._revision = revision - 1
         async with self._source.watch(self._prefix, prefix=True, start_revision=revision) as watch:
             async for response in watch:
-                await self._replicate(
-                    [(e.kv.mod_revision, e.kv.key, None if e.type == "DELETE" else e.kv.value) for e in response.events]
-                )
+                await self._replicate([(e.kv.mod_revision, e.kv, e.type != "DELETE") for e in response.events])
 
     async def _replicate(self, changes: list[Change]) -> None:
-        deadlines = await self._source_deadlines([key for _, key, value in changes if value is not None])
+        deadlines = await self._source_deadlines([kv.key for _, kv, is_put in changes if is_put])
         batches: list[tuple[int, dict[bytes, bytes | None]]] = []
         batch: dict[bytes, bytes | None] = {}
         last = room = 0
-        for revision, key, value in changes:
+        for revision, kv, is_put in changes:
+            key, value = kv.key, kv.value if is_put else None
             if is_protected(self._renamed(key), self._prefix, self._target_prefix):
                 self._warn(INTERNAL_SKIPPED, quote(key))
                 continue
+            if kv.lease:
+                self._warn("keys are copied without their lease, and will not expire once the mirror stops", quote(key))
             size = len(self._renamed(key)) + len(value or b"")
             if revision != last or key in batch or len(batch) >= self._ops_max or size > room:
                 batch, last, room = {}, revision, TXN_BYTES_MAX

@@ -53,8 +53,9 @@ async def export(
         expiring, is_lines = await client.find_ttl(raw_prefix), destination.suffix == ".jsonl"
         if expiring and not is_lines:
             warn("TTLs are not exported to a directory; a .jsonl file can hold them", quote(expiring))
-        elif expiring and rev:
-            warn(f"keys are exported with the TTLs that they have now, not those of revision {rev}")
+        elif rev:
+            kept = "; keys have the TTLs that they have now" if expiring else ""
+            warn(f"any TTLs that keys had at revision {rev} are not exported{kept}")
         kvs = _keys(client, raw_prefix, revision, is_lines and bool(expiring or rev), warn)
         with Progress("export", found.count) as progress:
             if is_lines:

@@ -109,12 +109,14 @@ def _entry(entry: Node, place: str, reading: Reading) -> Records:
         reading.warn("null is stored as an empty value", place)
     if "key_utf8" in fields and fields.keys() <= _KNOWN_FIELDS:
         reading.warn("a key without a value is stored with an empty one", place)
+    may_be_document = {"key", "value"} <= fields.keys() and fields.keys().isdisjoint({*_ETCD_FIELDS, "flags"})
+    advice = "; if the file is one document and not a list of keys, pass --format json" if may_be_document else ""
     if fields.keys() - _KNOWN_FIELDS - _VALUE_FIELDS and not _VALUE_FIELDS.isdisjoint(fields):
-        reading.warn("fields other than the key and the value are not stored", place)
+        reading.warn(f"fields other than the key and the value are not stored{advice}", place)
     try:
         yield Record(place, *decode_entry(entry, reading), _deadline(fields))
     except ValueError as error:
-        yield Problem(place, str(error))
+        yield Problem(place, f"{error}{advice}")
 
 
 def _deadline(fields: Fields) -> float | None:

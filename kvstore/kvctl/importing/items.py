@@ -81,7 +81,7 @@ class Staged:
         earlier = self._db.execute("SELECT place, value FROM records WHERE key = ?", (key,)).fetchone()
         self._db.execute("REPLACE INTO records VALUES (?, ?, ?, ?)", (key, record.place, record.value, record.deadline))
         if earlier and earlier[1] != record.value:
-            return Problem(earlier[0], f"the key {quote(key)} gets another value at {record.place}")
+            return Problem(earlier[0], f"the key {quote(key)} gets another value at {record.place}", is_collision=True)
         return None
 
     def __len__(self) -> int:

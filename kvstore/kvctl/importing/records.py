@@ -41,6 +41,7 @@ class Problem:
 
     place: str
     cause: str
+    is_collision: bool = False  # the record is valid, but a later one has the same key
 
 
 Records: TypeAlias = Iterator[Record | Problem]

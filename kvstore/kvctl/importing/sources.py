@@ -80,13 +80,17 @@ class Source:
                     yield problem
 
     def _refuse_any(self, problems: Iterator[Problem]) -> None:
-        count = 0
+        count, advice = 0, "--skip-invalid imports the others"
         for count, problem in enumerate(problems, 1):
             if count <= PROBLEMS_SHOWN:
                 print(f"invalid: {problem.place}: {problem.cause}", file=sys.stderr)
+            if problem.is_collision:
+                advice = "give each key one value"
+                if self.reading.format in (Format.JSON, Format.YAML, Format.TOML):
+                    advice += f", or if a name contains {self.reading.separator!r}, pass another --separator"
         if count:
             found = "1 record is" if count == 1 else f"{count} records are"
-            raise self._refusal(f"{found} invalid, see above; --skip-invalid imports the others")
+            raise self._refusal(f"{found} invalid, see above; {advice}")
 
     def _refusal(self, cause: str) -> Failure:
         return Failure(f"{'stdin' if str(self.path) == '-' else self.path}: {cause}; nothing was imported")

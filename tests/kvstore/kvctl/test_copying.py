@@ -60,6 +60,18 @@ async def test_etcd_gets_keys_without_ttls(client: Client, tmp_path: Path, capsy
     assert "cannot store TTLs" in capsys.readouterr().err
 
 
+async def test_export_warns_that_past_ttls_are_lost(address: str, client: Client, tmp_path: Path) -> None:
+    revision = (await client.put("past/a", "", ttl=1000)).header.revision
+    await client.put("past/a", "permanent")
+    assert "TTL" in kvctl(address, "export", tmp_path / "a.jsonl", "--prefix=past/", f"--rev={revision}").error
+
+
+async def test_mirror_warns_that_leases_are_lost(client: Client, capsys: pytest.CaptureFixture[str]) -> None:
+    await client.put("leased/a", "", lease=(await client.lease_grant(1000)).id)
+    await Mirror(client, client, b"leased/", b"copied/", 8).copy()
+    assert "without their lease" in capsys.readouterr().err
+
+
 async def test_mirror_follows_renewals(client: Client) -> None:
     names = ("renewed", "persisted", "lapsed", "same")
     await client.txn(then=[txn.put(f"a/{name}", name, ttl=1000) for name in names])
