@@ -291,6 +291,8 @@ _BY_CODE: Final[dict[Code, type[ClientError]]] = {
     Code.DEADLINE_EXCEEDED: DeadlineExceeded,
     Code.DATA_LOSS: DataLoss,
 }
+_TOO_LARGE: Final = re.compile(r"[Rr]eceived message larger than max \(\d+ vs\. (\d{1,10})\)")
+_RESPONSE_BYTES_MAX: Final = 2**31 - 1  # the client accepts every response that gRPC can encode
 # With these codes the server has refused the request, so nothing was applied.
 _REFUSALS: Final = frozenset(
     {
@@ -312,6 +314,9 @@ def from_status(code: Code, message: str, *, mutation: bool) -> ClientError:
         return ResponseDropped(message, outcome_unknown=True)
     if KvError(code, message) == table.RESPONSE_DROPPED:
         return ResponseDropped(message, outcome_unknown=mutation)
+    too_large = _TOO_LARGE.search(message) if code == Code.RESOURCE_EXHAUSTED else None
+    if too_large and int(too_large[1]) < _RESPONSE_BYTES_MAX:  # the limit is not the client's, so it is the server's
+        return RequestTooLarge(message, code)
     for prefix, refusal in _BY_PREFIX.items():
         if code == refusal.code and message.startswith(prefix):
             return refusal(message)

@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-import re
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, TypeVar, final
@@ -10,15 +9,17 @@ from typing import Final, TypeVar, final
 from kvstore.client.errors import (
     ClientError,
     DataLoss,
+    DuplicateKey,
     Overloaded,
     PreconditionFailed,
     RequestTooLarge,
     ResponseDropped,
     SessionExpired,
+    TooManyOperations,
 )
 from kvstore.client.failures import ERROR_LENGTH_MAX
 from kvstore.client.session import Session
-from kvstore.common.transactions import AnyTxn
+from kvstore.common.transactions import TASKS_MAX, AnyTxn
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.tasks.app import App
 from kvstore.tasks.job import Job
@@ -34,8 +35,6 @@ DELAY_SECONDS_MAX: Final = 10.0
 CONFLICTS_MAX: Final = 100  # of one task on one worker; further ones count as failures
 REMEMBERED_MAX: Final = 10_000  # tasks with conflicts
 CONDITION_FALSE: Final = "a condition of the task's transaction was false"
-# The refusals of a completion that is over a fixed limit. Their status codes also stand for errors that may pass.
-_OVER_LIMIT: Final = re.compile(r"(too many operations in txn request|at most \d+ are allowed|larger than max \(.*\))$")
 
 
 def put_back(job: Job, reason: str) -> Failure:
@@ -69,9 +68,9 @@ class Reporter:
         try:
             response = await self._insist(session, job, call, (Overloaded, DataLoss, ResponseDropped))
         except ClientError as refused:
-            is_final = isinstance(refused, RequestTooLarge) or bool(_OVER_LIMIT.search(refused.message))
+            is_final = isinstance(refused, RequestTooLarge | TooManyOperations | DuplicateKey)
             text = f"the cluster rejected the task's completion: {refused.message}"
-            return Failure(text[:ERROR_LENGTH_MAX], is_final=is_final)
+            return Failure(text[:ERROR_LENGTH_MAX], is_final=is_final or len(success.tasks) > TASKS_MAX)
         except Exception as error:  # the task has put something into `current()` that cannot be encoded
             return Failure.of(error)
         if not response.completed:

@@ -488,6 +488,7 @@ async def test_errors_are_both_the_librarys_and_the_clients(address, client, tmp
         for call, theirs, ours in (
             (absent.keys(), StoreConnectionError, NotConnected),
             (store.put("k", {"text": "x" * LARGE}), ValueTooLargeError, RequestTooLarge),
+            (store.put("k", {"text": "x" * 3_000_000}), ValueTooLargeError, RequestTooLarge),
             (store.put("k", {}, ttl=4e9), InvalidTTLError, InvalidRequest),
             (store.put("k", {}, collection="full"), KeyValueStoreError, QuotaExceeded),
             (store.get_many(["binary"]), DeserializationError, UnicodeDecodeError),
