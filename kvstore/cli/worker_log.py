@@ -11,11 +11,15 @@ from typing import Any, Final, final
 
 import structlog
 
-from kvstore.common.redaction import redact_urls
+from kvstore.client.logs import Event
 from kvstore.member import logs
 from kvstore.tasks.log_context import label_records
 
 LOGGER: Final = "kvstore.tasks.worker"
+_RECORD_FIELDS: Final = {
+    *vars(logging.makeLogRecord({})),
+    *("message", "asctime", "_logger", "_name", "kvstore_task_id", "kvstore_task_name", "kvstore_task_attempt"),
+}
 
 
 def set_up(level: str | None, package: str) -> object:
@@ -28,29 +32,37 @@ def set_up(level: str | None, package: str) -> object:
     label_records()
     (handler,) = logging.root.handlers
     assert isinstance(handler.formatter, structlog.stdlib.ProcessorFormatter)
-    handler.formatter.processors = [_add_task, *handler.formatter.processors]
-    structlog.get_config()["processors"].insert(-1, lambda _logger, _method, event: _Event(event))
+    handler.formatter.processors = [_add_fields, *handler.formatter.processors]
+    structlog.get_config()["processors"].insert(-1, lambda _logger, _method, event: Event(event))
+    handler.addFilter(lambda record: not _is_printed_by_app(record, handler))
     _yield_to_basic_config(handler)
     if level == "debug":  # the root logger stays at info, because libraries log secrets at this level
         logging.getLogger(package).setLevel(logging.DEBUG)
     return _configuration()
 
 
-def _add_task(_: object, __: str, event: Any) -> Any:
+def _add_fields(_: object, __: str, event: Any) -> Any:
+    """Add what the caller has passed as `extra`, and the running task."""
     record = event["_record"]
-    if not getattr(record, "kvstore_task_id", ""):
-        return event
-    task = {"task": record.kvstore_task_id, "name": record.kvstore_task_name, "attempt": record.kvstore_task_attempt}
-    return task | event
+    extra = {key: value for key, value in vars(record).items() if key not in _RECORD_FIELDS}
+    try:
+        json.dumps(extra, default=repr)
+    except (TypeError, ValueError):  # a cycle, or a key that JSON does not allow, must not cost the line
+        extra = {str(key): repr(value) for key, value in extra.items()}
+    if getattr(record, "kvstore_task_id", ""):
+        extra.update(task=record.kvstore_task_id, name=record.kvstore_task_name, attempt=record.kvstore_task_attempt)
+    return extra | event
 
 
-class _Event(dict[str, Any]):
-    """One of structlog's events, which the app's own handlers format as text."""
-
-    def __str__(self) -> str:
-        hidden = ("event", "level", "logger", "ts", "timestamp", "exception")
-        line = " ".join([str(self.get("event")), *[f"{key}={self[key]!r}" for key in self if key not in hidden]])
-        return redact_urls(f"{line}\n{self.get('exception', '')}".rstrip())
+def _is_printed_by_app(record: logging.LogRecord, ours: logging.Handler) -> bool:
+    logger: logging.Logger | None = logging.getLogger(record.name)
+    while logger is not None:
+        for handler in logger.handlers:
+            prints = handler is not ours and getattr(handler, "stream", None) in (sys.stdout, sys.stderr)
+            if prints and record.levelno >= handler.level and handler.filter(record):
+                return True
+        logger = logger.parent
+    return False
 
 
 def _yield_to_basic_config(handler: logging.Handler) -> None:

@@ -16,8 +16,6 @@ from functools import partial
 from types import TracebackType
 from typing import Final, Self, final
 
-import structlog
-
 from kvstore.client import txn
 from kvstore.client.commits import split_tasks
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
@@ -35,6 +33,7 @@ from kvstore.client.errors import (
 from kvstore.client.failures import error_text, failure_of
 from kvstore.client.gaps import OnGap, PendingGap, check_on_gap
 from kvstore.client.inbox import Inbox
+from kvstore.client.logs import Logger
 from kvstore.client.subscription_options import SubscriptionOptions, subscription_request
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.throttling import until_admitted
@@ -47,7 +46,7 @@ from kvstore.pb.tasks_pb2 import Task
 
 __all__ = ["Consumer", "DeadLetter", "Parked", "SubscriptionOptions", "dead_letters", "parked", "subscription_request"]
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 QUEUE: Final = SUBSCRIPTION_QUEUE
 PREFETCH: Final = 10

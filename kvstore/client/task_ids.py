@@ -6,11 +6,10 @@ import time
 from collections.abc import Iterable
 from typing import Final
 
-import structlog
-
+from kvstore.client.logs import Logger
 from kvstore.pb.tasks_pb2 import Task
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 _GENERATED: Final = re.compile(r"([0-9a-f]{14})[0-9a-f]{18}")
 _GENERATED_NS_MAX: Final = 3600 * 10**9  # an older id counts as chosen, which does no harm
@@ -21,10 +20,10 @@ def new_id() -> str:
     return f"{time.time_ns() >> 8:014x}{os.urandom(9).hex()}"
 
 
-def is_generated(id_: str) -> bool:
+def is_generated(id_: str, age_ns_max: int = _GENERATED_NS_MAX) -> bool:
     """Whether the id comes from `new_id`, and was not chosen by the program."""
     found = _GENERATED.fullmatch(id_)
-    return found is not None and abs(time.time_ns() - (int(found[1], 16) << 8)) <= _GENERATED_NS_MAX
+    return found is not None and abs(time.time_ns() - (int(found[1], 16) << 8)) <= age_ns_max
 
 
 def warn_if_reused(duplicates: Iterable[Task]) -> None:
@@ -32,3 +31,8 @@ def warn_if_reused(duplicates: Iterable[Task]) -> None:
     for task in duplicates:
         if is_generated(task.id) and not task.unique_key:
             log.warning("skipped a task that was submitted before; build a new one for each commit", task=task.id)
+
+
+def is_chosen(id_: str) -> bool:
+    """Whether the id is certainly the program's own, even in a task that was built when the program started."""
+    return bool(id_) and not is_generated(id_, 10 * 365 * 86_400 * 10**9)

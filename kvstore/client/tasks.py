@@ -205,6 +205,7 @@ class SubscriptionInfo:
 
 
 _COMPLETED: Final = Completed(True, None)
+_PAUSE_TRIES: Final = 10  # each change or run of the schedule between the read and the write costs one
 
 
 def state_name(state: "TaskState.ValueType") -> str:
@@ -272,6 +273,7 @@ class TaskCalls:
         if any(task.unique_key for task in (last, *tasks)):
             raise InvalidOption("a task of a group cannot have a unique key: if it were skipped, the group would hang")
         last.id, last.waits_for = last.id or new_id(), len(tasks)
+        last.allow_failures &= bool(tasks)  # the final task of an empty group is an ordinary task
         for task in tasks:
             task.id, task.then = task.id or new_id(), last.id
         if len({task.id for task in (last, *tasks)}) <= len(tasks):
@@ -429,32 +431,40 @@ class TaskCalls:
         request = pb.TaskSetQueueRequest(name=name, paused=paused, concurrency=concurrency, rate=rate)
         await self._write(lambda e: e.tasks.SetQueue, request, timeout)
 
-    async def schedules(self, *, owner: str = "", timeout: float | None = None) -> list[ScheduleInfo]:
-        """Return all schedules, or those that the app named `owner` has declared."""
-        return [ScheduleInfo.of(one) for one in await self._schedules(owner, timeout)]
+    async def schedules(self, *, name: str = "", owner: str = "", timeout: float | None = None) -> list[ScheduleInfo]:
+        """Return all schedules, the one with this `name`, or those that the app named `owner` has declared."""
+        return [ScheduleInfo.of(one) for one in await self._schedules(name, owner, timeout)]
 
-    async def _schedules(self, owner: str, timeout: float | None) -> list[pb.TaskSchedule]:
+    async def _schedules(self, name: str, owner: str, timeout: float | None) -> list[pb.TaskSchedule]:
         await self._require_owners(owner, timeout)
         found: list[pb.TaskSchedule] = []
         more = True
         while more:
-            request = pb.TaskSchedulesRequest(after=found[-1].name if found else "", owner=owner)
+            request = pb.TaskSchedulesRequest(after=found[-1].name if found else "", name=name, owner=owner)
             response = await self._read(lambda e: e.tasks.Schedules, request, timeout)
             found += response.schedules
             more = response.more
-        return found
+        return [one for one in found if name in ("", one.name)]  # an older member returns all
 
     async def _require_owners(self, owner: str, timeout: float | None) -> None:
         if owner:
             await self._calls.require_level(levels.TRANSACTIONS, "declared schedules", timeout)
 
     async def pause_schedule(self, name: str, paused: bool = True, *, timeout: float | None = None) -> None:
-        """Pause or resume a schedule, by reading it and setting it again. Raises `NotFound` if it does not exist."""
-        schedule = next((one for one in await self._schedules("", timeout) if one.name == name), None)
-        if schedule is None:
-            raise NotFound("kvstore: there is no such schedule")
-        schedule.paused = paused
-        await self._write(lambda e: e.tasks.SetSchedule, pb.TaskSetScheduleRequest(schedule=schedule), timeout)
+        """Pause or resume a schedule, and change nothing else. Raises `NotFound` if it does not exist."""
+        await self._calls.require_level(levels.TRANSACTIONS, "pause_schedule", timeout)
+        for tries_left in reversed(range(_PAUSE_TRIES)):
+            schedule = next((one for one in await self._schedules(name, "", timeout) if one.name == name), None)
+            if schedule is None:
+                raise NotFound("kvstore: there is no such schedule")
+            schedule.paused = paused
+            request = pb.TaskSetScheduleRequest(schedule=schedule, if_timer=schedule.timer)
+            try:
+                await self._write(lambda e: e.tasks.SetSchedule, request, timeout)
+                return
+            except PreconditionFailed:
+                if not tries_left:
+                    raise
 
     async def set_schedule(
         self,

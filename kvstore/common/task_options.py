@@ -12,8 +12,9 @@ HANDLER_DEPTH_MAX: Final = 3
 
 def handler_problem(handler: Task) -> str:
     """Return why a task cannot be a failure handler, or "" if it can."""
-    if handler.id or handler.unique_key or handler.waits_for or handler.then or handler.start_time_ms:
-        return "the task in on_failure cannot have an id, a unique key, a start time or a group"
+    is_grouped = handler.waits_for or handler.then or handler.allow_failures
+    if handler.id or handler.unique_key or is_grouped or handler.start_time_ms:
+        return "the task in on_failure cannot have an id, a unique key, a start time, a group or allow_failures"
     if handler.ByteSize() > HANDLER_BYTES_MAX:
         return f"the task in on_failure has {handler.ByteSize()} bytes; at most {HANDLER_BYTES_MAX} are allowed"
     for _ in range(HANDLER_DEPTH_MAX):

@@ -1217,19 +1217,23 @@ class TaskSchedulesRequest(_message.Message):
 
     AFTER_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
     after: _builtins.str
     """the last name of the page before"""
     owner: _builtins.str
     """only the schedules of this app, which needs no permission on other queues"""
+    name: _builtins.str
+    """only this schedule, which needs no permission on other queues either"""
     def __init__(
         self,
         *,
         after: _builtins.str = ...,
         owner: _builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "owner", b"owner"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "name", b"name", "owner", b"owner"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1268,8 +1272,11 @@ class TaskSetScheduleRequest(_message.Message):
 
     SCHEDULE_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
+    IF_TIMER_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     """The app that declares the schedule. An existing schedule must have this owner, and stays paused if it is."""
+    if_timer: _builtins.int
+    """if set, the stored schedule must have this `timer`, which changes with each write and run"""
     @_builtins.property
     def schedule(self) -> Global___TaskSchedule:
         """takes the place of the one with its name"""
@@ -1279,10 +1286,11 @@ class TaskSetScheduleRequest(_message.Message):
         *,
         schedule: Global___TaskSchedule | None = ...,
         owner: _builtins.str = ...,
+        if_timer: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["owner", b"owner", "schedule", b"schedule"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["if_timer", b"if_timer", "owner", b"owner", "schedule", b"schedule"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -13,7 +13,7 @@ from kvstore.client.client import Client
 from kvstore.client.durations import Duration, InvalidOption
 from kvstore.client.errors import NotFound
 from kvstore.client.task_groups import PART_TASKS
-from kvstore.client.task_ids import is_generated
+from kvstore.client.task_ids import is_chosen, is_generated
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.change import Transaction
 from kvstore.tasks.connections import Connections
@@ -234,7 +234,8 @@ class App:
 
             await app.schedule("nightly", report.task("sales"), cron="0 3 * * *", time_zone="Europe/Berlin")
 
-        Setting an unchanged schedule again keeps its next time. `client.tasks.delete_schedule` deletes it.
+        Setting an unchanged schedule again keeps its next time, but not a pause. `client.tasks.delete_schedule`
+        deletes it.
         """
         if unknown := when.keys() - {*ScheduleOptions.__annotations__, "timeout"}:
             raise InvalidOption(f"a schedule has no option {min(unknown)}; give a task's options to using()")
@@ -249,6 +250,8 @@ class App:
         """
         if unknown := when.keys() - (ScheduleOptions.__annotations__.keys() - {"paused"}):
             raise InvalidOption(f"a declared schedule has no option {min(unknown)}")
+        if isinstance(task, Task) and is_chosen(task.id):
+            raise InvalidOption("the task of a schedule cannot have an id, because each run gets its own")
         if name in self._schedules:
             raise InvalidOption(f"a schedule named {name} is already declared")
         self._require_name()

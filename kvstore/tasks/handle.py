@@ -6,18 +6,17 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, Final, Generic, TypeVar, cast, final
 
-import structlog
-
 from kvstore.client.client import Client
 from kvstore.client.durations import Duration, duration_ms
 from kvstore.client.errors import ClientError, NotFound
+from kvstore.client.logs import Logger
 from kvstore.client.tasks import TaskInfo
 from kvstore.tasks.connections import Connected, is_outage
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 
 R = TypeVar("R")
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 POLL_SECONDS: Final = 30.0  # the timeout of each request for a result
 RETRY_SECONDS: Final = 0.5

@@ -9,12 +9,11 @@ import time
 from collections.abc import Sequence
 from typing import Final, final
 
-import structlog
-
+from kvstore.client.logs import Logger
 from kvstore.tasks import keeper_main
 from kvstore.tasks.app import App
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 RESTART_SECONDS: Final = 5.0  # at least, between two starts of the process
 

@@ -9,6 +9,7 @@ from operator import index
 from typing import Any, Final, TypedDict
 
 from kvstore.client.durations import Duration, InvalidOption, duration_ms, time_ms
+from kvstore.client.task_ids import is_chosen
 from kvstore.common.reserved import QUALIFIED_ID, SUBSCRIPTION_QUEUE
 from kvstore.common.task_options import handler_problem
 from kvstore.pb.tasks_pb2 import Task
@@ -87,7 +88,8 @@ def _handler(value: Any) -> Task:
     if not isinstance(handler, Task):
         raise InvalidOption(f"on_failure must be a task function, or a task like alert.task('ops'), not {value!r:.200}")
     handler = copy(handler)
-    handler.id = ""  # each failure gets its own id
+    if not is_chosen(handler.id):
+        handler.id = ""  # each failure gets its own id
     if problem := handler_problem(handler):
         raise InvalidOption(problem)
     return handler

@@ -7,10 +7,11 @@ from typing import Any, final
 
 import structlog
 
+from kvstore.client.logs import Logger
 from kvstore.tasks.job import STOPPED, Job
 from kvstore.tasks.outcome import Failure
 
-log = structlog.get_logger("kvstore.tasks.worker")
+log = Logger("kvstore.tasks.worker")
 
 
 @final
@@ -20,13 +21,7 @@ class TaskLog:
         # Whether a line at info level would be written. Collecting its fields costs more than asking.
         self._is_enabled: Callable[[int], bool] = lambda _: True
         if routine is None and not structlog.is_configured():
-            # structlog would print every line to stdout, so leave it to the program's `logging` what is shown.
-            logger = logging.getLogger("kvstore.tasks.worker")
-            processors: list[Any] = [
-                structlog.stdlib.filter_by_level,
-                structlog.processors.KeyValueRenderer(key_order=["event"]),
-            ]
-            routine, self._is_enabled = structlog.wrap_logger(logger, processors).bind(), logger.isEnabledFor
+            self._is_enabled = logging.getLogger("kvstore.tasks.worker").isEnabledFor
         elif hasattr(type(routine), "is_enabled_for"):
             self._is_enabled = routine.is_enabled_for
         self._routine = log.bind() if routine is None else routine

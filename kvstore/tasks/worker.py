@@ -12,10 +12,9 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Final, final
 
-import structlog
-
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import NoSpace, NotFound, Overloaded, QuotaExceeded, SessionExpired, Unavailable
+from kvstore.client.logs import Logger
 from kvstore.client.session import Session
 from kvstore.client.work import WorkStream, must_confirm
 from kvstore.pb.tasks_pb2 import TaskWorkResponse
@@ -31,7 +30,7 @@ from kvstore.tasks.reporter import Reporter, put_back
 from kvstore.tasks.runner import CANCEL_SECONDS, Runner
 from kvstore.tasks.task_log import TaskLog
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 CONCURRENCY: Final = 8
 TTL_SECONDS: Final = 10  # until the tasks of an unreachable worker are reassigned

@@ -115,6 +115,12 @@ from kvstore.tasks import App
 logging.info("this must not choose the format")
 if os.environ["FORMAT"]:
     logging.basicConfig(format=os.environ["FORMAT"])
+else:
+    logging.getLogger("own").addHandler(logging.StreamHandler())
+    logging.getLogger("own").info("printed once")
+    logging.getLogger("filed").addHandler(logging.FileHandler("file"))
+    logging.getLogger("filed").info("paid", extra={"order": 7})
+    logging.info("odd", extra={"cells": {(0, 0): 1}})
 app = App()
 
 @app.task
@@ -206,6 +212,9 @@ async def test_log_lines_name_their_task_in_any_format(app: App, start: Start, t
         assert await asyncio.to_thread(worker.wait, 60) == 0
         log = (tmp_path / "log").read_text()
         assert [log.count(line.format(task)) for task in tasks] == [1, 1, 1], log
+    assert {line for line in log.splitlines() if "printed once" in line} == {"printed once"}
+    assert '"msg": "paid", "order": 7}' in log
+    assert '"msg": "odd", "cells": "{(0, 0): 1}"}' in log
     assert f"0 task succeeded task='{tasks[0].id}'" in log
 
 

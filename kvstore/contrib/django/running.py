@@ -12,11 +12,10 @@ from collections.abc import Sequence
 from dataclasses import asdict, replace
 from typing import Any, Final, cast, final
 
-import structlog
-
 from kvstore.client import txn
 from kvstore.client.blocking import loop_thread
 from kvstore.client.errors import ClientError
+from kvstore.client.logs import Logger
 from kvstore.client.types import GetResult
 from kvstore.contrib.django import records
 from kvstore.contrib.django.api import base, normalize_json, signals
@@ -26,7 +25,7 @@ from kvstore.contrib.django.records import Run
 from kvstore.tasks import App, Attempt, NonRetryable, TaskFunction, current
 from kvstore.tasks.outcome import Failure
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 RETRIES: Final = 3  # the cluster's default
 RUN_SLACK_SECONDS: Final = 86400  # a run's key is written before its task finishes, and must outlast the task

@@ -200,11 +200,16 @@ async def task_submit(
     task = make_task(name, positional, named, options)
     task.id = id_ or task.id
     async with session.client() as client:
-        made = (await client.tasks.submit([task])).ids[0]
+        submitted = await client.tasks.submit([task])
+        made = submitted.ids[0]
+        # A generated id is known only if the client has repeated its own request.
+        duplicate = bool(submitted.duplicates) and bool(id_ or not submitted.repeated)
+        if duplicate:
+            print(f"no task was created: this is a duplicate of {escaped(made)}", file=sys.stderr)
         if wait:
             await _print_result(session, client, made)
         elif session.write_out is WriteOut.JSON:
-            write_json({"id": made})
+            write_json(present(id=made, duplicate=duplicate))
         else:
             write(made)
 

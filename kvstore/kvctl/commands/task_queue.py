@@ -151,7 +151,7 @@ async def task_schedule(
             )
         elif paused or resume:
             await client.tasks.pause_schedule(name, paused)
-        found = [schedule for schedule in await client.tasks.schedules() if name in ("", schedule.name)]
+        found = await client.tasks.schedules(name=name)
     for schedule in found:
         if session.write_out is WriteOut.JSON:
             write_json_of(schedule)

@@ -102,6 +102,8 @@ def _newest_field(command: TaskCommand) -> str:
         return "skip_duplicates"
     if command.set_schedule.owner or command.delete_schedule.owner:
         return "owner"
+    if command.set_schedule.if_timer:
+        return "if_timer"
     return newest_option([*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task])
 
 
@@ -154,8 +156,8 @@ def _check_options(task: Task) -> None:
             raise bad_request(problem)
         _fill_in_task(task.on_failure)
         task.on_failure.id = ""
-    if task.allow_failures and task.waits_for and task.then:
-        raise bad_request("a final task with allow_failures cannot belong to another group")
+    if task.allow_failures and (task.then or not task.waits_for):
+        raise bad_request("allow_failures is only for the final task of a group, which cannot belong to another group")
     if task.unique_key:
         check_name("a unique key", task.unique_key)
     if task.unique_key and (task.then or task.waits_for):

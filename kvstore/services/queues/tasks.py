@@ -277,18 +277,21 @@ class TaskService:
 
     async def _schedules(self, call: Call, request: pb.TaskSchedulesRequest) -> None:
         await self._server.linearizable()
-        who, store = self.identify(call) if request.owner else self._may_list_all(call), self._server.store
+        who = self.identify(call) if request.owner or request.name else self._may_list_all(call)
+        store = self._server.store
         if store.auth.enabled:
             check(store.auth.refuse_stale(who))
         found: list[pb.TaskSchedule] = []
         after, size, budget = request.after, 0, store.budget()
         while (page := list_schedules(store, after, PAGE_TASKS)) and size < PAGE_BYTES:
-            owned = [one for one in page if request.owner in ("", one.owner)]
+            owned = [one for one in page if request.owner in ("", one.owner) and request.name in ("", one.name)]
+            if request.name and owned:
+                check(refuse_queue(store.auth, who, owned[0].task.queue))
             visible = [one for one in owned if refuse_queue(store.auth, who, one.task.queue) is None]
             found += visible
             size += sum([schedule.ByteSize() for schedule in visible])
             after = page[-1].name
-            if request.owner:
+            if request.owner or request.name:
                 await budget.pause_if_spent()
         offset_ms = read_offset(store) // MILLISECOND
         for schedule in found:

@@ -65,6 +65,11 @@ class Schedules:
             )
         return found
 
+    def check_unchanged(self, name: str, timer: int) -> None:
+        found = self.get(name)
+        if found is None or found.timer != timer:
+            raise KvError(Code.FAILED_PRECONDITION, f"kvstore: the schedule {name} has changed since it was read")
+
     def set(self, wanted: TaskSchedule, totals: LedgerTotals, number: int) -> None:
         """Create or replace a schedule. `number` identifies its timer."""
         before = self.get(wanted.name)

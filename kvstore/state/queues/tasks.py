@@ -198,6 +198,8 @@ def _set_queue(tasks: Lifecycle, wanted: TaskSetQueueRequest, now: int) -> None:
 
 
 def _set_schedule(tasks: Lifecycle, wanted: TaskSetScheduleRequest, _now: int) -> None:
+    if wanted.if_timer and tasks.has_transactions:
+        tasks.schedules.check_unchanged(wanted.schedule.name, wanted.if_timer)
     if wanted.owner and tasks.has_transactions:
         before = tasks.schedules.get_own(wanted.schedule.name, wanted.owner)
         wanted.schedule.owner = wanted.owner

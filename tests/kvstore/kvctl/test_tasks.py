@@ -88,9 +88,11 @@ async def test_schedules_are_made_shown_and_deleted() -> None:
 async def test_options_arrive() -> None:
     times = ("--delay=1h30m", "--backoff=2s", "--run-timeout=500ms", "--keep=24h")
     once = ("submit", "report", "--queue=q", "--priority=7", "--unique-key=july", "--retries=9", "--id=one", *times)
-    for _ in range(2):
-        assert (await task(*once)).ok() == b"one\n"
-    assert (await task("submit", "report", "--queue=q", "--unique-key=july", "-w", "json")).ok() == b'{"id":"one"}\n'
+    for is_duplicate in (False, True):
+        outcome = await task(*once)
+        assert (outcome.ok(), "duplicate" in outcome.error) == (b"one\n", is_duplicate)
+    outcome = await task("submit", "report", "--queue=q", "--unique-key=july", "-w", "json")
+    assert outcome.ok() == b'{"id":"one","duplicate":true}\n'
     found = json.loads((await task("show", "one", "-w", "json")).ok())
     assert (found["state"], found["priority"], found["payload"]) == ("delayed", 7, "W1tdLHt9XQ==")
     assert (await task("queue")).ok() == b"q: 0 waiting, 1 delayed, 0 running, 0 dead, 0 workers\n"

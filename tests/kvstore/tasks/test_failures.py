@@ -2,17 +2,30 @@
 
 import asyncio
 import logging
+import time
 from collections.abc import AsyncIterator, Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import structlog
 
-from kvstore.client.errors import NoSpace, NotFound, PermissionDenied, PreconditionFailed, RateLimited, RequestTooLarge
+from kvstore.client import task_ids
+from kvstore.client.errors import (
+    InvalidRequest,
+    NoSpace,
+    NotFound,
+    PermissionDenied,
+    PreconditionFailed,
+    RateLimited,
+    RequestTooLarge,
+)
 from kvstore.client.tasks import TaskCalls
 from kvstore.embedded import Member
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.state.quota_commands import EVERYONE
 from kvstore.tasks import App, InvalidOption, TaskFailed, Worker, current
+from tests.kvstore.kvctl.processes import run
 from tests.kvstore.tasks.workers import working
 
 
@@ -56,6 +69,21 @@ async def test_handlers_and_final_tasks_learn_what_failed(app: App, isolated: bo
     await app.handle(tasks[0].id).dismiss()
     with pytest.raises(NotFound):
         await app.handle(tasks[0].id).info()
+
+
+def count_visit() -> None:
+    current().increment("visits/count", 2, ttl=1000)
+    current().put("visits/last", "ann", ttl=2000)
+
+
+async def test_an_isolated_task_increments_and_writes_ttls(app: App) -> None:
+    function = app.task(isolated=True)(count_visit)
+    await app.client.put("visits/last", "bob")
+    await app.submit(function)
+    await drain(app)
+    kvs = (await app.client.get("visits/", prefix=True)).kvs
+    assert [kv.value for kv in kvs] == [b"2", b"ann"]
+    assert [await app.client.ttl(kv.key) for kv in kvs] == pytest.approx([1000, 2000], abs=200)
 
 
 async def test_a_deadline_stops_a_running_task(app: App) -> None:
@@ -143,6 +171,51 @@ async def test_log_records_name_their_task(app: App, caplog: pytest.LogCaptureFi
     assert (record.kvstore_task_id, record.kvstore_task_name, record.kvstore_task_attempt) == (handle.id, "speak", 1)
 
 
+async def test_an_embedded_worker_logs_failures_with_logging(app: App, caplog: pytest.LogCaptureFixture) -> None:
+    configuration = structlog.get_config()  # which the embedded member has made
+    structlog.reset_defaults()
+    try:
+        await app.submit(app.task(name="divide", retries=0)(lambda: 1 / 0))
+        await drain(app)
+    finally:
+        structlog.configure(**configuration)
+    (message,) = [one for one in caplog.messages if "task attempt failed" in one]
+    assert "\nTraceback" in message
+
+
+async def test_options_without_effect_are_refused(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+    app.name, function = "strict", app.task(describe_results)
+    with pytest.raises(InvalidOption, match="cannot have an id"):
+        app.declare_schedule("s", function.using(id="x").task(), every=60)
+    for handler in (function.using(id="x"), function.using(allow_failures=True)):
+        with pytest.raises(InvalidOption, match="cannot have"):
+            function.using(on_failure=handler)
+    with pytest.raises(InvalidRequest, match="final task of a group"):
+        await app.submit(function.using(allow_failures=True))
+    await app.submit_group([], function.using(allow_failures=True))
+    with monkeypatch.context() as patch:
+        patch.setattr(task_ids, "time", SimpleNamespace(time_ns=lambda: time.time_ns() - 86_400 * 10**9))
+        made_yesterday = function.task()
+    function.using(on_failure=made_yesterday)
+
+
+async def test_a_pause_does_not_undo_a_concurrent_change(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+    read = TaskCalls._schedules
+
+    async def overtaken(*args: Any) -> Any:
+        monkeypatch.setattr(TaskCalls, "_schedules", read)
+        found = await read(*args)
+        await app.schedule("raced", Task(name="new"), every=3600)
+        return found
+
+    await app.schedule("raced", Task(name="old"), every=3600)
+    monkeypatch.setattr(TaskCalls, "_schedules", overtaken)
+    await app.client.tasks.pause_schedule("raced")
+    found = [(one.task, one.paused) for one in await app.client.tasks.schedules() if one.name == "raced"]
+    await app.client.tasks.delete_schedule("raced")
+    assert found == [("new", True)]
+
+
 async def test_a_deploy_removes_only_its_own_schedules_and_keeps_pauses(app: App) -> None:
     async def deploy(owner: str, *names: str, every: int = 3600) -> None:
         async with App(app.endpoints, name=owner) as deployed:
@@ -186,3 +259,5 @@ async def test_an_app_needs_permissions_on_its_own_queues_and_those_of_handlers(
             app.declare_schedule("s", Task(on_failure={"queue": "inbox"}), every=3600)
             await drain(app)
             assert len(await app.client.tasks.schedules(owner="shop")) == 1
+            paused = run("kvctl", f"--endpoints={member.address}", "--user=shop:p", "task", "schedule", "s", "--pause")
+            assert b"paused" in paused.ok()

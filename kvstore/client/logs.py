@@ -1,0 +1,31 @@
+"""The log of code that runs inside the user's program."""
+
+import logging
+from typing import Any, final
+
+import structlog
+
+from kvstore.common.redaction import redact_urls
+
+
+class Event(dict[str, Any]):
+    """One of structlog's events, which the program's own handlers format as text."""
+
+    def __str__(self) -> str:
+        hidden = ("event", "level", "logger", "ts", "timestamp", "exception")
+        line = " ".join([str(self.get("event")), *[f"{key}={self[key]!r}" for key in self if key not in hidden]])
+        return redact_urls(f"{line}\n{self.get('exception', '')}".rstrip())
+
+
+@final
+class Logger:
+    """A structlog logger that writes to `logging`, and not to stdout, unless the program has configured structlog."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __getattr__(self, method: str) -> Any:
+        if structlog.is_configured():
+            return getattr(structlog.get_logger(self._name), method)
+        processors: list[Any] = [structlog.processors.format_exc_info, lambda _logger, _level, event: str(Event(event))]
+        return getattr(structlog.wrap_logger(logging.getLogger(self._name), processors), method)
