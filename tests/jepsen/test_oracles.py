@@ -362,8 +362,8 @@ def test_resources(tasks: int, sockets: int, memory: int, why: str) -> None:
 # Tasks
 
 
-def submit(kind: str = "ok") -> Call:
-    return call("submit", "7", None, 0, 1, kind, None)
+def submit(kind: str = "ok", name: str = "7") -> Call:
+    return call("submit", name, None, 0, 1, kind, None)
 
 
 def ends(**tasks: list[Any]) -> Call:
@@ -382,6 +382,10 @@ def ends(**tasks: list[Any]) -> Call:
         ([submit(), ends(_7=["done", "1", None])], "its key is None"),
         ([submit(), ends(_7=["done", "1", ["2", 1]])], "its key is ['2', 1]"),  # of another attempt
         ([submit(), ends(_7=["done", "1", ["1", 2]])], "its key is ['1', 2]"),  # twice
+        ([submit(name="5"), ends(_5=["failed", "", ["handled", 1]])], ""),
+        ([submit(name="5"), ends(_5=["failed", "", ["handled", 2]])], "handled once"),
+        ([submit(name="5"), ends(_5=["failed", "", None])], "handled once"),
+        ([ends(**{"_kvstore/id/failure/1": ["done", "7", None]})], "ran for '7'"),
     ],
 )
 def test_tasks(found: list[Call], why: str) -> None:

@@ -1,6 +1,7 @@
 """Every client submits tasks, and kvstore.tasks workers run them while being stopped or vanishing.
 
-Each task writes its own key when it completes, so the key's version counts how often its writes committed.
+Each task writes its own key when it completes, so the key's version counts how often its writes committed. Some
+tasks are dead-lettered instead, and their failure handler writes that key.
 """
 
 from __future__ import annotations
@@ -12,7 +13,8 @@ from typing import Any
 
 from kvstore.client import Client as OurClient
 from kvstore.client.errors import ClientError
-from kvstore.tasks import App, Worker, current
+from kvstore.tasks import App, NonRetryable, Worker, current
+from tests.jepsen.checkers.tasks import HANDLED, is_doomed
 from tests.jepsen.record import Writer
 from tests.jepsen.workloads.base import Client, Workload
 from tests.support.consistency.history import CALL_SECONDS, Endpoint
@@ -43,7 +45,10 @@ class Tasks(Workload):
             await client.fill()
 
     async def _submit(self, client: Client, number: int, rng: random.Random) -> tuple[Any, int, dict[str, Any]]:
-        task = do.using(queue=rng.choice("ab"), priority=rng.randrange(3), delay=rng.choice([0, 0, 1])).task(number)
+        function = do.using(on_failure=handle_failure) if number % 5 == 0 else do
+        task = function.using(queue=rng.choice("ab"), priority=rng.randrange(3), delay=rng.choice([0, 0, 1])).task(
+            number
+        )
         task.id = str(number)
         await client.ours.tasks.submit([task])
         return number, 0, {}
@@ -58,7 +63,7 @@ class Tasks(Workload):
         """One worker after another. Some say goodbye, the others are gone from one moment to the next."""
         while not self._is_over:
             async with App(targets, timeout=CALL_SECONDS) as app:
-                app.functions[do.name] = do
+                app.functions |= {one.name: one for one in (do, handle_failure)}
                 worker = Worker(app, ["a", "b"], concurrency=4, ttl=TTL_SECONDS, grace=1.0)
                 working = asyncio.create_task(worker.run())
                 await asyncio.wait([working], timeout=rng.uniform(*LIFE_SECONDS))
@@ -95,12 +100,22 @@ async def _left(client: OurClient) -> int:
     return sum(queue.waiting + queue.delayed + queue.running for queue in await client.tasks.queues())
 
 
+@App().task(queue="b", retries=100_000, backoff=0.1)
+async def handle_failure() -> int:
+    failure = current().failure
+    assert failure is not None
+    current().put(f"{PREFIX}{failure.id}", HANDLED)
+    return int(failure.id)
+
+
 @App().task(retries=100_000, backoff=0.1)
 async def do(number: int) -> int:
     """Returns what it wrote: which attempt it was."""
     begun.add(number)
     if number % 20 == 0:
         await asyncio.sleep(1.0)
+    if is_doomed(str(number)):
+        raise NonRetryable("doomed")
     if number % 2:
         current().increment(f"{PREFIX}{number}", current().number, ttl=10**6)
     else:

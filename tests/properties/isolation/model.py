@@ -87,6 +87,15 @@ class User:
         """The payload of a subscription's message is the key that has changed."""
         return self.may_read_queue(task.queue) and (not is_subscription(task.queue) or self.may_read(task.payload))
 
+    def may_see_error(self, task: Task) -> bool:
+        return self.may_see(task) or (task.HasField("on_failure") and self.may_see(task.on_failure))
+
+    def may_submit(self, task: Task) -> bool:
+        """A failure handler in another queue takes the task's error there."""
+        other = task.on_failure.queue
+        may_handle = other in ("", task.queue) or (self.may_write_queue(other) and self.may_read_queue(task.queue))
+        return may_handle and self.may_write_queue(task.queue)
+
     def may_work_on(self, queue: str, subscriptions: dict[str, Subscription]) -> bool:
         if not is_subscription(queue):
             return self.may_read_queue(queue)

@@ -40,7 +40,8 @@ class Obligations:
         for id_, status in world.state.tasks.items():
             if is_cluster_queue(status.task.queue):
                 continue  # the member's own worker has no stream
-            if status.attempt > world.deliveries[id_]:
+            is_cut_short = "within its deadline" in status.error  # which may pass in the entry that assigns an attempt
+            if status.attempt > world.deliveries[id_] + is_cut_short:
                 yield id_, f"the task {id_} has lost an attempt that was delivered to nobody"
             if status.state == pb.RUNNING and status.worker not in workers:
                 yield status.worker, f"the task {id_} stays with a worker whose stream has closed"

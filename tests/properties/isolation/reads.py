@@ -33,10 +33,10 @@ def one_line(message: Any) -> str:
 
 
 def _parts(message: Any) -> Iterator[Any]:
-    """Yield the message and all messages inside it."""
+    """Yield the message and all messages inside it. A failure handler counts as an option of its task."""
     yield message
     for field, value in message.ListFields():
-        if field.message_type is not None:
+        if field.message_type is not None and field.name != "on_failure":
             for inner in [value] if hasattr(value, "ListFields") else value:
                 yield from _parts(inner)
 

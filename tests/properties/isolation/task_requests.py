@@ -19,6 +19,7 @@ from tests.properties.isolation.world import ENDED, QUEUES, SUBSCRIPTIONS, Attem
 
 IDS: Final = ("one", "two", "three", "one/0", "two/0")
 SCHEDULES: Final = ("hourly", "nightly")
+OWNERS: Final = ("shop", "blog")
 CONSUMED: Final = tuple(SUBSCRIPTION_QUEUES + name for name in SUBSCRIPTIONS)
 
 
@@ -40,7 +41,12 @@ def _new_task(world: World, user: User, **fields: Any) -> pb.Task:
         "backoff_ms": 500,
         "keep_ms": rng.choice([1000, 1000, 20_000]),
         "heartbeat_timeout_ms": rng.choice([0, 0, 1000, 3000]),
+        "deadline_ms": rng.choice([0, 0, 0, 2000]),
     }
+    if world.chance(0.25):
+        other = world.pick([*QUEUES, "kvstore/backup"], lambda one: one in QUEUES and user.may_write_queue(one))
+        payload = world.marker(lambda reader: reader.may_read_queue(queue) or reader.may_read_queue(other))
+        fields["on_failure"] = pb.Task(queue=other, payload=payload, keep_ms=1000)
     return pb.Task(queue=queue, payload=world.marker(lambda reader: reader.may_read_queue(queue)), **options | fields)
 
 
@@ -78,9 +84,10 @@ def _new_tasks(world: World, user: User) -> list[pb.Task]:
 
 
 def _may_submit(world: World, user: User, tasks: list[pb.Task]) -> bool:
-    queues = [task.queue for task in tasks]
+    if not all(map(user.may_submit, tasks)):
+        return False
     own_groups = {task.id for task in tasks if task.waits_for}
-    queues += [world.state.tasks[task.then].task.queue for task in tasks if task.then and task.then not in own_groups]
+    queues = [world.state.tasks[task.then].task.queue for task in tasks if task.then and task.then not in own_groups]
     return all(map(user.may_write_queue, queues)) and not any(task.id.startswith(RESERVED_IDS) for task in tasks)
 
 
@@ -173,7 +180,7 @@ def fail(world: World, user: User) -> Request:
     message = pb.TaskFailRequest(
         id=attempt.task.id,
         token=attempt.token,
-        error=_text_about(world, attempt.task).decode(),
+        error=world.marker(lambda reader: reader.may_see_error(attempt.task)).decode(),
         is_final=world.chance(0.3),
         is_released=world.chance(0.2),
         is_leaving=world.chance(0.2),
@@ -203,6 +210,8 @@ def cancel_or_retry(world: World, user: User) -> Request:
     else:
         task = world.pick(statuses, lambda status: status.state in (pb.FAILED, pb.CANCELLED)).task
         method, message = "Tasks/Retry", pb.TaskRetryRequest(id=task.id)  # type: ignore[assignment]
+        if world.chance(0.4):
+            method, message = "Tasks/Cancel", pb.TaskCancelRequest(id=task.id, dismiss=True)
     allowed = user.may_write_queue(task.queue)
     is_open_question = allowed and is_subscription(task.queue) and not user.may_see(task)
     return Request(method, message, None if is_open_question else allowed)
@@ -242,16 +251,25 @@ def list_others(world: World, user: User) -> Request:
     return Request(method, message, user.may_read(*prefix(keys)))
 
 
-def change_schedule(world: World, user: User) -> Request:
+def find_schedules(world: World, user: User) -> Request:
+    if world.chance(0.5):
+        return Request("Tasks/Schedules", pb.TaskSchedulesRequest(owner=world.rng.choice(OWNERS)), user.exists)
     name = world.rng.choice(SCHEDULES)
+    found = world.state.schedules.get(name)
+    allowed = user.exists if found is None else user.may_read_queue(found.task.queue)
+    return Request("Tasks/Schedules", pb.TaskSchedulesRequest(name=name), allowed)
+
+
+def change_schedule(world: World, user: User) -> Request:
+    name, owner = world.rng.choice(SCHEDULES), world.rng.choice(["", *OWNERS])
     old = world.state.schedules.get(name)
     may_remove = None if old is None else user.may_write_queue(old.task.queue)
     if world.chance(0.3):
-        return Request("Tasks/DeleteSchedule", pb.TaskDeleteScheduleRequest(name=name), may_remove)
+        return Request("Tasks/DeleteSchedule", pb.TaskDeleteScheduleRequest(name=name, owner=owner), may_remove)
     task = _new_task(world, user, keep_ms=1000, start_timeout_ms=2000)
     schedule = pb.TaskSchedule(name=name, every_ms=3000, task=task, may_overlap=world.chance(0.8))
-    allowed = may_remove is not False and user.may_write_queue(task.queue)
-    return Request("Tasks/SetSchedule", pb.TaskSetScheduleRequest(schedule=schedule), allowed)
+    allowed = may_remove is not False and user.may_submit(task)
+    return Request("Tasks/SetSchedule", pb.TaskSetScheduleRequest(schedule=schedule, owner=owner), allowed)
 
 
 def change_subscription(world: World, user: User) -> Request:
@@ -314,7 +332,8 @@ WEIGHTS: Final = {
     get: 4,
     list_tasks: 4,
     list_others: 2,
-    change_schedule: 1.5,
+    find_schedules: 1,
+    change_schedule: 2,
     use_foreign_subscription: 1,
     change_subscription: 3,
 }

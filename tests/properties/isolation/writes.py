@@ -31,13 +31,17 @@ class Writes:
         self._world = world
         self._group_queues: dict[str, str] = {}  # for a task with `then`, the queue of its group's last task
         self._submitted: dict[tuple[str, str], bytes] = {}  # payloads, by queue and by the id that was asked for
+        self._cancelled: set[bytes] = set()  # payloads; a cancelled task may still be running
 
     def check(self, before: State, user: User | None, ended: list[Call]) -> None:
         """`ended` are the calls that ended during the step."""
+        for call in ended:
+            if call.request.method == "Tasks/Cancel" and call.exchange.error is None:
+                self._cancelled.add(before.tasks[call.request.message.id].task.payload)
         self._check_keys(before, user, ended)
         self._check_leases(before, user)
         self._check_tasks(before, user)
-        self._check_schedules(before, user)
+        self._check_schedules(before, user, ended)
         if user is not None:
             self._check_settings(before, user)
 
@@ -86,6 +90,12 @@ class Writes:
         is_scheduled = user is None and any(one.task.payload == task.payload for one in before.schedules.values())
         if is_scheduled or is_subscription(task.queue):
             return
+        if task.HasField("failure"):  # the permissions were checked when the failed task was submitted
+            sources = [*before.tasks.values(), *before.schedules.values(), *self._world.state.tasks.values()]
+            handlers = {(one.task.queue, one.task.on_failure.queue, one.task.on_failure.payload) for one in sources}
+            if (task.failure.queue, task.queue, task.payload) not in handlers:
+                raise Finding(f"no task of the queue {task.failure.queue} has the failure handler {task.id}")
+            return
         queues = [task.queue]
         if task.then in self._world.state.tasks:
             queues.append(self._world.state.tasks[task.then].task.queue)
@@ -113,12 +123,15 @@ class Writes:
         old, new = before.subscriptions.get(queue), self._world.state.subscriptions.get(queue)
         return old is not None and (new is None or new.id != old.id)
 
-    def _check_schedules(self, before: State, user: User | None) -> None:
+    def _check_schedules(self, before: State, user: User | None, ended: list[Call]) -> None:
         after = self._world.state
+        owners = {call.request.message.owner for call in ended if call.request.method.endswith("Schedule")}
         for name, old, new in changed(before.schedules, after.schedules):
             if user is not None:
                 if not all(user.may_write_queue(one.task.queue) for one in (old, new) if one is not None):
                     raise Finding(f"{user.name} changed the schedule {name}")
+                if old is not None and not owners <= {"", old.owner}:
+                    raise Finding(f"an app changed the schedule {name}, which it does not own")
             elif old.may_overlap and (old.task.queue, scheduled_id(old)) not in self._submitted:
                 made = [task.payload for task in new_tasks(before, after)]
                 if old.task.payload not in made:
@@ -139,14 +152,16 @@ class Writes:
         tasks, is_submit = call.request.message.tasks, call.request.method == "Tasks/Submit"
         if not tasks or not (response.ids if is_submit else response.completed and not response.repeated):
             return
-        if response.repeated and not self._is_repetition(before, tasks[0]):
+        if response.repeated and not self._earlier(before, tasks[0]):
             raise Finding(f"{call}: the id {tasks[0].id} counted as a repetition of a task in another queue")
         if response.repeated:
             return
         made = {status.task.payload: id_ for id_, status in self._world.state.tasks.items()}
         for number, task in enumerate(tasks):
             id_ = made.get(task.payload)
-            if not task.unique_key and (id_ is None) != self._is_repetition(before, task):
+            earlier = self._earlier(before, task)
+            may_replace = any(one.state == pb.CANCELLED or one.task.payload in self._cancelled for one in earlier)
+            if not (task.unique_key or may_replace) and (id_ is None) != bool(earlier):
                 raise Finding(f"{call}: the task {task.id} was {'not made' if id_ is None else 'made twice'}")
             if id_ is None:
                 continue
@@ -155,12 +170,14 @@ class Writes:
             if not is_named_well or (is_submit and response.ids[number] != id_):
                 raise Finding(f"{call}: the task {task.id} was made as {id_}, and the response is {response}")
 
-    def _is_repetition(self, before: State, task: pb.Task) -> bool:
+    def _earlier(self, before: State, task: pb.Task) -> list[pb.TaskStatus]:
+        """Return the tasks of which this one is a repetition."""
         payload = self._submitted.get((task.queue, task.id))
-        return any(
-            status.task.queue == task.queue and (id_ == task.id or status.task.payload == payload)
+        return [
+            status
             for id_, status in before.tasks.items()
-        )
+            if status.task.queue == task.queue and (id_ == task.id or status.task.payload == payload)
+        ]
 
 
 def _name(user: User | None) -> str:
